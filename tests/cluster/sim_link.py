@@ -49,3 +49,25 @@ class Link:
 def nothing_is_lost(node, group, message):
     """`lost` of a cluster: whether what a node sends for a group does not arrive."""
     return False
+
+
+class RelayedTo:
+    """A session's transport that hands one answer back."""
+
+    def __init__(self, new_session, frame, done):
+        self.done = done
+        self.session = new_session(self)
+        self.session.received(frame)
+
+    def write(self, buffers):
+        self._tell(b"".join(bytes(buffer) for buffer in buffers))
+
+    def close(self):
+        self._tell(None)
+
+    def set_reading(self, reading):
+        pass
+
+    def _tell(self, answer):
+        done, self.done = self.done, lambda _: None
+        done(answer)

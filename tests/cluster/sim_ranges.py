@@ -23,7 +23,7 @@ from broker.replication.life import Life
 from broker.session import Session
 from storage.compaction_rewrite import rewrite
 from storage.format import CorruptLog
-from tests.cluster.sim_link import RAFT, Link, nothing_is_lost
+from tests.cluster.sim_link import RAFT, Link, RelayedTo, nothing_is_lost
 from txn.metastore import MetaStoreError
 from wire.apis import ApiKey
 from wire.batch import BATCH_HEADER_SIZE, parse_header
@@ -31,28 +31,6 @@ from wire.errors import ErrorCode, KafkaError
 from wire.records import iterate_records
 
 WAIT_MS = 400
-
-
-class RelayedTo:
-    """A session's transport that hands one answer back."""
-
-    def __init__(self, node, frame, done):
-        self.done = done
-        self.session = Session(node, self, "relay")
-        self.session.received(frame)
-
-    def write(self, buffers):
-        self._tell(b"".join(bytes(buffer) for buffer in buffers))
-
-    def close(self):
-        self._tell(None)
-
-    def set_reading(self, reading):
-        pass
-
-    def _tell(self, answer):
-        done, self.done = self.done, lambda _: None
-        done(answer)
 
 
 class Relay:
@@ -72,7 +50,7 @@ class Relay:
         if there is None or there is member or (self.node, leader) in self.cluster.cut:
             done(None)
         else:
-            RelayedTo(there.node, frame, done)
+            RelayedTo(lambda transport: Session(there.node, transport, "relay"), frame, done)
 
 
 class SimCompaction:

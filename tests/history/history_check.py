@@ -52,8 +52,12 @@ from tests.history.violations import (
 )
 
 
-def check(events: Iterable[Event], *, markerless: bool = False) -> list[Violation]:
-    """The violations in a history. `markerless`: ends of transactions take no offsets in the log."""
+def check(events: Iterable[Event], *, markerless: bool = False, news_travel: bool = False) -> list[Violation]:
+    """The violations in a history. `markerless`: ends of transactions take no offsets in the log.
+
+    `news_travel`: as in a cluster, a partition's leader may hear of an outcome or a log start after clients have, and
+    after the leader before it. Its last stable offset may be late then, though never early, and not in the end.
+    """
     history = History(events)
     found: list[Violation] = []
     _check_transactions(history, found)
@@ -62,7 +66,7 @@ def check(events: Iterable[Event], *, markerless: bool = False) -> list[Violatio
     _check_seen(history, found)
     _check_ends(history, found, markerless)
     _check_group_offsets(history, found)
-    check_timely(history, found)
+    check_timely(history, found, news_travel=news_travel)
     check_keys(history, found)
     return found
 

@@ -20,7 +20,8 @@ from tests.history.violations import (
 )
 
 
-def check_timely(history: History, found: list[Violation]) -> None:
+def check_timely(history: History, found: list[Violation], *, news_travel: bool) -> None:
+    growing = ("high_watermark",) if news_travel else ("high_watermark", "last_stable", "log_start")
     if history.running_reads:
         by_partition: dict[Partition, list[tuple[int, Read]]] = defaultdict(list)
         for number, read in history.running_reads:
@@ -30,9 +31,10 @@ def check_timely(history: History, found: list[Violation]) -> None:
             if partition[0] in history.deleted:
                 continue
             _check_complete(history, partition, reads, found)
-            _check_growth(history, partition, reads, found)
+            _check_growth(history, partition, reads, growing, found)
             _check_undecided(history, partition, reads, found)
-            _check_held_back(history, partition, reads, seen_at, found)
+            if not news_travel:
+                _check_held_back(history, partition, reads, seen_at, found)
     _check_offsets_seen(history, found)
 
 
@@ -74,9 +76,13 @@ def _check_complete(
 
 
 def _check_growth(
-    history: History, partition: Partition, reads: list[tuple[int, Read]], found: list[Violation]
+    history: History,
+    partition: Partition,
+    reads: list[tuple[int, Read]],
+    growing: tuple[str, ...],
+    found: list[Violation],
 ) -> None:
-    """High watermark, last stable offset and log start never go back; the first covers what was acknowledged."""
+    """The offsets that are `growing` never go back; the high watermark covers what was acknowledged."""
     acked = sorted(
         (number, history.offsets[value])
         for value, number in history.acked_at.items()
@@ -86,7 +92,7 @@ def _check_growth(
     acked_numbers = [number for number, _ in acked]
     best_acked = _running_most([offset for _, offset in acked])
     numbers = [number for number, _ in reads]
-    for name in ("high_watermark", "last_stable", "log_start"):
+    for name in growing:
         most = _running_most([getattr(read, name) for _, read in reads])
         for _, read in reads:
             at = bisect_right(numbers, read.begun - 1) - 1

@@ -1,4 +1,4 @@
-"""`./run simulate`: many seeds, each a whole broker with its clients and faults in virtual time."""
+"""`./run simulate`: many seeds, each a whole broker, or a cluster, with its clients and faults in virtual time."""
 
 from __future__ import annotations
 
@@ -12,22 +12,23 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from tests.simulation.cluster_plan import draw_for
 from tests.simulation.mutants import MUTANTS, planted
-from tests.simulation.plan import Plan, draw_plan
+from tests.simulation.plan import Plan
 from tests.simulation.shrink import shrink
 from tests.simulation.simulation import Result, simulate
 
 PROGRESS_S = 10.0
 
 
-def run_seed(work: tuple[int, str | None]) -> Result:
-    seed, mutant = work
+def run_seed(work: tuple[int, int, str | None]) -> Result:
+    seed, nodes, mutant = work
     with planted(mutant):
-        return simulate(draw_plan(seed))
+        return simulate(draw_for(seed, nodes))
 
 
-def run_seeds(seeds: Iterable[int], mutant: str | None, jobs: int) -> Iterator[Result]:
-    work = ((seed, mutant) for seed in seeds)
+def run_seeds(seeds: Iterable[int], nodes: int, mutant: str | None, jobs: int) -> Iterator[Result]:
+    work = ((seed, nodes, mutant) for seed in seeds)
     if jobs == 1:
         yield from map(run_seed, work)
         return
@@ -39,6 +40,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="./run simulate", description=__doc__)
     parser.add_argument("--seeds", type=int, default=100, help="how many (100)")
     parser.add_argument("--first-seed", type=int, default=0)
+    parser.add_argument(
+        "--nodes", type=int, choices=(1, 3, 5), default=1, help="a broker alone (1), or a cluster"
+    )
     parser.add_argument("--jobs", type=int, default=1, help="processes")
     parser.add_argument("--keep-going", action="store_true", help="do not stop at the first seed that fails")
     parser.add_argument(
@@ -51,7 +55,7 @@ def main() -> int:
     if options.plan is not None:
         return show(Plan.from_json(options.plan.read_text(encoding="utf-8")), options.mutant)
     if options.trace:
-        return show(draw_plan(options.first_seed), options.mutant)
+        return show(draw_for(options.first_seed, options.nodes), options.mutant)
     gc.collect()
     gc.freeze()
     began = told = time.monotonic()
@@ -62,13 +66,13 @@ def main() -> int:
     stopped: list[int] = []
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda number, _: stopped.append(number))
-    for result in run_seeds(seeds, options.mutant, options.jobs):
+    for result in run_seeds(seeds, options.nodes, options.mutant, options.jobs):
         done += 1
         total.update(result.stats)
         virtual_ms += result.virtual_ms
         if result.failed:
             failed.append(result.seed)
-            report(result, options.mutant)
+            report(result, options.nodes, options.mutant)
             if not options.keep_going:
                 break
         if stopped:
@@ -85,19 +89,20 @@ def main() -> int:
         return 0
     print(f"FAILED: {len(failed)} of {done} seeds: {', '.join(map(str, failed[:20]))}")
     if not options.no_shrink:
-        print_shrunk(failed[0], options.mutant)
+        print_shrunk(failed[0], options.nodes, options.mutant)
     return 1
 
 
-def command(seed: int, mutant: str | None) -> str:
-    return f"./run simulate --seeds 1 --first-seed {seed}" + (f" --mutant {mutant}" if mutant else "")
+def command(seed: int, nodes: int, mutant: str | None) -> str:
+    more = (f" --nodes {nodes}" if nodes > 1 else "") + (f" --mutant {mutant}" if mutant else "")
+    return f"./run simulate --seeds 1 --first-seed {seed}{more}"
 
 
-def report(result: Result, mutant: str | None) -> None:
+def report(result: Result, nodes: int, mutant: str | None) -> None:
     print(f"seed {result.seed} (trace {result.trace}):")
     for violation in result.violations[:10]:
         print(f"    {violation[:400]}")
-    print(f"  again: {command(result.seed, mutant)}", flush=True)
+    print(f"  again: {command(result.seed, nodes, mutant)}", flush=True)
 
 
 def print_table(total: Counter[str], seeds: int, virtual_s: float, real_s: float) -> None:
@@ -108,9 +113,9 @@ def print_table(total: Counter[str], seeds: int, virtual_s: float, real_s: float
         print(f"  {what:<60} {count:>12,}")
 
 
-def print_shrunk(seed: int, mutant: str | None) -> None:
+def print_shrunk(seed: int, nodes: int, mutant: str | None) -> None:
     with planted(mutant):
-        small = shrink(draw_plan(seed), lambda plan: simulate(plan).failed)
+        small = shrink(draw_for(seed, nodes), lambda plan: simulate(plan).failed)
         result = simulate(small, keep_log=True)
     print(
         f"shrunk to {len(small.actors)} clients, {len(small.faults)} faults, {small.duration_ms} ms; for --plan:"

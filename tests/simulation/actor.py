@@ -7,8 +7,9 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, TypeVar
 
 from tests.history import Event
+from tests.simulation.links import ClusterLink, Link
 from tests.simulation.loop import Future, Process
-from tests.simulation.network import Connection, Gone
+from tests.simulation.network import Gone
 from tests.simulation.world import World
 from wire.apis import ApiKey
 from wire.batch import BATCH_HEADER_SIZE, TRANSACTIONAL_BIT, check_crc, parse_header
@@ -20,26 +21,6 @@ OK = ErrorCode.none
 PADDING = b"~"
 
 
-class Link:
-    """A connection of an actor that is made again when it broke."""
-
-    def __init__(self, actor: Actor) -> None:
-        self._actor = actor
-        self._connection: Connection | None = None
-
-    async def connection(self) -> Connection:
-        """The one that is open, or a new one. Raises Gone where no broker listens."""
-        if self._connection is None or not self._connection.open:
-            world = self._actor.world
-            await self._actor.process.sleep(world.network.delay())
-            self._connection = world.network.connect(self._actor.process, world.machine)
-        return self._connection
-
-    async def ask(self, key: int, version: int, /, **fields: Any) -> Any:
-        """One request and its answer. Raises Gone."""
-        return await (await self.connection()).ask(key, version, **fields)
-
-
 class Actor:
     """A client. `run` is its life, until the world is `ending`."""
 
@@ -49,7 +30,10 @@ class Actor:
         self.options = options
         self.random = random.Random(f"{world.plan.seed}/actor/{name}")
         self.process = Process(world.loop, name)
-        self.link = Link(self)
+        self.link = self.new_link()
+
+    def new_link(self) -> Link:
+        return ClusterLink(self) if self.world.is_cluster else Link(self)
 
     async def run(self) -> None:
         raise NotImplementedError
@@ -184,7 +168,7 @@ async def create_topic(actor: Actor, name: str, partitions: int, configs: dict[s
                 {
                     "name": name,
                     "num_partitions": partitions,
-                    "replication_factor": 1,
+                    "replication_factor": -1,
                     "assignments": (),
                     "configs": tuple({"name": key, "value": value} for key, value in configs.items()),
                 },

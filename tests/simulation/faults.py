@@ -5,8 +5,10 @@ from __future__ import annotations
 import errno
 import random
 
+from tests.simulation.cluster_machine import ClusterMachine
 from tests.simulation.loop import Process
 from tests.simulation.machine import Machine, Refused
+from tests.simulation.network import is_delivery
 from tests.simulation.plan import Fault
 from tests.simulation.world import World
 
@@ -56,10 +58,14 @@ class Nemesis:
         """No more faults: clocks are right, disks work, and a broker that met an error of its own is started again."""
         for machine in self.world.machines:
             machine.process.fuse = 0
+            machine.process.go_on()
             machine.jump_clock(-machine.wall_offset_ms)
             if machine.disk.heal():
                 machine.die("power")
+            elif self.world.is_cluster and machine.disk.has_failed:
+                machine.die("kill")  # a replica that found its disk full is out until the next start
         self.world.network.blocked_until.clear()
+        self.world.peers.heal()
 
     # -- machines
 
@@ -115,7 +121,8 @@ class Nemesis:
 
     async def _io_error(self, machine: Machine, operation: str, metadata: bool, power_ms: int) -> None:
         """What the device says once; later the machine is cut from power, as what the device lost is lost."""
-        machine.disk.fail(operation, "metadata" if metadata else "topics", error=errno.EIO)
+        of_metadata, of_data = ("raft", "ranges") if self.world.is_cluster else ("metadata", "topics")
+        machine.disk.fail(operation, of_metadata if metadata else of_data, error=errno.EIO)
         machine.disk.needs_power_cut = True
         await self.process.sleep(power_ms)
         if not self.world.ending:
@@ -125,3 +132,38 @@ class Nemesis:
         machine.disk.fail(operation, error=errno.ENOSPC, times=times)
         if operation == "write":
             machine.disk.needs_power_cut = True
+
+    # -- clusters
+
+    async def _blackout(self, machine: Machine) -> None:
+        for one in self.world.machines:
+            one.die("power")
+
+    async def _pause(self, machine: Machine, for_ms: float) -> None:
+        """When it goes on it may see requests before it sees that time has passed."""
+        process = machine.process
+        process.stand_still()
+        await self.process.sleep(for_ms)
+        requests_first = self.random.random() < 0.5
+        process.go_on(lambda timer: requests_first and is_delivery(timer))
+
+    async def _hand_over(self, machine: ClusterMachine) -> None:
+        machine.process.call_later(0, machine.hand_over)
+
+    async def _cut_off(
+        self, machine: ClusterMachine, others: list[int], ways: str, for_ms: float, holds: bool
+    ) -> None:
+        """Clients reach it still."""
+        cut = [(machine.number, other) for other in others if ways != "in"]
+        cut += [(other, machine.number) for other in others if ways != "out"]
+        self.world.peers.cut(cut, for_ms, holds=holds)
+
+    async def _lossy(self, machine: Machine, for_ms: float) -> None:
+        self.world.peers.loss = 0.2
+        await self.process.sleep(for_ms)
+        self.world.peers.loss = 0.0
+
+    async def _slow_disk(self, machine: Machine, for_ms: float) -> None:
+        machine.flush_ms = 30.0
+        await self.process.sleep(for_ms)
+        machine.flush_ms = self.world.plan.flush_ms

@@ -6,7 +6,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from tests.history import Begun, EndCalled, Ended
-from tests.simulation.actor import Actor, Link
+from tests.simulation.actor import Actor
+from tests.simulation.links import Link
 from tests.simulation.network import Gone
 from tests.simulation.transactions import Failed, Instance
 from wire import group_transactions as messages

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 import broker.node
+import broker.ranges.member
 from broker.topic import Rules
 from storage.layout import LogConfig
 from txn.metastore import Options
@@ -25,9 +26,9 @@ def turned(knobs: Mapping[str, Any]) -> Iterator[None]:
     assert not left, f"knobs that turn nothing: {left}"
     log_config, options = Rules.log_config, broker.node.Options
     Rules.log_config = lambda self, config: replace(log_config(self, config), **of_logs)  # type: ignore[method-assign]
-    broker.node.Options = partial(options, **of_store)  # type: ignore[misc, assignment]
+    broker.node.Options = broker.ranges.member.Options = partial(options, **of_store)  # type: ignore[misc, assignment]
     try:
         yield
     finally:
         Rules.log_config = log_config  # type: ignore[method-assign]
-        broker.node.Options = options  # type: ignore[misc]
+        broker.node.Options = broker.ranges.member.Options = options  # type: ignore[misc]

@@ -31,6 +31,10 @@ class Timer:
     def cancel(self) -> None:
         self.callback = None
 
+    def fire(self) -> None:
+        if self.callback is not None:
+            self.callback(*self.args)
+
 
 class Loop:
     """Runs the callbacks of all processes. Times in ms."""
@@ -63,8 +67,10 @@ class Loop:
         while not until():
             while timers and timers[0][0] <= self.now_ms:
                 timer = heapq.heappop(timers)[3]
-                if timer.callback is not None:
-                    ready.append((timer.process, timer.callback, timer.args))
+                if timer.process.missed is not None:
+                    timer.process.missed.append(timer)
+                elif timer.callback is not None:
+                    ready.append((timer.process, timer.fire, ()))
             count = len(ready)
             if not count:
                 while timers and timers[0][3].callback is None:
@@ -108,6 +114,18 @@ class Process:
         self.failed: Callable[[Exception], None] = self._raise
         self.wall_offset_ms = 0
         """What the wall clock is wrong by."""
+        self.missed: list[Timer] | None = None
+        """While it stands still (SIGSTOP): what has come for it meanwhile."""
+
+    def stand_still(self) -> None:
+        if self.missed is None:
+            self.missed = []
+
+    def go_on(self, first: Callable[[Timer], bool] = lambda _: False) -> None:
+        """It finds all at once that it missed, some of it `first`."""
+        missed, self.missed = self.missed or [], None
+        for timer in sorted(missed, key=first, reverse=True):
+            self.call_soon(timer.fire)
 
     def _unexpected_cut(self) -> None:
         raise AssertionError(f"{self.name} touched a disk that is gone")

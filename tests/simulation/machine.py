@@ -11,6 +11,7 @@ from typing import Any
 from broker.config import BrokerConfig
 from broker.data_folder import ForeignFolder
 from broker.node import Node
+from broker.ranges.node import RangesNode
 from broker.session import Session
 from storage.compaction_rewrite import rewrite
 from storage.format import CorruptLog
@@ -49,6 +50,12 @@ class FaultyDisk(SimDisk):
     """`needs_power_cut`: an error of it has left a broker unable to go on, or the page cache unlike the device."""
 
     needs_power_cut = False
+    has_failed = False
+    """It was told to fail while this process lived."""
+
+    def fail(self, *args: Any, **named: Any) -> None:
+        self.has_failed = True
+        super().fail(*args, **named)
 
     def heal(self) -> bool:
         """No fault waits any more. Whether the machine must be cut from power to be whole again."""
@@ -91,7 +98,7 @@ class Machine:
         self.process.alive = False
         self.disk = FaultyDisk(None, flush_delay_ms=self._flush_delay)
         self.when_down: Callable[[Machine], None] = lambda _: None
-        self.node: Node | None = None
+        self.node: Node | RangesNode | None = None
 
     def _flush_delay(self, path: str) -> float:
         draw = self.random.random
@@ -101,9 +108,6 @@ class Machine:
 
     def _new_uuid(self) -> uuid.UUID:
         return uuid.UUID(int=self.random.getrandbits(128), version=4)
-
-    def _no_session(self, transport: Any) -> Session:
-        raise AssertionError("the broker is down")
 
     def new_session(self, transport: Any) -> Session:
         assert self.node is not None
@@ -127,6 +131,25 @@ class Machine:
         process.failed = self._callback_failed
         self.process = process
         self.disk.scheduler = process
+        try:
+            self._launch(process)
+        except PowerCut:
+            self._died()
+        except (CorruptLog, MetaStoreError, LostCommit, ForeignFolder, KafkaError) as refusal:
+            # A KafkaError: damage that a reader of the start met; `sealog serve` says so.
+            process.alive = False
+            self.refusal = f"{type(refusal).__name__}: {refusal}"
+            raise Refused(self.refusal) from refusal
+        except OSError:
+            # A fault of the disk: the process ends with it, and somebody starts it again.
+            self._failed_start(process)
+        except Exception as error:
+            process.alive = False
+            self.refusal = "".join(traceback.format_exception(error)[-4:])
+            self.on_fault(f"a start failed without a word: {self.refusal}")
+            raise Refused(self.refusal) from error
+
+    def _launch(self, process: Process) -> None:
         node = Node(
             self.disk,
             process,
@@ -136,30 +159,11 @@ class Machine:
             advertised=(self.name, 9092),
             compaction_worker=Worker(self.disk, process, self.random),
         )
-        try:
-            report = node.start(lambda error: self._ready(process, node, error))
-        except PowerCut:
-            self._died()
-            return
-        except (CorruptLog, MetaStoreError, LostCommit, ForeignFolder, KafkaError) as refusal:
-            # A KafkaError: damage that a reader of the start met; `sealog serve` says so.
-            process.alive = False
-            self.refusal = f"{type(refusal).__name__}: {refusal}"
-            raise Refused(self.refusal) from refusal
-        except OSError:
-            # A fault of the disk: the process ends with it, and somebody starts it again.
-            self._failed_start(process)
-            return
-        except Exception as error:
-            process.alive = False
-            self.refusal = "".join(traceback.format_exception(error)[-4:])
-            self.on_fault(f"a start failed without a word: {self.refusal}")
-            raise Refused(self.refusal) from error
-        found = report.transactions
-        if found.resumed:
+        report = node.start(lambda error: self._ready(process, node, error))
+        if report.transactions.resumed:
             self.count("transactions that went on after a start")
 
-    def _ready(self, process: Process, node: Node, error: Exception | None) -> None:
+    def _ready(self, process: Process, node: Node | RangesNode, error: Exception | None) -> None:
         if error is not None:
             self._failed_start(process)
             return
@@ -198,12 +202,15 @@ class Machine:
     def stop(self, stopped: Callable[[Exception | None], None]) -> None:
         """A clean stop. `stopped` is called when the last file is closed."""
         assert self.node is not None
-        self.serving = False
-        self.network.machine_died(self.process)
+        self._close_connections()
         try:
             self.node.stop(stopped)
         except PowerCut:
             self._died()
+
+    def _close_connections(self) -> None:
+        self.serving = False
+        self.network.machine_died(self.process)
 
     def stopped(self, *, reboot: bool) -> None:
         """After a clean stop: the process ends; with `reboot` the machine, too, and what was not flushed is gone."""

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from broker.session import Session
-from tests.simulation.loop import Future, Process
+from tests.simulation.loop import Future, Process, Timer
 from wire import codec, private_api
 from wire.apis import ApiKey
 from wire.building import build_request
@@ -103,6 +103,11 @@ class _Direction:
         if not self.cut:
             self._network.trace(self._name, data)
             self._arrive(data)
+
+
+def is_delivery(timer: Timer) -> bool:
+    """Whether it brings bytes of a client's connection."""
+    return isinstance(getattr(timer.callback, "__self__", None), _Direction)
 
 
 class _ServerSide:

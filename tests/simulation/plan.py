@@ -44,6 +44,8 @@ class Plan:
     faults: tuple[Fault, ...]
     damage: bool = False
     """Bits are flipped at the end in what was flushed long ago."""
+    nodes: int = 1
+    """More than one are a cluster."""
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))
@@ -252,7 +254,7 @@ SCENES = (_shared, _shared, _lists, _loops, _members, _sink, _truncated, _compac
 
 def draw_faults(rng: random.Random, duration_ms: int) -> tuple[Fault, ...]:
     kinds = [rng.choice(FAULT_KINDS) for _ in range(rng.choice((0, 1, 2, 3, 5)))]
-    faults = [Fault(rng.randrange(duration_ms), kind, _fault_arguments(rng, kind)) for kind in kinds]
+    faults = [Fault(rng.randrange(duration_ms), kind, fault_arguments(rng, kind)) for kind in kinds]
     return tuple(sorted(faults, key=lambda fault: fault.at_ms))
 
 
@@ -270,7 +272,7 @@ FAULT_KINDS = (
 )
 
 
-def _fault_arguments(rng: random.Random, kind: str) -> dict[str, Any]:
+def fault_arguments(rng: random.Random, kind: str) -> dict[str, Any]:
     if kind in ("power", "kill"):
         return {"fuse": rng.choice((0, rng.randrange(1, 60), rng.randrange(1, 300)))}
     if kind == "cut_within":

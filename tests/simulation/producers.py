@@ -7,6 +7,7 @@ from typing import Any
 
 from tests.history import PlainAcked, Sent
 from tests.simulation.actor import OK, Actor, batch_of, produce_fields
+from tests.simulation.links import ELSEWHERE
 from tests.simulation.network import Gone
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -117,12 +118,14 @@ class Idempotent(Actor):
     async def _send(self, topic: str, waiting: list[_Batch]) -> list[_Batch] | None:
         """Send all; what is to be sent again. None: this producer id is at its end."""
         try:
-            connection = await self.link.connection()
+            connections = {one.partition: await self.link.to_leader(topic, one.partition) for one in waiting}
         except Gone:
             await self.pause(30)
             return waiting
         futures = [
-            connection.send(ApiKey.PRODUCE, 9, **produce_fields(topic, {batch.partition: batch.data}))
+            connections[batch.partition].send(
+                ApiKey.PRODUCE, 9, **produce_fields(topic, {batch.partition: batch.data})
+            )
             for batch in waiting
         ]
         left: list[_Batch] = []
@@ -130,12 +133,14 @@ class Idempotent(Actor):
         over = False
         for batch, future in zip(waiting, futures, strict=True):
             try:
-                answer = await connection.within(future, 3_000.0)
+                answer = await connections[batch.partition].within(future, 3_000.0)
             except Gone:
                 failed.add(batch.partition)
                 left.append(batch)
                 continue
             over |= self._take(batch, answer.responses[0].partition_responses[0], left, failed)
+        if failed:
+            self.link.forget_leaders()
         return None if over else left
 
     def _take(self, batch: _Batch, part: Any, left: list[_Batch], failed: set[int]) -> bool:
@@ -147,7 +152,7 @@ class Idempotent(Actor):
                 known = code is OK and part.base_offset >= 0
                 self.note(PlainAcked(value, part.base_offset + number if known else None))
             return False
-        if code is ErrorCode.kafka_storage_error or batch.partition in failed:
+        if code is ErrorCode.kafka_storage_error or code in ELSEWHERE or batch.partition in failed:
             failed.add(batch.partition)
             left.append(batch)
             return False

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from tests.history import Read
-from tests.simulation.actor import OK, Actor, Link, decode, fetch_fields
+from tests.simulation.actor import OK, Actor, decode, fetch_fields
+from tests.simulation.links import Link
 from tests.simulation.network import Gone
 from wire.apis import ApiKey
 from wire.errors import ErrorCode, KafkaError

@@ -112,7 +112,8 @@ class _Run:
         )
 
     def _setup(self) -> bool:
-        self.nemesis.start(self.world.machine)
+        for machine in self.world.machines:
+            self.nemesis.start(machine)
         setup = Setup(self.world, "setup", {})
         setup.process.spawn(setup.run())
         return self.world.run_until(lambda: setup.done, max_ms=10_000, what="the topics are not there")
@@ -149,12 +150,15 @@ class _Run:
         first = self._read_all("auditor")
         if first is None:
             return []
-        violations = [str(violation) for violation in check(world.events, markerless=True)]
-        if sealed_files.available():
+        violations = [
+            str(violation) for violation in check(world.events, markerless=True, news_travel=world.is_cluster)
+        ]
+        if sealed_files.available() and not world.is_cluster:
             count, wrong = sealed_files.check_sealed(world.machine.disk, first, CHANGING)
             world.count("sealed segments read as files", count)
             violations += wrong
-        world.machine.die("power")
+        for machine in world.machines:
+            machine.die("power")
         second = self._read_all("auditor-2")
         for before, after in zip(first, second or (), strict=False):
             if before != after and getattr(before, "topic", None) not in CHANGING:

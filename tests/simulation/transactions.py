@@ -6,12 +6,14 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from tests.history import Begun, EndCalled, Ended, Fenced, OffsetsSent, Placed, Sent
-from tests.simulation.actor import OK, Actor, Link, batch_of, produce_fields
+from tests.simulation.actor import OK, Actor, batch_of, produce_fields
 from tests.simulation.network import Gone
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
 RETRIES = 4
+CLUSTER_RETRIES = 30
+"""Enough to outlast an election."""
 AGAIN = (ErrorCode.concurrent_transactions, ErrorCode.coordinator_load_in_progress)
 ABORTABLE = (ErrorCode.transaction_abortable, ErrorCode.invalid_producer_id_mapping)
 """Answers of EndTxn on which librdkafka and Java's client abort; the second in versions that lack the first."""
@@ -36,7 +38,8 @@ class Instance:
         self.number = number
         self.v2 = v2
         self.timeout_ms = timeout_ms
-        self.link = Link(actor)
+        self.link = actor.new_link()
+        self._tries = CLUSTER_RETRIES if actor.world.is_cluster else RETRIES
         self.producer_id = -1
         self.epoch = -1
         self.order = -1
@@ -79,7 +82,7 @@ class Instance:
 
     async def _again(self, key: int, version: int, **fields: Any) -> Any:
         """The same request until it is answered. Raises Gone."""
-        for left in reversed(range(RETRIES)):
+        for left in reversed(range(self._tries)):
             try:
                 return await self.link.ask(key, version, **fields)
             except Gone:
@@ -219,7 +222,7 @@ class Instance:
     async def end_quietly(self, *, commit: bool) -> Any:
         """ "acked", "abortable", "failed" or "unknown"."""
         unanswered = False
-        for _ in range(RETRIES):
+        for _ in range(self._tries):
             try:
                 answer = await self.link.ask(
                     ApiKey.END_TXN,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.history import PlainAcked, Sent
-from tests.simulation.actor import OK, Actor, Link, batch_of, decode, fetch_fields, produce_fields
+from tests.simulation.actor import OK, Actor, batch_of, decode, fetch_fields, produce_fields
 from tests.simulation.final import list_offset
 from tests.simulation.network import Gone
 from wire.apis import ApiKey
@@ -21,8 +21,10 @@ class Watcher(Actor):
         topic = self.options["topic"]
         partition = self.random.randrange(self.world.partitions[topic])
         committed = self.random.random() < 0.7
-        end = (await list_offset(self, topic, partition, committed=committed, at=-1)).offset
-        connection = await self.persist(self.link.connection)
+        end = (
+            await self.persist(lambda: list_offset(self, topic, partition, committed=committed, at=-1))
+        ).offset
+        connection = await self.persist(lambda: self.link.to_leader(topic, partition))
         fields = fetch_fields(
             topic, {partition: end}, committed=committed, max_wait_ms=PATIENCE_MS, max_bytes=1 << 20
         )
@@ -32,7 +34,8 @@ class Watcher(Actor):
         self.note(Sent(self.name, None, topic, partition, value))
         data = batch_of([(None, value.encode())], self.process.now_ms())
         answer = await self.persist(
-            lambda: Link(self).ask(ApiKey.PRODUCE, 9, **produce_fields(topic, {partition: data})), tries=1
+            lambda: self.new_link().ask(ApiKey.PRODUCE, 9, **produce_fields(topic, {partition: data})),
+            tries=1,
         )
         part = answer.responses[0].partition_responses[0]
         assert part.error_code is OK, part

@@ -6,12 +6,15 @@ import hashlib
 import logging
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from tests.history import Event
+from tests.simulation.cluster_machine import ClusterMachine
 from tests.simulation.loop import Loop, Process
 from tests.simulation.machine import Machine
 from tests.simulation.network import Network
+from tests.simulation.peers import Peers
 from tests.simulation.plan import Plan
 
 
@@ -55,14 +58,21 @@ class World:
         """Bits were flipped: a start may refuse what it finds."""
         self.driver = Process(self.loop, "driver")
         self.network = Network(self.driver, f"{plan.seed}/network", plan.latency_ms, self.trace.network)
-        self.machines = [self._machine(number) for number in range(1)]
+        self.machines: list[Machine] = []
+        self.peers = Peers(self.network, self.machines)
+        self.machines += [self._machine(number) for number in range(plan.nodes)]
         self.partitions: dict[str, int] = {}
         """Of the topics that are there, and that the final reads are to read."""
         self.groups: dict[str, dict[tuple[str, int], None]] = {}
         """The groups whose offsets are looked at in the end, and for which partitions."""
 
+    @property
+    def is_cluster(self) -> bool:
+        return self.plan.nodes > 1
+
     def _machine(self, number: int) -> Machine:
-        return Machine(
+        make = partial(ClusterMachine, number, self.peers) if self.is_cluster else Machine
+        return make(
             self.loop,
             self.network,
             f"m{number}",
@@ -86,7 +96,7 @@ class World:
 
     @property
     def machine(self) -> Machine:
-        """The one that a client would be sent to."""
+        """That of a broker alone."""
         return self.machines[0]
 
     def run_until(self, condition: Callable[[], bool], *, max_ms: float, what: str) -> bool:
@@ -123,6 +133,7 @@ LAST_ERROR = _LastError()
 def quiet_logging() -> Any:
     """The broker's warnings are expected here; its errors are kept for the report."""
     log = logging.getLogger("sealog")
+    LAST_ERROR.text = ""
     log.propagate = False
     log.setLevel(logging.ERROR)
     if LAST_ERROR not in log.handlers:
