@@ -43,14 +43,14 @@ class PartitionTransactions:
             self._writers[key[0]] = left
 
     def add_aborted(self, producer_id: int, first: int, last: int) -> None:
+        """Those that it overlaps become one with it: a replica may hear of one transaction batch by batch and as a
+        whole, and every search here needs ranges that follow each other."""
         firsts, lasts = self._aborted.setdefault(producer_id, ([], []))
-        at = bisect_left(firsts, first)
-        if at < len(firsts) and firsts[at] == first:
-            lasts[at] = max(lasts[at], last)
-            return
-        firsts.insert(at, first)
-        lasts.insert(at, last)
-        self.aborted_count += 1
+        begin, end = bisect_left(lasts, first), bisect_right(firsts, last)
+        if begin < end:
+            first, last = min(first, firsts[begin]), max(last, lasts[end - 1])
+        firsts[begin:end], lasts[begin:end] = [first], [last]
+        self.aborted_count += 1 - (end - begin)
 
     def drop_aborted_below(self, offset: int) -> None:
         """Forget ranges that end below the log start: their batches are gone."""

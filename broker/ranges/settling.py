@@ -49,7 +49,8 @@ class Reports:
         wanted = [partitions[index] for index in indexes if index in partitions]
         replica = self._topics.replica_of(group)
         if not wanted or not all(
-            one.log is replica and self._view.leads(one) and self._view.knows_end(one) for one in wanted
+            one.log is replica and self._view.leads(one) and self._view.group_knows_end(group)
+            for one in wanted
         ):
             answer(None)
             return
@@ -173,10 +174,12 @@ class RangesSettlement:
             if partition is None:
                 continue
             limits[partition] = limit, is_all
-            aborted += [
-                Put(keys.aborted(segment, index, first), [last, producer_id])
-                for segment, first, last, producer_id in ranges
-            ]
+            for segment_id, first, last, producer_id in ranges:
+                key = keys.aborted(segment_id, index, first)
+                record = self._store.get(key)
+                # As what is resolved, it only grows: this leader may know less than the one that reported before.
+                if record is None or record.value[0] < last:
+                    aborted.append(Put(key, [last, producer_id]))
             for segment_id, until in resolved:
                 segments.setdefault(segment_id, {})[index] = until
         for segment_id, offsets in segments.items():
