@@ -113,7 +113,7 @@ class ClusterView(Protocol):
         ...
 
     def knows_end(self, partition: Partition) -> bool:
-        """Whether its high watermark, on the node that leads it, is no lower than any leader before has told."""
+        """Whether its high watermark, on the node that leads it, is no lower than any other leader has told."""
         ...
 
     def led_lately(self, partition: Partition) -> bool:

@@ -2,8 +2,9 @@
 
 Guarantees: everything that came in one turn is handed out together, so proposals share appends, appends share flushes,
 and the hard states of all groups share one; `Raft.persisted` is called in order, after both the hard state and the log
-of an output are durable; a proposal is reported once: committed, lost for certain, or in doubt. A failed write or flush
-is final: that group takes part no more. Clock, storage, network and randomness are handed in.
+of an output are durable; a proposal is reported once: committed, lost for certain, or in doubt. A failed read, write or
+flush is final: that group takes part no more, and the others go on. Clock, storage, network and randomness are handed
+in.
 """
 
 from __future__ import annotations
@@ -41,7 +42,8 @@ class Scheduler(Protocol):
 
 
 class GroupLog(LogView, Protocol):
-    """A group's log. Callbacks never come from within the call that handed them in."""
+    """A group's log. Callbacks never come from within the call that handed them in. `entries` raises OSError, also
+    for what is damaged."""
 
     def write(self, truncate_from: int | None, entries: Sequence[Entry]) -> None:
         """Cut off the end, then append. Raises OSError."""
@@ -224,6 +226,15 @@ class Group:
         self.raft.read(done, self._host.now_ms())
         self._host.wake(self)
 
+    @property
+    def has_lease(self) -> bool:
+        """Whether this node leads, hands nothing over, and a majority has promised to elect nobody until now. Cheaper
+        than `read`, and weaker by one case: a hand-over that was given up, and whose word arrives after all."""
+        leadership = self.raft.leadership
+        if leadership is None or leadership.transfer_target is not None:
+            return False
+        return self._host.now_ms() < leadership.lease_until_ms()
+
     def transfer(self, target: int) -> None:
         self._check()
         self.hurry()
@@ -249,12 +260,19 @@ class Group:
         """Hand out, write, apply; the messages are the host's to send."""
         if self.failure is not None:
             return None
-        output = self.raft.take_output()
-        if output.seq:
-            self._persist(output)
-        if output.restore is not None:
-            self._machine.restore(output.restore, self._restored)
-        self._apply(output.commit)
+        output = self.raft.outbox.output
+        try:
+            output = self.raft.take_output()
+            if output.seq:
+                self._persist(output)
+            if output.restore is not None:
+                self._machine.restore(output.restore, self._restored)
+            self._apply(output.commit)
+        except OSError as error:
+            # Nothing more of it happens: what is committed may be what could not be written. Its reads hear of that.
+            self.raft.outbox.output = output
+            self.fail(error)
+            return None
         for ready in output.reads:
             ready.context(None if ready.index is not None else NotLeader(self.raft.leader))
         self._drop_stale()
@@ -282,19 +300,16 @@ class Group:
                 self.raft.persisted(seq, self._host.now_ms())
                 self._host.wake(self)
 
-        try:
-            if output.truncate_from is not None or output.entries:
-                if output.truncate_from is not None:
-                    self._give_up(Lost, output.truncate_from)
-                self._log.write(output.truncate_from, output.entries)
-                write[1] += 1
-                self._log.when_all_durable(durable)
-            if output.hard_state is not None:
-                self._host.hard_states.write(self.number, output.hard_state)
-                write[1] += 1
-                self._host.hard_states.when_all_durable(durable)
-        except OSError as error:
-            self.fail(error)
+        if output.truncate_from is not None or output.entries:
+            if output.truncate_from is not None:
+                self._give_up(Lost, output.truncate_from)
+            self._log.write(output.truncate_from, output.entries)
+            write[1] += 1
+            self._log.when_all_durable(durable)
+        if output.hard_state is not None:
+            self._host.hard_states.write(self.number, output.hard_state)
+            write[1] += 1
+            self._host.hard_states.when_all_durable(durable)
 
     def _give_up(self, error: type[Exception], first: int = 0) -> None:
         while self._proposals and self._proposals[-1][0].last >= first:
@@ -338,6 +353,9 @@ class Group:
         return known() if known is not None else None
 
     def fail(self, error: Exception) -> None:
+        """This node takes no part in it any more; the first reason stands."""
+        if self.failure is not None:
+            return
         self.failure = error
         self._lose_lingering()
         self._give_up(GroupFailed)

@@ -1,7 +1,8 @@
 """Fetch (key 1): answer at once if there is enough to read, else wait for the high watermark or the LSO to move.
 
-Nothing polls: a waiting fetch is woken by its partitions. Sessions (KIP-227) are answered truthfully with session id 0:
-every fetch is a full one, and the next one of a session is refused.
+A waiting fetch is woken by its partitions; only a leader that does not know its end for a moment looks again by time.
+Sessions (KIP-227) are answered truthfully with session id 0: every fetch is a full one, and the next one of a session
+is refused.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
 TOPIC_ID_VERSION = 13
 LATE_MS = 4
 """An empty answer comes this much after `max_wait`: kafka-go cuts its own deadline to whole ms and would reconnect."""
+UNSURE_MS = 5
 FULL_FETCH, BEGIN_SESSION = -1, 0
 _READ_COMMITTED = 1
 
@@ -63,6 +65,7 @@ class _Fetch:
     __slots__ = (
         "_call",
         "_committed",
+        "_is_unsure",
         "_max_bytes",
         "_min_bytes",
         "_next",
@@ -94,6 +97,8 @@ class _Fetch:
         self._timer: Timer | None = None
         self._watched: list[Partition] = []
         self._woken = False
+        self._is_unsure = False
+        """At the last reading some partition's leader did not know its end: that passes, so the answer waits."""
         by_id = call.version >= TOPIC_ID_VERSION
         self._topics: list[tuple[Topic | None, Any]] = [
             (node.topics.get_by_id(wanted.topic_id) if by_id else node.topics.get(wanted.topic), wanted)
@@ -114,6 +119,10 @@ class _Fetch:
 
     def start(self) -> None:
         results, size, final = self._read()
+        if self._is_unsure and self._wait_ms > 0:
+            self._wait_ms -= UNSURE_MS
+            self._node.scheduler.call_later(UNSURE_MS, self.start)
+            return
         if final or size >= self._min_bytes or self._wait_ms <= 0:
             self._answer(results)
             return
@@ -138,7 +147,10 @@ class _Fetch:
             self._stop()
             return
         results, size, final = self._read()
-        if final or size >= self._min_bytes:
+        if self._is_unsure:
+            self._woken = True
+            self._node.scheduler.call_later(UNSURE_MS, self._look_again)
+        elif final or size >= self._min_bytes:
             self._stop()
             self._answer(results)
 
@@ -160,7 +172,7 @@ class _Fetch:
         """(results, bytes of records, whether an error makes it final)."""
         left = self._max_bytes
         size = 0
-        final = False
+        final = self._is_unsure = False
         found: dict[tuple[int, int], FetchPartitionResult] = {}
         unread: list[Wanted] = []
         read: list[Wanted] = []
@@ -210,9 +222,14 @@ class _Fetch:
             partition = self._node.topics.partition(topic, one.partition)
             if self._node.topics.get(partition.topic) is not topic:
                 raise KafkaError(ErrorCode.unknown_topic_or_partition)
-            if not self._rack and not self._view.leads(partition):
+            leads = self._view.leads(partition)
+            if not self._rack and not leads:
                 raise KafkaError(ErrorCode.not_leader_or_follower)
             check_leader_epoch(partition, getattr(one, "current_leader_epoch", -1))
+            if leads and not self._view.knows_end(partition):
+                # Who reads up to the high watermark would stop before what was acknowledged.
+                self._is_unsure = True
+                raise KafkaError(ErrorCode.not_leader_or_follower)
             high_watermark, stable = partition.high_watermark, partition.last_stable_offset
             replica = self._replica_for(partition, one.fetch_offset)
             if one.fetch_offset > partition.end_offset or one.fetch_offset < partition.log_start_offset:

@@ -19,7 +19,7 @@ from broker.call import Call
 from broker.handlers.produce import IMPLICIT_ADD_VERSION, TOPIC_ID_VERSION
 from broker.ranges.asking import Answer, Asking, Words
 from broker.ranges.outcomes import Outcomes, words_of
-from broker.ranges.positions import committed_of, stands_at
+from broker.ranges.positions import committed_of, forget_sequences, stands_at
 from broker.ranges.topics import RangeTopics
 from broker.ranges.view import RangesView
 from storage.replica import RangeReplica
@@ -326,7 +326,7 @@ class Admissions:
         for partition in partitions:
             if terms[partition.index] not in (*lineage, UNKNOWN_TERM) and (aborts or not two_phase):
                 # Batches of it may be missing: after its abort its sequences may go on from anywhere.
-                partition.producers.forget(producer_id)
+                forget_sequences(partition, producer_id, txn_seq)
 
         def say(error: Exception | None = None) -> None:
             if error is not None:
@@ -449,10 +449,14 @@ class Admissions:
                 del self._closed[key]
 
     def _forget(self, words: Words, answer: Answer) -> None:
-        """[producer id]: its sequences begin anew everywhere."""
+        """[producer id, txn_seq, group]: `forget_sequences`, everywhere, once this node knows the end of that range."""
+        producer_id, txn_seq, group = words
+        if not self._view.group_knows_end(group):
+            answer(None)
+            return
         for topic in self._topics:
             for partition in topic.partitions:
-                partition.producers.forget(words[0])
+                forget_sequences(partition, producer_id, txn_seq)
         answer([True])
 
 

@@ -162,7 +162,7 @@ class Controller(StoreServices):
             untraced_fence_term=self.parting.untraced_fence,
         )
         self.coordinator.restore(found.ids.values(), found.groups.values())
-        self.coordinator.ends.forget_producer = self._participants.forget_producer
+        self.coordinator.ends.forget_producer = partial(self._participants.forget_producer, term=self.term)
         self._configure_id_expiry()
         self._go_on(found)
 

@@ -442,7 +442,7 @@ class Hosting:
                 replica.fail(error)
             if hosted.stage is Stage.HERE:
                 hosted.move(Stage.FAILED)
-            if group is not None and group.failure is None:
+            if group is not None:
                 group.fail(error)
 
         one = Restorable(
@@ -474,6 +474,9 @@ class Hosting:
             log.error("%s; this node takes no part in it any more", error.message)
             if hosted.stage is Stage.HERE:
                 hosted.move(Stage.FAILED)
+            if hosted.range is not None and hosted.range.group is not None:
+                # Or its heartbeats would keep the others from electing a leader that can write.
+                self._scheduler.call_soon(hosted.range.group.fail, error)
 
         return RangeHooks(
             allocate_segment_id,

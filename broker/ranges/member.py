@@ -114,7 +114,7 @@ class RangesMember:
             has_nothing=lambda: not self.metadata.replicated.applied_lsn,
             fatal=fatal,
         )
-        self._hard_states = HardStateTable(disk, scheduler, HARD_STATES)
+        self._hard_states = HardStateTable(disk, scheduler, HARD_STATES, on_failed=fatal)
         self.host = Host(
             node_id,
             raft_config,

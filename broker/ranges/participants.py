@@ -103,7 +103,7 @@ class Participants:
                     aborts or not transaction.two_phase
                 ):
                     is_lost = True
-                    self._forget_in_successors(group, transaction.producer_id)
+                    self._forget_in_successors(group, transaction)
                 self._note(transaction, group, written)
             waiting -= 1
             if not waiting:
@@ -118,12 +118,15 @@ class Participants:
         if not groups:
             self._closed(transaction, done, is_lost=commit and is_lost)
 
-    def _forget_in_successors(self, group: int, producer_id: int) -> None:
+    def _forget_in_successors(self, group: int, transaction: Transaction) -> None:
         """As its leader does, where its partitions are others' by now."""
         record = self._topics.ranges.get(group)
         for child, _, _ in record.becomes if record is not None and record.retired else ():
             if child in self._topics.ranges:
-                self._ask("forget", child, lambda: [producer_id], lambda answer: None)
+                self._ask_to_forget(child, transaction.producer_id, transaction.txn_seq)
+
+    def _ask_to_forget(self, group: int, producer_id: int, txn_seq: int) -> None:
+        self._ask("forget", group, lambda: [producer_id, txn_seq, group], lambda answer: None)
 
     def _closed(self, transaction: Transaction, done: Done, *, is_lost: bool) -> None:
         if not is_lost:
@@ -161,11 +164,11 @@ class Participants:
         if transaction.terms:
             self._tell(["decided", *transaction.key, aborted])
 
-    def forget_producer(self, producer_id: int) -> None:
-        """Its sequences begin anew in every partition."""
+    def forget_producer(self, producer_id: int, *, term: int) -> None:
+        """Its sequences begin anew in every partition where it has not written under the coordinator of `term`."""
         for group, record in self._topics.ranges.items():
             if not record.lost:
-                self._ask("forget", group, lambda: [producer_id], lambda answer: None)
+                self._ask_to_forget(group, producer_id, keys.first_seq(term) - 1)
 
     def _forget(self, key: keys.TxnKey) -> None:
         standing = self._standing.pop(key, None)

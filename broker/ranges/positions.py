@@ -62,3 +62,24 @@ def stands_at(log: RangeReplica, partition: Partition, key: keys.TxnKey, term: i
         and batch.term <= term
         and batch.last_offset == last
     )
+
+
+def forget_sequences(partition: Partition, producer_id: int, txn_seq: int) -> None:
+    """Transactions up to `txn_seq` may have lost batches, so their producer may go on from any sequence.
+
+    Not where it has gone on already, as this is asked for by notes that come late or twice: a repeat of what it wrote
+    since would be taken for new. What is not committed yet at a leader that knows its end was written since.
+    """
+    state = partition.producers.states.get(producer_id)
+    if state is None:
+        return
+    *_, last = state.batches[-1]
+    if last >= partition.high_watermark:
+        return
+    try:
+        batch = partition.log.batch_at(partition.index, last)
+    except KafkaError as error:
+        logger.warning("what producer %d wrote last to %s cannot be read: %s", producer_id, partition, error)
+        return
+    if batch is None or batch.txn_seq <= txn_seq:
+        partition.producers.forget(producer_id)

@@ -76,11 +76,17 @@ class RangesView:
         return leads
 
     def knows_end(self, partition: Partition) -> bool:
-        return _knows_end(self._hosted(partition))
+        """Others may have gone on where its lease is over, as after a pause, or where its range has ended."""
+        hosted = self._hosted(partition)
+        led = hosted.range if hosted is not None else None
+        if led is None or led.group is None:
+            return False
+        return led.knows_its_end and led.group.has_lease and not led.replica.is_retired
 
     def group_knows_end(self, group: int) -> bool:
-        """As `knows_end`, of whatever range, also one that others have succeeded."""
-        return _knows_end(self._hosting.hosted.get(group))
+        """Whether this node's term there has a commit; also of a range that others have succeeded."""
+        hosted = self._hosting.hosted.get(group)
+        return hosted is not None and hosted.range is not None and hosted.range.knows_its_end
 
     def is_handed_over(self, partition: Partition) -> bool:
         """Whether writes can go nowhere for a moment, but may go on from here: this node leads the range that ends, or
@@ -322,7 +328,3 @@ class RangesView:
         group = self._metadata()
         nodes = len(group.raft.membership.voters) if group is not None else 1
         return replication_factor(wanted, nodes, self._default_factor)
-
-
-def _knows_end(hosted: Hosted | None) -> bool:
-    return hosted is not None and hosted.range is not None and hosted.range.knows_its_end

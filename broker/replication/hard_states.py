@@ -57,8 +57,19 @@ def _packed(place: _Place) -> bytes:
 class HardStateTable:
     """Raises OSError, `Fatal`. What is `found` after a start is flushed. `is_new`: the file was not there."""
 
-    def __init__(self, disk: Disk, scheduler: Scheduler, path: str, *, readonly: bool = False) -> None:
-        """`readonly`: it is looked at, and must be there."""
+    def __init__(
+        self,
+        disk: Disk,
+        scheduler: Scheduler,
+        path: str,
+        *,
+        readonly: bool = False,
+        on_failed: Callable[[OSError], None] = lambda _: None,
+    ) -> None:
+        """`readonly`: it is looked at, and must be there. `on_failed` once, when a write or flush has: no change raises
+        for that, and none is ever said to be durable from then on."""
+        self._on_failed = on_failed
+        self._failure: OSError | None = None
         self._disk = disk
         self._scheduler = scheduler
         self._readonly = readonly
@@ -175,7 +186,9 @@ class HardStateTable:
         self._put(place)
 
     def flush(self) -> None:
-        """For a table that no group uses; blocks until all of it is durable."""
+        """For a table that no group uses; blocks until all of it is durable. Raises OSError."""
+        if self._failure is not None:
+            raise self._failure
         self._file.flush()
 
     def remove(self, group: int) -> None:
@@ -194,9 +207,20 @@ class HardStateTable:
 
     def _write(self, place: _Place) -> None:
         place.number += 1
-        self._file.pwritev([_packed(place)], place.position + place.number % 2 * SECTOR_BYTES)
         self._lsn += 1
-        self._flusher.wrote(self._lsn)
+        if self._failure is not None:
+            return
+        try:
+            self._file.pwritev([_packed(place)], place.position + place.number % 2 * SECTOR_BYTES)
+        except OSError as error:
+            self._fail(error)
+        else:
+            self._flusher.wrote(self._lsn)
+
+    def _fail(self, error: OSError) -> None:
+        self._failure = error
+        self._on_failed(error)
+        self._scheduler.call_soon(tell_all, self._scheduler, self._flusher.stop(error), error)
 
     def when_all_durable(self, callback: Callable[[Exception | None], None]) -> None:
         self._flusher.when_durable(self._lsn, callback)
@@ -205,8 +229,10 @@ class HardStateTable:
         self._disk.start_flush(self._file, self._flushed)
 
     def _flushed(self, error: OSError | None) -> None:
+        if self._failure is not None:
+            return
         if error is not None:
-            tell_all(self._scheduler, self._flusher.stop(error), error)
+            self._fail(error)
             return
         callbacks = self._flusher.round_done()
         self._flusher.proceed()

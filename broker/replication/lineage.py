@@ -18,7 +18,6 @@ from typing import Final, Protocol
 import msgpack
 
 from raftish.entries import Entry, Kind
-from storage.format import CorruptLog
 
 log = logging.getLogger("sealog")
 
@@ -55,7 +54,7 @@ def of_leader(log_: Log, term: int) -> tuple[int, ...]:
         index -= 1
     try:
         found = log_.entries(index, index, 1 << 10)
-    except (ValueError, OSError, CorruptLog) as error:
+    except (ValueError, OSError) as error:
         log.info("what term %d continues cannot be read: %s", term, error)
         return (term,)
     return (*_marked(found[0]), term)[-MOST_TERMS:]

@@ -46,7 +46,7 @@ class LogLimits:
     """Of what a snapshot covers, for nodes that come back. What is farther behind fetches the snapshot."""
 
 
-class CorruptRaftLog(Exception):
+class CorruptRaftLog(OSError):
     """The log lacks what it had: this node must not take part. Give it an empty folder; it fetches the state."""
 
 

@@ -9,6 +9,7 @@ range's.
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable, Iterable, Sequence
 
 from broker.replication import lineage
@@ -18,6 +19,7 @@ from raftish.entries import Entry, HardState, Kind
 from raftish.host import Done, Group, GroupFailed, Host
 from raftish.membership import Membership
 from raftish.messages import SnapshotRequest
+from storage.format import CorruptLog
 from storage.replica import NotTaken, RangeReplica
 
 Restore = Callable[[SnapshotRequest, Done], None]
@@ -79,10 +81,11 @@ class RangeGroup:
         return self.replica.term_at(index)
 
     def entries(self, first: int, last: int, max_bytes: int) -> Sequence[Entry]:
-        return [
-            Entry(stored.term, stored.index, Kind(stored.kind), stored.payload)
-            for stored in self.replica.entries(first, last, max_bytes)
-        ]
+        try:
+            found = self.replica.entries(first, last, max_bytes)
+        except CorruptLog as damage:
+            raise OSError(errno.EBADMSG, str(damage)) from damage
+        return [Entry(one.term, one.index, Kind(one.kind), one.payload) for one in found]
 
     def write(self, truncate_from: int | None, entries: Sequence[Entry]) -> None:
         self.replica.write(truncate_from, entries)
@@ -97,6 +100,8 @@ class RangeGroup:
 
     def led_by(self, leader: int | None, term: int) -> None:
         self._told_term = term
+        if self.group is not None and isinstance(self.group.failure, OSError):
+            self.replica.fail(self.group.failure)
         if leader == self._node:
             self._term = term
             self.lineage = lineage.of_leader(self, term)
