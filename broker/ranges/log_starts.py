@@ -45,7 +45,8 @@ class _Wish:
 
 
 class LogStarts:
-    """`ask(topic, id, offsets)`: sends a wish to the controller, or loses it."""
+    """`ask(topic, id, offsets)`: sends a wish to the controller, or loses it. `on_moved` when partitions may begin later
+    than they did."""
 
     def __init__(
         self,
@@ -54,7 +55,9 @@ class LogStarts:
         replica_of: Callable[[int], RangeReplica | None],
         front_of: Callable[[int], ReplicaFront | None],
         ask: Callable[[str, bytes, dict[int, int]], None],
+        on_moved: Callable[[], None],
     ) -> None:
+        self._on_moved = on_moved
         self._scheduler = scheduler
         self._topics = topics
         self._replica_of = replica_of
@@ -124,6 +127,7 @@ class LogStarts:
                 served[index].advance_log_start(offset)
             else:
                 log_.advance_log_start(offset)
+        self._on_moved()
         front = self._front_of(group)
         if front is not None:
             dropped = front.drop()

@@ -176,6 +176,7 @@ class RangesMember:
             self.hosting.replica_of,
             self.hosting.front_of,
             lambda *wish: self._wish_log_starts(*wish),
+            lambda: self.transactions.outcomes.resolved_told(),
         )
         self._retention = RangeRetention(
             scheduler,

@@ -154,8 +154,9 @@ class Outcomes:
                 if state in (State.COMMITTED, State.ABORTED):
                     self.decide(keys.parse_txn(event.key), aborted=state is State.ABORTED)
 
-    def resolved_told(self, _: Iterable[Event]) -> None:
-        """A watch of /resolved/: what was found after its header had gone is decided by that alone."""
+    def resolved_told(self, _: Iterable[Event] = ()) -> None:
+        """A watch of /resolved/, and when log starts have moved here: what was found after its header had gone is
+        decided by these alone."""
         self._without &= self._undecided.keys()
         for key in list(self._without):
             if self._outcome(key) is None:
@@ -176,10 +177,12 @@ class Outcomes:
                 self._without_header(key, ended)
 
     def _without_header(self, key: keys.TxnKey, ended: int) -> None:
-        """Its header was settled and collected before this node heard of it, or it never had one."""
+        """Its header was settled and collected before this node heard of it, or it never had one. Of what lies below a
+        log start no record says anything any more."""
+        self._without.add(key)
         writes = self._undecided[key]
         if all(
-            write.first < self.resolved(partition)
+            write.last < partition.log_start_offset or write.first < self.resolved(partition)
             for partition, segments in writes.items()
             for write in segments.values()
         ):

@@ -186,3 +186,13 @@ def test_transactions_that_end_in_the_same_segments_are_aborted_each_under_its_o
     for key, first in ((one, 2), (other, 4), (other, 10), (one, 12)):
         learning.committed(again, batch(first, first, key))
         assert again.transactions.is_aborted(key[0], first)
+
+
+def test_what_is_wholly_below_the_log_start_holds_no_reader_back():
+    """Its header is gone, and so is the record of what was resolved: nothing else would ever decide it."""
+    outcomes = Outcomes(View, lambda key: None)
+    place = Place(0)
+    outcomes.committed(place, batch(2, 5, (4, 0, seq(1))))
+    for place.log_start_offset, stable in ((5, 2), (6, place.end_offset)):
+        outcomes.resolved_told()
+        assert place.last_stable_offset == stable

@@ -24,6 +24,9 @@ class Watcher(Actor):
         end = (
             await self.persist(lambda: list_offset(self, topic, partition, committed=committed, at=-1))
         ).offset
+        writer = self.new_link()
+        if self.world.is_cluster:
+            await self.persist(lambda: writer.to_leader(topic, partition))
         connection = await self.persist(lambda: self.link.to_leader(topic, partition))
         fields = fetch_fields(
             topic, {partition: end}, committed=committed, max_wait_ms=PATIENCE_MS, max_bytes=1 << 20
@@ -34,7 +37,7 @@ class Watcher(Actor):
         self.note(Sent(self.name, None, topic, partition, value))
         data = batch_of([(None, value.encode())], self.process.now_ms())
         answer = await self.persist(
-            lambda: self.new_link().ask(ApiKey.PRODUCE, 9, **produce_fields(topic, {partition: data})),
+            lambda: writer.ask(ApiKey.PRODUCE, 9, **produce_fields(topic, {partition: data})),
             tries=1,
         )
         part = answer.responses[0].partition_responses[0]
