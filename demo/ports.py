@@ -1,7 +1,7 @@
 """Ports on 127.0.0.1 for servers that are ended and started again at the same place.
 
 They lie below those that the kernel gives to outgoing connections: one of these could take the port of a server that is
-down for a moment.
+down for a moment. Nor can another process that asks here: each has blocks of its own, of which it holds the first port.
 """
 
 from __future__ import annotations
@@ -15,26 +15,40 @@ LOWEST: Final = 20_000
 EPHEMERAL_RANGE: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
 USUAL_EPHEMERAL: Final = 32_768
 TRIES: Final = 1_000
+BLOCK: Final = 32
 
-_given: set[int] = set()
+_held: list[socket.socket] = []
+_left: list[int] = []
 _random = random.Random()  # not the one that a program may have seeded: two would look for the same ports
 
 
 def free_port() -> int:
-    """A port, of TCP and UDP, that was free a moment ago, and that this process has not been given before.
+    """A port, of TCP and UDP, that was free a moment ago, and that no living process has been given before.
 
     Raises:
         OSError: none was found.
     """
-    low, high = LOWEST, _lowest_ephemeral()
-    if high <= low:
-        high = USUAL_EPHEMERAL  # all of them are given to connections here
     for _ in range(TRIES):
-        port = _random.randrange(low, high)
-        if port not in _given and _is_free(port):
-            _given.add(port)
+        if not _left:
+            _try_a_block()
+        elif _is_free(port := _left.pop()):
             return port
-    raise OSError(f"no free port found between {low} and {high}")
+    raise OSError(f"no free port found from {LOWEST} on")
+
+
+def _try_a_block() -> None:
+    high = _lowest_ephemeral()
+    if high <= LOWEST + BLOCK:
+        high = USUAL_EPHEMERAL  # all of them are given to connections here
+    first = _random.randrange(LOWEST, high - BLOCK, BLOCK)
+    holder = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    try:
+        holder.bind(("127.0.0.1", first))
+    except OSError:
+        holder.close()
+    else:
+        _held.append(holder)
+        _left.extend(range(first + 1, first + BLOCK))
 
 
 def _lowest_ephemeral() -> int:
