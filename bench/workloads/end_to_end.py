@@ -5,13 +5,14 @@ from __future__ import annotations
 from bench.load import JavaLoad
 from bench.report import Result, Table, Target
 from bench.setting import KAFKA, SEALOG, Samples, Setting, alternate, ratio
+from bench.workloads.turns import warm_up
 
-TINY = {"turns": 3, "warmup": 1, "rounds": 1}
-QUICK = {"turns": 200, "warmup": 100, "rounds": 2}
-FULL = {"turns": 1_000, "warmup": 300, "rounds": 5}
+TINY = {"turns": 3, "warmup": 1, "warmup_s": 0.1, "rounds": 1}
+QUICK = {"turns": 200, "warmup": 100, "warmup_s": 8.0, "rounds": 2}
+FULL = {"turns": 1_000, "warmup": 300, "warmup_s": 30.0, "rounds": 5}
 
 
-def run(setting: Setting, *, turns: int, warmup: int, rounds: int) -> Result:
+def run(setting: Setting, *, turns: int, warmup: int, warmup_s: float, rounds: int) -> Result:
     result = Result(
         "end-to-end",
         "4. From commit to consumer",
@@ -22,6 +23,7 @@ def run(setting: Setting, *, turns: int, warmup: int, rounds: int) -> Result:
         setting.say("end to end")
         for system in systems.values():
             load.ask("topic", system, topic="end-to-end", partitions=1)
+            warm_up(load, system, "end-to-end", 1, warmup_s)
 
         def one(name: str) -> list[float]:
             topic = f"end-to-end-{next(numbers)}"

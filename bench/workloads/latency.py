@@ -8,12 +8,14 @@ from bench.setting import KAFKA, KAFKA_FLUSH, SEALOG, Samples, Setting, ratio
 from bench.workloads.turns import PLAIN, TXN, measure
 
 DELAY_MS = 5.0
-TINY = {"widths": (1, 2), "turns": 3, "warmup": 1, "rounds": 1}
-QUICK = {"widths": (1, 10, 50), "turns": 60, "warmup": 30, "rounds": 2}
-FULL = {"widths": (1, 10, 50), "turns": 300, "warmup": 150, "rounds": 5}
+TINY = {"widths": (1, 2), "turns": 3, "warmup": 1, "warmup_s": 0.1, "rounds": 1}
+QUICK = {"widths": (1, 10, 50), "turns": 60, "warmup": 30, "warmup_s": 8.0, "rounds": 2}
+FULL = {"widths": (1, 10, 50), "turns": 300, "warmup": 150, "warmup_s": 30.0, "rounds": 5}
 
 
-def run(setting: Setting, *, widths: tuple[int, ...], turns: int, warmup: int, rounds: int) -> Result:
+def run(
+    setting: Setting, *, widths: tuple[int, ...], turns: int, warmup: int, warmup_s: float, rounds: int
+) -> Result:
     result = Result(
         "latency",
         "1. Latency of a transaction",
@@ -27,7 +29,9 @@ def run(setting: Setting, *, widths: tuple[int, ...], turns: int, warmup: int, r
         with JavaLoad() as load, setting.running(flush_delay_ms=delay_ms) as systems:
             for width in widths:
                 setting.say(f"latency: {width} partitions, {title}")
-                found = measure(load, systems, width, turns=turns, warmup=warmup, rounds=rounds)
+                found = measure(
+                    load, systems, width, turns=turns, warmup=warmup, warmup_s=warmup_s, rounds=rounds
+                )
                 for name in systems:
                     txn[name, width] = one = found[name, TXN]
                     table.rows.append(

@@ -8,12 +8,14 @@ from bench.setting import SEALOG, Setting, ratio
 from bench.workloads.turns import COMMIT, PLAIN, TXN, measure
 
 DELAY_MS = 5.0
-TINY = {"widths": (1,), "turns": 3, "warmup": 1, "rounds": 1}
-QUICK = {"widths": (1, 10), "turns": 60, "warmup": 30, "rounds": 2}
-FULL = {"widths": (1, 10, 50), "turns": 300, "warmup": 150, "rounds": 5}
+TINY = {"widths": (1,), "turns": 3, "warmup": 1, "warmup_s": 0.1, "rounds": 1}
+QUICK = {"widths": (1, 10), "turns": 60, "warmup": 30, "warmup_s": 8.0, "rounds": 2}
+FULL = {"widths": (1, 10, 50), "turns": 300, "warmup": 150, "warmup_s": 30.0, "rounds": 5}
 
 
-def run(setting: Setting, *, widths: tuple[int, ...], turns: int, warmup: int, rounds: int) -> Result:
+def run(
+    setting: Setting, *, widths: tuple[int, ...], turns: int, warmup: int, warmup_s: float, rounds: int
+) -> Result:
     result = Result(
         "price",
         "2. The price of a transaction",
@@ -35,6 +37,7 @@ def run(setting: Setting, *, widths: tuple[int, ...], turns: int, warmup: int, r
                     width,
                     turns=turns,
                     warmup=warmup,
+                    warmup_s=warmup_s,
                     rounds=rounds,
                     modes=(PLAIN, TXN, COMMIT),
                 )
