@@ -151,7 +151,7 @@ def _may_go_on(
 
 def _aborted(found: TakenOver, transaction: Transaction, held: TransactionalId | None) -> None:
     transaction.move(State.ABORTED)
-    transaction.terms = {(UNKNOWN_RANGE, *at): UNKNOWN_TERM for at in transaction.partitions}
+    transaction.terms = {(UNKNOWN_RANGE, *at): UNKNOWN_TERM for at in sorted(transaction.partitions)}
     found.aborted.append(transaction)
     if held is not None and (held.producer_id, held.epoch) == transaction.key[:2]:
         held.lost = True

@@ -86,7 +86,7 @@ class RangesNode:
         self._is_current = is_current
         self._cluster_id = cluster_id
         self._most_asked = 1000
-        self._asked: set[Call] = set()
+        self._asked: list[Call] = []
         """Calls that the controller here has not answered yet, and some that it has."""
         self._of_data: dict[int, Handler] = {key: HANDLERS[key] for key in OF_DATA} | {
             ApiKey.PRODUCE: self._produce
@@ -113,7 +113,7 @@ class RangesNode:
     def serve_as(self, controller: Controller | None) -> None:
         """From now on; None: another node leads the metadata. What waits for the one of before is cut off."""
         self.controller = controller
-        asked, self._asked = self._asked, set()
+        asked, self._asked = self._asked, []
         for call in asked:
             if not call.answered and not call.abandoned:
                 call.disconnect("another node leads the metadata now")
@@ -137,9 +137,9 @@ class RangesNode:
 
     def _remember(self, call: Call) -> None:
         if len(self._asked) >= self._most_asked:
-            self._asked = {one for one in self._asked if not (one.answered or one.abandoned)}
+            self._asked = [one for one in self._asked if not (one.answered or one.abandoned)]
             self._most_asked = max(1000, 2 * len(self._asked))
-        self._asked.add(call)
+        self._asked.append(call)
 
     # A start.
 

@@ -15,7 +15,7 @@ from broker.replication.metadata_group import METADATA_GROUP
 from raftish.messages import AppendRequest, Note
 from tests.cluster.planted import must_be_found
 from tests.cluster.sim_link import nothing_is_lost
-from tests.cluster.sim_ranges import SimRanges
+from tests.cluster.sim_ranges import Operator, SimRanges
 from tests.cluster.sim_transactors import (
     ABORT_AFTER,
     PARTITIONS,
@@ -25,6 +25,7 @@ from tests.cluster.sim_transactors import (
     all_seen,
     check,
     headers,
+    judge,
     led_elsewhere,
     live_through_faults,
 )
@@ -59,6 +60,24 @@ def test_a_transaction_over_three_leaders_commits_and_aborts(protocol):
     # Settled: nothing of them is left but what is aborted.
     cluster.run_until(lambda: not headers(cluster))
     check([transactor], all_seen(cluster))
+
+
+def test_one_node_is_a_cluster_of_groups_of_one_and_others_can_join_it():
+    cluster = SimRanges(20, nodes=1)
+    cluster.create_topic("t", 6, factor=1)
+    transactor = Transactor(cluster, "x", "t", PARTITIONS, 2)
+    for commit in (True, False, True):
+        transactor.run(commit)
+    judge(cluster, [transactor])
+    operator = Operator(cluster)
+    for node in (1, 2):
+        cluster.come(node, (0,))
+        operator.wants("add", node)
+    operator.finish()
+    list(transactor.begin())
+    transactor.run(True)
+    assert len(transactor.committed) == 3
+    judge(cluster, [transactor])
 
 
 def over_a_change_of_leaders(protocol):

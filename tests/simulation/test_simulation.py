@@ -123,9 +123,10 @@ def test_one_seed_is_one_run(seed: int) -> None:
 
 def test_the_order_of_sets_does_not_matter() -> None:
     script = (
-        "from tests.simulation.plan import draw_plan\n"
+        "from tests.simulation.cluster_plan import draw_for\n"
         "from tests.simulation.simulation import simulate\n"
-        "print([simulate(draw_plan(seed)).trace for seed in range(24)])"
+        "print([simulate(draw_for(seed, 1)).trace for seed in range(24)])\n"
+        "print([simulate(draw_for(seed, 3)).trace for seed in (14, 44, 64, 65, 80, 91)])"
     )
     traces = {
         subprocess.run(

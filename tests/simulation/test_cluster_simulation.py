@@ -1,0 +1,58 @@
+"""Whole clusters of three and five nodes with all clients of the simulation, before the judge of histories.
+
+More seeds: `./run simulate --nodes 3 --seeds 10000 --jobs 2`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from tests.cluster import txn_mutants
+from tests.simulation.__main__ import command
+from tests.simulation.cluster_plan import CLUSTER_FAULT_KINDS, draw_for
+from tests.simulation.plan import Plan
+from tests.simulation.simulation import simulate
+
+AT_ONCE = 50
+HAPPENS = (
+    *(f"fault: {kind}" for kind in CLUSTER_FAULT_KINDS),
+    "transactions committed",
+    "transactions aborted",
+    "commits refused",
+    "requests sent elsewhere",
+    "layout changes",
+    "records read",
+    "zombies",
+)
+
+
+@pytest.mark.parametrize(("nodes", "first"), [(3, 0), (3, 50), (3, 100), (5, 150)])
+def test_no_seed_finds_anything(nodes: int, first: int) -> None:
+    total: Counter[str] = Counter()
+    for seed in range(first, first + AT_ONCE):
+        result = simulate(draw_for(seed, nodes))
+        assert not result.failed, "\n".join([command(seed, nodes, None), *result.violations[:10]])
+        total.update(result.stats)
+    assert not [what for what in HAPPENS if not total[what]]
+
+
+@pytest.mark.parametrize(
+    "mutant",
+    [
+        txn_mutants.a_new_coordinator_aborts_what_is_preparing,
+        txn_mutants.shows_what_is_undecided,
+        txn_mutants.forgets_what_was_aborted_at_a_start,
+        txn_mutants.resolves_without_the_aborted_ranges,
+    ],
+)
+def test_a_planted_fault_is_found(mutant) -> None:
+    """In seeds that find nothing without it."""
+    with mutant():
+        assert any(simulate(draw_for(seed, 3)).failed for seed in range(3 * AT_ONCE))
+
+
+def test_one_seed_is_one_run_also_from_its_file() -> None:
+    plan = draw_for(9, 5)
+    assert simulate(plan).trace == simulate(Plan.from_json(plan.to_json())).trace
