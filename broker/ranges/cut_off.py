@@ -62,8 +62,8 @@ class CutOff:
         if node not in self.nodes and kind == "of" and self._recoveries & set(rest[0]):
             self._heard_of.add(node)
         elif kind == "here" and (leads or node in self.nodes):
-            host, port, rack, _ = rest
-            neighbours.heard_here(node, Broker(node, host, port, rack), leads=False)
+            host, port, rack, *_ = rest
+            neighbours.heard_here(node, Broker(node, host, port, rack), leads=False, serves=False)
             neighbours.strangers.add(node)
             neighbours.say(node, ["gone", FOR_EVER])
         return False

@@ -250,6 +250,11 @@ class Hosting:
 
     # Opening.
 
+    @property
+    def has_opened_all(self) -> bool:
+        """Whether no range waits for its turn."""
+        return not self._queue
+
     def _wake(self) -> None:
         if self._queue and not self._turn_due:
             self._turn_due = True

@@ -45,8 +45,8 @@ class _Wish:
 
 
 class LogStarts:
-    """`ask(topic, id, offsets)`: sends a wish to the controller, or loses it. `on_moved` when partitions may begin later
-    than they did."""
+    """`ask(topic, id, offsets)`: sends a wish to the controller, or loses it. `on_moved` when partitions may begin
+    later than they did."""
 
     def __init__(
         self,

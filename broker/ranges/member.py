@@ -267,7 +267,7 @@ class RangesMember:
             self._cluster_id,
             self.log_starts,
             self.transactions.admissions,
-            is_current=lambda: self._currency is not None and self._currency.is_current,
+            is_current=self._is_current,
         )
         self._currency: Currency | None = None
         self._records = RecordWatch(
@@ -441,8 +441,10 @@ class RangesMember:
     def _noted(self, peer: int, note: Sequence[Any]) -> None:
         kind, *rest = note
         if kind == "here":
-            host, port, rack, leads = rest
-            self._neighbours.heard_here(peer, Broker(peer, host, port, rack), leads=leads)
+            host, port, rack, leads, serves = rest
+            self._neighbours.heard_here(peer, Broker(peer, host, port, rack), leads=leads, serves=serves)
+        elif kind == "stops":
+            self._neighbours.stopped.add(peer)
         elif kind == "founding":
             self._arrival.heard_founding(peer, *rest)
         elif kind in ("new", "met", "places"):
@@ -499,7 +501,12 @@ class RangesMember:
             words.append(["of", recoveries.value])
         host, port = self.advertised
         if port and not self._arrival.is_coming:
-            words.append(["here", host, port, self._config.broker_rack or None, self._leads_metadata()])
+            serves = self._is_current() and self.hosting.has_opened_all and not self._is_stopping
+            words.append(
+                ["here", host, port, self._config.broker_rack or None, self._leads_metadata(), serves]
+            )
+        if self._is_stopping:
+            words.append(["stops"])
         if self._turns % LEADS_AGAIN_TURNS == 0:
             words.append(self.leaderships.words())
             if self._leads_metadata():
@@ -508,6 +515,9 @@ class RangesMember:
             # What is applied by now is told in a later turn: no record may be missed because its news is under way.
             self._scheduler.call_soon(self.hosting.viewed, self.metadata.replicated.applied_lsn)
         return words
+
+    def _is_current(self) -> bool:
+        return self._currency is not None and self._currency.is_current
 
     def _is_alone(self) -> bool:
         """Nobody may have heard yet that this cluster has begun."""
@@ -530,8 +540,8 @@ class RangesMember:
     # For those who serve clients.
 
     def here(self) -> set[int]:
-        """Those that were heard lately, and this one."""
-        return {self.node_id, *self._neighbours.here()}
+        """Those that were heard lately and have not stopped, and this one."""
+        return {self.node_id, *self._neighbours.here()} - self._neighbours.stopped
 
     def brokers(self) -> list[Broker]:
         """The members that are named to clients, and this one. Whom a node that has just started did not hear yet is
@@ -572,6 +582,7 @@ class RangesMember:
     def hand_all_over(self, done: Callable[[], None]) -> None:
         """Other nodes lead: nobody waits for an election, transactions go on. This one leads nothing again."""
         self._is_stopping = True
+        self._neighbours.turn()
         for group in self.host.groups.values():
             group.raft.may_stand = False
         self.leaderships.hand_all_over(done)

@@ -59,6 +59,8 @@ class Neighbours:
         """Nodes that are to come, or have gone, with which the leader speaks all the same: HOST:PORT."""
         self.strangers: set[int] = set()
         """Nodes that are out and are spoken with, by whoever hears them, where it is known how to reach them."""
+        self.stopped: set[int] = set()
+        """Nodes that said that they stop, and not yet that they serve again: away, however lately they were heard."""
         self.hints: Mapping[int, str] = {}
         """From a log that is not applied yet: without them nobody might be found with whom to go on."""
         self._node_id = node_id
@@ -111,7 +113,9 @@ class Neighbours:
 
     # Hearing.
 
-    def heard_here(self, node: int, broker: Broker, *, leads: bool) -> None:
+    def heard_here(self, node: int, broker: Broker, *, leads: bool, serves: bool) -> None:
+        if serves:
+            self.stopped.discard(node)
         self._here[node] = (broker, self._scheduler.monotonic_ms(), leads)
         self._empty.pop(node, None)
 

@@ -138,3 +138,16 @@ def test_a_report_of_a_leader_that_knows_less_takes_nothing_from_an_aborted_rang
         controller._settlement._told(scene.group, 0, [report])
     assert controller.store.get(keys.resolved(segment)).value == {scene.place: 20}
     assert list(controller.store.get(keys.aborted(segment, scene.place, 11)).value) == [19, 7]
+
+
+def test_a_node_that_stops_is_away_at_once_and_until_it_serves_again(scene):
+    """Or it would be handed leaderships, and a rolling restart would go on to the next node without it."""
+    cluster = scene.cluster
+    view = cluster.controller().view
+    cluster.stop(scene.leader)
+    cluster.run_until(lambda: not cluster.stopping)
+    assert list(view.away()) == [scene.leader]
+    assert scene.leader in [one.id for one in view.brokers()]
+    cluster.start_stopped()
+    cluster.run_until(lambda: not view.away())
+    assert len(cluster.members[scene.leader].hosting.here()) == 3

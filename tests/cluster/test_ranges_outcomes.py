@@ -193,6 +193,7 @@ def test_what_is_wholly_below_the_log_start_holds_no_reader_back():
     outcomes = Outcomes(View, lambda key: None)
     place = Place(0)
     outcomes.committed(place, batch(2, 5, (4, 0, seq(1))))
-    for place.log_start_offset, stable in ((5, 2), (6, place.end_offset)):
+    for start, stable in ((5, 2), (6, place.end_offset)):
+        place.log_start_offset = start
         outcomes.resolved_told()
         assert place.last_stable_offset == stable
