@@ -7,6 +7,7 @@ itself but where entries it covers are cut off, so that it never speaks of more 
 
 from __future__ import annotations
 
+import contextlib
 from struct import Struct
 from typing import Final
 
@@ -36,10 +37,11 @@ class DurableMark:
         self._noted_ms = 0
 
     def durable(self, index: int, now_ms: int) -> None:
-        """So far it is on the device. Noted now and then."""
+        """So far it is on the device. Noted now and then, and without complaint: an older note is as true."""
         if index > self.index and now_ms - self._noted_ms >= _EVERY_MS:
             self._noted_ms = now_ms
-            self._write(index)
+            with contextlib.suppress(OSError):
+                self._write(index)
 
     def lower(self, index: int) -> None:
         """What comes after is about to be cut off; blocks until the note of it is durable."""

@@ -38,6 +38,9 @@ class View:
     def leads(self, partition):
         return self.leader == self.node_id
 
+    def knows_end(self, partition):
+        return True
+
     def led_lately(self, partition):
         return self.is_new
 

@@ -207,3 +207,12 @@ def test_what_is_cut_off_was_never_noted():
         rig.log.restart_at(2, 1)
         rig.power_cut(seed)
         assert rig.log.last_index == 2
+
+
+def test_a_flush_ends_though_the_note_of_it_cannot_be_written():
+    rig = Rig()
+    rig.disk.fail("write", MARK)
+    rig.log.write(None, [entry(1, 1)])
+    rig.flush()
+    rig.power_cut(0, keep="none")
+    assert rig.all() == [entry(1, 1)]
