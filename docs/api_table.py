@@ -25,7 +25,7 @@ NOTES = {
     "DeleteGroups": "with the group's offsets",
     "IncrementalAlterConfigs": "topics and the broker",
     "OffsetDelete": "topics that no member of the group reads",
-    "DescribeCluster": "one broker, its own controller",
+    "DescribeCluster": "a broker alone is its own controller",
     "DescribeProducers": "coordinator epoch -1: there are no markers",
     "DescribeTransactions": "partitions of the open transaction; no topic of group offsets",
     "ListTransactions": "the filter by duration gives running transactions alone",
