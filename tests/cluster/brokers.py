@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import glob
 import os
 import re
 import subprocess
 import sys
 import time
 from collections.abc import Iterable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Self
 
@@ -69,9 +71,12 @@ class Brokers:
     def __enter__(self) -> Self:
         if self.config:
             (self.folder / "config.toml").write_text(self.config)
-        for node in self.nodes:
-            self.launch(node)
-        self.leader()
+        with ExitStack() as failed:
+            failed.push(self)
+            for node in self.nodes:
+                self.launch(node)
+            self.leader()
+            failed.pop_all()
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -92,6 +97,11 @@ class Brokers:
     def ended(self, node: int) -> int:
         """Wait until it ends by itself; its exit code."""
         return self.processes.pop(node).wait(TIMEOUT_S)
+
+    def range_files(self, node: int, pattern: str = "*.seg") -> list[Path]:
+        """Of a node that may be at work: `Path.glob` would raise where a range's folder goes meanwhile."""
+        ranges = self.folder / str(node) / "ranges"
+        return [ranges / name for name in glob.glob(f"*/{pattern}", root_dir=ranges)]
 
     def log(self, node: int) -> str:
         path = self.folder / f"{node}.log"

@@ -12,7 +12,7 @@ from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from broker.cli import main
-from storage.format import HEADER_BLOCK_BYTES, decode_header_block
+from storage.format import HEADER_BLOCK_BYTES, CorruptLog, decode_header_block
 from tests.cluster.brokers import Brokers
 from tests.cluster.test_ranges_reshape_processes import asked
 from tests.cluster.test_ranges_retention_processes import PATIENCE_S, wait_until
@@ -97,8 +97,7 @@ def expected(table):
 
 
 def generations(brokers, node):
-    folder = brokers.folder / str(node) / "ranges"
-    return sum(path.name.count(".") == 2 for path in folder.glob("*/*.seg"))
+    return sum(path.name.count(".") == 2 for path in brokers.range_files(node))
 
 
 def through_compaction(folder):
@@ -157,11 +156,13 @@ def rewritten_before(brokers, node, *, or_looked_at=False):
     """The ranges in which compaction has made files of what came before them; or has seen that there is none to make,
     as they came from another node."""
     found = set()
-    for folder in (brokers.folder / str(node) / "ranges").iterdir():
-        data = folder / "compacted"
-        # After the CRC; changed as one, by its name.
-        names = msgpack.unpackb(data.read_bytes()[4:]) if data.exists() else []
-        group = int(folder.name)
+    for path in brokers.range_files(node, "compacted"):
+        try:
+            # After the CRC; changed as one, by its name.
+            names = msgpack.unpackb(path.read_bytes()[4:])
+        except FileNotFoundError:
+            continue  # its range has gone meanwhile
+        group = int(path.parent.name)
         for number, generation, cleaned_ms, _, _, listed in names:
             is_done = cleaned_ms is not None if or_looked_at else generation > listed
             if number >> 32 != group and is_done:
@@ -172,11 +173,10 @@ def rewritten_before(brokers, node, *, or_looked_at=False):
 def joined(brokers, node):
     """How many files were made of several segments."""
     count = 0
-    for path in (brokers.folder / str(node) / "ranges").glob("*/*.seg"):
-        # The nodes are at work: a file may be gone, or reserved and without its header block.
-        with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
-            block = file.read(HEADER_BLOCK_BYTES)
-            count += bool(block.strip(b"\0")) and len(decode_header_block(block, path.name).ids) > 1
+    for path in brokers.range_files(node):
+        # The nodes are at work: a file may be gone, or its header block not whole yet. `are_well` looks for damage.
+        with contextlib.suppress(FileNotFoundError, CorruptLog), path.open("rb") as file:
+            count += len(decode_header_block(file.read(HEADER_BLOCK_BYTES), path.name).ids) > 1
     return count
 
 

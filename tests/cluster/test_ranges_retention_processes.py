@@ -87,11 +87,7 @@ def check_all(brokers, acked):
 
 def segments(brokers, node):
     """(range, segment) of all that a node has."""
-    return {
-        (folder.name, path.name)
-        for folder in (brokers.folder / str(node) / "ranges").iterdir()
-        for path in folder.glob("*.seg")
-    }
+    return {(path.parent.name, path.name) for path in brokers.range_files(node)}
 
 
 def through_retention(folder):
