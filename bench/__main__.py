@@ -92,7 +92,7 @@ def compare(
     failed = []
     with tempfile.TemporaryDirectory(prefix="sealog-bench-", dir=data) as place:
         where = machine.describe(Path(place))
-        where |= {name: SYSTEMS[name] for name in systems}
+        where |= {f"durability of {name}": SYSTEMS[name] for name in systems}
         for name in names:
             try:
                 with tempfile.TemporaryDirectory(dir=place) as folder:
