@@ -13,7 +13,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Self
 
+from broker.client import ClusterClient
 from tests.support.broker_process import CHECKOUT, answers_api_versions, free_port
+from wire.errors import KafkaError
 
 TIMEOUT_S = 60.0
 
@@ -116,14 +118,23 @@ class Brokers:
         while True:
             epochs = {node: self.epoch(node) for node in self.processes}
             best = max(epochs, key=lambda node: epochs[node])
-            if epochs[best] > after and all(
-                answers_api_versions(self.ports[node]) for node in self.processes
-            ):
+            if epochs[best] > after and all(map(self._reaches_a_controller, self.processes)):
                 return best
             for node, process in self.processes.items():
                 assert process.poll() is None, f"node {node} has ended:\n{self.log(node)}"
             assert time.monotonic() < deadline, f"no leader:\n{self.logs()}"
             time.sleep(0.05)
+
+    def _reaches_a_controller(self, node: int) -> bool:
+        """Logs speak of former lives, too, and for an election timeout nodes believe in one that was killed."""
+        if not answers_api_versions(self.ports[node]):
+            return False
+        try:
+            with ClusterClient(f"127.0.0.1:{self.ports[node]}", timeout_s=10) as client:
+                client.status()
+        except (OSError, KafkaError):
+            return False
+        return True
 
     def epoch(self, node: int) -> int:
         """The last one in which it said that it leads."""

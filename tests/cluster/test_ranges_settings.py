@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from confluent_kafka import KafkaException
 from confluent_kafka.admin import (
     AdminClient,
     AlterConfigOpType,
@@ -194,11 +195,19 @@ def setting(admin, broker, name):
     return (found[name].value, ConfigSource(found[name].source)) if name in found else None
 
 
+def named_by(admin):
+    """How many nodes; none while its node knows no controller, and cuts it off."""
+    try:
+        return len(admin.list_topics(timeout=PATIENCE_S).brokers)
+    except KafkaException:
+        return 0
+
+
 def admin_of(brokers):
     """Once all name all: a node that has just started names those that it heard, and librdkafka forgets the others."""
     for address in brokers.bootstrap.split(","):
         alone = AdminClient({"bootstrap.servers": address})
-        wait_until(lambda one=alone: len(one.list_topics().brokers) == 3, "not every node is named")
+        wait_until(lambda one=alone: named_by(one) == 3, "not every node is named")
     return AdminClient({"bootstrap.servers": brokers.bootstrap})
 
 
