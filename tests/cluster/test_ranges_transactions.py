@@ -62,6 +62,26 @@ def test_a_transaction_over_three_leaders_commits_and_aborts(protocol):
     check([transactor], all_seen(cluster))
 
 
+@pytest.mark.parametrize("flush_ms", [40.0, 80.0])
+def test_a_transaction_over_three_leaders_waits_for_one_flush(flush_ms):
+    """In virtual time; transactions v2, from the second one on (design, C4)."""
+    cluster = SimRanges(20)
+    cluster.create_topic("t", 3)
+    cluster.whole()
+    leaders = [cluster.leader("t", partition)[0] for partition in range(3)]
+    assert sorted(leaders) == [0, 1, 2]
+    transactor = Transactor(cluster, "x", "t", [0, 1, 2], 2)
+    transactor.run(True)
+    cluster.advance(1000)
+    for disk in cluster.disks.values():
+        disk.flush_delay_ms = flush_ms
+    began_ms = cluster.scheduler.now_ms()
+    for partition, leader in enumerate(leaders):
+        assert transactor.produce(partition, [b"v"], node=leader) is ErrorCode.none
+    list(transactor.end(True))
+    assert flush_ms <= cluster.scheduler.now_ms() - began_ms < 1.5 * flush_ms
+
+
 def test_one_node_is_a_cluster_of_groups_of_one_and_others_can_join_it():
     cluster = SimRanges(20, nodes=1)
     cluster.create_topic("t", 6, factor=1)
