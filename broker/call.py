@@ -10,7 +10,8 @@ from typing_extensions import Buffer
 from broker.read_ahead import ReadAhead
 from wire import codec
 
-Deliver = Callable[[Sequence[Buffer] | None], None]
+Deliver = Callable[["Call", Sequence[Buffer] | None], None]
+"""Is handed the call, so that it need not hold it: that would be a cycle of garbage for each request."""
 
 
 class Call:
@@ -76,8 +77,9 @@ class Call:
         """Go on with `step`, in another turn."""
         self.is_held = False
         self.next_step = step
-        if self.on_release is not None:
-            self.on_release()
+        released, self.on_release = self.on_release, None
+        if released is not None:
+            released()
 
     def build(self, name: str, /, **fields: Any) -> Any:
         """An entity nested in this call's response, in its version."""
@@ -89,9 +91,9 @@ class Call:
     def answer_raw(self, buffers: Sequence[Buffer]) -> None:
         assert not self.answered, f"second answer to a request of API {self.api_key}"
         self.answered = True
-        self._deliver(buffers)
+        self._deliver(self, buffers)
 
     def answer_nothing(self) -> None:
         assert not self.answered, f"second answer to a request of API {self.api_key}"
         self.answered = True
-        self._deliver(None)
+        self._deliver(self, None)

@@ -82,7 +82,7 @@ class Session:
         self._held = False
         """The request begun last goes on in another turn, and the next one waits for it."""
         self._reading = True
-        self._calls: set[Call] = set()
+        self._calls: dict[Call, Request] = {}
         self._closed = False
         self._read_ahead = ReadAhead(node.scheduler)
 
@@ -184,12 +184,12 @@ class Session:
             request.correlation_id,
             request.client_id,
             self._peer,
-            lambda buffers: self._answered(call, request, buffers),
+            self._answered,
             self.close,
             request.size_bytes,
             self._read_ahead,
         )
-        self._calls.add(call)
+        self._calls[call] = request
         try:
             message = codec.decode_request(key, version, request.body)
             request.release_body()
@@ -231,13 +231,11 @@ class Session:
         self._on_fault()
         self.close("internal error")
 
-    def _answered(self, call: Call, request: Request, buffers: Sequence[Buffer] | None) -> None:
-        self._calls.discard(call)
-        self._deliver(request, buffers)
+    def _answered(self, call: Call, buffers: Sequence[Buffer] | None) -> None:
+        if not self._closed:
+            self._deliver(self._calls.pop(call), buffers)
 
     def _deliver(self, request: Request, buffers: Sequence[Buffer] | None) -> None:
-        if self._closed:
-            return
         ready = self._connection.complete(request, buffers)
         if ready:
             if not self._out:

@@ -6,9 +6,10 @@ side, so that its runs are long; an entry is framed once, when its position is k
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Final
 
 from crc32c import crc32c
+from msgspec import Struct
 from typing_extensions import Buffer
 
 from storage.format import ENTRY_HEADER_BYTES, ENTRY_MAGIC, pack_crc, pack_entry_body
@@ -26,7 +27,7 @@ Queued = tuple[bytes, memoryview, int, int, int, int, int]
 """These bytes and rest of a batch, its size, base offset, end offset, txn_seq, max timestamp."""
 
 
-class Framed(NamedTuple):
+class Framed(Struct, frozen=True):
     """Entries ready to be written at the end of a segment."""
 
     buffers: list[Buffer]

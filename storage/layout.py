@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
+from msgspec import Struct
+
 from wire.errors import KafkaError
 
 SegmentState = Literal["ACTIVE", "SEALED"]
@@ -139,7 +141,7 @@ class RangeHooks(NamedTuple):
     the log; what a start finds committed is not told."""
 
 
-class Appended(NamedTuple):
+class Appended(Struct, frozen=True):
     """Where a batch went. `lsn` is what `when_durable` takes. Of a duplicate: where the first one is."""
 
     base_offset: int

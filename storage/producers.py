@@ -14,6 +14,8 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from typing import Any, Final, NamedTuple
 
+from msgspec import Struct
+
 from wire.batch import BatchHeader
 from wire.errors import ErrorCode, KafkaError
 
@@ -208,7 +210,7 @@ class ProducerStates:
         self.budget.count += len(self.states)
 
 
-class Replaced(NamedTuple):
+class Replaced(Struct, frozen=True):
     """A producer as it was before a batch: `epoch` -1 where it was not known."""
 
     producer_id: int

@@ -14,6 +14,8 @@ from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from crc32c import crc32c
+from msgspec import Struct
+from msgspec.structs import astuple
 
 from storage.format import ENTRY_AND_BATCH, ENTRY_HEADER_BYTES, ENTRY_MAGIC, CorruptLog
 from storage.partition import PartitionLog
@@ -52,7 +54,7 @@ class StoredBatchMeta(NamedTuple):
         return self.attributes & TRANSACTIONAL_BIT != 0
 
 
-class StoredBatch(NamedTuple):
+class StoredBatch(Struct, frozen=True):
     """A stored batch; `data` is the whole record batch as it goes to clients, a view into what was read."""
 
     base_offset: int
@@ -71,10 +73,11 @@ class StoredBatch(NamedTuple):
 
     @property
     def meta(self) -> StoredBatchMeta:
-        return StoredBatchMeta(*self[:8], size=len(self.data))
+        *fields, data = astuple(self)
+        return StoredBatchMeta._make((*fields, len(data)))
 
 
-class ReadResult(NamedTuple):
+class ReadResult(Struct, frozen=True):
     """Batches in offset order, `bytes` in all.
 
     `last_skipped` is set only when the result ends on skipped batches: nothing visible follows them below the
@@ -110,8 +113,12 @@ def read(
     skipped = 0
     last_skipped: StoredBatch | None = None
     for batch in walk(log, offset, limit_offset, max_bytes):
-        size = len(batch[8])
-        if skip is not None and batch[2] & TRANSACTIONAL_BIT and skip(batch[3], batch[0]):
+        size = len(batch.data)
+        if (
+            skip is not None
+            and batch.attributes & TRANSACTIONAL_BIT
+            and skip(batch.producer_id, batch.base_offset)
+        ):
             last_skipped = batch
             skipped += size
             if skipped >= skip_scan_bytes:

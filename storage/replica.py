@@ -18,6 +18,7 @@ import struct
 from collections import deque
 from collections.abc import Callable, Sequence
 
+from msgspec.structs import replace
 from typing_extensions import Buffer
 
 from storage.flusher import Outcome, tell_all
@@ -157,7 +158,7 @@ class RangeReplica(NumberedChain):
         )
         roll = self._roll_is_under_way
         if roll is not None and not appended.duplicate:
-            return appended._replace(segment_id=roll.child_id)
+            return replace(appended, segment_id=roll.child_id)
         return appended
 
     def _write_out(self) -> None:

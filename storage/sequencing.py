@@ -46,6 +46,8 @@ class SequencedRange(RangeChain):
         self._queue: dict[PartitionLog, list[Queued]] = {}
         self._queued_bytes = 0
         """Of what was appended and is not in the segment yet."""
+        self._turn_ms = 0
+        """The wall clock, read once for all that is queued together."""
 
     @property
     def term(self) -> int:
@@ -90,9 +92,12 @@ class SequencedRange(RangeChain):
                 ErrorCode.message_too_large,
                 f"a batch of {size} bytes is above the limit of {self.config.max_batch_bytes}",
             )
+        queue = self._queue
+        if not queue:
+            self._turn_ms = self._scheduler.now_ms()
+        now_ms = self._turn_ms
         has_producer = header.producer_id >= 0
         if has_producer:
-            now_ms = self._scheduler.now_ms()
             duplicate = log.producers.check(header, now_ms, require_known_producer=require_known_producer)
             if duplicate is not None:
                 known = (
@@ -118,7 +123,6 @@ class SequencedRange(RangeChain):
         self._queued_bytes += entry_size
         self._appended_lsn += entry_size
         entry = (prefix, rest, size, base_offset, end_offset, txn_seq, header.max_timestamp)
-        queue = self._queue
         entries = queue.get(log)
         if entries is not None:
             entries.append(entry)

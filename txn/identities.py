@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 
+from msgspec import Struct
+
 from storage.clock import Scheduler
 from txn import keys
 from txn.id_blocks import IdBlocks
@@ -23,8 +25,7 @@ MAX_NAME_BYTES = 4_000
 """The longest transactional id: it is part of a key in the metadata store."""
 
 
-@dataclass(frozen=True, slots=True)
-class Identity:
+class Identity(Struct, frozen=True):
     """What InitProducerId and EndTxn answer: the producer id and epoch to go on with."""
 
     producer_id: int

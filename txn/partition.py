@@ -7,9 +7,9 @@ of either isolation level without markers (kafka-clients: section 1 of docs/desi
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from uuid import UUID
 
+from msgspec import Struct
 from typing_extensions import Buffer
 
 from storage.producers import ProducerStates
@@ -20,8 +20,7 @@ from wire.batch import control_batch
 Waiter = Callable[[], None]
 
 
-@dataclass(frozen=True, slots=True)
-class Slice:
+class Slice(Struct, frozen=True):
     """The answer to one partition of a fetch. Offsets; `records` is empty, never None.
 
     `next_offset` is where the next fetch of this partition begins, -1 where nothing was found.
@@ -203,5 +202,6 @@ class Partition:
         self._waiters.pop(waiter, None)
 
     def wake(self) -> None:
-        for waiter in list(self._waiters):
-            waiter()
+        if self._waiters:
+            for waiter in list(self._waiters):
+                waiter()

@@ -13,8 +13,10 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from msgspec import Struct
 
 from txn.keys import TxnKey, range_of
 
@@ -58,8 +60,7 @@ class IllegalTransition(Exception):
     """A transaction was asked to go where its table does not lead: a fault of the broker, never of a client."""
 
 
-@dataclass(slots=True)
-class SegmentWrite:
+class SegmentWrite(Struct):
     """What a transaction wrote to one partition inside one segment: offsets, both ends included."""
 
     first: int
@@ -203,14 +204,15 @@ class Transaction:
         `terms` are for another coordinator, which may go on with it, or has to see it closed where it was let in.
         """
         state = self.state if state is None else state
+        is_open = state is State.OPEN
         record: dict[str, Any] = {
-            "state": state.value,
+            "state": str(state),
             "txid": self.transactional_id,
             "created_ms": self.created_ms,
             "deadline_ms": self.deadline_ms,
-            "finalized_ms": self.finalized_ms if state is not State.OPEN else 0,
-            "partitions": [list(at) for at in sorted(self.partitions)] if state is State.OPEN else [],
-            "groups": sorted(self.groups) if state is State.OPEN else [],
+            "finalized_ms": 0 if is_open else self.finalized_ms,
+            "partitions": [list(at) for at in sorted(self.partitions)] if is_open else [],
+            "groups": sorted(self.groups) if is_open else [],
             "member": list(self.membership) if self.membership else None,
         }
         if self.two_phase:
@@ -224,8 +226,9 @@ class Transaction:
         by_segment: dict[int, dict[str, Any]] = {}
         for partition, segments in self.writes.items():
             for segment_id, write in segments.items():
-                place = range_of(segment_id), partition.topic, partition.index
-                term = self.terms.get(place, partition.log.term)
+                term = partition.log.term
+                if self.terms:
+                    term = self.terms.get((range_of(segment_id), partition.topic, partition.index), term)
                 op = by_segment.get(segment_id)
                 if op is None:
                     op = by_segment[segment_id] = {
@@ -235,8 +238,9 @@ class Transaction:
                         "term": term,
                         "writes": [],
                     }
-                # The newest: where leaders continue each other, partitions of a segment differ.
-                op["term"] = max(op["term"], term)
+                elif term > op["term"]:
+                    # The newest: where leaders continue each other, partitions of a segment differ.
+                    op["term"] = term
                 op["writes"].append([partition.index, write.first, write.last])
         return list(by_segment.values())
 
@@ -250,8 +254,7 @@ def offsets_op(group_id: str, offsets: dict[TopicPartition, PendingOffset]) -> d
     }
 
 
-@dataclass(frozen=True, slots=True)
-class LastEnd:
+class LastEnd(Struct, frozen=True):
     """How the last transaction of an id ended: what makes EndTxn idempotent (design T5)."""
 
     producer_id: int
@@ -337,7 +340,7 @@ class TransactionalId:
         hear that, as what its client aborts after."""
         last = self.last_end
         if last is not None:
-            self.last_end = replace(last, committed=False)
+            self.last_end = LastEnd(last.producer_id, last.epoch, committed=False)
             # Where the epoch stands still, batches that are missing would be missed by those that follow.
             self.lost |= (self.producer_id, self.epoch) == (last.producer_id, last.epoch)
 

@@ -9,9 +9,11 @@ Source: Kafka's DefaultRecordBatch (layout) and LogValidator and ProduceRequest.
 from __future__ import annotations
 
 import struct
-from typing import Final, NamedTuple
+from typing import Final
 
 from crc32c import crc32c
+from msgspec import Struct
+from msgspec.structs import replace
 from typing_extensions import Buffer
 
 from wire.errors import ErrorCode, KafkaError
@@ -42,9 +44,7 @@ NO_TIMESTAMP: Final = -1
 _HEADER: Final = struct.Struct(">qiibIhiqqqhii")
 _PREFIX: Final = struct.Struct(">qii")
 _MAGIC_AT: Final = 16
-_LENGTH_AT: Final = 8
 _MAX_TIMESTAMP_AT: Final = 35
-_INT32: Final = struct.Struct(">i")
 _INT16: Final = struct.Struct(">h")
 _INT64: Final = struct.Struct(">q")
 _CRC: Final = struct.Struct(">I")
@@ -56,7 +56,7 @@ _SMALLEST_RECORD: Final = 7
 _ABORT_RECORD: Final = bytes([32, 0, 0, 0, 8]) + bytes(4) + bytes([12]) + bytes(6) + bytes([0])
 
 
-class BatchHeader(NamedTuple):
+class BatchHeader(Struct):
     """The fixed fields of a batch, in the order of the wire; offsets are records, timestamps milliseconds."""
 
     base_offset: int
@@ -113,48 +113,23 @@ def parse_header(buffer: Buffer, position: int = 0) -> BatchHeader:
     a batch.
     """
     try:
-        (
-            base_offset,
-            batch_length,
-            leader_epoch,
-            magic,
-            crc,
-            attributes,
-            last_offset_delta,
-            base_timestamp,
-            max_timestamp,
-            producer_id,
-            producer_epoch,
-            base_sequence,
-            record_count,
-        ) = _HEADER.unpack_from(buffer, position)
+        header = BatchHeader(*_HEADER.unpack_from(buffer, position))
     except struct.error:
         raise _short_header(buffer, position) from None
-    if magic != MAGIC:
-        raise _bad_magic(magic)
-    if batch_length < BATCH_HEADER_SIZE - LOG_OVERHEAD:
-        raise KafkaError(ErrorCode.corrupt_message, f"batch length {batch_length} is below a header's")
+    if header.magic != MAGIC:
+        raise _bad_magic(header.magic)
+    header.size_bytes += LOG_OVERHEAD
+    if header.size_bytes < BATCH_HEADER_SIZE:
+        raise KafkaError(
+            ErrorCode.corrupt_message, f"batch length {header.size_bytes - LOG_OVERHEAD} is below a header's"
+        )
     # A compacted batch may hold fewer records than its range of offsets, never more.
-    if last_offset_delta < 0 or not 0 <= record_count <= last_offset_delta + 1:
+    if header.last_offset_delta < 0 or not 0 <= header.record_count <= header.last_offset_delta + 1:
         raise KafkaError(
             ErrorCode.corrupt_message,
-            f"{record_count} records with last offset delta {last_offset_delta}",
+            f"{header.record_count} records with last offset delta {header.last_offset_delta}",
         )
-    return BatchHeader(
-        base_offset,
-        batch_length + LOG_OVERHEAD,
-        leader_epoch,
-        magic,
-        crc,
-        attributes,
-        last_offset_delta,
-        base_timestamp,
-        max_timestamp,
-        producer_id,
-        producer_epoch,
-        base_sequence,
-        record_count,
-    )
+    return header
 
 
 def _short_header(buffer: Buffer, position: int) -> KafkaError:
@@ -206,45 +181,35 @@ def validate_produced(
     if size == 0:
         raise _invalid("no record batch")
     header = parse_header(view)
-    (
-        base_offset,
-        size_bytes,
-        _,
-        _,
-        crc,
-        attributes,
-        last_offset_delta,
-        _,
-        _,
-        producer_id,
-        producer_epoch,
-        base_sequence,
-        record_count,
-    ) = header
-    if size_bytes != size:
-        if size_bytes > size:
-            raise KafkaError(ErrorCode.corrupt_message, f"batch of {size_bytes} bytes cut off at {size}")
+    attributes, producer_id, record_count = header.attributes, header.producer_id, header.record_count
+    if header.size_bytes != size:
+        if header.size_bytes > size:
+            raise KafkaError(
+                ErrorCode.corrupt_message, f"batch of {header.size_bytes} bytes cut off at {size}"
+            )
         raise _invalid("a partition's records must be exactly one batch")
     if size > max_bytes:
         raise KafkaError(
             ErrorCode.message_too_large, f"a batch of {size} bytes; the topic takes {max_bytes} at most"
         )
     actual_crc = crc32c(view[CRC_START:])
-    if actual_crc != crc:
+    if actual_crc != header.crc:
         raise KafkaError(
-            ErrorCode.corrupt_message, f"batch CRC is {actual_crc:#010x}, its header says {crc:#010x}"
+            ErrorCode.corrupt_message, f"batch CRC is {actual_crc:#010x}, its header says {header.crc:#010x}"
         )
-    if base_offset != 0:
-        raise _invalid(f"offsets are the broker's to give; this batch begins with {base_offset}")
-    if record_count <= 0 or record_count != last_offset_delta + 1:
-        raise _invalid(f"{record_count} records with last offset delta {last_offset_delta}")
+    if header.base_offset != 0:
+        raise _invalid(f"offsets are the broker's to give; this batch begins with {header.base_offset}")
+    if record_count <= 0 or record_count != header.last_offset_delta + 1:
+        raise _invalid(f"{record_count} records with last offset delta {header.last_offset_delta}")
     if attributes & (CONTROL_BIT | LOG_APPEND_TIME_BIT):
         if attributes & CONTROL_BIT:
             raise _invalid("clients may not write control records")
         raise KafkaError(ErrorCode.invalid_timestamp, "clients may not set log append time")
     if producer_id >= 0:
-        if producer_epoch < 0 or base_sequence < 0:
-            raise _invalid(f"producer {producer_id} with epoch {producer_epoch}, sequence {base_sequence}")
+        if header.producer_epoch < 0 or header.base_sequence < 0:
+            raise _invalid(
+                f"producer {producer_id} with epoch {header.producer_epoch}, sequence {header.base_sequence}"
+            )
     elif attributes & TRANSACTIONAL_BIT or producer_id != NO_PRODUCER_ID:
         raise _invalid(f"producer id {producer_id} in a batch that needs a valid one or none")
     compression = attributes & COMPRESSION_MASK
@@ -267,8 +232,7 @@ def assign(batch: Buffer, base_offset: int, leader_epoch: int) -> tuple[bytes, m
     Returns the rewritten first 16 bytes and a view of the rest; one after the other they are the batch.
     """
     view = memoryview(batch)
-    (batch_length,) = _INT32.unpack_from(view, _LENGTH_AT)
-    return _PREFIX.pack(base_offset, batch_length, leader_epoch), view[_PREFIX.size :]
+    return _PREFIX.pack(base_offset, len(view) - LOG_OVERHEAD, leader_epoch), view[_MAGIC_AT:]
 
 
 def with_append_time(batch: Buffer, header: BatchHeader, now_ms: int) -> tuple[BatchHeader, bytes]:
@@ -282,7 +246,7 @@ def with_append_time(batch: Buffer, header: BatchHeader, now_ms: int) -> tuple[B
     _INT64.pack_into(out, _MAX_TIMESTAMP_AT, now_ms)
     crc = batch_crc(out)
     _CRC.pack_into(out, CRC_START - _CRC.size, crc)
-    return header._replace(attributes=attributes, max_timestamp=now_ms, crc=crc), bytes(out)
+    return replace(header, attributes=attributes, max_timestamp=now_ms, crc=crc), bytes(out)
 
 
 def pack_batch(

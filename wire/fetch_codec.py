@@ -12,10 +12,10 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
+from msgspec import Struct
 from typing_extensions import Buffer
 
 from wire.errors import NO_ERROR, ErrorCode
@@ -54,8 +54,7 @@ _EMPTY_COMPACT: Final = 1
 """The compact length of an empty array."""
 
 
-@dataclass(slots=True)
-class FetchPartitionResult:
+class FetchPartitionResult(Struct):
     """What one partition has to answer. Offsets are -1 where an error leaves them unknown."""
 
     partition: int
@@ -70,8 +69,7 @@ class FetchPartitionResult:
     leader_epoch: int = -1
 
 
-@dataclass(slots=True)
-class FetchTopicResult:
+class FetchTopicResult(Struct):
     """The partitions of one topic. Which of name and id goes out is the version's choice."""
 
     name: str

@@ -9,7 +9,9 @@ Source: Kafka's RequestHeader, versions 1 and 2; the client id is a plain string
 from __future__ import annotations
 
 import struct
-from typing import Final, NamedTuple
+from typing import Final
+
+from msgspec import Struct
 
 from wire.apis import APIS, ApiKey
 from wire.framing import LargeFrame
@@ -26,7 +28,7 @@ class ProtocolError(Exception):
     """The peer does not speak the protocol, or a version nobody serves. Close this connection, no other."""
 
 
-class RequestHeader(NamedTuple):
+class RequestHeader(Struct, frozen=True):
     api_key: int
     api_version: int
     correlation_id: int

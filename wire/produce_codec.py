@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
+
+from msgspec import Struct
 
 from wire.errors import NO_ERROR, ErrorCode
 from wire.packing import (
@@ -35,13 +36,12 @@ _FLEXIBLE_HEADER: Final = struct.Struct(">iib")
 # Partition, error, base offset, log append time, and from version 5 the log start offset.
 _PARTITION_V3: Final = struct.Struct(">ihqq")
 _PARTITION_V5: Final = struct.Struct(">ihqqq")
-# The same with what nearly every answer has of the rest: no record errors, no message, no tagged fields.
-_PLAIN_PARTITION_V8: Final = struct.Struct(">ihqqqih")
-_PLAIN_PARTITION_V9: Final = struct.Struct(">ihqqqbbb")
+# What nearly every answer has of the rest: no record errors, no message, no tagged fields.
+_PLAIN_REST_V8: Final = struct.pack(">ih", 0, -1)
+_PLAIN_REST_V9: Final = bytes((1, 0, 0))
 
 
-@dataclass(slots=True)
-class ProducePartitionResult:
+class ProducePartitionResult(Struct):
     """What became of one partition's batch."""
 
     partition: int
@@ -57,8 +57,7 @@ class ProducePartitionResult:
     leader_epoch: int = -1
 
 
-@dataclass(slots=True)
-class ProduceTopicResult:
+class ProduceTopicResult(Struct):
     """The partitions of one topic. Which of name and id goes out is the version's choice."""
 
     name: str
@@ -103,21 +102,18 @@ def encode_produce_response(
 def _pack_partition(version: int, result: ProducePartitionResult) -> bytes:
     if version < 5:
         return _PARTITION_V3.pack(result.partition, result.error, result.base_offset, result.log_append_time)
-    fields = (
-        result.partition,
-        result.error,
-        result.base_offset,
-        result.log_append_time,
-        result.log_start_offset,
+    fixed = _PARTITION_V5.pack(
+        result.partition, result.error, result.base_offset, result.log_append_time, result.log_start_offset
     )
     if version < 8:
-        return _PARTITION_V5.pack(*fields)
-    if result.error_message is None and not result.record_errors and result.leader_epoch == -1:
-        if version < FIRST_FLEXIBLE:
-            return _PLAIN_PARTITION_V8.pack(*fields, 0, -1)
-        if result.leader_id == -1:
-            return _PLAIN_PARTITION_V9.pack(*fields, 1, 0, 0)
-    return _PARTITION_V5.pack(*fields) + _pack_rest(version, result)
+        return fixed
+    if (
+        result.error_message is None
+        and not result.record_errors
+        and result.leader_epoch == result.leader_id == -1
+    ):
+        return fixed + (_PLAIN_REST_V8 if version < FIRST_FLEXIBLE else _PLAIN_REST_V9)
+    return fixed + _pack_rest(version, result)
 
 
 def _pack_rest(version: int, result: ProducePartitionResult) -> bytes:

@@ -8,7 +8,9 @@ is refused.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
+
+from msgspec import Struct
 
 from broker import cluster_view, leader_hints, read_replica
 from broker.call import Call
@@ -49,7 +51,7 @@ def handle(node: Node, call: Call, request: Any) -> None:
     _Fetch(node, call, request).start()
 
 
-class _Read(NamedTuple):
+class _Read(Struct, frozen=True):
     """Of one partition. `next` is where the next fetch finds more below the limit; `is_cut`: the end of the answer,
     not the client's bound for a partition, is where the reading ended."""
 

@@ -18,7 +18,7 @@ from storage.sequencing import SequencedRange
 from txn.partition import Partition
 from txn.transaction import Transaction
 from wire.batch import NO_TIMESTAMP, TRANSACTIONAL_BIT, BatchHeader, validate_produced
-from wire.errors import ErrorCode, KafkaError
+from wire.errors import NO_ERROR, ErrorCode, KafkaError
 from wire.framing import LARGE_FRAME_BYTES
 from wire.produce_codec import ProducePartitionResult, ProduceTopicResult, encode_produce_response
 from wire.records import iterate_records
@@ -194,9 +194,8 @@ def _append(
         if transaction is None:
             transaction = admission.admit_write(state.transactional_id, *producer, at, implicit=implicit)
             state.admitted[producer] = transaction
-        else:
-            if at not in transaction.partitions:
-                admission.admit_further(transaction, at, implicit=implicit)
+        elif at not in transaction.partitions:
+            admission.admit_further(transaction, at, implicit=implicit)
         try:
             appended = log.append(
                 partition.index,
@@ -309,7 +308,7 @@ def _accepted(
         append_time_ms = known.max_timestamp if known is not None else NO_TIMESTAMP
     result = ProducePartitionResult(
         partition.index,
-        ErrorCode.none,
+        NO_ERROR,
         appended.base_offset,
         append_time_ms,
         partition.log_start_offset,
@@ -369,8 +368,7 @@ def _answer(state: _Produce) -> None:
     if state.failed:
         _mark_failed(state)
     call = state.call
-    results = [one for topic in state.results for one in topic.partitions]
-    hinted = [one for one in results if one.leader_id != NOBODY]
+    hinted = [one for topic in state.results for one in topic.partitions if one.leader_id != NOBODY]
     endpoints = leader_hints.endpoints(state.view.brokers(), hinted) if hinted else ()
     call.answer_raw(
         [encode_produce_response(call.version, call.correlation_id, state.results, node_endpoints=endpoints)]

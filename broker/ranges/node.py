@@ -13,6 +13,7 @@ anything of it can fail.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, Final
 
 from broker.broker_settings import BrokerSettings
@@ -205,19 +206,22 @@ class RangesNode:
             call.hold()
             self.scheduler.call_later(AGAIN_MS, call.release, lambda: self._produce(node, call, request))
             return
+        self._start_write(call, request, self.scheduler.monotonic_ms() + MOST_HELD_MS)
 
+    # The steps are methods: closures that name each other would keep the records until the garbage collector comes.
+
+    def _start_write(self, call: Call, request: Any, deadline_ms: int) -> None:
+        admit = partial(self._admit, call, request, deadline_ms)
+        self._when_it_may_go_on(call, request, deadline_ms, admit, otherwise=admit)
+
+    def _admit(self, call: Call, request: Any, deadline_ms: int) -> None:
         def write() -> None:
             HANDLERS[ApiKey.PRODUCE](self, call, request)  # type: ignore[arg-type]  # a node, as far as handlers go
 
         def admitted() -> None:
             # A range may have come to its end while the coordinator was asked.
-            self._when_it_may_go_on(call, request, deadline_ms, begin, otherwise=write)
-
-        def begin() -> None:
-            if request.transactional_id is None:
-                write()
-            else:
-                self.coordinator.before_write(call, request, admitted, moved)
+            again = partial(self._admit, call, request, deadline_ms)
+            self._when_it_may_go_on(call, request, deadline_ms, again, otherwise=write)
 
         def moved() -> None:
             """This node may not have heard of it yet."""
@@ -225,13 +229,13 @@ class RangesNode:
                 write()
             else:
                 call.hold()
-                self.scheduler.call_later(LOOK_AGAIN_MS, call.release, start)
+                again = partial(self._start_write, call, request, deadline_ms)
+                self.scheduler.call_later(LOOK_AGAIN_MS, call.release, again)
 
-        def start() -> None:
-            self._when_it_may_go_on(call, request, deadline_ms, begin, otherwise=begin)
-
-        deadline_ms = self.scheduler.monotonic_ms() + MOST_HELD_MS
-        start()
+        if request.transactional_id is None:
+            write()
+        else:
+            self.coordinator.before_write(call, request, admitted, moved)
 
     def _when_it_may_go_on(
         self,

@@ -9,7 +9,7 @@ collects the headers.
 
 from __future__ import annotations
 
-from collections import deque
+import math
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -20,9 +20,10 @@ from broker.ranges.topics import RangeTopics
 from broker.ranges.view import RangesView
 from storage.clock import Scheduler, Timer
 from txn import keys
-from txn.metastore import Delete, MetaStore, Op, Put, StoreFailed
+from txn.backlog import Backlog
+from txn.metastore import MetaStore, Op, Put, StoreFailed
 from txn.partition import Partition
-from txn.settlement import BATCH_OPS, PASS_DELAY_MS
+from txn.settlement import BATCH_OPS, PASS_DELAY_MS, deletions
 from txn.transaction import State, Transaction, span
 
 MOST_RANGES: Final = 1_000
@@ -99,37 +100,38 @@ class RangesSettlement:
         self._scheduler = scheduler
         self._topics = topics
         self._ask = ask
-        self._queue: deque[_Finished] = deque()
+        self._waiting: Backlog[_Finished] = Backlog()
+        """By the last offset that each wrote."""
+        self._settled: list[_Finished] = []
+        """All of them is on record; their headers still stand."""
         self._finished_count = 0
         self._timer: Timer | None = None
         self._asked: set[int] = set()
-
-    @property
-    def backlog(self) -> int:
-        """Finished transactions whose headers still stand."""
-        return len(self._queue)
 
     def finished(self, transaction: Transaction, *, has_header: bool = True) -> None:
         """A transaction reached its end."""
         assert has_header
         self._finished_count += 1
-        self._queue.append(
-            _Finished(
-                self._finished_count,
-                transaction.key,
-                transaction.op_count,
-                transaction.state is State.ABORTED,
-                {partition: span(segments)[1] for partition, segments in transaction.writes.items()},
-            )
-        )
+        lasts = {partition: span(segments)[1] for partition, segments in transaction.writes.items()}
+        aborted = transaction.state is State.ABORTED
+        finished = _Finished(self._finished_count, transaction.key, transaction.op_count, aborted, lasts)
+        for partition, last in lasts.items():
+            self._waiting.add(partition, last, finished)
+        if not lasts:
+            self._settled.append(finished)
         self._wake()
 
     def forget_partition(self, partition: Partition) -> None:
-        for finished in self._queue:
-            finished.lasts.pop(partition, None)
+        for finished in self._waiting.take(partition):
+            self._done_with(finished, partition)
+
+    def _done_with(self, finished: _Finished, partition: Partition) -> None:
+        del finished.lasts[partition]
+        if not finished.lasts:
+            self._settled.append(finished)
 
     def _wake(self) -> None:
-        if self._timer is None and self._queue:
+        if self._timer is None and (self._waiting or self._settled):
             self._timer = self._scheduler.call_later(PASS_DELAY_MS, self._pass)
 
     def _pass(self) -> None:
@@ -139,14 +141,13 @@ class RangesSettlement:
             self._wake()
             return
         wanted: dict[int, set[int]] = {}
-        for finished in self._queue:
-            for partition in list(finished.lasts):
-                group = self._topics.group_of(partition)
-                record = self._topics.ranges.get(group) if group is not None else None
-                if group is None or (record is not None and record.lost):
-                    del finished.lasts[partition]
-                else:
-                    wanted.setdefault(group, set()).add(partition.index)
+        for partition in self._waiting.partitions():
+            group = self._topics.group_of(partition)
+            record = self._topics.ranges.get(group) if group is not None else None
+            if group is None or (record is not None and record.lost):
+                self.forget_partition(partition)
+            else:
+                wanted.setdefault(group, set()).add(partition.index)
         try:
             self._collect({}, 0)
         except StoreFailed:
@@ -204,20 +205,12 @@ class RangesSettlement:
 
         What an aborted one wrote above all that is there is gone, should it have been closed when that was asked for.
         """
-        kept: deque[_Finished] = deque()
-        ops: list[Op] = []
-        for finished in self._queue:
-            for partition, (limit, is_all) in limits.items():
-                last = finished.lasts.get(partition)
-                if last is None:
-                    continue
-                is_gone = is_all and finished.aborted and finished.number <= asked_after
-                if last < limit or is_gone:
-                    del finished.lasts[partition]
-            if finished.lasts:
-                kept.append(finished)
-            else:
-                ops.append(Delete(keys.txn(finished.key)))
-                ops += [Delete(keys.txn_op(finished.key, n)) for n in range(finished.op_count)]
-        self._queue = kept
-        self._apply(ops)
+        for partition, (limit, is_all) in limits.items():
+            for finished in self._waiting.take(partition, math.inf if is_all else limit):
+                last = finished.lasts[partition]
+                if last < limit or (is_all and finished.aborted and finished.number <= asked_after):
+                    self._done_with(finished, partition)
+                else:
+                    self._waiting.add(partition, last, finished)
+        self._apply([op for one in self._settled for op in deletions(one.key, one.op_count)])
+        self._settled.clear()

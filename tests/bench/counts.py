@@ -39,19 +39,41 @@ class Client:
 
     def __init__(self, partitions: int, nodes: int = 1) -> None:
         if nodes == 1:
-            self.coordinator = SimNode().client()
+            self.world: SimNode | SimRanges = SimNode()
+            self.coordinator = self.world.client()
             topic = {"name": "t", "num_partitions": partitions, "replication_factor": 1}
             self.coordinator.ask(ApiKey.CREATE_TOPICS, 7, topics=(topic,), timeout=30_000)
             self.leaders = {self.coordinator: list(range(partitions))}
         else:
-            cluster = SimRanges(1, nodes=nodes, segment_bytes=1 << 30)
+            cluster = self.world = SimRanges(1, nodes=nodes, segment_bytes=1 << 30)
             cluster.create_topic("t", partitions)
             cluster.whole()
             self.coordinator = cluster.client(cluster.controller().node_id)
             self.leaders = {cluster.client(cluster.leader("t", at)[0]): [at] for at in range(partitions)}
-        self.me = self.coordinator.ask(
-            ApiKey.INIT_PRODUCER_ID, 4, transactional_id="x", transaction_timeout=60_000
+        self.me = self._init("x")
+
+    def _init(self, name: str) -> Any:
+        return self.coordinator.ask(
+            ApiKey.INIT_PRODUCER_ID, 4, transactional_id=name, transaction_timeout=900_000
         )
+
+    def _begin(self, name: str, me: Any) -> None:
+        data = batch(
+            VALUE, producer_id=me.producer_id, epoch=me.producer_epoch, sequence=0, transactional=True
+        )
+        self.produce(data, name)
+
+    def _commit(self, name: str, me: Any) -> Any:
+        whose = {"transactional_id": name, "producer_id": me.producer_id, "producer_epoch": me.producer_epoch}
+        answer = self.coordinator.ask(ApiKey.END_TXN, 5, **whose, committed=True)
+        assert answer.error_code is ErrorCode.none
+        return answer
+
+    def leave_open(self) -> Operation:
+        """Another producer's transaction in all partitions; what commits it."""
+        other = self._init("other")
+        self._begin("other", other)
+        return partial(self._commit, "other", other)
 
     def produce(self, data: bytes = batch(VALUE), name: str | None = None) -> None:
         for leader, partitions in self.leaders.items():
@@ -60,17 +82,8 @@ class Client:
             assert {part.error_code for part in parts} == {ErrorCode.none}
 
     def transact(self) -> None:
-        producer_id, epoch = self.me.producer_id, self.me.producer_epoch
-        self.produce(batch(VALUE, producer_id=producer_id, epoch=epoch, sequence=0, transactional=True), "x")
-        self.me = self.coordinator.ask(
-            ApiKey.END_TXN,
-            5,
-            transactional_id="x",
-            producer_id=producer_id,
-            producer_epoch=epoch,
-            committed=True,
-        )
-        assert self.me.error_code is ErrorCode.none
+        self._begin("x", self.me)
+        self.me = self._commit("x", self.me)
 
     def fetching(self, batches: int) -> Operation:
         for _ in range(batches):
@@ -95,9 +108,8 @@ OPERATIONS: dict[str, Callable[[], Operation]] = {
 }
 
 
-def count(name: str) -> Counter[CodeType]:
+def count(operation: Operation) -> Counter[CodeType]:
     """By function, of `TIMES` operations and what else the broker does meanwhile, after some that fill caches."""
-    operation = OPERATIONS[name]()
     for _ in range(10):
         operation()
     found: Counter[CodeType] = Counter()
@@ -138,7 +150,7 @@ def main() -> None:
     table = recorded()
     known = table.setdefault(PYTHON, {})
     for name in (name for name in OPERATIONS if options.words in name):
-        found = count(name)
+        found = count(OPERATIONS[name]())
         each = found.total() // TIMES
         print(f"{name:<40}{each:>8,}" + (f"{each / known[name] - 1:>+8.1%}" if name in known else ""))
         for code, spent in found.most_common(options.top):

@@ -15,7 +15,8 @@ def hold_to_the_record(name: str) -> None:
     if PYTHON not in recorded():
         leave_out("left out: no counts of instructions", f"none of Python {PYTHON}: ./run counts --record")
     advice = f"./run counts '{name}' --top 20 says where they go; --record if it is meant"
-    assert count(name).total() / TIMES == pytest.approx(recorded()[PYTHON][name], rel=JUMP), advice
+    each = count(OPERATIONS[name]()).total() / TIMES
+    assert each == pytest.approx(recorded()[PYTHON][name], rel=JUMP), advice
 
 
 @pytest.mark.parametrize("name", OPERATIONS)

@@ -157,7 +157,7 @@ def world():
 def ask(world, request):
     told = []
 
-    def deliver(buffers):
+    def deliver(_, buffers):
         frame = b"".join(buffers)
         told.append(private_api.decode_response(ApiKey.SEALOG_CLUSTER, frame[4:])[1])
 

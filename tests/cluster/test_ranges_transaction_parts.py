@@ -134,7 +134,8 @@ def test_a_report_from_before_an_abort_says_nothing_of_what_it_wrote():
     # Asked after its end: what is above the limit can never come.
     asked.pop()([[0, 5, True, [], []]])
     assert len(store.deleted) == 2
-    assert not settlement.backlog
+    scheduler.advance(PASS_DELAY_MS)
+    assert not asked
 
 
 def test_a_report_tells_two_aborted_transactions_apart_where_a_segment_begins():

@@ -135,7 +135,8 @@ def collects_headers_at_once():
 
     def mutant(self, transaction, *, has_header=True):
         finished(self, transaction)
-        self._queue[-1].lasts.clear()
+        for partition in transaction.writes:
+            self.forget_partition(partition)
 
     finished = RangesSettlement.finished
     return patch.object(RangesSettlement, "finished", mutant)

@@ -162,7 +162,9 @@ def _transactions(world: World) -> Iterator[Hashable]:
     for held in sorted(world.node.coordinator._ids, key=lambda held: held.name):
         state = held.open.state.value if held.open is not None else ""
         yield held.name, held.producer_id, held.epoch, held.busy, len(held.waiting), state
-    for finished in world.node._settlement._queue:
+    settlement = world.node._settlement
+    held_back = {finished for heap in settlement._held._heaps.values() for _, _, finished in heap}
+    for finished in [*sorted(held_back, key=lambda one: one.key), *settlement._queue]:
         parts = [
             (partition.index, segment_id, write.first, write.last)
             for partition, segments in finished.writes.items()

@@ -10,7 +10,7 @@ import pytest
 from range_model import DIRECTORY, SMALL, Owner, make_batch
 
 from storage.format import ENTRY_HEADER_BYTES, segment_name
-from storage.layout import LogConfig
+from storage.layout import Appended, LogConfig
 from wire.errors import ErrorCode, KafkaError
 
 PATH = f"{DIRECTORY}/{segment_name(1)}"
@@ -156,7 +156,7 @@ def test_duplicate_says_where_the_first_one_is_and_waits_for_it() -> None:
     first = owner.append(0, b"a", b"b", producer_id=7)
     header, batch = make_batch(b"a", b"b", producer_id=7)
     repeat = owner.log.append(0, header, batch)
-    assert repeat == (first.base_offset, first.last_offset, 1, first.lsn, True)
+    assert repeat == Appended(first.base_offset, first.last_offset, 1, first.lsn, True)
     assert owner.log.partition(0).end_offset == 2
     owner.scheduler.advance(50)
     repeat = owner.log.append(0, header, batch)

@@ -9,6 +9,7 @@ from support.sim_disk import SimDisk
 from support.sim_loop import SimScheduler
 
 from txn.metastore import Delete, MetaStore, Options, Put, PutSequential, Record, Schema, StoreFailed
+from txn.metastore.ops import Applied
 from txn.metastore.snapshot import Phase
 
 OPTIONS = Options(
@@ -83,7 +84,7 @@ def test_the_counters_survive_in_a_snapshot_of_nothing() -> None:
     assert world.store.stats().snapshots == 1
     world.reopen()
     assert (len(world.store), world.store.lsn) == (0, 60)
-    assert world.store.apply([PutSequential("/q/", 1)]) == (61, ("/q/0000000000000031",))
+    assert world.store.apply([PutSequential("/q/", 1)]) == Applied(61, ("/q/0000000000000031",))
 
 
 def test_a_turn_writes_a_bounded_number_of_records() -> None:

@@ -67,7 +67,7 @@ def test_a_condition_that_does_not_hold_leaves_everything_as_it_was(op: Op, actu
     state = make(a=1)
     with pytest.raises(Conflict) as caught:
         state.plan([Put("/b", 1), PutSequential("/q/", 1), op])
-    assert (caught.value.key, caught.value.actual) == (op[0], actual)
+    assert (caught.value.key, caught.value.actual) == (op.key, actual)
     assert contents(state) == {"/a": Record(1, 1)}
     assert apply(state, PutSequential("/q/", 1)).assigned == ("/q/0000000000000001",)
 

@@ -30,6 +30,7 @@ from txn.metastore import (
     PutSequential,
     Schema,
 )
+from txn.metastore.ops import Applied
 
 SCHEMA = Schema(
     indexes={"n": IndexSpec("/i/", lambda key, value: (value,) if type(value) is int else None)},
@@ -49,7 +50,7 @@ def fresh() -> MetaStore:
 def test_get_scan_count_and_index() -> None:
     store = fresh()
     applied = store.apply([Put("/i/b", 2), Put("/i/a", 9), PutSequential("/q/", "s")])
-    assert applied == (1, ("/q/0000000000000001",))
+    assert applied == Applied(1, ("/q/0000000000000001",))
     assert store.get("/i/a") == (9, 1)
     assert store.get("/none") is None
     assert list(store.scan("/i/", after="/i/a", limit=5)) == [("/i/b", (2, 1))]
@@ -159,7 +160,7 @@ class TestLimits:
         with pytest.raises(LimitExceeded, match=what):
             store.apply([Put("/i/first", 1), *ops])
         assert (store.lsn, len(store), list(store.scan_index("n"))) == (0, 0, [])
-        assert store.apply([PutSequential("/q/", 1)]) == (1, ("/q/0000000000000001",))
+        assert store.apply([PutSequential("/q/", 1)]) == Applied(1, ("/q/0000000000000001",))
 
     def test_up_to_the_limit(self) -> None:
         store = fresh()
@@ -212,7 +213,7 @@ def test_a_batch_without_effect_writes_nothing_and_has_the_last_lsn() -> None:
     disk.scheduler.run_until_idle()
     changes = disk.changes
     for ops in ([], [Check("/a", 1)], [Delete("/none")], [Put("/b", 1), Delete("/b")]):
-        assert store.apply(ops) == (1, ())
+        assert store.apply(ops) == Applied(1, ())
     disk.scheduler.run_until_idle()
     assert disk.changes == changes
 
@@ -221,7 +222,7 @@ def test_a_number_given_is_spent_even_if_the_batch_deletes_its_key() -> None:
     disk = SimDisk(SimScheduler())
     store = open_store(disk)
     applied = store.apply([PutSequential("/q/", 1), Delete("/q/0000000000000001")])
-    assert applied == (1, ("/q/0000000000000001",))
+    assert applied == Applied(1, ("/q/0000000000000001",))
     assert len(store) == 0
     store.close()
     store = open_store(disk)
@@ -236,7 +237,9 @@ def test_versions_and_numbers_go_on_after_a_restart() -> None:
     store.close()
     store = open_store(disk)
     assert store.lsn == 2
-    assert store.apply([Put("/a", 1, ABSENT), PutSequential("/q/", 1)]) == (3, ("/q/0000000000000002",))
+    assert store.apply([Put("/a", 1, ABSENT), PutSequential("/q/", 1)]) == Applied(
+        3, ("/q/0000000000000002",)
+    )
     assert store.get("/a") == (1, 3)
 
 

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from kafka.record.default_records import DefaultRecordBatch
+from msgspec.structs import replace
 
 from wire.batch import (
     BATCH_HEADER_SIZE,
@@ -235,7 +236,7 @@ def test_assigning_keeps_everything_else(base_offset: int, leader_epoch: int) ->
     assert rest.obj is batch, "a copy was made"
     assigned = prefix + rest
     before, after = parse_header(batch), parse_header(assigned)
-    assert after == before._replace(base_offset=base_offset, leader_epoch=leader_epoch)
+    assert after == replace(before, base_offset=base_offset, leader_epoch=leader_epoch)
     check_crc(assigned, after)
 
 
@@ -274,8 +275,8 @@ def test_append_time_is_written_into_a_copy_and_the_crc_holds(compression: int) 
     assert parse_header(produced) == header, "the original stays"
     assert stamped_header.has_log_append_time
     assert (
-        stamped_header._replace(
-            attributes=header.attributes, max_timestamp=header.max_timestamp, crc=header.crc
+        replace(
+            stamped_header, attributes=header.attributes, max_timestamp=header.max_timestamp, crc=header.crc
         )
         == header
     )

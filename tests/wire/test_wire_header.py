@@ -39,7 +39,11 @@ def test_headers_are_read_as_the_schema_writes_them(
 ) -> None:
     data = kio_header(*api, correlation_id, client_id)
     header = parse_request_header(memoryview(data + b"body"))
-    assert header[:4] == (*api, correlation_id, client_id)
+    assert (header.api_key, header.api_version, header.correlation_id, header.client_id) == (
+        *api,
+        correlation_id,
+        client_id,
+    )
     assert header.flexible == APIS[api[0]].is_flexible(api[1])
     assert header.size_bytes == len(data)
 

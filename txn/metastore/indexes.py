@@ -7,7 +7,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import Any
+
+from msgspec import Struct
 
 from txn.metastore.errors import InvalidOperation
 from txn.metastore.ops import Effect, Record
@@ -20,7 +22,7 @@ _CHUNK = 256
 Types = tuple[type, ...]
 
 
-class IndexChange(NamedTuple):
+class IndexChange(Struct, frozen=True):
     """What one effect does to one index. Equal index keys: the record changed and stays in its place."""
 
     owner: SecondaryIndex
@@ -79,10 +81,10 @@ class SecondaryIndex:
         return IndexChange(self, effect, old_key, new_key)
 
     def apply(self, change: IndexChange) -> None:
-        _, effect, old_key, new_key = change
+        old_key, new_key = change.old_key, change.new_key
         if old_key == new_key:
             return
-        key = effect.key
+        key = change.effect.key
         if old_key is not None:
             self._entries.remove((old_key, key))
             del self._by_key[key]
@@ -94,8 +96,8 @@ class SecondaryIndex:
 
     def revert(self, change: IndexChange) -> None:
         """Undo `apply` of the change applied last."""
-        owner, (key, old, new), old_key, new_key = change
-        self.apply(IndexChange(owner, Effect(key, new, old), new_key, old_key))
+        key, old, new = change.effect
+        self.apply(IndexChange(self, Effect(key, new, old), change.new_key, change.old_key))
 
     def scan(self, low: IndexKey | None, high: IndexKey | None) -> Iterator[tuple[IndexKey, str]]:
         """Entries with low <= index key < high, in order.

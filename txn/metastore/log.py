@@ -88,6 +88,8 @@ class Log:
         self._flushing = False
         self._turn_due = False
         self._linger: Timer | None = None
+        self._linger_until_ms: float | None = None
+        """Of what no flush has begun to cover. The timer may be earlier: to set it anew with each flush costs more."""
         self._mark: Timer | None = None
         self._durable_waiters = Waiters(scheduler)
         self._written_waiters = Waiters(scheduler)
@@ -295,6 +297,7 @@ class Log:
         covered = target.last_lsn
         self._disk.start_flush(target.file, lambda error: self._flushed(target, covered, error))
         self._flushing = True
+        self._linger_until_ms = None
 
     def _flushed(self, target: LogFile, covered_lsn: int, error: OSError | None) -> None:
         self._flushing = False
@@ -318,13 +321,22 @@ class Log:
 
     def _arm_timers(self) -> None:
         if self._written_lsn > self._durable_lsn:
-            if self._linger is None and not self._flushing:
-                self._linger = self._scheduler.call_later(self._options.flush_linger_ms, self._lingered)
+            if self._linger_until_ms is None and not self._flushing:
+                self._linger_until_ms = self._scheduler.monotonic_ms() + self._options.flush_linger_ms
+                if self._linger is None:
+                    self._linger = self._scheduler.call_later(self._options.flush_linger_ms, self._lingered)
         elif self._claimed_lsn < self._durable_lsn and self._mark is None:
             self._mark = self._scheduler.call_later(self._options.mark_idle_ms, self._idled)
 
     def _lingered(self) -> None:
         self._linger = None
+        if self._linger_until_ms is None:
+            return
+        left_ms = self._linger_until_ms - self._scheduler.monotonic_ms()
+        if left_ms > 0:
+            # A flush that nobody needs would be in the way of the next commit's.
+            self._linger = self._scheduler.call_later(left_ms, self._lingered)
+            return
         self._wanted_lsn = max(self._wanted_lsn, self._written_lsn)
         self._wake()
 

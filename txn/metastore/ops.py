@@ -10,6 +10,8 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple, TypeAlias
 
+from msgspec import Struct
+
 ANY = -1
 """No condition."""
 
@@ -31,7 +33,7 @@ class Record(NamedTuple):
     version: int
 
 
-class Put(NamedTuple):
+class Put(Struct, frozen=True):
     """Write `value` under `key` if its version is as expected (`ANY`, `ABSENT` or a version)."""
 
     key: str
@@ -39,14 +41,14 @@ class Put(NamedTuple):
     expect: int = ANY
 
 
-class Delete(NamedTuple):
+class Delete(Struct, frozen=True):
     """Remove the record of `key` if its version is as expected; with `ANY`, fine if there is none."""
 
     key: str
     expect: int = ANY
 
 
-class PutSequential(NamedTuple):
+class PutSequential(Struct, frozen=True):
     """Write `value` under a new key: `prefix` and a number of `SEQUENCE_DIGITS` digits.
 
     Numbers come from one store-wide counter: the order of keys is the order of their making, no number is
@@ -57,7 +59,7 @@ class PutSequential(NamedTuple):
     value: Value
 
 
-class Check(NamedTuple):
+class Check(Struct, frozen=True):
     """Change nothing; the batch applies only if the key's version is as expected."""
 
     key: str
@@ -70,7 +72,7 @@ SEQUENCE_DIGITS = 16
 """The width of a sequential key's number, zero-padded."""
 
 
-class Applied(NamedTuple):
+class Applied(Struct, frozen=True):
     """What became of a batch: its sequence number, and the keys of its `PutSequential`, in order."""
 
     lsn: int

@@ -21,8 +21,8 @@ class Settled:
         for batch in untold:
             for key, old, _ in batch.effects:
                 self._before.setdefault(key, old)
-            for owner, effect, old_key, _ in batch.index_changes:
-                self._index_before.setdefault((owner.name, effect.key), old_key)
+            for change in batch.index_changes:
+                self._index_before.setdefault((change.owner.name, change.effect.key), change.old_key)
 
     def of_key(self, key: str) -> Snapshot:
         record = self._get(key)

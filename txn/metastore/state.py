@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from txn.metastore.errors import Conflict, InvalidOperation, LimitExceeded
 from txn.metastore.indexes import IndexChange, SecondaryIndex
@@ -36,7 +37,7 @@ _new = tuple.__new__  # what a NamedTuple's own constructor does, at half the co
 _MAX_SEQUENCE = 10**SEQUENCE_DIGITS - 1
 
 
-class Batch(NamedTuple):
+class Batch(Struct, frozen=True):
     """A batch that holds: what `commit` will do. Empty when it would change nothing."""
 
     lsn: int
@@ -104,28 +105,24 @@ class State:
         written: dict[str, Record | None] = {}
         assigned: list[str] = []
         for op in ops:
-            kind = type(op)
-            if kind is Put:
-                key, value, expect = op  # type: ignore[misc]
+            if type(op) is Put:
+                key = op.key
                 if type(key) is not str or not 0 < len(key) <= short:
                     self._check_key(key)
-                if expect != ANY:
-                    self._expect(key, expect, written)
-                written[key] = _new(Record, (value, lsn))
-            elif kind is Delete:
-                key, expect = op  # type: ignore[misc]
-                if expect != ANY:
-                    self._expect(key, expect, written)
-                written[key] = None
-            elif kind is PutSequential:
-                prefix, value = op  # type: ignore[misc]
-                key, next_sequence = self._next_key(prefix, next_sequence, written)
+                if op.expect != ANY:
+                    self._expect(key, op.expect, written)
+                written[key] = _new(Record, (op.value, lsn))
+            elif type(op) is Delete:
+                if op.expect != ANY:
+                    self._expect(op.key, op.expect, written)
+                written[op.key] = None
+            elif type(op) is PutSequential:
+                key, next_sequence = self._next_key(op.prefix, next_sequence, written)
                 self._check_key(key)
-                written[key] = Record(value, lsn)
+                written[key] = Record(op.value, lsn)
                 assigned.append(key)
-            elif kind is Check:
-                key, expect = op  # type: ignore[misc]
-                self._expect(key, expect, written)
+            elif type(op) is Check:
+                self._expect(op.key, op.expect, written)
             else:
                 raise InvalidOperation(f"not an operation: {op!r}")
         return self._batch(lsn, next_sequence, written, tuple(assigned))
@@ -170,11 +167,10 @@ class State:
 
     def commit(self, batch: Batch) -> None:
         """Make the batch's effects the state. Only for the batch planned last."""
-        lsn, next_sequence, effects, index_changes, _ = batch
-        assert lsn > self.lsn, f"batch {lsn} after {self.lsn}"
+        assert batch.lsn > self.lsn, f"batch {batch.lsn} after {self.lsn}"
         records = self._records
         view = self._view
-        for key, old, new in effects:
+        for key, old, new in batch.effects:
             if view is not None:
                 view.keep(key, old)
             if new is None:
@@ -184,10 +180,10 @@ class State:
                 if old is None:
                     self._keys.add(key)
                 records[key] = new
-        for change in index_changes:
+        for change in batch.index_changes:
             change.owner.apply(change)
-        self.lsn = lsn
-        self.next_sequence = next_sequence
+        self.lsn = batch.lsn
+        self.next_sequence = batch.next_sequence
 
     def undo(self, batches: Sequence[Batch], lsn: int, next_sequence: int) -> None:
         """Take back the batches committed last, which are in order; `lsn` and `next_sequence` were before them.

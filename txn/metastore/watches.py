@@ -209,8 +209,9 @@ class Watches:
                     watch.fail(error)
 
     def _publish_index(self, lsn: int, index_change: IndexChange) -> None:
-        index, (key, old, new), old_key, new_key = index_change
-        for index_range, watch in self._by_index.get(index.name, ()):
+        key, old, new = index_change.effect
+        old_key, new_key = index_change.old_key, index_change.new_key
+        for index_range, watch in self._by_index.get(index_change.owner.name, ()):
             try:
                 old_inside = old_key if old_key is not None and index_range.holds(old_key) else None
                 new_inside = new_key if new_key is not None and index_range.holds(new_key) else None
