@@ -15,7 +15,7 @@ import click
 from bench import machine, render
 from bench.figures import FIGURES
 from bench.report import Result
-from bench.setting import KAFKA, KAFKA_FLUSH, SEALOG, SYSTEMS, Setting
+from bench.setting import SEALOG, SYSTEMS, Setting
 from bench.workloads import WORKLOADS
 
 PAGE = "sealog beside Apache Kafka"
@@ -49,7 +49,7 @@ def main(context: click.Context) -> None:
 
 
 @main.command()
-@click.option("--quick", is_flag=True, help="Smaller, a run of some minutes; the full one takes hours.")
+@click.option("--quick", is_flag=True, help="Smaller and less sure; the full one takes over an hour.")
 @click.option("--tiny", is_flag=True, hidden=True)
 @click.option(
     "--only",
@@ -64,7 +64,7 @@ def main(context: click.Context) -> None:
     type=click.Path(path_type=Path, file_okay=False),
     default=Path("bench-report"),
     show_default=True,
-    help="Folder for report.html, report.md and report.json.",
+    help="Folder for report.html, report.md with its pictures, and report.json.",
 )
 @folder_option
 def compare(
@@ -79,9 +79,9 @@ def compare(
     names = only.split(",")
     if unknown := set(names) - set(WORKLOADS):
         raise click.BadParameter(f"there is no workload {', '.join(sorted(unknown))}")
-    systems = (SEALOG,) if without_kafka else (SEALOG, KAFKA, KAFKA_FLUSH)
+    systems = (SEALOG,) if without_kafka else tuple(SYSTEMS)
     size = "TINY" if tiny else "QUICK" if quick else "FULL"
-    command = " ".join(["./run bench compare", *sys.argv[2:]])
+    command = " ".join(["./run bench", *sys.argv[1:]])
 
     def of(name: str) -> Callable[[Setting], Result]:
         module = WORKLOADS[name]
@@ -116,6 +116,9 @@ def _write(
         where = where | {"FAILED": ", ".join(failed)}
     found = {"machine": where, "command": command, "results": [result.as_json() for result in results]}
     (out / "report.json").write_text(json.dumps(found, indent=1), encoding="utf-8")
+    for result in results:
+        for file, plot in render.pictures(result).items():
+            render.png(plot, out / file)
     (out / "report.md").write_text(render.markdown_page(PAGE, where, command, results), encoding="utf-8")
     (out / "report.html").write_text(render.html_page(PAGE, where, command, results), encoding="utf-8")
 
@@ -148,10 +151,8 @@ def _take(name: str, folder: Path, quick: bool, markdown_file: Path | None) -> N
         f"{where['disk']}."
     )
     if markdown_file is not None:
-        for number, plot in enumerate(result.plots):
-            picture = markdown_file.with_name(f"{name}-{number + 1}.png")
-            render.png(plot, picture)
-            result.notes.insert(number, f"![{plot.title}]({picture.name})")
+        for file, plot in render.pictures(result).items():
+            render.png(plot, markdown_file.with_name(file))
         render.put_section(markdown_file, name, render.markdown(result))
     click.echo(render.markdown(result))
 

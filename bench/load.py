@@ -52,6 +52,8 @@ class JavaLoad:
     def send(self, op: str, system: ServerProcess | str, **values: Any) -> None:
         """The request alone; `receive` its answer before the next one."""
         address = system if isinstance(system, str) else system.address
+        if not isinstance(system, str) and system.process is not None:
+            values["pid"] = system.process.pid
         assert self._process.stdin is not None
         self._process.stdin.write(json.dumps({"op": op, "bootstrap": address, **values}) + "\n")
         self._process.stdin.flush()

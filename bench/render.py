@@ -31,8 +31,22 @@ def markdown(result: Result, level: int = 2) -> str:
     parts += [markdown_table(table) for table in result.tables]
     if result.targets:
         parts.append("\n".join(f"- {_verdict(result, number)}" for number in range(len(result.targets))))
+    parts += [f"![{plot.title}]({file})" for file, plot in pictures(result).items()]
     parts += result.notes
     return "\n\n".join(part for part in parts if part) + "\n"
+
+
+def pictures(result: Result) -> dict[str, Plot]:
+    """By the names of the files that its Markdown expects beside it."""
+    return {f"{result.name}-{number}.png": plot for number, plot in enumerate(result.plots, 1)}
+
+
+def _summary(results: Sequence[Result]) -> Table:
+    table = Table("", ["workload", "targets", "reached"])
+    table.rows = [
+        [one.title, len(one.targets), sum(target.reached for target in one.targets)] for one in results
+    ]
+    return table
 
 
 def _verdict(result: Result, number: int) -> str:
@@ -45,6 +59,7 @@ def _verdict(result: Result, number: int) -> str:
 def markdown_page(title: str, machine: Mapping[str, str], command: str, results: Sequence[Result]) -> str:
     lines = [f"# {title}", "", f"`{command}`", ""]
     lines += [f"- {name}: {value}" for name, value in machine.items()]
+    lines += ["", markdown_table(_summary(results))]
     return "\n".join(lines) + "\n\n" + "\n".join(markdown(result) for result in results)
 
 
@@ -52,7 +67,7 @@ def html_page(title: str, machine: Mapping[str, str], command: str, results: Seq
     """One file without references to others."""
     body = [f"<h1>{escape(title)}</h1><p><code>{escape(command)}</code></p><ul>"]
     body += [f"<li>{escape(name)}: {escape(value)}</li>" for name, value in machine.items()]
-    body.append("</ul>")
+    body += ["</ul>", _html_table(_summary(results))]
     for result in results:
         body.append(f"<h2>{escape(result.title)}</h2><p>{escape(result.text)}</p>")
         body += [_html_table(table) for table in result.tables]
@@ -99,6 +114,10 @@ def _draw(plot: Plot, kind: str) -> bytes:
     axes.set(title=plot.title, xlabel=plot.x, ylabel=plot.y)
     axes.set_xscale("symlog" if plot.log_x else "linear")
     axes.set_yscale("log" if plot.log_y else "linear")
+    if not plot.log_y:
+        axes.set_ylim(bottom=0)
+    if plot.log_x:
+        axes.set_xlim(left=0)
     axes.grid(alpha=0.3)
     axes.legend()
     out = io.BytesIO()

@@ -5,13 +5,13 @@ from __future__ import annotations
 import itertools
 import math
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
-from bench.report import percentile
+from bench.report import percentile, shown
 from bench.systems import shims
 from bench.systems.kafka import KafkaProcess
 from bench.systems.sealog import SealogProcess
@@ -22,14 +22,20 @@ Found = TypeVar("Found")
 SEALOG = "sealog"
 KAFKA = "Kafka"
 KAFKA_FLUSH = "Kafka, flush"
+KAFKA_TUNED = "Kafka, tuned"
 SYSTEMS: Mapping[str, str] = {
     SEALOG: "every acknowledged record and commit is on the disk",
     KAFKA: "its default: nothing is flushed before an answer",
     KAFKA_FLUSH: "log.flush.interval.messages=1: a flush before each answer, the durability that sealog gives",
+    KAFKA_TUNED: "as its default; add.partitions.to.txn.retry.backoff.ms=1, not 20, for a transaction that meets the "
+    "last one's markers",
 }
 
 _KAFKA_SETTINGS = {
     "log.segment.bytes": str(1 << 30),
+    # Or a deleted topic's files would go a minute later, while another system is measured.
+    "log.segment.delete.delay.ms": "100",
+    "log.initial.task.delay.ms": "100",
     # As Kafka has them; tests use shorter ones.
     "broker.session.timeout.ms": "9000",
     "broker.heartbeat.interval.ms": "2000",
@@ -41,9 +47,13 @@ class Setting:
     """`folder` is where brokers keep their data; `say` prints a line of progress."""
 
     folder: Path
-    systems: Sequence[str] = (SEALOG, KAFKA, KAFKA_FLUSH)
+    systems: Sequence[str] = tuple(SYSTEMS)
     say: Callable[[str], None] = print
     _numbers: Iterator[int] = field(default_factory=itertools.count)
+
+    def without(self, name: str) -> Setting:
+        """For a workload that has no question to that system."""
+        return replace(self, systems=[one for one in self.systems if one != name])
 
     def new_folder(self, name: str) -> Path:
         return self.folder / f"{name.lower().replace(', ', '-')}-{next(self._numbers)}"
@@ -66,6 +76,8 @@ class Setting:
         own = _KAFKA_SETTINGS | dict(kafka_settings or {})
         if name == KAFKA_FLUSH:
             own["log.flush.interval.messages"] = "1"
+        if name == KAFKA_TUNED:
+            own["add.partitions.to.txn.retry.backoff.ms"] = "1"
         return KafkaProcess(data, env=env, settings=own, heap="2g")
 
     @contextmanager
@@ -83,6 +95,32 @@ class Samples:
     """Measured values of one thing, round by round."""
 
     rounds: list[list[float]] = field(default_factory=list)
+    client_cpu_ms: float = math.nan
+    broker_cpu_ms: float = math.nan
+    """Processor time for each value."""
+
+    @classmethod
+    def of_times(cls, answers: Sequence[Mapping[str, Any]], name: str) -> Samples:
+        """In milliseconds, of what the Java client has answered under that name in each round."""
+        rounds = [[micros / 1000 for micros in answer[name]] for answer in answers]
+        client, broker = (
+            percentile([ratio(answer.get(whose, math.nan), len(answer[name])) for answer in answers], 50)
+            for whose in ("client_cpu_ms", "broker_cpu_ms")
+        )
+        return cls(rounds, client, broker)
+
+    @classmethod
+    def of_rates(cls, rates: Iterable[float]) -> Samples:
+        """One value of each round."""
+        return cls([[rate] for rate in rates])
+
+    @property
+    def count(self) -> int:
+        return sum(map(len, self.rounds))
+
+    @property
+    def mean(self) -> float:
+        return ratio(sum(map(sum, self.rounds)), self.count)
 
     def percentile(self, percent: float) -> float:
         return percentile([value for round_ in self.rounds for value in round_], percent)
@@ -101,7 +139,7 @@ class Samples:
         medians = [percentile(round_, 50) for round_ in self.rounds if round_]
         if not medians:
             return "-"
-        return f"{min(medians):.3g} .. {max(medians):.3g}"
+        return f"{shown(min(medians))} .. {shown(max(medians))}"
 
 
 def alternate(names: Sequence[str], rounds: int, measure: Callable[[str], Found]) -> dict[str, list[Found]]:

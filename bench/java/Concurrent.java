@@ -7,6 +7,7 @@ import java.util.UUID;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
+import java.util.concurrent.TimeUnit;
 import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
 
@@ -36,6 +37,11 @@ final class Concurrent {
                 int own = number;
                 running.add(threads.submit(() -> one(request, open.get(own), own, from, until)));
             }
+            // Over the counted time alone: to make producers and to close them is work, too.
+            TimeUnit.NANOSECONDS.sleep(from - System.nanoTime());
+            ProcessorTime time = new ProcessorTime(request);
+            TimeUnit.NANOSECONDS.sleep(until - System.nanoTime());
+            time.put(answer);
             ArrayNode micros = answer.putArray("txn");
             for (Future<List<Long>> one : running) {
                 one.get().forEach(micros::add);
@@ -61,7 +67,7 @@ final class Concurrent {
             }
             producer.commitTransaction();
             long now = System.nanoTime();
-            if (began >= from && now <= until) {
+            if (now >= from && now <= until) {
                 taken.add((now - began) / 1000);
             }
             began = now;

@@ -29,6 +29,7 @@ public final class Load {
 
     private static final Map<String, Op> OPS = Map.of(
             "topic", Load::topic,
+            "delete", Load::delete,
             "turns", Turns::run,
             "concurrent", Concurrent::run,
             "end_to_end", EndToEnd::run,
@@ -73,6 +74,12 @@ public final class Load {
                     Thread.sleep(10);
                 }
             }
+        }
+    }
+
+    private static void delete(JsonNode request, ObjectNode answer) throws Exception {
+        try (Admin admin = Admin.create(base(request))) {
+            admin.deleteTopics(List.of(request.get("topic").asText())).all().get(60, TimeUnit.SECONDS);
         }
     }
 

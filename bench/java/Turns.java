@@ -12,6 +12,7 @@ import org.apache.kafka.clients.producer.ProducerRecord;
  *
  * <p>"plain": send and flush, idempotent. "txn": begin, send, commit. "commit": the commit call alone, after the
  * records of its transaction have been acknowledged. The modes take turns, so that the machine's moods meet all of them.
+ * With "seconds" it ends after that time, if that comes before "turns" are done.
  */
 final class Turns {
     private final String topic;
@@ -19,6 +20,7 @@ final class Turns {
     private final byte[] value;
     private final KafkaProducer<byte[], byte[]> plain;
     private final KafkaProducer<byte[], byte[]> transactional;
+    private volatile Exception failure;
 
     private Turns(JsonNode request) {
         topic = request.get("topic").asText();
@@ -35,13 +37,22 @@ final class Turns {
         request.get("modes").forEach(mode -> modes.add(mode.asText()));
         int warmup = request.get("warmup").asInt();
         int count = request.get("turns").asInt();
+        double seconds = request.path("seconds").asDouble(Double.POSITIVE_INFINITY);
         long pauseMicros = request.path("pause_us").asLong(0);
         List<ArrayNode> taken = new ArrayList<>();
         modes.forEach(mode -> taken.add(answer.putArray(mode)));
         ArrayNode began = answer.putArray("began_ms");
         try {
             turns.transactional.initTransactions();
+            long from = 0;
+            ProcessorTime time = null;
             for (int turn = -warmup; turn < count; turn++) {
+                if (turn == 0) {
+                    time = new ProcessorTime(request);
+                    from = System.nanoTime();
+                } else if (turn > 0 && System.nanoTime() - from > seconds * 1e9) {
+                    break;
+                }
                 for (int mode = 0; mode < modes.size(); mode++) {
                     long atMs = System.currentTimeMillis();
                     long micros = turns.turn(modes.get(mode)) / 1000;
@@ -56,6 +67,7 @@ final class Turns {
                     java.util.concurrent.locks.LockSupport.parkNanos(pauseMicros * 1000);
                 }
             }
+            time.put(answer);
         } finally {
             turns.plain.close();
             turns.transactional.close();
@@ -84,6 +96,9 @@ final class Turns {
             default:
                 throw new IllegalArgumentException(mode);
         }
+        if (failure != null) {
+            throw new IllegalStateException(failure);
+        }
         return System.nanoTime() - began;
     }
 
@@ -91,8 +106,7 @@ final class Turns {
         for (int partition = 0; partition < partitions; partition++) {
             producer.send(new ProducerRecord<>(topic, partition, null, value), (metadata, error) -> {
                 if (error != null) {
-                    error.printStackTrace(); // of a transaction the commit says so, too
-                    throw new IllegalStateException(error);
+                    failure = error; // what a callback throws, the client only logs
                 }
             });
         }

@@ -1,7 +1,7 @@
 /*
  * Linux asynchronous I/O (io_setup .. io_submit by syscall(2)) as threads of this process that call fdatasync, so that
- * a shim around fdatasync stands around flushes of the kernel's own workers, too. One thread per flush, of which the
- * interpreter knows nothing. What is not a flush is refused.
+ * a shim around fdatasync stands around flushes of the kernel's own workers, too. As many threads as flushes at once,
+ * of which the interpreter knows nothing; they stay, as the kernel's do. What is not a flush is refused.
  */
 #ifndef SEALOG_SHIM_AIO_H
 #define SEALOG_SHIM_AIO_H
@@ -30,22 +30,33 @@ static pthread_mutex_t aio_lock = PTHREAD_MUTEX_INITIALIZER;
 static pthread_cond_t aio_ended = PTHREAD_COND_INITIALIZER;
 static struct aio_flush *aio_first, **aio_last = &aio_first;
 static long aio_running;
+static pthread_cond_t aio_asked = PTHREAD_COND_INITIALIZER;
+static struct aio_flush *aio_waiting;
+static long aio_threads;
 
-static void *aio_run(void *given)
+static void *aio_work(void *unused)
 {
-    struct aio_flush *flush = given;
-    flush->result = fdatasync(flush->fd) ? -errno : 0;
-    pthread_mutex_lock(&aio_lock);
-    *aio_last = flush;
-    aio_last = &flush->next;
-    aio_running--;
-    uint64_t one = 1;
-    int told = flush->told;
-    pthread_cond_broadcast(&aio_ended);
-    pthread_mutex_unlock(&aio_lock);
-    if (syscall(SYS_write, told, &one, sizeof one) != sizeof one)
-        abort();
-    return NULL;
+    for (;;) {
+        pthread_mutex_lock(&aio_lock);
+        while (!aio_waiting)
+            pthread_cond_wait(&aio_asked, &aio_lock);
+        struct aio_flush *flush = aio_waiting;
+        aio_waiting = flush->next;
+        flush->next = NULL;
+        pthread_mutex_unlock(&aio_lock);
+        flush->result = fdatasync(flush->fd) ? -errno : 0;
+        pthread_mutex_lock(&aio_lock);
+        *aio_last = flush;
+        aio_last = &flush->next;
+        aio_running--;
+        uint64_t one = 1;
+        int told = flush->told;
+        pthread_cond_broadcast(&aio_ended);
+        pthread_mutex_unlock(&aio_lock);
+        if (syscall(SYS_write, told, &one, sizeof one) != sizeof one)
+            abort();
+    }
+    return unused;
 }
 
 static long aio_submit(struct iocb *what)
@@ -59,12 +70,16 @@ static long aio_submit(struct iocb *what)
     flush->fd = (int)what->aio_fildes;
     flush->told = (int)what->aio_resfd;
     pthread_mutex_lock(&aio_lock);
-    aio_running++;
+    flush->next = aio_waiting;
+    aio_waiting = flush;
+    if (++aio_running > aio_threads) {
+        pthread_t thread;
+        if (pthread_create(&thread, NULL, aio_work, NULL))
+            abort();
+        aio_threads++;
+    }
     pthread_mutex_unlock(&aio_lock);
-    pthread_t thread;
-    if (pthread_create(&thread, NULL, aio_run, flush))
-        abort();
-    pthread_detach(thread);
+    pthread_cond_signal(&aio_asked);
     return 1;
 }
 

@@ -14,13 +14,11 @@ from bench.workloads import (
     growth,
     latency,
     link,
-    price,
     spark,
 )
 
 WORKLOADS: dict[str, ModuleType] = {
     "latency": latency,
-    "price": price,
     "concurrent": concurrent,
     "end-to-end": end_to_end,
     "bulk": bulk,

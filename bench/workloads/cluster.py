@@ -26,9 +26,9 @@ QUICK = {
 FULL = {
     "widths": (1, 4),
     "producers": (1, 8),
-    "seconds": 20.0,
-    "warmup_s": 10.0,
-    "megabytes": 500,
+    "seconds": 6.0,
+    "warmup_s": 4.0,
+    "megabytes": 150,
     "rounds": 3,
 }
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from bench.load import JavaLoad
 from bench.report import Result, Table, Target
-from bench.setting import KAFKA, SEALOG, Samples, Setting, alternate, ratio
+from bench.setting import KAFKA, KAFKA_TUNED, SEALOG, Samples, Setting, alternate, ratio
 from bench.workloads.turns import warm_up
 
 TINY = {"turns": 3, "warmup": 1, "warmup_s": 0.1, "rounds": 1}
 QUICK = {"turns": 200, "warmup": 100, "warmup_s": 8.0, "rounds": 2}
-FULL = {"turns": 1_000, "warmup": 300, "warmup_s": 30.0, "rounds": 5}
+FULL = {"turns": 800, "warmup": 200, "warmup_s": 30.0, "rounds": 5}
 
 
 def run(setting: Setting, *, turns: int, warmup: int, warmup_s: float, rounds: int) -> Result:
@@ -19,11 +19,9 @@ def run(setting: Setting, *, turns: int, warmup: int, warmup_s: float, rounds: i
         "One producer and one consumer that waits, in one JVM; the next transaction begins when the record has "
         "arrived. Milliseconds from the commit call.",
     )
-    with JavaLoad() as load, setting.running() as systems:
+    with JavaLoad() as load, setting.without(KAFKA_TUNED).running() as systems:
         setting.say("end to end")
-        for system in systems.values():
-            load.ask("topic", system, topic="end-to-end", partitions=1)
-            warm_up(load, system, "end-to-end", 1, warmup_s)
+        warm_up(load, systems, warmup_s)
 
         def one(name: str) -> list[float]:
             topic = f"end-to-end-{next(numbers)}"

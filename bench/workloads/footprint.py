@@ -8,17 +8,19 @@ from typing import Any
 from bench import perf_tools
 from bench.load import JavaLoad
 from bench.report import Cell, Result, Table, Target, percentile
-from bench.setting import KAFKA, SEALOG, Setting, ratio
+from bench.setting import KAFKA, KAFKA_TUNED, SEALOG, Setting, ratio
 from bench.systems.server_process import ServerProcess
 from bench.systems.usage import idle_cpu_percent, usage
 
 TINY = {"starts": 1, "megabytes": 1, "transactions": 20, "idle_s": 0.2}
 QUICK = {"starts": 3, "megabytes": 300, "transactions": 5_000, "idle_s": 10.0}
-FULL = {"starts": 5, "megabytes": 10_000, "transactions": 1_000_000, "idle_s": 30.0}
+FULL = {"starts": 5, "megabytes": 10_000, "transactions": 1_000_000, "idle_s": 10.0}
 
 TOPIC = "footprint"
-PRODUCERS = 64
+PRODUCERS = 32
 PER_ROUND_S = 20.0
+KAFKA_PART = 50
+"""Nothing that is wanted depends on Kafka after the load, and all of it would take as long as the other workloads."""
 
 
 def run(setting: Setting, *, starts: int, megabytes: int, transactions: int, idle_s: float) -> Result:
@@ -26,14 +28,18 @@ def run(setting: Setting, *, starts: int, megabytes: int, transactions: int, idl
         "footprint",
         "6. Start, memory, restart",
         f"One system at a time. A start is counted from the process's beginning to the first acknowledged record of a "
-        f"client that tries all the time; medians of {starts}. Load: {megabytes:,} MB of 1 KB records, and at least "
-        f"{transactions:,} ended transactions by {PRODUCERS} producers.",
+        f"client that tries all the time; medians of {starts}, after SIGKILL one. "
+        f"Load: {megabytes:,} MB of 1 KB records, and at least "
+        f"{transactions:,} ended transactions by {PRODUCERS} producers; Kafka gets 1/{KAFKA_PART} of both.",
     )
     found: dict[str, dict[str, Cell]] = {}
     with JavaLoad() as load:
-        for name in setting.systems:
+        for name in setting.without(KAFKA_TUNED).systems:
             setting.say(f"footprint: {name}")
-            found[name] = _one(setting, load, name, starts, megabytes, transactions, idle_s)
+            part = 1 if name == SEALOG else KAFKA_PART
+            found[name] = _one(
+                setting, load, name, starts, megabytes // part or 1, transactions // part, idle_s
+            )
     rows = list(found[SEALOG])
     table = Table("", ["", *found])
     table.rows = [[row, *(column[row] for column in found.values())] for row in rows]
@@ -63,6 +69,7 @@ def run(setting: Setting, *, starts: int, megabytes: int, transactions: int, idl
             1.0,
             False,
         ),
+        Target("the same after SIGKILL, s", of(SEALOG, "the same after SIGKILL, s"), 1.0, False),
     ]
     return result
 
@@ -110,10 +117,11 @@ def _one(
             ended += len(answer["txn"])
         found["ended transactions"] = ended
         found["resident memory after transactions, MiB"] = usage(_pid(system)).resident_mib
+        # First, and once: while all that a clean stop would have put in order is as the load has left it.
+        killed = _restart(system, load, transaction=True, kill=True)
         times = [_restart(system, load, transaction=True) for _ in range(starts)]
         found["restart after load to first commit, s"] = percentile(times, 50)
-        times = [_restart(system, load, transaction=True, kill=True) for _ in range(starts)]
-        found["the same after SIGKILL, s"] = percentile(times, 50)
+        found["the same after SIGKILL, s"] = killed
     return found
 
 

@@ -6,103 +6,101 @@ from __future__ import annotations
 import contextlib
 import resource
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import ExitStack
+from itertools import pairwise
 
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from bench.load import JavaLoad
 from bench.raw import RawConnection, open_transaction
-from bench.report import Plot, Result, Table, Target, percentile
+from bench.report import Plot, Result, Table, Target
 from bench.setting import SEALOG, Setting, ratio
 from bench.systems.server_process import ServerProcess
-from bench.workloads.turns import TXN
+from bench.workloads.turns import TXN, measure, warm_up
 
 STEPS = {
     "past transactions": (0, 1_000, 10_000, 100_000),
+    "transactions behind an open one": (0, 1_000, 10_000, 50_000),
     "topics": (0, 100, 500, 2_000),
     "partitions": (0, 100, 1_000, 10_000),
     "open transactions": (0, 100, 1_000, 10_000),
     "connections": (0, 100, 500, 2_000),
 }
-TINY = {"steps": dict.fromkeys(STEPS, (0, 5)), "turns": 3, "warmup": 1, "systems": (SEALOG,)}
+TINY = {"steps": dict.fromkeys(STEPS, (0, 5)), "seconds": 0.02, "warmup_s": 0.05, "rounds": 1}
 QUICK = {
-    "steps": {name: (steps[0], steps[1], steps[2]) for name, steps in STEPS.items()},
-    "turns": 100,
-    "warmup": 50,
-    "systems": (SEALOG,),
+    "steps": {name: steps[:3] for name, steps in STEPS.items()},
+    "seconds": 0.5,
+    "warmup_s": 5.0,
+    "rounds": 2,
 }
-FULL = {"steps": STEPS, "turns": 400, "warmup": 100, "systems": None}
+FULL = {"steps": STEPS, "seconds": 0.6, "warmup_s": 15.0, "rounds": 5}
 
 FLAT = 1.5
-"""A transaction at the last step may cost so many times more than at the first one."""
+"""A transaction at the last step may cost so many times what it does on the broker without."""
+OTHER = "other"
+"""The topic of the transactions that are not timed."""
+WITH, WITHOUT = "sealog with them", "sealog without"
 
 
 def run(
-    setting: Setting,
-    *,
-    steps: dict[str, tuple[int, ...]],
-    turns: int,
-    warmup: int,
-    systems: Sequence[str] | None,
+    setting: Setting, *, steps: dict[str, tuple[int, ...]], seconds: float, warmup_s: float, rounds: int
 ) -> Result:
     result = Result(
         "growth",
         "7. How cost grows",
-        "One producer, one record to one partition of a topic of its own per transaction: p50 and p99 in milliseconds "
-        "beside ever more of something else, each on a fresh system.",
+        "One producer, one record to one partition of a topic of its own per transaction, beside ever more of "
+        "something else; in turns with a broker that has none of it, since the machine's speed changes meanwhile. "
+        "Milliseconds. The mean is what counts: a median does not see work that comes now and then.",
     )
+    table = Table(
+        "", ["sealog beside", "how many", "p50", "p99", "spread", "mean", "mean without", "with / without"]
+    )
+    plot = Plot("a transaction beside ever more of", "how many", "mean, with / without", {}, log_x=True)
     _allow_files()
-    for dimension, counts in steps.items():
-        table = Table(dimension, ["system", *(f"{count:,}" for count in counts), "p99 at the last"])
-        plot = Plot(f"transaction beside {dimension}", dimension, "p50, ms", {}, log_x=True)
-        for name in systems or setting.systems:
-            setting.say(f"growth: {dimension}, {name}")
-            p50, p99 = _one(setting, name, dimension, counts, turns, warmup)
-            table.rows.append([name, *p50, p99[-1]])
-            plot.series[name] = list(zip(map(float, counts), p50, strict=True))
-            if name == SEALOG:
-                grown = ratio(p50[-1], p50[0])
-                result.targets.append(
-                    Target(f"p50 at {counts[-1]:,} {dimension} / at {counts[0]:,}", grown, FLAT, False)
-                )
-        result.tables.append(table)
-        result.plots.append(plot)
+    with JavaLoad() as load:
+        for number, (dimension, counts) in enumerate(steps.items()):
+            setting.say(f"growth: {dimension}")
+            with ExitStack() as held:
+                pair = {name: held.enter_context(setting.system(SEALOG)) for name in (WITH, WITHOUT)}
+                warm_up(load, pair, seconds if number else warmup_s)
+                for before, count in pairwise((0, *counts)):
+                    if count > before:
+                        _GROW[dimension](load, pair[WITH], held, before, count)
+                    found = measure(load, pair, [(1, TXN)], seconds=seconds, rounds=rounds)
+                    ms, without = (found[name, 1, TXN] for name in pair)
+                    grown = ratio(ms.mean, without.mean)
+                    table.rows.append(
+                        [dimension, count, ms.p50, ms.p99, ms.spread, ms.mean, without.mean, grown]
+                    )
+                    plot.series.setdefault(dimension, []).append((count, grown))
+            result.targets.append(Target(f"with {count:,} {dimension} / without", grown, FLAT, False))
+    result.tables.append(table)
+    result.plots.append(plot)
     return result
-
-
-def _one(
-    setting: Setting, name: str, dimension: str, counts: tuple[int, ...], turns: int, warmup: int
-) -> tuple[list[float], list[float]]:
-    p50, p99 = [], []
-    with setting.system(name) as system, JavaLoad() as load, ExitStack() as held:
-        load.ask("topic", system, topic="growth", partitions=1)
-        before = 0
-        for count in counts:
-            if count > before:
-                _GROW[dimension](load, system, held, before, count)
-            before = count
-            answer = load.ask(
-                "turns", system, topic="growth", partitions=1, turns=turns, warmup=warmup, modes=[TXN]
-            )
-            times = [micros / 1000 for micros in answer[TXN]]
-            p50.append(percentile(times, 50))
-            p99.append(percentile(times, 99))
-    return p50, p99
 
 
 Grow = Callable[[JavaLoad, ServerProcess, ExitStack, int, int], None]
 
 
 def _past(load: JavaLoad, system: ServerProcess, held: ExitStack, before: int, count: int) -> None:
-    topic = f"past-{count}"
-    load.ask("topic", system, topic=topic, partitions=16)
-    ended = before
+    if before == 0:
+        load.ask("topic", system, topic=OTHER, partitions=16)
+    _transact(load, system, before, count)
+
+
+def _behind(load: JavaLoad, system: ServerProcess, held: ExitStack, before: int, count: int) -> None:
+    if before == 0:
+        _open(load, system, held, 0, 16)  # one in each partition
+    _transact(load, system, before, count)
+
+
+def _transact(load: JavaLoad, system: ServerProcess, ended: int, count: int) -> None:
     while ended < count:
         answer = load.ask(
             "concurrent",
             system,
-            topic=topic,
+            topic=OTHER,
             partitions=16,
             width=1,
             producers=16,
@@ -132,11 +130,11 @@ def _create(system: ServerProcess, topics: list[NewTopic]) -> None:
 
 def _open(load: JavaLoad, system: ServerProcess, held: ExitStack, before: int, count: int) -> None:
     if before == 0:
-        load.ask("topic", system, topic="open", partitions=16)
+        load.ask("topic", system, topic=OTHER, partitions=16)
     connection = RawConnection(system.address)
     held.callback(connection.close)
     for number in range(before, count):
-        open_transaction(connection, f"open-{number}", "open", number % 16)
+        open_transaction(connection, f"open-{number}", OTHER, number % 16)
 
 
 def _connect(load: JavaLoad, system: ServerProcess, held: ExitStack, before: int, count: int) -> None:
@@ -152,6 +150,7 @@ def _allow_files() -> None:
 
 _GROW: dict[str, Grow] = {
     "past transactions": _past,
+    "transactions behind an open one": _behind,
     "topics": _topics,
     "partitions": _partitions,
     "open transactions": _open,

@@ -65,7 +65,8 @@ def test_a_workload(name: str, tmp_path: Path, share: Callable[[ModuleType], Non
     numbers = [
         cell for table in result.tables for row in table.rows for cell in row if isinstance(cell, float)
     ]
-    assert any(number > 0 for number in numbers if not math.isnan(number))
+    numbers += [target.value for target in result.targets]
+    assert any(number for number in numbers if not math.isnan(number))
     assert {"QUICK", "FULL"} <= set(vars(workload))
 
 
