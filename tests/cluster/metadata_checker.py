@@ -72,7 +72,7 @@ class Batch:
 
     def __init__(self, ops, applied, term, floor):
         self.ops = ops
-        self.lsn, self.keys = applied
+        self.lsn, self.keys = applied.lsn, applied.keys
         self.term = term
         self.floor = floor
         """What was acknowledged before it was asked for."""
