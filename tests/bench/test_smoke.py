@@ -20,8 +20,8 @@ from bench.workloads import WORKLOADS
 from tests.support.kafka_process import require_kafka
 from tests.support.shim import require
 
-BESIDE_KAFKA = ("end-to-end",)
-"""Beside Kafka this alone: its start is what takes the time."""
+BESIDE_KAFKA = ("end-to-end", "bulk")
+"""Beside Kafka these alone: its start is what takes the time."""
 
 IN_TESTS_SPARK = "spark"
 """Where a session is that it can share."""
@@ -65,8 +65,7 @@ def test_a_workload(name: str, tmp_path: Path, share: Callable[[ModuleType], Non
     numbers = [
         cell for table in result.tables for row in table.rows for cell in row if isinstance(cell, float)
     ]
-    numbers += [target.value for target in result.targets]
-    assert any(number for number in numbers if not math.isnan(number))
+    assert any(number > 0 for number in numbers if not math.isnan(number))
     assert {"QUICK", "FULL"} <= set(vars(workload))
 
 
