@@ -18,6 +18,7 @@ from txn.group_state import GroupState, GroupTransaction
 from txn.metastore import Delete, MetaStore, Op, Put
 from txn.offsets import GroupOffsets
 from txn.partition import Partition
+from txn.settlement import deletions
 from txn.transaction import (
     UNKNOWN_RANGE,
     UNKNOWN_TERM,
@@ -114,8 +115,7 @@ def take_over(
                     _aborted(found, transaction, held)
                 elif transaction.terms and held is not None:
                     ended[held.name] = transaction  # in the order of their keys: the last one stays
-                found.ops.append(Delete(key))
-                found.ops += [Delete(keys.txn_op(txn_key, n)) for n in range(transaction.op_count)]
+                found.ops += deletions(txn_key, transaction.op_count)
     found.aborted += _perhaps_not_closed(found, ended)
     return found
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from bench import perf_tools
 from bench.load import JavaLoad, LoadFailed
 from bench.report import Result, Table, Target, percentile
-from bench.setting import KAFKA, SEALOG, Setting, alternate, ratio
+from bench.setting import KAFKA, SEALOG, Samples, Setting, alternate, ratio
 from bench.systems.cluster import Cluster, KafkaCluster, SealogCluster
 from bench.workloads.bulk import PRODUCER
 
@@ -132,8 +132,8 @@ def _rows(
         for name, answers in found.items()
     }
     for name, answers in found.items():
-        ms = [micros / 1000 for one in answers for micros in one["txn"]]  # type: ignore[attr-defined]
-        row = [name, count, width, rates[name], percentile(ms, 50), percentile(ms, 99)]
+        ms = Samples.of_times(answers, "txn")
+        row = [name, count, width, rates[name], ms.p50, ms.p99]
         table.rows.append([*row, ratio(rates[SEALOG], rates[name])])
     result.raw[f"{count} producers, {width} partitions"] = {
         name: [one["per_second"] for one in answers] for name, answers in found.items()
