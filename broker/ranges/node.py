@@ -46,7 +46,6 @@ HERE: Final = frozenset(
         ApiKey.DELETE_RECORDS,
         ApiKey.DESCRIBE_PRODUCERS,
         ApiKey.WRITE_TXN_MARKERS,
-        ApiKey.FIND_COORDINATOR,
         ApiKey.DESCRIBE_CLUSTER,
         ApiKey.DESCRIBE_LOG_DIRS,
     }
@@ -97,6 +96,7 @@ class RangesNode:
             **{key: self._when_current(handler) for key, handler in self._of_data.items()},
             ApiKey.API_VERSIONS: self._api_versions,
             ApiKey.METADATA: self._metadata,
+            ApiKey.FIND_COORDINATOR: self._find_coordinator,
             ApiKey.DESCRIBE_CONFIGS: self._describe_configs,
         }
 
@@ -186,6 +186,16 @@ class RangesNode:
             metadata.handle(self, call, request)  # type: ignore[arg-type]  # a node, as far as handlers go
         else:
             self._at_the_leader(HANDLERS[ApiKey.METADATA])(node, call, request)
+
+    def _find_coordinator(self, node: Any, call: Call, request: Any) -> None:
+        """Where the controller cannot be named, the request waits a moment for one and is cut off otherwise. Never
+        COORDINATOR_NOT_AVAILABLE: after three of those librdkafka 2.16 waits, beyond all its timeouts, until a
+        connection comes or goes (rdkafka_coord.c)."""
+        controller = self.cluster.controller()
+        if any(broker.id == controller for broker in self.cluster.brokers()):
+            HANDLERS[ApiKey.FIND_COORDINATOR](node, call, request)
+        else:
+            hand_on(self._relay, call, request)
 
     def _describe_configs(self, node: Any, call: Call, request: Any) -> None:
         """What this node's file says is known here alone."""

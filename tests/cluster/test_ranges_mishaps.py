@@ -6,6 +6,7 @@ import errno
 
 import pytest
 
+from broker.cluster_view import NOBODY
 from raftish.messages import AppendResponse
 from tests.cluster.sim_link import nothing_is_lost
 from tests.cluster.sim_ranges import SimRanges, Writer, values_in, write_more
@@ -151,3 +152,17 @@ def test_a_node_that_stops_is_away_at_once_and_until_it_serves_again(scene):
     cluster.start_stopped()
     cluster.run_until(lambda: not view.away())
     assert len(cluster.members[scene.leader].hosting.here()) == 3
+
+
+def test_a_node_that_knows_no_controller_cuts_off_who_asks_for_a_coordinator(scene):
+    """With a real client: test_finding_coordinators.py."""
+    cluster = scene.cluster
+    question = {"key_type": 0, "key": "g"}
+    assert cluster.ask(scene.third, ApiKey.FIND_COORDINATOR, 3, **question).node_id == scene.controller
+    cluster.isolate(scene.third)
+    cluster.run_until(lambda: cluster.members[scene.third].view.controller() == NOBODY)
+    client = cluster.client(scene.third)
+    client.send(ApiKey.FIND_COORDINATOR, 3, **question)
+    cluster.advance(10)
+    assert client.closed
+    assert not client.answers
