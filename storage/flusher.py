@@ -10,6 +10,7 @@ Positions ("lsn") are bytes in the range's append order. No I/O of its own: the 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from typing import Final, Literal, Protocol
 
@@ -51,6 +52,8 @@ class GroupFlusher:
         self._round_lsn = lsn
         self.written_lsn = lsn
         self.durable_lsn = lsn
+        self.lingering_bytes = math.inf
+        """More than that do not wait for the linger."""
 
     @property
     def state(self) -> State:
@@ -66,7 +69,7 @@ class GroupFlusher:
         self.written_lsn = lsn
         if self._state != "IDLE" or lsn <= self.durable_lsn:
             return
-        if self._wanted_lsn > self.durable_lsn:
+        if self._wanted_lsn > self.durable_lsn or lsn - self.durable_lsn > self.lingering_bytes:
             self._start()
         elif self._timer is None:
             self._timer = self._scheduler.call_later(self._linger_ms, self._lingered)

@@ -11,6 +11,7 @@ broker on its own, `storage.replica` where a group replicates the range.
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, Literal
 
@@ -41,6 +42,13 @@ TRANSITIONS: Final[Mapping[State, frozenset[State]]] = {
     "CLOSED": frozenset({"DELETED"}),
     "DELETED": frozenset(),
 }
+
+LINGERING_BYTES: Final = 192 << 10
+"""A large transaction is flushed in such pieces while it is written, so that little is left for its commit."""
+QUICK_FLUSH_MS: Final = 2
+SLOW_FLUSHES: Final = 8
+"""After so many in a row that were not quick nothing is flushed early: a commit would wait out that flush before its
+own, and on a slow device this costs more than the bytes do."""
 
 
 class RangeChain(RangeReader):
@@ -75,6 +83,7 @@ class RangeChain(RangeReader):
         self.flush_ms = 0.0
         """How long a flush takes, smoothed over the last ones."""
         self._flush_began_ms = 0.0
+        self._slow_flushes = 0
         self._state: State = "OPEN"
         self._failure: KafkaError | None = None
         self._on_written: list[Outcome] = []
@@ -82,6 +91,7 @@ class RangeChain(RangeReader):
         """Per partition, the end that the next flush makes durable, where that is what moves the high watermark."""
         self._round: FlushRound | None = None
         self._flusher = GroupFlusher(scheduler, self, config.flush_linger_ms)
+        self._flusher.lingering_bytes = LINGERING_BYTES
         self._roller = Roller(disk, scheduler, self, hooks.publish)
         self._checkpointer = checkpoint.Checkpointer(disk, identity.directory)
         self._checkpointer.follow(self._active)
@@ -187,7 +197,7 @@ class RangeChain(RangeReader):
             self.fail(error)
             return
         self._predecessors = []
-        self.flush_ms += (self._scheduler.monotonic_ms() - self._flush_began_ms - self.flush_ms) / 8
+        self._note_flush(self._scheduler.monotonic_ms() - self._flush_began_ms)
         callbacks = self._flusher.round_done()
         if self._checkpointer.state != "IDLE":
             self._write_checkpoint()
@@ -197,6 +207,11 @@ class RangeChain(RangeReader):
             self._tell_progress(round_.ends)
         finally:
             tell_all(self._scheduler, callbacks, None)
+
+    def _note_flush(self, took_ms: float) -> None:
+        self.flush_ms += (took_ms - self.flush_ms) / 8
+        self._slow_flushes = 0 if took_ms <= QUICK_FLUSH_MS else self._slow_flushes + 1
+        self._flusher.lingering_bytes = LINGERING_BYTES if self._slow_flushes < SLOW_FLUSHES else math.inf
 
     def _write_checkpoint(self) -> None:
         """The flush that covers what was captured is done."""

@@ -12,6 +12,7 @@ from support.sim_producer import (
     read_all,
 )
 
+from storage.range_chain import LINGERING_BYTES, QUICK_FLUSH_MS, SLOW_FLUSHES
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -55,6 +56,30 @@ def test_a_commit_costs_one_flush_delay_however_many_partitions(width: int, v2: 
     assert sorted(path.split("/")[0] for path in flushed) == ["metadata", "topics"]
     assert set(flushed.values()) == {1}
     assert world.disk.most_flushes_in_flight == 2
+
+
+@pytest.mark.parametrize(
+    ("flush_ms", "size_bytes", "left_to_the_commit"),
+    [
+        (QUICK_FLUSH_MS, LINGERING_BYTES, ["metadata"]),
+        (QUICK_FLUSH_MS, LINGERING_BYTES // 2, ["metadata", "topics"]),
+        (FLUSH_MS, LINGERING_BYTES, ["metadata", "topics"]),
+    ],
+    ids=["large", "small", "slow device"],
+)
+def test_a_large_transaction_is_flushed_before_its_commit_where_flushes_are_quick(
+    flush_ms: float, size_bytes: int, left_to_the_commit: list[str]
+) -> None:
+    world = SimNode(flush_delay_ms=flush_ms, flush_linger_ms=60_000)
+    client = world.client()
+    create_topic(client, "t", 1)
+    producer = Producer(client, "p")
+    producer.init()
+    for _ in range(SLOW_FLUSHES + 1):
+        producer.send("t", {0: [bytes(size_bytes)]})
+        took_ms, flushed = commit_in_flight(world, producer)
+    assert took_ms == flush_ms
+    assert sorted(path.split("/")[0] for path in flushed) == left_to_the_commit
 
 
 def test_three_topics_cost_one_flush_delay_as_well() -> None:
