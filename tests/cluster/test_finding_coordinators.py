@@ -17,23 +17,27 @@ QUIET_S = 1.1
 """librdkafka asks the node that it used last, by whole seconds."""
 
 
+def commit_to(producer, partitions):
+    producer.begin_transaction()
+    for partition in partitions:
+        producer.produce("t", b"", partition=partition)
+    producer.commit_transaction(TIMEOUT_S)
+
+
 def test_offsets_are_sent_though_the_node_that_is_asked_knows_no_controller(tmp_path):
     """librdkafka 2.16 asks three times, and then waits beyond all its timeouts for a connection to come or go."""
     with BrokerCluster(tmp_path) as cluster:
         common = {"bootstrap.servers": cluster.bootstrap, "log_level": 0}
         admin = AdminClient(common)
         admin.create_topics([NewTopic("t", 6, 3)])["t"].result(TIMEOUT_S)
-        known = admin.list_topics("t", TIMEOUT_S)
-        place = next(
-            one for one in known.topics["t"].partitions.values() if one.leader != known.controller_id
-        )
         producer = Producer(common | {"transactional.id": "x"})
         producer.init_transactions(TIMEOUT_S)
-        for _ in range(2):  # the first asks other nodes for metadata
-            time.sleep(QUIET_S)
-            producer.begin_transaction()
-            producer.produce("t", b"", partition=place.id)
-            producer.commit_transaction(TIMEOUT_S)
+        commit_to(producer, range(6))
+        known = producer.list_topics("t", TIMEOUT_S)
+        followers = set(cluster.nodes) - {known.controller_id}
+        place = next(one for one in known.topics["t"].partitions.values() if one.leader in followers)
+        time.sleep(QUIET_S)
+        commit_to(producer, [place.id])
         cluster.begin(Trouble((Fault("isolate", place.leader),), 0, False))
         deadline = time.monotonic() + TIMEOUT_S
         while cluster.answers(place.leader):

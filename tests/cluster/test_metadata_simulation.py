@@ -59,8 +59,10 @@ def test_a_wrong_group_is_found(mutant):
                 live_through_faults(seed, 3 if seed % 2 else 5)
             except Exception as found:  # noqa: BLE001 - what a wrong group runs into
                 print(f"seed {seed}: {type(found).__name__} {found}")
-                return
-    pytest.fail(f"{MUTANTS[mutant]} seeds did not find it")
+                break
+        else:
+            pytest.fail(f"{MUTANTS[mutant]} seeds did not find it")
+    live_through_faults(seed, 3 if seed % 2 else 5)  # or what was found is not the mutant's doing
 
 
 def test_the_same_seed_is_the_same_run():
