@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from types import ModuleType
 
-from bench.figures import commits, failover, fetch_sealed, many_topics, ranges, restart, splits
+from bench.figures import commits, failover, fetch_sealed, many_topics, profile, ranges, restart, splits
 
 FIGURES: dict[str, ModuleType] = {
     "many-topics": many_topics,
@@ -14,5 +14,6 @@ FIGURES: dict[str, ModuleType] = {
     "fetch-sealed": fetch_sealed,
     "commits": commits,
     "failover": failover,
+    "profile": profile,
     "restart": restart,
 }

@@ -11,7 +11,7 @@ import os
 import time
 from pathlib import Path
 
-from bench import perf_tools
+from bench import throughput
 from bench.load import JavaLoad
 from bench.report import Cell, Result, Table, percentile
 from bench.systems.sealog import SealogProcess
@@ -69,14 +69,7 @@ def _fill(data: Path, load: JavaLoad, megabytes: int, transactions: int) -> None
             add("megabytes", 0)
         while (left := megabytes - written["megabytes"]) > 0:
             piece = min(left, PIECE_MB)
-            perf_tools.produce(
-                broker,
-                TOPIC,
-                records=piece * 1_000_000 // 1024,
-                record_bytes=1024,
-                warmup_records=0,
-                config={"acks": "all", "batch.size": "65536", "linger.ms": "5"},
-            )
+            throughput.produce(load, broker, TOPIC, records=piece * 1_000_000 // 1024)
             add("megabytes", piece)
         while (left := transactions - written["transactions"]) > 0:
             answer = load.ask(

@@ -21,6 +21,7 @@ final class Consume {
             consumer.assign(assigned);
             consumer.seekToBeginning(assigned);
             assigned.forEach(consumer::position);
+            ProcessorTime time = new ProcessorTime(request);
             long began = System.nanoTime();
             long deadline = began + 600_000_000_000L;
             while (count < wanted) {
@@ -34,6 +35,7 @@ final class Consume {
                 }
             }
             answer.put("seconds", (System.nanoTime() - began) / 1e9);
+            time.put(answer);
         }
         answer.put("records", count).put("bytes", bytes);
     }

@@ -30,7 +30,11 @@ final class EndToEnd {
         try (KafkaProducer<byte[], byte[]> producer =
                 new KafkaProducer<>(Load.producer(request, "bench-" + UUID.randomUUID()))) {
             producer.initTransactions();
+            ProcessorTime time = new ProcessorTime(request);
             for (long turn = -warmup; turn < turns; turn++) {
+                if (turn == 0) {
+                    time = new ProcessorTime(request);
+                }
                 byte[] value = new byte[request.path("record_bytes").asInt(1024)];
                 ByteBuffer.wrap(value).putLong(turn);
                 producer.beginTransaction();
@@ -45,6 +49,7 @@ final class EndToEnd {
                     micros.add((record.nanos - began) / 1000);
                 }
             }
+            time.put(answer);
         } finally {
             stop.set(true);
             reader.join();

@@ -34,6 +34,7 @@ public final class Load {
             "concurrent", Concurrent::run,
             "end_to_end", EndToEnd::run,
             "stream", Stream::run,
+            "produce", Produce::run,
             "consume", Consume::run,
             "first", First::run);
 

@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import itertools
 import os
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from functools import partial
 
-from bench import perf_tools
+from bench import throughput
 from bench.load import JavaLoad
 from bench.report import Result, Table, Target, percentile, shown
 from bench.setting import KAFKA, KAFKA_TUNED, SEALOG, Samples, Setting, alternate, ratio
 from bench.systems.server_process import ServerProcess
 from bench.systems.usage import drop_cached
-
-PRODUCER = {"acks": "all", "batch.size": "65536", "linger.ms": "5"}
+from bench.throughput import Throughput
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +36,22 @@ class Case:
         """Of small ones half the bytes, which take as long."""
         return megabytes * 1_000_000 // max(self.record_bytes, 200)
 
+    def produce(self, load: JavaLoad, system: ServerProcess, topic: str, megabytes: int) -> Throughput:
+        return throughput.produce(
+            load,
+            system,
+            topic,
+            records=self.records(megabytes),
+            record_bytes=self.record_bytes,
+            compression=self.compression,
+            transaction_ms=self.transaction_ms,
+        )
+
+    def consume(self, load: JavaLoad, system: ServerProcess, topic: str, megabytes: int) -> Throughput:
+        return throughput.consume(
+            load, system, topic, partitions=self.partitions, records=self.records(megabytes)
+        )
+
 
 _ONE, _TWELVE = (tuple(Case(1024, partitions, ms) for ms in (0, 10, 100)) for partitions in (1, 12))
 _OTHERS = ((Case(100, 1),), (Case(100, 12),), (Case(1024, 12, 0, "lz4"),), (Case(1024, 12, 0, "zstd"),))
@@ -55,42 +70,51 @@ def run(
         "5. Bulk",
         f"{megabytes:,} MB of values per run (of 100 bytes: half), acks=all, batches of 64 KB, linger 5 ms; MB/s, "
         f"median (worst .. best) of {rounds} runs, of {reads} when consuming. Cold: the files were put out of the page "
-        "cache before.",
+        "cache before. CPU: milliseconds of processor time for a megabyte; the client's is that beside sealog.",
     )
     columns = ["records", *setting.systems, "sealog / Kafka"]
+    columns += [f"CPU, {whose}" for whose in ("client", *setting.systems)]
     sent, read = result.tables = [Table("produce", columns), Table("consume", columns)]
     with JavaLoad() as load, setting.running() as running:
         systems = _Systems(load, running, megabytes)
-        # Not counted: Kafka's JVM compiles what these make it do.
-        alternate(setting.systems, 1, partial(systems.produce, groups[0][:2]))
         for cases in groups:
             plain = cases[0]
             setting.say(f"bulk: {plain}")
+            alternate(setting.systems, 1, partial(systems.produce, cases[:2]))  # makes the JVMs' code
             found = alternate(setting.systems, rounds, partial(systems.produce, cases))
             for case in cases:
                 _add(result, sent, str(case), {name: [one[case] for one in found[name]] for name in found})
                 if case.transaction_ms == 10:
-                    kept = percentile([ratio(one[case], one[plain]) for one in found[SEALOG]], 50)
+                    kept = percentile(
+                        [
+                            ratio(one[case].megabytes_per_s, one[plain].megabytes_per_s)
+                            for one in found[SEALOG]
+                        ],
+                        50,
+                    )
                     result.targets.append(Target(f"what they cost: {case}, %", 100 * (1 - kept), 5.0, False))
-            alternate(setting.systems, 1, partial(systems.consume, plain, False))  # makes the JVMs' code
+            alternate(setting.systems, 1, partial(systems.consume, plain, False))  # likewise
             for how in ("cached", "cold"):
                 rates = alternate(setting.systems, reads, partial(systems.consume, plain, how == "cold"))
                 _add(result, read, f"{plain}, {how}", rates)
     return result
 
 
-def _add(result: Result, table: Table, what: str, rates: dict[str, list[float]]) -> None:
-    found = {name: Samples.of_rates(taken) for name, taken in rates.items()}
+def _add(result: Result, table: Table, what: str, runs: dict[str, list[Throughput]]) -> None:
+    found = {name: Samples.of_rates(one.megabytes_per_s for one in taken) for name, taken in runs.items()}
     over = ratio(found[SEALOG].p50, found[KAFKA].p50) if KAFKA in found else None
-    table.rows.append([what, *(f"{shown(one.p50)} ({one.spread})" for one in found.values()), over])
-    result.raw[f"{table.title}, {what}"] = rates
+    rates = [f"{shown(one.p50)} ({one.spread})" for one in found.values()]
+    client = percentile([one.client_cpu_ms for one in runs[SEALOG]], 50)
+    brokers = [percentile([one.broker_cpu_ms for one in taken], 50) for taken in runs.values()]
+    table.rows.append([what, *rates, over, client, *brokers])
+    result.raw[f"{table.title}, {what}"] = {name: list(map(asdict, taken)) for name, taken in runs.items()}
     if over is not None:
         result.targets.append(Target(f"{table.title}, {what}: sealog / Kafka's default", over, 1.0, True))
 
 
 class _Systems:
     """Each keeps the topics of its last round only: all of them would fill a disk, and push each other out of the
-    page cache. Rates are MB/s."""
+    page cache."""
 
     def __init__(self, load: JavaLoad, running: dict[str, ServerProcess], megabytes: int) -> None:
         self._load = load
@@ -99,33 +123,18 @@ class _Systems:
         self._topics: dict[str, dict[Case, str]] = {name: {} for name in running}
         self._numbers = itertools.count()
 
-    def produce(self, cases: tuple[Case, ...], name: str) -> dict[Case, float]:
+    def produce(self, cases: tuple[Case, ...], name: str) -> dict[Case, Throughput]:
         while self._topics[name]:
             self._load.ask("delete", self._running[name], topic=self._topics[name].popitem()[1])
         return {case: self._produce(case, name) for case in cases}
 
-    def _produce(self, case: Case, name: str) -> float:
+    def _produce(self, case: Case, name: str) -> Throughput:
         topic = self._topics[name][case] = f"bulk-{next(self._numbers)}"
         self._load.ask("topic", self._running[name], topic=topic, partitions=case.partitions)
         os.sync()
-        return perf_tools.produce(
-            self._running[name],
-            topic,
-            records=case.records(self._megabytes),
-            record_bytes=case.record_bytes,
-            warmup_records=case.records(self._megabytes) // 4,
-            config=PRODUCER | {"compression.type": case.compression},
-            transaction_ms=case.transaction_ms,
-        )
+        return case.produce(self._load, self._running[name], topic, self._megabytes)
 
-    def consume(self, case: Case, cold: bool, name: str) -> float:
+    def consume(self, case: Case, cold: bool, name: str) -> Throughput:
         if cold:
             drop_cached(self._running[name].data)
-        answer = self._load.ask(
-            "consume",
-            self._running[name],
-            topic=self._topics[name][case],
-            read=list(range(case.partitions)),
-            records=case.records(self._megabytes),
-        )
-        return float(answer["bytes"]) / 1e6 / float(answer["seconds"])
+        return case.consume(self._load, self._running[name], self._topics[name][case], self._megabytes)

@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from bench import perf_tools
+from bench import throughput
 from bench.load import JavaLoad, LoadFailed
 from bench.report import Result, Table, Target, percentile
 from bench.setting import KAFKA, SEALOG, Samples, Setting, alternate, ratio
 from bench.systems.cluster import Cluster, KafkaCluster, SealogCluster
-from bench.workloads.bulk import PRODUCER
 
 FACTOR = 10.0
 """What sealog's rate of transactions must be of Kafka's, whose nodes flush nothing before an answer."""
@@ -72,6 +71,9 @@ def run(
                 folder = setting.new_folder(f"cluster-{len(running)}")
                 running[name] = MAKERS[name](folder).__enter__()
                 load.ask("topic", running[name].address, topic="txn", partitions=PARTITIONS, replication=3)
+                # Not counted: three JVMs and the client's compile what this makes them do.
+                shape = {"topic": "txn", "partitions": PARTITIONS, "width": 4, "producers": 16}
+                _ask(result, load, running[name], "concurrent", **shape, seconds=10 * warmup_s, warmup_s=0)
             for count in producers:
                 for width in widths:
                     setting.say(f"cluster: {count} producers, {width} partitions")
@@ -157,11 +159,4 @@ def _bulk(load: JavaLoad, address: str, partitions: int, megabytes: int) -> floa
     except RuntimeError as error:
         if "TopicExists" not in str(error):
             raise
-    return perf_tools.produce(
-        address,
-        topic,
-        records=records,
-        record_bytes=1024,
-        warmup_records=records // 4,
-        config=PRODUCER,
-    )
+    return throughput.produce(load, address, topic, records=records).megabytes_per_s

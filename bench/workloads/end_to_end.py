@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from bench.load import JavaLoad
 from bench.report import Result, Table, Target
 from bench.setting import KAFKA, KAFKA_TUNED, SEALOG, Samples, Setting, alternate, ratio
@@ -17,22 +19,24 @@ def run(setting: Setting, *, turns: int, warmup: int, warmup_s: float, rounds: i
         "end-to-end",
         "4. From commit to consumer",
         "One producer and one consumer that waits, in one JVM; the next transaction begins when the record has "
-        "arrived. Milliseconds from the commit call.",
+        "arrived. Milliseconds from the commit call, and of processor time for each turn (CPU).",
     )
     with JavaLoad() as load, setting.without(KAFKA_TUNED).running() as systems:
         setting.say("end to end")
         warm_up(load, systems, warmup_s)
 
-        def one(name: str) -> list[float]:
+        def one(name: str) -> dict[str, Any]:
             topic = f"end-to-end-{next(numbers)}"
             load.ask("topic", systems[name], topic=topic, partitions=1)
-            answer = load.ask("end_to_end", systems[name], topic=topic, turns=turns, warmup=warmup)
-            return [micros / 1000 for micros in answer["end_to_end"]]
+            return load.ask("end_to_end", systems[name], topic=topic, turns=turns, warmup=warmup)
 
         numbers = iter(range(1 << 30))
-        found = {name: Samples(taken) for name, taken in alternate(list(systems), rounds, one).items()}
-    table = Table("", ["system", "p50", "p99", "spread"])
-    table.rows = [[name, one_.p50, one_.p99, one_.spread] for name, one_ in found.items()]
+        answers = alternate(list(systems), rounds, one)
+    found = {name: Samples.of_times(taken, "end_to_end") for name, taken in answers.items()}
+    table = Table("", ["system", "p50", "p99", "spread", "CPU, client", "CPU, broker"])
+    table.rows = [
+        [name, ms.p50, ms.p99, ms.spread, ms.client_cpu_ms, ms.broker_cpu_ms] for name, ms in found.items()
+    ]
     result.tables.append(table)
     if KAFKA in found:
         result.targets = [

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from bench import perf_tools
+from bench import throughput
 from bench.load import JavaLoad
 from bench.report import Cell, Result, Table, Target, percentile
 from bench.setting import KAFKA, KAFKA_TUNED, SEALOG, Setting, ratio
@@ -92,14 +92,7 @@ def _one(
         time.sleep(min(idle_s, 5))
         found["idle CPU, % of a core"] = idle_cpu_percent(_pid(system), idle_s)
         found["resident memory idle, MiB"] = usage(_pid(system)).resident_mib
-        perf_tools.produce(
-            system,
-            TOPIC,
-            records=megabytes * 1_000_000 // 1024,
-            record_bytes=1024,
-            warmup_records=0,
-            config={"acks": "all", "batch.size": "65536", "linger.ms": "5"},
-        )
+        throughput.produce(load, system, TOPIC, records=megabytes * 1_000_000 // 1024)
         found["resident memory after load, MiB"] = usage(_pid(system)).resident_mib
         ended = 0
         while ended < transactions:

@@ -1,4 +1,4 @@
-"""9: Spark: sealog's own source and sink beside Spark's Kafka connector, and what a batch's commit costs."""
+"""10: Spark: sealog's own source and sink beside Spark's Kafka connector, and what a batch's commit costs."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def run(
     settings = ", ".join(f"{name}={value}" for name, value in SETTINGS.items())
     result = Result(
         "spark",
-        "9. Spark",
+        "10. Spark",
         f"PySpark {version('pyspark')} ({MASTER}, {settings}), its Kafka connector of the same version with its "
         f"defaults, pyarrow {version('pyarrow')}. {rows:,} rows of 1 KB, half of it random, {PARTITIONS} partitions, "
         f"read_committed, no compression; thousands of rows/s, medians of {rounds} rounds after {warmup} that warm up, "

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from pathlib import Path
@@ -11,9 +12,9 @@ from types import ModuleType
 
 import pytest
 
-from bench import render
-from bench.figures import FIGURES
-from bench.load import JavaLoad
+from bench import render, throughput
+from bench.figures import FIGURES, profile
+from bench.load import JavaLoad, LoadFailed
 from bench.report import Result
 from bench.setting import KAFKA, SEALOG, Setting
 from bench.workloads import WORKLOADS
@@ -98,3 +99,24 @@ def test_kept_data_is_written_once(tmp_path: Path, share: Callable[[ModuleType],
     assert written["transactions"] >= 20
     restart.run(tmp_path, **restart.TINY)
     assert json.loads(note.read_text()) == written
+
+
+def test_records_that_are_refused_give_no_rate(tmp_path: Path, load: JavaLoad) -> None:
+    with Setting(tmp_path).system(SEALOG, settings={"message_max_bytes": 50_000}) as broker:
+        load.ask("topic", broker, topic="t", partitions=1)
+        assert throughput.produce(load, broker, "t", records=8, record_bytes=40_000).megabytes_per_s > 0
+        with pytest.raises(LoadFailed, match="does not say that it sent 8 records"):
+            throughput.produce(load, broker, "t", records=8, record_bytes=60_000)
+
+
+def test_a_sample_counts_for_the_innermost_part_that_it_is_in() -> None:
+    loop, commit = "run (asyncio/runners.py)", "commit (txn/ending.py)"
+    stacks = {
+        (loop,): 100,
+        (loop, commit): 50,
+        (loop, commit, "apply (txn/metastore/store.py)", "packb (msgpack/__init__.py)"): 40,
+        (loop, "check (broker/retention.py)"): 10,
+    }
+    by_part, by_function = profile.shares(Counter(stacks))
+    assert by_part == {profile.WAITING: 50, "transactions": 25, "metadata": 20, profile.OTHER: 5}
+    assert by_function == {"commit": 25, "packb": 20}

@@ -1,0 +1,152 @@
+"""Where the broker's one thread spends its time under the comparison's loads, by py-spy."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
+from itertools import count
+from pathlib import Path
+
+from bench.load import JavaLoad
+from bench.report import Result, Table
+from bench.systems.sealog import SealogProcess
+from bench.workloads.bulk import Case
+from bench.workloads.turns import PARTITIONS, TOPIC, warm_up
+
+SHORT = "Where the broker's time goes under each load of the comparison."
+TINY = {"seconds": 0.3, "megabytes": 1}
+QUICK = {"seconds": 4.0, "megabytes": 200}
+FULL = {"seconds": 12.0, "megabytes": 500}
+
+SAMPLES_PER_S = 100
+"""Each stops the broker for a moment: with --nonblocking py-spy loses samples of it at work, and none of it waiting."""
+WAITING, OTHER = "waiting, the loop", "other"
+PARTS: Mapping[str, tuple[str, ...]] = {
+    "sockets": ("broker/server.py",),
+    "files": ("storage/real_disk.py", "storage/kernel_flush.py"),
+    "wire": ("wire/",),
+    "handlers": ("broker/handlers/", "broker/session.py", "broker/read_ahead.py"),
+    "log": ("storage/",),
+    "metadata": ("txn/metastore/",),
+    "transactions": ("txn/",),
+    WAITING: ("asyncio/runners.py",),
+}
+"""By how the paths of their files begin; the first that fits."""
+
+_TRACEABLE = (
+    "import ctypes, os, sys; ctypes.CDLL(None).prctl(0x59616D61, os.getppid(), 0, 0, 0); "
+    "os.execv(sys.argv[1], sys.argv[1:])"
+)
+"""PR_SET_PTRACER: under Yama a process is read by its ancestors alone, and py-spy is the broker's sibling."""
+
+Stacks = Counter[tuple[str, ...]]
+"""Samples by their frames, "function (path)", the innermost last."""
+
+
+def run(folder: Path, *, seconds: float, megabytes: int) -> Result:
+    result = Result(
+        "profile",
+        "Where the broker's time goes",
+        f"In % of the time of its event loop's thread, {seconds:g} s or more of each load. A sample counts for the "
+        "innermost part that it is in, system calls included; the loop's own work, reading sockets among it, cannot be "
+        "told from waiting. The broker is held to one core, which the client may take from it, and py-spy to the rest.",
+    )
+    parts = Table("by part", ["load", "samples", *PARTS, OTHER])
+    functions = Table("the functions that take most by themselves", ["load", "first", "second", "third"])
+    result.tables = [parts, functions]
+    program = [sys.executable, "-c", _TRACEABLE]
+    with JavaLoad() as load, SealogProcess(folder / "data", program=program) as broker:
+        assert broker.process is not None
+        warm_up(load, {"": broker}, 2 * seconds)
+        for name, work in _loads(load, broker, seconds, megabytes):
+            work()
+            with _sampled(broker.process.pid, folder / "stacks") as stacks:
+                until = time.monotonic() + seconds
+                while time.monotonic() < until:
+                    work()
+            by_part, by_function = shares(stacks)
+            parts.rows.append([name, stacks.total(), *(by_part[part] for part in (*PARTS, OTHER))])
+            most = [f"`{function}` {share}" for function, share in by_function.most_common(3)]
+            functions.rows.append([name, *most, *[None] * (3 - len(most))])
+    return result
+
+
+def _loads(
+    load: JavaLoad, broker: SealogProcess, seconds: float, megabytes: int
+) -> Iterator[tuple[str, Callable[[], object]]]:
+    topics = (f"profile-{number}" for number in count())
+
+    def new_topic(partitions: int) -> str:
+        load.ask("topic", broker, topic=(topic := next(topics)), partitions=partitions)
+        return topic
+
+    def end_to_end() -> None:
+        load.ask("end_to_end", broker, topic=new_topic(1), turns=int(500 * seconds), warmup=0)
+
+    shape = {"topic": TOPIC, "partitions": PARTITIONS, "seconds": seconds, "warmup_s": 0}
+    for producers, width in (1, 1), (1, 50), (16, 4), (64, 4):
+        work = partial(load.ask, "concurrent", broker, **shape, producers=producers, width=width)
+        yield f"transactions, producers x partitions: {producers} x {width}", work
+    yield "commit to consumer", end_to_end
+    for case in Case(100, 1), Case(1024, 12, 10), Case(1024, 12, 0, "lz4"), Case(1024, 12):
+        topic = new_topic(case.partitions)
+        yield f"produce {case}", partial(case.produce, load, broker, topic, megabytes)
+        if case == Case(1024, 12):
+            yield f"consume {case}", partial(case.consume, load, broker, topic, megabytes)
+        load.ask("delete", broker, topic=topic)
+
+
+@contextmanager
+def _sampled(pid: int, file: Path) -> Iterator[Stacks]:
+    """Of that process's main thread; filled when the block is left. Raises CalledProcessError."""
+    command = [str(Path(sys.executable).with_name("py-spy")), "record", f"--pid={pid}", f"--output={file}"]
+    command += [f"--rate={SAMPLES_PER_S}", "--format=raw", "--nolineno", "--idle"]
+    first, *others = sorted(os.sched_getaffinity(0))
+    stacks: Stacks = Counter()
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as spy:
+        assert spy.stdout is not None
+        # On the broker's core it would run when the broker does not, and see it waiting.
+        os.sched_setaffinity(pid, [first])
+        os.sched_setaffinity(spy.pid, others or [first])
+        try:
+            spy.stdout.readline()  # that it samples
+            yield stacks
+        finally:
+            spy.send_signal(signal.SIGINT)
+            said, _ = spy.communicate()
+    if spy.returncode:
+        raise subprocess.CalledProcessError(spy.returncode, command, said)
+    for line in file.read_text(encoding="utf-8", errors="replace").splitlines():
+        frames, _, samples = line.rpartition(" ")
+        if "threading.py" not in frames.partition(";")[0]:
+            stacks[tuple(frames.split(";"))] += int(samples)
+
+
+def shares(stacks: Stacks) -> tuple[Counter[str], Counter[str]]:
+    """Whole percents of all samples: by part, and by innermost function where the loop does not wait."""
+    by_part: Counter[str] = Counter()
+    by_function: Counter[str] = Counter()
+    for frames, samples in stacks.items():
+        part = _part_of(frames)
+        by_part[part] += samples
+        if part not in (WAITING, OTHER):
+            by_function[frames[-1].partition(" (")[0]] += samples
+    for counted in by_part, by_function:
+        for name, samples in counted.items():
+            counted[name] = round(100 * samples / stacks.total())
+    return by_part, by_function
+
+
+def _part_of(frames: Sequence[str]) -> str:
+    for depth, frame in enumerate(reversed(frames)):
+        for part, paths in PARTS.items():
+            if frame.partition(" (")[2].startswith(paths):
+                return OTHER if part == WAITING and depth else part
+    return OTHER
