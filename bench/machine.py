@@ -7,7 +7,7 @@ import os
 import platform
 import shutil
 import subprocess
-import sysconfig
+import sys
 import time
 from pathlib import Path
 
@@ -25,7 +25,7 @@ def describe(folder: Path) -> dict[str, str]:
         "load before": f"{os.getloadavg()[0]:.1f}",
         "kernel": f"{platform.system()} {platform.release()}",
         "disk": f"{_file_system(folder)}, fdatasync of an appended 4 KiB: p50 {flush_us(folder):.0f} us",
-        "Python": _python(),
+        "Python": sys.version,
         "sealog": _commit(),
         "Apache Kafka": f"{KAFKA_VERSION}, one KRaft node",
     }
@@ -33,13 +33,6 @@ def describe(folder: Path) -> dict[str, str]:
         first = subprocess.run(["java", "-version"], capture_output=True, text=True, check=False).stderr
         found["Java"] = first.splitlines()[0] if first else "?"
     return found
-
-
-def _python() -> str:
-    is_optimized = "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or "")
-    return (
-        f"{platform.python_version()}, built {'with' if is_optimized else 'without'} --enable-optimizations"
-    )
 
 
 def flush_us(folder: Path, count: int = 100) -> float:

@@ -58,7 +58,7 @@ def produce(
     )
     if rate is None:
         raise LoadFailed(
-            f"ProducerPerformance does not say that it sent {records} records:\n{printed[-2000:]}"
+            f"ProducerPerformance does not say that it sent {records} records to {system}:\n{printed[-2000:]}"
         )
     return Throughput.of(answer, records * record_bytes / 1e6, float(rate[1]) * record_bytes / 1e6)
 

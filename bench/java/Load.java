@@ -6,6 +6,7 @@ import java.io.IOException;
 import java.io.InputStreamReader;
 import java.io.PrintStream;
 import java.nio.charset.StandardCharsets;
+import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Properties;
@@ -13,6 +14,8 @@ import java.util.concurrent.ExecutionException;
 import java.util.concurrent.TimeUnit;
 import org.apache.kafka.clients.admin.Admin;
 import org.apache.kafka.clients.admin.NewTopic;
+import org.apache.kafka.clients.admin.OffsetSpec;
+import org.apache.kafka.common.TopicPartition;
 import org.apache.kafka.common.serialization.ByteArrayDeserializer;
 import org.apache.kafka.common.serialization.ByteArraySerializer;
 
@@ -57,22 +60,28 @@ public final class Load {
         Runtime.getRuntime().halt(0);
     }
 
-    /** A topic, there and with a leader when this returns. */
+    /**
+     * A topic whose leaders have all answered when this returns. Kafka names them before they serve, and a producer that
+     * begins in between may never get its first batches in.
+     */
     private static void topic(JsonNode request, ObjectNode answer) throws Exception {
         String name = request.get("topic").asText();
         Properties settings = base(request);
         try (Admin admin = Admin.create(settings)) {
             NewTopic topic = new NewTopic(name, request.get("partitions").asInt(), (short) request.path("replication").asInt(1));
             admin.createTopics(List.of(topic)).all().get(60, TimeUnit.SECONDS);
-            for (boolean ready = false; !ready; ) {
+            Map<TopicPartition, OffsetSpec> ends = new HashMap<>();
+            for (int partition = 0; partition < topic.numPartitions(); partition++) {
+                ends.put(new TopicPartition(name, partition), OffsetSpec.latest());
+            }
+            for (long deadline = System.nanoTime() + TimeUnit.SECONDS.toNanos(60); ; Thread.sleep(10)) {
                 try {
-                    ready = admin.describeTopics(List.of(name)).allTopicNames().get().get(name).partitions().stream()
-                            .allMatch(partition -> partition.leader() != null && !partition.leader().isEmpty());
-                } catch (ExecutionException error) {
-                    ready = false; // not known everywhere yet
-                }
-                if (!ready) {
-                    Thread.sleep(10);
+                    admin.listOffsets(ends).all().get();
+                    return;
+                } catch (ExecutionException notKnownEverywhereYet) {
+                    if (System.nanoTime() > deadline) {
+                        throw notKnownEverywhereYet;
+                    }
                 }
             }
         }

@@ -61,6 +61,9 @@ class ServerProcess:
         self.log = log or data.with_name(f"{data.name}.log")
         self.process: subprocess.Popen[bytes] | None = None
 
+    def __str__(self) -> str:
+        return f"{self.data.name} at {self.address}"
+
     @property
     def address(self) -> str:
         """The bootstrap address for clients."""
