@@ -235,6 +235,12 @@ class Group:
             return False
         return self._host.now_ms() < leadership.lease_until_ms()
 
+    @property
+    def leads_for_certain(self) -> bool:
+        """`has_lease` without that case, for who has another way to go: it may stay False for the rest of a term."""
+        leadership = self.raft.leadership
+        return leadership is not None and leadership.lease_holds(self._host.now_ms())
+
     def transfer(self, target: int) -> None:
         self._check()
         self.hurry()

@@ -198,17 +198,16 @@ class Leadership:
         acked[self._id] = self._raft.now_ms
         return self._raft.membership.majority_of(acked, NEVER) + self._config.lease_ms
 
-    def _lease_holds(self) -> bool:
-        return (
-            self._config.lease_reads and not self._handed_over and self._raft.now_ms < self.lease_until_ms()
-        )
+    def lease_holds(self, now_ms: float) -> bool:
+        """Whether nobody else can have been elected until now."""
+        return self._config.lease_reads and not self._handed_over and now_ms < self.lease_until_ms()
 
     def read(self, context: Any) -> None:
         """Raises `NotNow` where too many wait."""
         if len(self.reads) >= self._config.max_pending_reads:
             raise NotNow(f"{len(self.reads)} reads wait")
         placed = self._has_committed_in_term()
-        if placed and self._lease_holds():
+        if placed and self.lease_holds(self._raft.now_ms):
             self._raft.give_reads([ReadReady(context, self._raft.commit)])
             return
         self.reads.add(context, self._raft.commit if placed else None, self._round + 1)

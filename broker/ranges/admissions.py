@@ -1,6 +1,7 @@
 """Transactions at the leaders of ranges: what may be written, and what the coordinator asks (design, section 14).
 
-    write     the first write of a transaction to a partition asks the coordinator ("admit"); what is let in is kept
+    write     the first write of a transaction to a partition asks the coordinator ("admit"); what is let in is kept,
+              and counts as long as no other leader can have closed it
     close     the coordinator ends the transaction here: no further write of it, and where it wrote
     stands    whether what it wrote is committed, as soon as that is known
 
@@ -26,7 +27,14 @@ from storage.replica import RangeReplica
 from storage.sequencing import SequencedRange
 from txn import keys
 from txn.partition import Partition
-from txn.transaction import UNKNOWN_TERM, TopicPartition, WritesBySegment, extend, joined, within
+from txn.transaction import (
+    UNKNOWN_TERM,
+    SegmentWrite,
+    TopicPartition,
+    WritesBySegment,
+    joined,
+    within,
+)
 from wire.batch import TRANSACTIONAL_BIT, parse_header
 from wire.errors import ErrorCode, KafkaError
 
@@ -164,7 +172,7 @@ class Admissions:
             self._refused = {}
 
     def _unknown(self, call: Call, request: Any) -> dict[Producer, dict[TopicPartition, Led]]:
-        """Of each producer of the request, the partitions led here that were not let in yet in this term."""
+        """Of each producer of the request, the partitions led here for which the coordinator must be asked."""
         found: dict[Producer, dict[TopicPartition, Led]] = {}
         for data in request.topic_data:
             topic = (
@@ -186,7 +194,7 @@ class Admissions:
                 except (KafkaError, TypeError):
                     continue  # the handler says so
                 producer = header.producer_id, header.producer_epoch
-                if header.attributes & TRANSACTIONAL_BIT and not self._is_in(producer, partition):
+                if header.attributes & TRANSACTIONAL_BIT and not self._is_still_in(producer, partition, led):
                     found.setdefault(producer, {})[topic.name, part.index] = led
         return found
 
@@ -202,6 +210,13 @@ class Admissions:
         led = self._led_in(partition)
         at = partition.topic, partition.index
         return admitted is not None and led is not None and admitted.partitions.get(at) == led
+
+    def _is_still_in(self, producer: Producer, partition: Partition, led: Led) -> bool:
+        """Where another leader may have closed it, a batch may be of the next transaction under the same epoch, whose
+        commit would not miss it. A two-phase one's is answered by a majority alone."""
+        return self._is_in(producer, partition) and (
+            self._open[producer].two_phase or self._view.leads_for_certain(led[0])
+        )
 
     def _ask(
         self,
@@ -281,7 +296,9 @@ class Admissions:
     ) -> None:
         if transaction.two_phase:
             return
-        extend(transaction.writes.setdefault(partition, {}), segment_id, first, last)
+        write = transaction.writes.setdefault(partition, {}).setdefault(segment_id, SegmentWrite(first, last))
+        # Offsets go back where the group was full and did not take a turn's batches.
+        write.first, write.last = min(write.first, first), last
         transaction.lsns[partition.log] = lsn
 
     @staticmethod
@@ -304,7 +321,8 @@ class Admissions:
         two-phase one, whether it aborts] -> [lineage, writes]
 
         What the transaction wrote under a term that is not in the lineage may be lost. Of a two-phase one that is only
-        what was never answered, so the answer is what is committed of it, when all that this leader took is.
+        what was never answered, so the answer is what is committed of it, when all that this leader took is. An abort
+        waits for that, too, beside its own record: its producer may count on from the sequences that it used.
         """
         producer_id, epoch, txn_seq, group, expected, two_phase, aborts = words
         terms = dict(expected)
@@ -318,6 +336,9 @@ class Admissions:
         is_all_own = not two_phase and set(terms.values()) == {term} == set(lineage)
         if max(terms.values()) > term or (not is_all_own and not self._view.group_knows_end(group)):
             answer(None)
+            return
+        if UNKNOWN_TERM in terms.values() and not self._view.has_lease(group):
+            answer(None)  # a later leader may have let it in
             return
         closed = self._closed.get(key)
         # A repeat comes late: who waits may be the same producer's next transaction, under the same epoch.
@@ -351,7 +372,7 @@ class Admissions:
                 ]
             )
 
-        if two_phase:
+        if two_phase or aborts:
             log.when_all_committed(say)
         else:
             say()
@@ -435,8 +456,11 @@ class Admissions:
             answer([True] if None not in verdicts else None)
 
     def settled(self, key: keys.TxnKey) -> None:
-        """Its header is gone: nobody asks for it any more."""
+        """Its header is gone: nobody asks for it any more. It is open here still where another leader closed it."""
         self._closed.pop(key, None)
+        admitted = self._open.get(key[:2])
+        if admitted is not None and admitted.key == key:
+            del self._open[key[:2]]
 
     def coordinated_from(self, term: int) -> None:
         """What began under coordinators of earlier terms and has no header is over; what has one goes on, or ends

@@ -70,8 +70,10 @@ class Controller(StoreServices):
         settlement: RangesSettlement,
         ask_leader: AskLeader,
         confirm: Callable[[Callable[[Exception | None], None]], None],
+        has_lease: Callable[[], bool],
     ) -> None:
-        """`topics` are all that `store` names. `confirm` says whether this node leads the metadata still."""
+        """`topics` are all that `store` names. `confirm` says whether this node leads the metadata still; `has_lease`
+        is that of their group."""
         super().__init__(scheduler, settings.current, new_uuid)
         # Those of the node: it follows what is recorded here, as every other one does.
         self.settings = settings
@@ -83,6 +85,7 @@ class Controller(StoreServices):
         self._members = members
         self._peer_address = peer_address
         self._confirm = confirm
+        self._has_lease = has_lease
         self._participants = participants
         self._settlement = settlement
         self.offsets = GroupOffsets(store)
@@ -125,6 +128,15 @@ class Controller(StoreServices):
             interval_ms=settings.current.layout_check_interval_ms,
             automatic=settings.current.layout_automatic,
         )
+
+    @property
+    def is_in_office(self) -> bool:
+        """Whether it may take a request or a question now; they wait otherwise.
+
+        Some are answered from memory, so that no failing record would tell that another node has taken over. Raft knows
+        of that a turn before this controller is ended, and after a pause the clock knows before raft does.
+        """
+        return self._has_lease() and self.store.takes()
 
     # Transactions.
 
@@ -254,7 +266,7 @@ class Controller(StoreServices):
         No is said only by who leads the metadata for certain: whoever does may know of a newer epoch.
         """
         name, producer_id, epoch, implicit, places = words
-        if not self.store.takes():
+        if not self.is_in_office:
             answer(None)
             return
         if not all(self._takes_writes(group) for group, *_ in places):

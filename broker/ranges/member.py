@@ -399,6 +399,7 @@ class RangesMember:
             settlement=self.transactions.settlement(store, life),
             ask_leader=self.transactions.questions(life),
             confirm=self.metadata.confirm,
+            has_lease=lambda: self.metadata.group.has_lease,
         )
 
     def _serve(self, controller: Controller, life: Life) -> None:

@@ -125,8 +125,7 @@ class RangesNode:
             if controller is None:
                 hand_on(self._relay, call, request)
                 return
-            if not controller.store.takes():
-                # Nothing may be refused half way.
+            if not controller.is_in_office:
                 call.hold()
                 self.scheduler.call_later(AGAIN_MS, call.release, lambda: handle(node, call, request))
                 return

@@ -88,6 +88,20 @@ class RangesView:
         hosted = self._hosting.hosted.get(group)
         return hosted is not None and hosted.range is not None and hosted.range.knows_its_end
 
+    def has_lease(self, group: int) -> bool:
+        """As `raftish.host.Group.has_lease`, of a range."""
+        joined = self._joined(group)
+        return joined is not None and joined.has_lease
+
+    def leads_for_certain(self, group: int) -> bool:
+        """As `raftish.host.Group.leads_for_certain`, of a range."""
+        joined = self._joined(group)
+        return joined is not None and joined.leads_for_certain
+
+    def _joined(self, group: int) -> Group | None:
+        hosted = self._hosting.hosted.get(group)
+        return hosted.range.group if hosted is not None and hosted.range is not None else None
+
     def is_handed_over(self, partition: Partition) -> bool:
         """Whether writes can go nowhere for a moment, but may go on from here: this node leads the range that ends, or
         has a part in the one that begins, which nobody leads yet."""

@@ -25,7 +25,7 @@ class View:
     def put(self, key, value):
         self.records[key] = SimpleNamespace(value=value)
 
-    def get(self, key):
+    def get_told(self, key):
         return self.records.get(key)
 
     def scan(self, prefix, after=None):

@@ -160,6 +160,7 @@ def keeps_what_an_older_coordinator_let_in():
     """Leaders are not told that their producers' transactions are over."""
     with ExitStack() as patches:
         patches.enter_context(patch.object(Admissions, "coordinated_from", lambda self, term: None))
+        patches.enter_context(patch.object(Admissions, "settled", lambda self, key: None))
         close = Participants.close
 
         def mutant(self, transaction, done, *, commit):

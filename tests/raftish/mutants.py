@@ -157,13 +157,13 @@ def leases_from_the_answer_on():
 
 
 def leases_go_on_after_handing_over():
-    hold = Leadership._lease_holds
+    hold = Leadership.lease_holds
 
-    def forget(self):
+    def forget(self, now_ms):
         self._handed_over = False
-        return hold(self)
+        return hold(self, now_ms)
 
-    return patch.object(Leadership, "_lease_holds", forget)
+    return patch.object(Leadership, "lease_holds", forget)
 
 
 def a_start_forgets_promises():

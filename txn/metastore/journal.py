@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Protocol
 
 from txn.metastore.errors import StoreFailed
 from txn.metastore.state import Batch
+from txn.metastore.untold import Untold
 from txn.metastore.waiters import Callback
 
 
@@ -30,7 +31,7 @@ class Journal(Protocol):
         ...
 
     @property
-    def untold(self) -> Sequence[Batch]:
+    def untold(self) -> Untold:
         """Batches that are applied and that watches are not told of yet, in order."""
         ...
 

@@ -10,7 +10,6 @@ batch's; nobody hears that a batch failed for certain unless the group says that
 from __future__ import annotations
 
 import contextlib
-from collections import deque
 from collections.abc import Callable
 from enum import Enum
 from functools import partial
@@ -19,6 +18,7 @@ from typing import Final, Protocol
 from storage.clock import Scheduler
 from txn.metastore.errors import BatchLost, NotLeading, OutcomeUnknown, StoreFailed
 from txn.metastore.state import Batch
+from txn.metastore.untold import Untold
 from txn.metastore.waiters import Callback, Waiters
 
 
@@ -58,7 +58,7 @@ class LeaderJournal:
 
     def __init__(self, scheduler: Scheduler, proposer: Proposer, lsn: int) -> None:
         self.flushes = 0
-        self.uncommitted: deque[Batch] = deque()
+        self.uncommitted = Untold()
         """Proposed and applied; the owner takes them back at the end, or from here as they are committed."""
         self._scheduler = scheduler
         self._proposer = proposer
@@ -88,7 +88,7 @@ class LeaderJournal:
         return self._durable_lsn
 
     @property
-    def untold(self) -> deque[Batch]:
+    def untold(self) -> Untold:
         return self.uncommitted
 
     # What the store asks for.
@@ -199,7 +199,7 @@ class FollowerJournal:
     closed = False
     flushes = 0
 
-    def __init__(self, scheduler: Scheduler, lsn: int, untold: Callable[[], deque[Batch]]) -> None:
+    def __init__(self, scheduler: Scheduler, lsn: int, untold: Callable[[], Untold]) -> None:
         self.leader: int | None = None
         self.durable_lsn = lsn
         """Applied here, of what is committed."""
@@ -209,7 +209,7 @@ class FollowerJournal:
         self._scheduler = scheduler
 
     @property
-    def untold(self) -> deque[Batch]:
+    def untold(self) -> Untold:
         """Those of a leadership of this same node."""
         return self._untold()
 

@@ -20,6 +20,7 @@ from txn.metastore import frames
 from txn.metastore.errors import StoreFailed
 from txn.metastore.schema import Options
 from txn.metastore.state import Batch
+from txn.metastore.untold import Untold
 from txn.metastore.waiters import Callback, Waiters
 
 
@@ -110,9 +111,9 @@ class Log:
         return self._state is LogState.CLOSED
 
     @property
-    def untold(self) -> tuple[Batch, ...]:
+    def untold(self) -> Untold:
         """None: watches are told of a batch as soon as it is applied."""
-        return ()
+        return Untold()
 
     @property
     def file_number(self) -> int:

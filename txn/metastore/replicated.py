@@ -11,8 +11,6 @@ itself, its messages, its log and who leads are the owner's (`broker/replication
 
 from __future__ import annotations
 
-from collections import deque
-
 import msgpack
 
 from storage.clock import Scheduler
@@ -27,9 +25,10 @@ from txn.metastore.schema import Options, Schema
 from txn.metastore.settled import Settled
 from txn.metastore.state import Batch, State
 from txn.metastore.store import MetaStore, no_collection
+from txn.metastore.untold import Untold
 from txn.metastore.watches import Watches
 
-_NONE: deque[Batch] = deque()
+_NONE = Untold()
 
 
 class Replicated:
@@ -85,7 +84,7 @@ class Replicated:
         )
 
     @property
-    def _uncommitted(self) -> deque[Batch]:
+    def _uncommitted(self) -> Untold:
         return self._leading.uncommitted if self._leading is not None else _NONE
 
     # What the group says.
@@ -154,14 +153,14 @@ class Replicated:
         """Another's entries are committed, or this node does not lead: its own are no part of the state any more."""
         uncommitted = self._uncommitted
         if uncommitted:
-            self._state.undo(uncommitted, self._committed_lsn, self._committed_sequence)
+            self._state.undo(list(uncommitted), self._committed_lsn, self._committed_sequence)
             uncommitted.clear()
 
     # Snapshots.
 
     def snapshot(self, note: Value) -> None:
         """Begin to write one of what is committed and applied here, unless one is being written."""
-        self.snapshots.begin(self.applied_lsn, self._committed_sequence, self._uncommitted, note)
+        self.snapshots.begin(self.applied_lsn, self._committed_sequence, list(self._uncommitted), note)
 
     def restore(self, image: Image) -> None:
         """Take on a state that another node's snapshot holds, unless the one here is as new.
@@ -176,7 +175,7 @@ class Replicated:
         self._committed_lsn = image.lsn
         self._committed_sequence = image.next_sequence
         self.note = image.note
-        self._watches.restart(Settled(self._state, (), image.lsn))
+        self._watches.restart(Settled(self._state, _NONE, image.lsn))
         self._advance(image.lsn)
 
     # The end.

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from txn.metastore.ops import Record
 from txn.metastore.schema import IndexKey
-from txn.metastore.state import Batch, State
+from txn.metastore.state import State
+from txn.metastore.untold import Untold
 from txn.metastore.watches import Entry, IndexRange, Snapshot
 
 
 class Settled:
     """For this turn. `untold` are the last batches of `state`, in order; `lsn` is that of the state before them."""
 
-    def __init__(self, state: State, untold: Sequence[Batch], lsn: int) -> None:
+    def __init__(self, state: State, untold: Untold, lsn: int) -> None:
         self._state = state
         self._lsn = lsn if untold else state.lsn
         self._before: dict[str, Record | None] = {}

@@ -125,6 +125,10 @@ class MetaStore:
         """The record of a key, with everything applied so far, durable or not."""
         return self._state.get(key)
 
+    def get_told(self, key: str) -> Record | None:
+        """The record of a key as watches know it: in a group of nodes, without what is not committed."""
+        return self._journal.untold.before(key, self._state.get(key))
+
     def scan(
         self, prefix: str, after: str | None = None, limit: int | None = None
     ) -> Iterator[tuple[str, Record]]:
@@ -161,7 +165,8 @@ class MetaStore:
         self._journal.begin()
 
     def takes(self) -> bool:
-        """Whether it is worth while to come now: False where another moment is better (`TryAgain`)."""
+        """Whether it is worth while to come now: False where another moment is better (`TryAgain`). True of a
+        store that has failed, for which none is: only who goes on to `apply` finds that out."""
         try:
             self._journal.begin()
         except TryAgain:
