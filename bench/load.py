@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import select
 import subprocess
 import tempfile
 from types import TracebackType
@@ -13,6 +14,7 @@ from bench.systems.kafka import kafka_jars
 from bench.systems.server_process import CHECKOUT, ServerProcess
 
 SOURCES = CHECKOUT / "bench" / "java"
+PATIENCE_S = 1800.0
 
 
 class LoadFailed(RuntimeError):
@@ -59,9 +61,15 @@ class JavaLoad:
         self._process.stdin.flush()
 
     def receive(self) -> dict[str, Any]:
+        """Raises LoadFailed; the JVM is ended where no answer comes in time."""
         assert self._process.stdout is not None
-        line = self._process.stdout.readline()
-        answer: dict[str, Any] = json.loads(line) if line else {"error": "the JVM ended"}
+        answer: dict[str, Any]
+        if select.select([self._process.stdout], [], [], PATIENCE_S)[0]:
+            line = self._process.stdout.readline()
+            answer = json.loads(line) if line else {"error": "the JVM ended"}
+        else:
+            self._process.kill()
+            answer = {"error": f"no answer in {PATIENCE_S:g} s"}
         if "error" in answer:
             self._errors.seek(0)
             tail = self._errors.read()[-3000:].decode(errors="replace")

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 from uuid import UUID
 
+from bench import throughput
 from bench.load import JavaLoad
 from bench.report import Result, Table
 from bench.systems.sealog import SealogProcess
@@ -110,8 +111,7 @@ def _measure(folder: Path, load: JavaLoad, width: int, megabytes: int, batch_byt
             layout.seal(TOPIC, 0)
 
         def consume() -> float:
-            answer = load.ask("consume", broker, topic=TOPIC, read=list(range(width)), records=records)
-            return float(answer["bytes"]) / 1e6 / float(answer["seconds"])
+            return throughput.consume(load, broker, TOPIC, partitions=width, records=records).megabytes_per_s
 
         consume()
         warm = max(consume() for _ in range(3))
