@@ -146,6 +146,10 @@ class Hosting:
         self._turn_due = False
         self._left_over: dict[int, int] = {}
         """Places of groups that no record names so far, each with the lsn that says when one should."""
+        self._is_current = not hard_states.groups
+        """Whether the records are no older than any that this node has acted on; a new node has on none."""
+        self._put_off: dict[int, int] = {}
+        """Until then: groups without a place here whose records name this node, each with the lsn of that."""
         self._is_closed = False
 
     def start(self) -> None:
@@ -184,6 +188,7 @@ class Hosting:
     def appeared(self, group: int, record: RangeRecord, lsn: int) -> None:
         """Committed as of `lsn`. Again for a change of what it says."""
         self._wanted[group] = record
+        self._put_off.pop(group, None)
         hosted = self.hosted.get(group)
         if hosted is not None:
             self._is_told(hosted, record, lsn)
@@ -195,6 +200,9 @@ class Hosting:
         is_named = self._node_id in record.holders
         if not is_named and (since is None or has_left):
             return
+        if since is None and not self._is_current:
+            self._put_off[group] = lsn  # it may have been here, and gone with all that it promised
+            return
         if since is None:
             self._hard_states.add(group, lsn, record.base_term)
         elif has_left:
@@ -203,6 +211,12 @@ class Hosting:
         self._is_told(hosted, record, lsn)
         self._queue.append(group)
         self._wake()
+
+    def now_current(self) -> None:
+        """`appeared` and `disappeared` have told all that was committed when this node started."""
+        self._is_current = True
+        for group, lsn in list(self._put_off.items()):
+            self.appeared(group, self._wanted[group], lsn)
 
     def _is_told(self, hosted: Hosted, record: RangeRecord, lsn: int) -> None:
         hosted.record, hosted.lsn = record, lsn
@@ -221,12 +235,13 @@ class Hosting:
 
     def has_dropped(self, group: int) -> bool:
         """Whether nothing of it is here, nor comes to be here by a record that is known."""
-        return group not in self.hosted and (
-            group not in self._hard_states or self._hard_states.has_left(group)
-        )
+        if group in self.hosted or group in self._put_off:
+            return False
+        return group not in self._hard_states or self._hard_states.has_left(group)
 
     def disappeared(self, group: int) -> None:
         self._wanted.pop(group, None)
+        self._put_off.pop(group, None)
         hosted = self.hosted.get(group)
         if hosted is not None and hosted.stage in (Stage.HERE, Stage.FAILED):
             self._remove(hosted)
@@ -253,7 +268,7 @@ class Hosting:
     @property
     def has_opened_all(self) -> bool:
         """Whether no range waits for its turn."""
-        return not self._queue
+        return not self._queue and not self._put_off
 
     def _wake(self) -> None:
         if self._queue and not self._turn_due:

@@ -316,11 +316,15 @@ class RangesMember:
             committed=lambda: self.metadata.group.raft.commit,
             confirm=self.metadata.confirm,
             say=self._neighbours.say,
-            on_current=self.node.now_current,
+            on_current=self._now_current,
         )
         self._on_ready()
         # Where clients reach it: who is not heard is placed nothing on.
         self._neighbours.turn()
+
+    def _now_current(self) -> None:
+        self.node.now_current()
+        self._scheduler.call_soon(self.hosting.now_current)  # behind the news of what is applied
 
     # The ranges.
 

@@ -166,3 +166,24 @@ def test_a_node_that_knows_no_controller_cuts_off_who_asks_for_a_coordinator(sce
     cluster.advance(10)
     assert client.closed
     assert not client.answers
+
+
+def test_a_start_from_an_old_snapshot_does_not_make_a_range_again_that_is_gone():
+    """Empty, and without its promises: several such nodes would elect a leader in a term that has had one."""
+    scene = Scene()
+    cluster = scene.cluster
+    cluster.members[scene.third].metadata.snapshot()
+    cluster.advance(200)
+    cluster.ask(scene.controller, ApiKey.DELETE_TOPICS, 4, topic_names=("t",), timeout=1000)
+    cluster.run_until(lambda: not cluster.members[scene.third].hosting.hosted)
+    cluster.cut_power(scene.third)
+    cluster.isolate(scene.third)
+    cluster.start(scene.third)
+    cluster.advance(200)
+    member = cluster.members[scene.third]
+    assert scene.group in member.topics.ranges
+    assert not member.hosting.hosted
+    cluster.heal()
+    cluster.create_topic("new", 3)
+    cluster.whole()
+    assert set(member.hosting.hosted) == set(member.topics.ranges)

@@ -13,12 +13,15 @@ CLUSTER_FAULT_KINDS = (
     *("cut_off",) * 6,
     *("pause",) * 4,
     *("hand_over",) * 4,
+    *("busy",) * 3,
     *("blackout",) * 2,
     *("lossy",) * 2,
     *("slow_disk",) * 2,
 )
 LASTS_MS = (50, 400, 800, 1_500)
 """From far less than an election timeout to several."""
+RESTLESS = 0.15
+"""The share of plans in which leaderships are handed over all the time: the moments that matter there are short."""
 
 
 def draw_for(seed: int, nodes: int) -> Plan:
@@ -32,6 +35,8 @@ def draw_for(seed: int, nodes: int) -> Plan:
         Fault(rng.randrange(duration_ms), kind, _arguments(rng, kind, nodes), rng.randrange(nodes))
         for kind in rng.choices(CLUSTER_FAULT_KINDS, k=rng.choice((1, 3, 5, 8)))
     ]
+    if rng.random() < RESTLESS:
+        faults += [Fault(at_ms, "hand_over", {}, rng.randrange(nodes)) for at_ms in range(0, duration_ms, 40)]
     return replace(
         plan,
         nodes=nodes,
@@ -50,6 +55,6 @@ def _arguments(rng: random.Random, kind: str, nodes: int) -> dict[str, Any]:
             "for_ms": rng.choice(LASTS_MS),
             "holds": rng.random() < 0.5,
         }
-    if kind in ("pause", "lossy", "slow_disk"):
+    if kind in ("pause", "busy", "lossy", "slow_disk"):
         return {"for_ms": rng.choice(LASTS_MS)}
     return fault_arguments(rng, kind)

@@ -147,8 +147,19 @@ class Nemesis:
         requests_first = self.random.random() < 0.5
         process.go_on(lambda timer: requests_first and is_delivery(timer))
 
+    async def _busy(self, machine: Machine, for_ms: float) -> None:
+        """Its turns take time: what arrives during one is all handled in the next, before anything that it causes."""
+        process, loop = machine.process, self.world.loop
+        until_ms = loop.now_ms + for_ms
+        while loop.now_ms < until_ms and process.missed is None:
+            process.stand_still()
+            await self.process.sleep(self.random.uniform(1, 30))
+            process.go_on()
+            await self.process.sleep(0.01)
+
     async def _hand_over(self, machine: ClusterMachine) -> None:
         machine.process.call_later(0, machine.hand_over)
+        await self._busy(machine, self.random.choice((0, 200)))
 
     async def _cut_off(
         self, machine: ClusterMachine, others: list[int], ways: str, for_ms: float, holds: bool
