@@ -3,6 +3,9 @@
 Where no node leads the connection is closed, on which clients try another node; but what belongs to a transactional id
 is answered NOT_COORDINATOR: librdkafka comes back to a coordinator that only cut it off, for ever, and asks for another
 on that code alone.
+
+So is every EndTxn of the first protocol. It does not say which transaction it ends: had it waited here, as in a pause,
+it would end one that its producer has begun since.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from broker.call import Call
-from broker.handlers import add_partitions_to_txn, txn_offset_commit
+from broker.handlers import add_partitions_to_txn, end_txn, txn_offset_commit
 from wire import codec, private_api
 from wire.apis import APIS, ApiKey
 from wire.errors import ErrorCode
@@ -27,6 +30,9 @@ class Relay(Protocol):
 
 def hand_on(relay: Relay, call: Call, request: Any) -> None:
     """Let the leader answer; where there is none, refuse."""
+    if call.api_key == ApiKey.END_TXN and call.version < end_txn.BUMP_VERSION:
+        _refuse(call, request)
+        return
     if APIS[call.api_key].is_private:
         frame = private_api.encode_request(call.api_key, call.correlation_id, call.client_id, request)
     else:
@@ -36,14 +42,14 @@ def hand_on(relay: Relay, call: Call, request: Any) -> None:
         if call.abandoned:
             return
         if answer is None:
-            _no_leader(call, request)
+            _refuse(call, request)
         else:
             call.answer_raw([answer])
 
     relay.ask(frame, answered)
 
 
-def _no_leader(call: Call, request: Any) -> None:
+def _refuse(call: Call, request: Any) -> None:
     code = ErrorCode.not_coordinator
     match call.api_key:
         case ApiKey.ADD_PARTITIONS_TO_TXN:

@@ -57,6 +57,19 @@ class Scene:
         self.write(values)
         self.end(values, commit=False)
 
+    def commit_at(self, node):
+        """The answer to one EndTxn of the first protocol, if one comes."""
+        producer = self.producer
+        return producer.ask(
+            ApiKey.END_TXN,
+            3,
+            node=node,
+            transactional_id=producer.name,
+            producer_id=producer.producer_id,
+            producer_epoch=producer.epoch,
+            committed=True,
+        )
+
     def lose_appends(self, node, group):
         self.cluster.lost = lambda *sent: sent[:2] == (node, group) and isinstance(sent[2], AppendRequest)
 
@@ -142,15 +155,7 @@ def test_a_deposed_coordinator_takes_no_commit_for_a_repeat_of_the_last_that_it_
     with scene.unaware(scene.controller, METADATA_GROUP) as successor:
         with patch.object(producer, "any_node", return_value=successor):
             scene.write({scene.place: b"open"})
-        answer = producer.ask(
-            ApiKey.END_TXN,
-            3,
-            node=scene.controller,
-            transactional_id=producer.name,
-            producer_id=producer.producer_id,
-            producer_epoch=producer.epoch,
-            committed=True,
-        )
+        answer = scene.commit_at(scene.controller)
     assert answer is None or answer.error_code is not ErrorCode.none
     scene.end({scene.place: b"open"}, commit=True)
     scene.judge()
@@ -197,4 +202,13 @@ def test_a_producer_goes_on_where_what_it_aborted_is_lost_with_a_leader():
     scene.end({scene.place: b"aborted"}, commit=False)
     cluster.advance(100)
     scene.commit({scene.place: b"next"})
+    scene.judge()
+
+
+def test_an_end_that_waited_at_another_node_does_not_end_the_next_transaction():
+    """The node stood still, and the producer has had its commit from the coordinator itself meanwhile."""
+    scene = Scene()
+    scene.write({scene.place: b"aborted"})
+    assert scene.commit_at(scene.third).error_code is ErrorCode.not_coordinator
+    scene.end({scene.place: b"aborted"}, commit=False)
     scene.judge()
