@@ -65,7 +65,6 @@ class Totaller:
                 self._process(batches)
             else:
                 self._report_idle()
-        self._commit_positions()
         self._transactions.close()
         self._consumer.close(autocommit=False)
 
@@ -74,18 +73,15 @@ class Totaller:
             partitions = sorted(self._consumer.assignment())
             ends = self._consumer.end_offsets(partitions, timeout_ms=1_000) if partitions else {}
             positions = {each: self._consumer.position(each, timeout_ms=1_000) for each in partitions}
+            if any((positions[each] or 0) < end for each, end in ends.items()):
+                return
+            # Aborted records may lie behind the offset that the last transaction committed. Not left to the end: the
+            # first worker that leaves begins a rebalance, in which no other can commit.
+            self._consumer.commit(timeout_ms=1_000)
         except KafkaError:
             return
-        if all((positions[each] or 0) >= end for each, end in ends.items()):
-            numbers = tuple(each.partition for each in partitions)
-            self._wires.reports.put(Report("idle", STAGE, self._worker, partitions=numbers))
-
-    def _commit_positions(self) -> None:
-        """The last transaction committed the offset behind its last record; aborted ones may lie behind that."""
-        try:
-            self._consumer.commit()
-        except KafkaError as error:
-            self._wires.reports.put(Report("failed", STAGE, self._worker, message=repr(error)))
+        numbers = tuple(each.partition for each in partitions)
+        self._wires.reports.put(Report("idle", STAGE, self._worker, partitions=numbers))
 
     def _process(self, batches: dict[TopicPartition, list[Any]]) -> None:
         """One transaction, committed or aborted."""
