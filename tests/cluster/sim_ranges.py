@@ -183,6 +183,12 @@ class SimRanges:
         self.run_until(lambda: sum(one.node.controller is not None for one in self.members.values()) == 1)
         return next(one for one in self.members.values() if one.node.controller is not None)
 
+    def coordinator(self):
+        """Whom some node names; that node itself where the named one is not there."""
+        node = self.rng.choice(list(self.members))
+        named = self.members[node].view.controller()
+        return named if named in self.members else node
+
     def client(self, node):
         return SimClient(self.members[node].node, self.scheduler)
 

@@ -74,12 +74,6 @@ class Transactor:
     def any_node(self):
         return self.cluster.rng.choice(list(self.cluster.members))
 
-    def coordinator(self):
-        """Whom some node names, if that one is there."""
-        node = self.any_node()
-        named = self.cluster.members[node].view.controller()
-        return named if named in self.cluster.members else node
-
     def ask(self, key, version, /, node=None, **fields):
         return self.cluster.ask(self.any_node() if node is None else node, key, version, **fields)
 
@@ -213,7 +207,7 @@ class Transactor:
             answer = self.ask(
                 ApiKey.END_TXN,
                 5 if self.protocol == 2 else 3,
-                node=self.any_node() if self.protocol == 2 else self.coordinator(),
+                node=self.any_node() if self.protocol == 2 else self.cluster.coordinator(),
                 transactional_id=self.name,
                 producer_id=self.producer_id,
                 producer_epoch=self.epoch,

@@ -44,6 +44,9 @@ class Processes:
     def members(self):
         return self.brokers.processes
 
+    def coordinator(self):
+        return self.brokers.leader()
+
     def advance(self, ms):
         time.sleep(ms / 1000)
 
