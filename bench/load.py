@@ -25,6 +25,7 @@ class JavaLoad:
     """One JVM; requests one at a time."""
 
     def __init__(self, heap: str = "1g") -> None:
+        self._asked = ""
         self._errors = tempfile.TemporaryFile()  # noqa: SIM115 - lives as long as the process
         self._process = subprocess.Popen(
             [
@@ -54,6 +55,7 @@ class JavaLoad:
     def send(self, op: str, system: ServerProcess | str, **values: Any) -> None:
         """The request alone; `receive` its answer before the next one."""
         address = system if isinstance(system, str) else system.address
+        self._asked = f"{op} on {system}"
         if not isinstance(system, str) and system.process is not None:
             values["pid"] = system.process.pid
         assert self._process.stdin is not None
@@ -73,7 +75,7 @@ class JavaLoad:
         if "error" in answer:
             self._errors.seek(0)
             tail = self._errors.read()[-3000:].decode(errors="replace")
-            raise LoadFailed(f"{answer['error']}\n{tail}")
+            raise LoadFailed(f"{self._asked}: {answer['error']}\n{tail}")
         return answer
 
     def close(self) -> None:
