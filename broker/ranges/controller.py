@@ -340,6 +340,9 @@ class Controller(StoreServices):
 
     def abort_by_administrator(self, words: Words, answer: Answer) -> None:
         """A range's leader asks: [producer id] -> ["ok"] or ["no", error code, message]."""
+        if not self.is_in_office:
+            answer(None)
+            return
 
         def ended(error: KafkaError | None) -> None:
             answer(["ok"] if error is None else ["no", int(error.code), error.message])

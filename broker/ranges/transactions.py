@@ -109,7 +109,7 @@ class RangeTransactions:
         self, handle: Callable[[Controller, Words, Answer], None]
     ) -> Callable[[Words, Answer], None]:
         def ask(words: Words, answer: Answer) -> None:
-            if self.controller is None or not self.controller.is_in_office:
+            if self.controller is None:
                 answer(None)
             else:
                 handle(self.controller, words, answer)
