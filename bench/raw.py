@@ -12,8 +12,8 @@ from kio.serial import entity_reader, entity_writer
 from kio.static.constants import EntityType
 
 from wire.apis import ApiKey
-from wire.building import build_request
-from wire.records import Record, build_batch
+from wire.codec.building import build_request
+from wire.records.encoding import Record, build_batch
 
 TRANSACTIONAL = 0x10
 

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, Self, TypeVar
 from pyspark_sealog.connection import Connection
 from pyspark_sealog.errors import SealogError
 from pyspark_sealog.settings import ClientSettings
-from wire import private_api
+from wire.admin import private_api
 from wire.apis import ApiKey
 from wire.errors import ErrorCode, KafkaError
 

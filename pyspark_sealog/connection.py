@@ -12,7 +12,8 @@ import numpy as np
 from typing_extensions import Buffer
 
 from pyspark_sealog.bulk_frames import FETCH_VERSION, PRODUCE_VERSION, Fetched, fetched, produce_request
-from wire import codec, private_api
+from wire import codec
+from wire.admin import private_api
 from wire.apis import ApiKey
 from wire.errors import KafkaError
 

@@ -1,8 +1,8 @@
 """Record batches as they come from the broker, decoded into columns.
 
 Guarantee: no Python object is made for a field of a record: numbers are numpy columns, keys, values and headers are
-cut out of the fetched bytes by Arrow. What is malformed is a KafkaError(CORRUPT_MESSAGE), as in `wire.records`, which
-reads the same bytes one record at a time.
+cut out of the fetched bytes by Arrow. What is malformed is a KafkaError(CORRUPT_MESSAGE), as in
+`wire.records.encoding`, which reads the same bytes one record at a time.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from numpy.typing import NDArray
 from typing_extensions import Buffer
 
 from pyspark_sealog.varints import Bytes, Ints, read_varints
-from wire.batch import BATCH_HEADER_SIZE, COMPRESSION_NONE, BatchHeader, check_crc, parse_header
-from wire.compression import decompress
 from wire.errors import ErrorCode, KafkaError
-from wire.records import DEFAULT_MAX_BYTES
+from wire.records.batch import BATCH_HEADER_SIZE, COMPRESSION_NONE, BatchHeader, check_crc, parse_header
+from wire.records.compression import decompress
+from wire.records.encoding import DEFAULT_MAX_BYTES
 
 _GROUP_BYTES: Final = 16 * 1024 * 1024
 _NULL: Final = -1

@@ -1,7 +1,7 @@
 """Rows to record batches, column by column.
 
-Guarantee: the bytes are those of `wire.records.build_batch` for the same records; no Python object is made for a row,
-but for rows with headers.
+Guarantee: the bytes are those of `wire.records.encoding.build_batch` for the same records; no Python object is made
+for a row, but for rows with headers.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from numpy.typing import NDArray
 from typing_extensions import Buffer
 
 from pyspark_sealog.varints import Ints, varint_table
-from wire.batch import COMPRESSION_NONE, TRANSACTIONAL_BIT, pack_header
-from wire.compression import compress
-from wire.records import write_varint
+from wire.records.batch import COMPRESSION_NONE, TRANSACTIONAL_BIT, pack_header
+from wire.records.compression import compress
+from wire.records.encoding import write_varint
 
 _OVERHEAD: Final = 20
 """About what a record takes beside its key, value and headers."""

@@ -14,9 +14,9 @@ from typing_extensions import Buffer
 
 from pyspark_sealog.cluster import Cluster, TopicPartition
 from pyspark_sealog.errors import SealogError
+from wire.admin.multi_producer import Member
 from wire.apis import ApiKey
 from wire.errors import ErrorCode, KafkaError
-from wire.group_transactions import Member
 
 _FENCED: Final = frozenset(
     {ErrorCode.invalid_producer_epoch, ErrorCode.producer_fenced, ErrorCode.invalid_txn_state}

@@ -18,10 +18,10 @@ from pyspark_sealog.cluster import TopicPartition
 from pyspark_sealog.decode import Batch
 from pyspark_sealog.errors import DataLossError, SealogError
 from pyspark_sealog.ranges import OffsetRange
-from storage.format import SEGMENT_SUFFIX, CorruptLog
-from storage.log_starts import LogStarts
-from storage.sealed import NotSealed, NotSettled, SealedSegment, log_starts_in, open_sealed
-from wire.batch import BATCH_HEADER_SIZE, parse_header
+from storage.log.sealed import NotSealed, NotSettled, SealedSegment, log_starts_in, open_sealed
+from storage.segment.format import SEGMENT_SUFFIX, CorruptLog
+from storage.segment.log_starts import LogStarts
+from wire.records.batch import BATCH_HEADER_SIZE, parse_header
 
 _log = logging.getLogger(__name__)
 

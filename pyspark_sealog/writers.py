@@ -28,7 +28,7 @@ from pyspark_sealog.producer import Outgoing, Producer
 from pyspark_sealog.rows import Distributor, check_schema
 from pyspark_sealog.sink_options import SinkOptions
 from pyspark_sealog.task_process import leave_imports_alone
-from wire import group_transactions as messages
+from wire.admin import multi_producer as messages
 from wire.errors import ErrorCode, KafkaError
 
 _log = logging.getLogger(__name__)

@@ -3,8 +3,8 @@
 import pytest
 from hypothesis import settings
 
-from tests.clients.feature_run import FeatureRun
 from tests.support.left_out import SECTIONS
+from tests.system.clients.feature_run import FeatureRun
 
 # How long an example takes says how busy the machine is, not whether the code is right.
 settings.register_profile("sealog", deadline=None)
@@ -36,3 +36,13 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         terminalreporter.section(heading, sep="!")
         for line in sorted(lines):
             terminalreporter.write_line(line)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--soak", action="store_true", help="also run the tests that are marked `soak`")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if not config.getoption("--soak"):
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("soak")])
+        items[:] = [item for item in items if not item.get_closest_marker("soak")]

@@ -11,7 +11,7 @@ from functools import lru_cache
 from typing import Any
 from urllib.parse import quote, unquote
 
-from txn.metastore import IndexSpec, Schema
+from txn.store import IndexSpec, Schema
 
 NODE = "/node"
 NODES = "/nodes/"

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 
-from storage.clock import Scheduler, Timer
-from txn.metastore import StoreFailed, TryAgain
-from txn.patience import AGAIN_MS
+from storage.io.clock import Scheduler, Timer
+from txn.retry import AGAIN_MS
+from txn.store import StoreFailed, TryAgain
 
 
 class Sweep(ABC):

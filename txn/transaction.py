@@ -21,7 +21,7 @@ from msgspec import Struct
 from txn.keys import TxnKey, range_of
 
 if TYPE_CHECKING:
-    from txn.partition import Partition
+    from txn.participant.partition import Partition
 
 NEVER_MS = 1 << 62
 """The deadline of a transaction that has none (KIP-939)."""
@@ -280,10 +280,10 @@ class TransactionalId:
     lost: bool = False
     """A start found that a transaction of its epoch was begun, and cut off: it can only abort."""
     used_ms: int = 0
-    """When it was last used, by the wall clock; 0: not known. See `txn.id_expiry`."""
+    """When it was last used, by the wall clock; 0: not known. See `txn.coordinator.id_expiry`."""
     untraced: bool = False
     """In a cluster, of transactions v2: a transaction may have been begun since this record was written without having
-    been made durable before its first write was answered. See `txn.untraced`."""
+    been made durable before its first write was answered. See `txn.coordinator.untraced`."""
     early_commit_epoch: int = -1
     """The last epoch whose commit came with nothing open, and was asked to come again. In memory alone."""
     open: Transaction | None = None

@@ -57,11 +57,11 @@ class ApiKey(IntEnum):
     CONSUMER_GROUP_DESCRIBE = 69
     DESCRIBE_TOPIC_PARTITIONS = 75
     SEALOG_GROUP_TRANSACTION = 20_000
-    """Not Kafka's: `wire.group_transactions`. Its own number, far from Kafka's, which count up from 0."""
+    """Not Kafka's: `wire.admin.multi_producer`. Its own number, far from Kafka's, which count up from 0."""
     SEALOG_LAYOUT = 20_001
-    """Not Kafka's: `wire.layouts`."""
+    """Not Kafka's: `wire.admin.layouts`."""
     SEALOG_CLUSTER = 20_002
-    """Not Kafka's: `wire.cluster`."""
+    """Not Kafka's: `wire.admin.cluster`."""
 
 
 class ApiSpec(NamedTuple):

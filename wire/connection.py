@@ -16,9 +16,9 @@ from typing import Final
 
 from typing_extensions import Buffer
 
+from wire.codec.header import ProtocolError, check_large_request, parse_request_header
+from wire.codec.oversized_records import MostBytes, OversizedRecords
 from wire.framing import LENGTH_SIZE, Allocate, FrameReader, LargeFrame, anonymous_memory
-from wire.header import ProtocolError, check_large_request, parse_request_header
-from wire.oversized_records import MostBytes, OversizedRecords
 
 __all__ = ("Connection", "ProtocolError", "Request", "RequestState")
 

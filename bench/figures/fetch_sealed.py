@@ -12,16 +12,16 @@ from bench.load import JavaLoad
 from bench.report import Result, Table
 from bench.systems.sealog import SealogProcess
 from bench.systems.usage import drop_cached
-from broker.client import LayoutClient
-from storage.cache import SegmentCache
-from storage.chain_scan import ChainScan
-from storage.disk import File
-from storage.format import SEGMENT_SUFFIX, parse_name
-from storage.layout import LogConfig, RangeIdentity, SegmentInfo
-from storage.partition import PartitionLog
-from storage.reader import read
-from storage.real_disk import RealDisk
-from storage.segment import Segment
+from broker.cli.client import LayoutClient
+from storage.io.disk import File
+from storage.io.real_disk import RealDisk
+from storage.log.partition import PartitionLog
+from storage.log.reader import read
+from storage.recovery.chain_scan import ChainScan
+from storage.segment.cache import SegmentCache
+from storage.segment.format import SEGMENT_SUFFIX, parse_name
+from storage.segment.layout import LogConfig, RangeIdentity, SegmentInfo
+from storage.segment.segment_file import Segment
 
 SHORT = "A sealed segment of 1, 10 and 100 interleaved partitions: extents and bytes read, MB/s."
 TINY = {"widths": (1, 2), "megabytes": 1, "batches": (16_384,)}

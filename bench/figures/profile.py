@@ -29,10 +29,10 @@ SAMPLES_PER_S = 100
 """Each stops the broker for a moment: with --nonblocking py-spy loses samples of it at work, and none of it waiting."""
 WAITING, OTHER = "waiting, the loop", "other"
 PARTS: Mapping[str, tuple[str, ...]] = {
-    "sockets": ("broker/server.py",),
-    "files": ("storage/real_disk.py", "storage/kernel_flush.py"),
+    "sockets": ("broker/net/server.py",),
+    "files": ("storage/io/real_disk.py", "storage/io/kernel_flush.py"),
     "wire": ("wire/",),
-    "handlers": ("broker/handlers/", "broker/session.py", "broker/read_ahead.py"),
+    "handlers": ("broker/handlers/", "broker/net/session.py", "broker/net/read_ahead.py"),
     "log": ("storage/",),
     "metadata": ("txn/metastore/",),
     "transactions": ("txn/",),

@@ -11,8 +11,8 @@ from pathlib import Path
 from bench.load import JavaLoad
 from bench.report import Plot, Result, Table, percentile
 from bench.setting import SEALOG, Setting
-from broker.client import LayoutClient
-from wire.layouts import Response
+from broker.cli.client import LayoutClient
+from wire.admin.layouts import Response
 
 SHORT = "Latency of a producer during and outside of splits and merges."
 TINY = {"changes": 2, "every_s": 0.05, "prelude_s": 0.0, "at_once": 20}

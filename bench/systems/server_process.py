@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Self
 
-from demo.ports import free_port
+from broker.testing.ports import free_port
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 API_VERSIONS = 18

@@ -12,11 +12,11 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from tests.simulation.cluster_plan import draw_for
-from tests.simulation.mutants import MUTANTS, planted
-from tests.simulation.plan import Plan
-from tests.simulation.shrink import shrink
-from tests.simulation.simulation import Result, simulate
+from tests.simulation.engine.cluster_plan import draw_for
+from tests.simulation.engine.mutants import MUTANTS, planted
+from tests.simulation.engine.plan import Plan
+from tests.simulation.engine.shrink import shrink
+from tests.simulation.engine.simulation import Result, simulate
 
 PROGRESS_S = 10.0
 

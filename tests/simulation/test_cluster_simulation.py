@@ -9,11 +9,11 @@ from collections import Counter
 
 import pytest
 
-from tests.cluster import txn_mutants
 from tests.simulation.__main__ import command
-from tests.simulation.cluster_plan import CLUSTER_FAULT_KINDS, draw_for
-from tests.simulation.plan import Plan
-from tests.simulation.simulation import simulate
+from tests.simulation.cluster.mutants import txn_mutants
+from tests.simulation.engine.cluster_plan import CLUSTER_FAULT_KINDS, draw_for
+from tests.simulation.engine.plan import Plan
+from tests.simulation.engine.simulation import simulate
 
 AT_ONCE = 50
 HAPPENS = (

@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulation.actor import decode
-from tests.simulation.mutants import MUTANTS, planted
-from tests.simulation.plan import FAULT_KINDS, Plan, draw_plan
-from tests.simulation.shrink import shrink
-from tests.simulation.simulation import simulate
+from tests.simulation.actors.actor import decode
+from tests.simulation.engine.mutants import MUTANTS, planted
+from tests.simulation.engine.plan import FAULT_KINDS, Plan, draw_plan
+from tests.simulation.engine.shrink import shrink
+from tests.simulation.engine.simulation import simulate
 from tests.support.sim_node import batch
-from wire.batch import parse_header
 from wire.errors import KafkaError
+from wire.records.batch import parse_header
 
 ROOT = Path(__file__).resolve().parents[2]
 SEEDS = 2_000
@@ -123,8 +123,8 @@ def test_one_seed_is_one_run(seed: int) -> None:
 
 def test_the_order_of_sets_does_not_matter() -> None:
     script = (
-        "from tests.simulation.cluster_plan import draw_for\n"
-        "from tests.simulation.simulation import simulate\n"
+        "from tests.simulation.engine.cluster_plan import draw_for\n"
+        "from tests.simulation.engine.simulation import simulate\n"
         "print([simulate(draw_for(seed, 1)).trace for seed in range(24)])\n"
         "print([simulate(draw_for(seed, 3)).trace for seed in (14, 44, 64, 65, 80, 91)])"
     )

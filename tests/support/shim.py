@@ -1,4 +1,5 @@
-"""The LD_PRELOAD shims of tests/shim and bench/shim: built when needed, put around a process, and their traces read.
+"""The LD_PRELOAD shims of tests/support/shims and bench/shim: built when needed, put around a process, and their
+traces read.
 
 `powerloss` shows what a power cut leaves of a data directory (PowerCut), `slowflush` delays and counts flushes
 (slow_flushes, flush_counts), `faults` makes flushes and writes fail (Faults), `clock` sets the wall clock while the
@@ -26,11 +27,11 @@ from bench.systems.shims import compiler, preload, slow_flushes
 
 __all__ = ("Faults", "PowerCut", "build", "compiler", "flush_counts", "preload", "require", "slow_flushes")
 
-SOURCES = Path(__file__).resolve().parent.parent / "shim"
+SOURCES = Path(__file__).resolve().parent / "shims"
 
 
 def build(name: str) -> Path:
-    """The shared library of a shim of tests/shim or bench/shim."""
+    """The shared library of a shim of tests/support/shims or bench/shim."""
     return shims.build(name, SOURCES if (SOURCES / f"{name}.c").exists() else shims.SOURCES)
 
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from support.sim_node import SimClient, SimNode, batch
-from support.sim_producer import produce_fields
-
+from tests.support.sim_node import SimClient, SimNode, batch
+from tests.support.sim_producer import produce_fields
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 

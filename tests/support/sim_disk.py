@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from storage.disk import FlushDone
+from storage.io.disk import FlushDone
 
 SECTOR_BYTES = 512
 
@@ -210,7 +210,7 @@ class SimFile:
 
 
 class SimDisk:
-    """A `storage.disk.Disk` in memory.
+    """A `storage.io.disk.Disk` in memory.
 
     `flush_delay_ms` is virtual time, a number or a function of the path. `stop_after(n)` cuts the power at
     the n-th change from now; `fail(kind, ...)` makes operations fail.

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from support.sim_node import SimClient
-
+from tests.support.sim_node import SimClient
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from support.sim_node import SimNode
-
-from storage.format import segment_name
+from storage.segment.format import segment_name
+from tests.support.sim_node import SimNode
 
 
 def seal(world: SimNode, partition: int = 0, *, topic: str = "t") -> None:

@@ -29,7 +29,7 @@ class SimTimer:
 
 
 class SimScheduler:
-    """A `storage.clock.Scheduler` that a test drives by hand."""
+    """A `storage.io.clock.Scheduler` that a test drives by hand."""
 
     def __init__(self, *, start_ms: int = 1_700_000_000_000, seed: int | None = None) -> None:
         self._now_ms = float(start_ms)

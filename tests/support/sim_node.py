@@ -8,18 +8,17 @@ import uuid
 from collections.abc import Sequence
 from typing import Any
 
-from support.sim_disk import SimDisk
-from support.sim_loop import SimScheduler
-
-from broker.config import BrokerConfig
-from broker.node import Node, StartReport
-from broker.session import Session
-from storage.compaction_job import Job, JobDone
-from storage.compaction_rewrite import rewrite
+from broker.app.node import Node, StartReport
+from broker.config.broker_config import BrokerConfig
+from broker.net.session import Session
+from storage.cleanup.compaction_job import Job, JobDone
+from storage.cleanup.compaction_rewrite import rewrite
+from tests.support.sim_disk import SimDisk
+from tests.support.sim_loop import SimScheduler
 from wire import codec
-from wire.batch import TRANSACTIONAL_BIT
-from wire.building import build_request
-from wire.records import Record, build_batch
+from wire.codec.building import build_request
+from wire.records.batch import TRANSACTIONAL_BIT
+from wire.records.encoding import Record, build_batch
 
 
 class SimClient:

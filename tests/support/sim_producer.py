@@ -6,13 +6,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from support.sim_groups import Member
-from support.sim_node import SimClient, batch
-
+from tests.support.sim_groups import Member
+from tests.support.sim_node import SimClient, batch
 from wire.apis import ApiKey
-from wire.batch import BATCH_HEADER_SIZE, parse_header
 from wire.errors import ErrorCode
-from wire.records import iterate_records
+from wire.records.batch import BATCH_HEADER_SIZE, parse_header
+from wire.records.encoding import iterate_records
 
 READ_COMMITTED = 1
 

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from support.sim_node import SimNode
-
-from storage.format import settled_path
-from storage.sealed import NotSealed, SealedSegment
-from wire.records import iterate_records
+from storage.log.sealed import NotSealed, SealedSegment
+from storage.segment.format import settled_path
+from tests.support.sim_node import SimNode
+from wire.records.encoding import iterate_records
 
 
 def segment_paths(world: SimNode) -> list[str]:

@@ -6,9 +6,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Any
 
-from support.sim_node import SimClient, SimNode, batch
-from support.sim_producer import Producer, produce_fields
-
+from tests.support.sim_node import SimClient, SimNode, batch
+from tests.support.sim_producer import Producer, produce_fields
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 

@@ -1,4 +1,4 @@
-"""A Kafka Streams application in a process of its own: tests/clients/drivers/streams/CountWords.java."""
+"""A Kafka Streams application in a process of its own: tests/system/clients/drivers/streams/CountWords.java."""
 
 import os
 import signal
@@ -12,7 +12,7 @@ from tests.support.kafka_process import CACHE
 from tests.support.toolchains import require_program
 
 POM = CHECKOUT / "tests" / "support" / "kafka" / "streams" / "pom.xml"
-SOURCES = CHECKOUT / "tests" / "clients" / "drivers" / "streams"
+SOURCES = CHECKOUT / "tests" / "system" / "clients" / "drivers" / "streams"
 JAVA = ("java", "-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")
 
 

@@ -12,7 +12,7 @@ from hashlib import blake2b
 from typing import Final, Protocol
 from uuid import UUID
 
-from broker.patterns import compile_pattern
+from broker.groups.patterns import compile_pattern
 from wire.errors import ErrorCode, KafkaError
 
 MAX_PATTERNS: Final = 10_000

@@ -1,0 +1,1 @@
+"""One handler per Kafka API. `broker.api.handlers` maps API keys to handlers."""

@@ -1,0 +1,1 @@
+"""Handlers of the administrative APIs: topics, settings, ranges and cluster membership."""

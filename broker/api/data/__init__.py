@@ -1,0 +1,1 @@
+"""Handlers that write and read records: Produce, Fetch, ListOffsets and Metadata."""

@@ -1,0 +1,122 @@
+"""What an unsafe recovery left in a node's folder, and what the node does about the nodes that it went on without.
+
+    RECOVERING       a recovery was begun and has not ended: no start takes the folder
+    RECOVERED        what was done, a line for each time
+    raft/cut-off     the nodes that are out, and the number of each recovery, made by chance
+
+Those nodes have votes in the groups of before, in which this node is a member by what they have: a majority of them
+could lead those groups, and what they sent would take this node's log away. So nothing of theirs is heard but that they
+are there, and they are told that they are out, whoever leads. There may be more of them than this node knows. So it
+hears who is a member by the metadata that it has, and otherwise who knows of the recovery: its number is in the
+metadata (`keys.RECOVERIES`), and nodes of which that is so say it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, Final
+
+import msgpack
+
+from broker.metadata.cluster_view import Broker
+from broker.metadata.fatal import Fatal
+from broker.replicas.raft.neighbours import Neighbours
+from storage.io.disk import Disk
+
+log = logging.getLogger("sealog")
+
+RECOVERING: Final = "RECOVERING"
+RECOVERED: Final = "RECOVERED"
+CUT_OFF: Final = "raft/cut-off"
+FOR_EVER: Final = (1 << 63) - 1
+"""In "gone", in place of the entry as of which a node is no member: whatever it knows, it is out."""
+
+
+class FencedNodes:
+    """The nodes that are out, at a start. Raises `Fatal`, OSError."""
+
+    def __init__(self, disk: Disk) -> None:
+        if disk.exists(RECOVERING):
+            raise Fatal(
+                "a recovery without a majority was begun here and cut short: run `sealog cluster recover-unsafe` again"
+            )
+        for line in notes(disk):
+            log.warning("this folder was recovered without a majority: %s", line)
+        self.nodes, self._recoveries = known(disk)
+        self._heard_of: set[int] = set()
+        """Nodes that know of a recovery."""
+
+    def hears(self, node: int, members: Callable[[], Collection[int] | None]) -> bool:
+        """Whether what it says counts. `members`: of the metadata's group, as this node has them."""
+        if not self._recoveries:
+            return True
+        return node not in self.nodes and (node in (members() or ()) or node in self._heard_of)
+
+    def noted(self, node: int, note: Sequence[Any], neighbours: Neighbours, *, leads: bool) -> bool:
+        """A note of one that is not heard. Whether it counts all the same. `leads`: this node leads the metadata, and
+        knows all members."""
+        kind, *rest = note
+        if node not in self.nodes and kind in ("new", "founding"):
+            return True  # it is to come, or wishes to
+        if node not in self.nodes and kind == "of" and self._recoveries & set(rest[0]):
+            self._heard_of.add(node)
+        elif kind == "here" and (leads or node in self.nodes):
+            host, port, rack, *_ = rest
+            neighbours.heard_here(node, Broker(node, host, port, rack), leads=False, serves=False)
+            neighbours.strangers.add(node)
+            neighbours.say(node, ["gone", FOR_EVER])
+        return False
+
+
+def known(disk: Disk) -> tuple[frozenset[int], frozenset[int]]:
+    """The nodes that are out; the numbers of the recoveries."""
+    if not disk.exists(CUT_OFF):
+        return frozenset(), frozenset()
+    nodes, recoveries = msgpack.unpackb(_content(disk, CUT_OFF))
+    return frozenset(nodes), frozenset(recoveries)
+
+
+def notes(disk: Disk) -> list[str]:
+    """What was ever done with this folder."""
+    return _content(disk, RECOVERED).decode("utf-8", "replace").splitlines() if disk.exists(RECOVERED) else []
+
+
+def begin(disk: Disk) -> None:
+    """Durably. Raises OSError."""
+    if not disk.exists(RECOVERING):
+        disk.open(RECOVERING, create=True).close()
+    disk.flush_dir("")
+
+
+def note_cut_off(disk: Disk, nodes: Collection[int], recovery: int) -> None:
+    """Durably, besides what was noted before. Raises OSError."""
+    before, recoveries = known(disk)
+    _replace(disk, CUT_OFF, msgpack.packb([sorted(before.union(nodes)), sorted({*recoveries, recovery})]))
+
+
+def end(disk: Disk, line: str) -> None:
+    """All is done, durably. Raises OSError."""
+    _replace(disk, RECOVERED, "".join(f"{one}\n" for one in (*notes(disk), line)).encode())
+    disk.remove(RECOVERING)
+    disk.flush_dir("")
+
+
+def _content(disk: Disk, path: str) -> bytes:
+    file = disk.open_readonly(path)
+    try:
+        return file.pread(file.size(), 0)
+    finally:
+        file.close()
+
+
+def _replace(disk: Disk, path: str, data: bytes) -> None:
+    new = path + ".new"
+    if disk.exists(new):
+        disk.remove(new)
+    file = disk.open(new, create=True)
+    file.pwritev([data], 0)
+    file.flush()
+    file.close()
+    disk.rename(new, path)
+    disk.flush_dir(path.rpartition("/")[0])

@@ -1,0 +1,73 @@
+"""What a node does as long as it leads the metadata.
+
+    FOLLOWS -> WAITS (until all topics on record are known here) -> TAKES OVER -> SERVES -> FOLLOWS
+
+A leadership is a life on the scheduler: all that was begun in it ends with it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from broker.controller.controller import Controller
+from broker.replicas.raft.term_tasks import TermTasks
+from storage.io.clock import Scheduler
+from txn.store import MetaStore, StoreFailed
+
+log = logging.getLogger("sealog")
+
+LOOK_MS: Final = 1
+
+
+class MetadataLeader:
+    """`make` takes over, which raises StoreFailed; `serve` when that is durable; `end` when the leadership is over."""
+
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        *,
+        knows_all: Callable[[MetaStore], bool],
+        make: Callable[[MetaStore, int, TermTasks], Controller],
+        serve: Callable[[Controller, TermTasks], None],
+        end: Callable[[TermTasks], None],
+    ) -> None:
+        self._scheduler = scheduler
+        self._knows_all = knows_all
+        self._make = make
+        self._serve = serve
+        self._end = end
+        self._life: TermTasks | None = None
+        self.controller: Controller | None = None
+        """From when it has taken over on; it serves when that is durable."""
+
+    def lead(self, store: MetaStore, term: int) -> None:
+        life = self._life = TermTasks(self._scheduler)
+        life.release()
+        self._lead_all(store, term, life)
+
+    def _lead_all(self, store: MetaStore, term: int, life: TermTasks) -> None:
+        """Once all topics that are on record are known here: what a transaction wrote to another one is gone."""
+        if not (self._knows_all(store) and store.takes()):
+            life.call_later(LOOK_MS, self._lead_all, store, term, life)
+            return
+        try:
+            controller = self._make(store, term, life)
+        except StoreFailed as error:
+            log.info("the metadata cannot be led: %s", error)
+            life.end()
+            self._life = None
+            return
+        self.controller = controller
+        store.when_durable(controller.taken_over_lsn, lambda error: self._taken_over(controller, life, error))
+
+    def _taken_over(self, controller: Controller, life: TermTasks, error: Exception | None) -> None:
+        if error is None and not life.is_over:
+            self._serve(controller, life)
+
+    def follow(self) -> None:
+        if self._life is not None:
+            self._end(self._life)
+            self._life.end()
+            self._life = self.controller = None

@@ -1,0 +1,295 @@
+"""What a session meets on every node whose ranges have groups of their own: which handler answers where.
+
+    HERE            from this node's replicas, and from what it knows of the cluster
+    at the leader   of the metadata's group: here while this node is it (`Controller`), handed on to it otherwise
+
+Writes wait while a range is handed over to others by a split or a merge. A node that has just started lets the leader
+answer, and what is of data wait, until it is current (`currency.py`).
+
+Guarantee: when this node leads the metadata no more, whoever waits for the controller's answer is cut off before
+anything of it can fail.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, Final
+
+from broker.api.admin import describe_configs
+from broker.api.admin.config_resources import BROKER_RESOURCE
+from broker.api.data import metadata
+from broker.api.data.produce import TOPIC_ID_VERSION
+from broker.api.handlers import HANDLERS
+from broker.config.broker_config import BrokerConfig
+from broker.config.broker_settings import BrokerSettings
+from broker.controller.controller import Controller
+from broker.metadata.cluster_view import NOBODY
+from broker.net.call import Call
+from broker.net.forwarding import Relay, hand_on
+from broker.net.read_ahead import Budget
+from broker.replicas.log_starts import LogStarts
+from broker.replicas.topics import RangeTopics
+from broker.replicas.transactions.verification import WriteVerifier
+from broker.replicas.view import RangesView
+from storage.io.clock import Scheduler
+from txn.participant.partition import Partition
+from txn.retry import AGAIN_MS
+from wire.apis import ApiKey
+
+Handler = Callable[[Any, Call, Any], None]
+
+HERE: Final = frozenset(
+    {
+        ApiKey.PRODUCE,
+        ApiKey.FETCH,
+        ApiKey.LIST_OFFSETS,
+        ApiKey.OFFSET_FOR_LEADER_EPOCH,
+        ApiKey.DELETE_RECORDS,
+        ApiKey.DESCRIBE_PRODUCERS,
+        ApiKey.WRITE_TXN_MARKERS,
+        ApiKey.DESCRIBE_CLUSTER,
+        ApiKey.DESCRIBE_LOG_DIRS,
+    }
+)
+OF_DATA: Final = frozenset(
+    {ApiKey.PRODUCE, ApiKey.FETCH, ApiKey.LIST_OFFSETS, ApiKey.OFFSET_FOR_LEADER_EPOCH, ApiKey.DELETE_RECORDS}
+)
+LOOK_AGAIN_MS: Final = 5
+MOST_HELD_MS: Final = 10_000
+"""A write waits no longer for the ranges that succeed the one it is for."""
+
+
+class RequestRouter:
+    """In place of a `broker.app.node.Node`, for sessions. `cluster_id` is known once the metadata's first leader
+    was."""
+
+    def __init__(
+        self,
+        settings: BrokerSettings,
+        scheduler: Scheduler,
+        topics: RangeTopics,
+        view: RangesView,
+        relay: Relay,
+        cluster_id: Callable[[], str],
+        log_starts: LogStarts,
+        admissions: WriteVerifier,
+        is_current: Callable[[], bool],
+    ) -> None:
+        self.settings = settings
+        self.scheduler = scheduler
+        self.topics = topics
+        self.cluster = view
+        self.changes = log_starts
+        self.coordinator = admissions
+        """What takes writes asks it, as a node asks its coordinator."""
+        self.read_ahead_budget = Budget(self.config.limits.read_ahead_bytes)
+        self.controller: Controller | None = None
+        self._relay = relay
+        self._is_current = is_current
+        self._cluster_id = cluster_id
+        self._most_asked = 1000
+        self._asked: list[Call] = []
+        """Calls that the controller here has not answered yet, and some that it has."""
+        self._of_data: dict[int, Handler] = {key: HANDLERS[key] for key in OF_DATA} | {
+            ApiKey.PRODUCE: self._produce
+        }
+        self.handlers: dict[int, Handler] = {
+            **{key: h if key in HERE else self._at_the_leader(h) for key, h in HANDLERS.items()},
+            **{key: self._when_current(handler) for key, handler in self._of_data.items()},
+            ApiKey.API_VERSIONS: self._api_versions,
+            ApiKey.METADATA: self._metadata,
+            ApiKey.FIND_COORDINATOR: self._find_coordinator,
+            ApiKey.DESCRIBE_CONFIGS: self._describe_configs,
+        }
+
+    @property
+    def config(self) -> BrokerConfig:
+        """What is in force."""
+        return self.settings.current
+
+    @property
+    def cluster_id(self) -> str:
+        return self._cluster_id()
+
+    # The controller.
+
+    def serve_as(self, controller: Controller | None) -> None:
+        """From now on; None: another node leads the metadata. What waits for the one of before is cut off."""
+        self.controller = controller
+        asked, self._asked = self._asked, []
+        for call in asked:
+            if not call.answered and not call.abandoned:
+                call.disconnect("another node leads the metadata now")
+
+    def _at_the_leader(self, handler: Handler) -> Handler:
+        def handle(node: Any, call: Call, request: Any) -> None:
+            controller = self.controller
+            if controller is None:
+                hand_on(self._relay, call, request)
+                return
+            if not controller.is_active_leader:
+                call.hold()
+                self.scheduler.call_later(AGAIN_MS, call.release, lambda: handle(node, call, request))
+                return
+            handler(controller, call, request)
+            if not call.answered:
+                self._remember(call)
+
+        return handle
+
+    def _remember(self, call: Call) -> None:
+        if len(self._asked) >= self._most_asked:
+            self._asked = [one for one in self._asked if not (one.answered or one.abandoned)]
+            self._most_asked = max(1000, 2 * len(self._asked))
+        self._asked.append(call)
+
+    # A start.
+
+    def now_current(self) -> None:
+        """What it does not know is not there: connections that it has, too, wait no more."""
+        self.handlers.update(self._of_data)
+
+    def _when_current(self, handler: Handler) -> Handler:
+        """The connection waits: it would hear that a topic is not there which this node has not heard of yet."""
+
+        def handle(node: Any, call: Call, request: Any) -> None:
+            call.hold()
+            wait(self.scheduler.monotonic_ms() + MOST_HELD_MS, node, call, request)
+
+        def wait(deadline_ms: int, node: Any, call: Call, request: Any) -> None:
+            if self._is_current() or self.scheduler.monotonic_ms() > deadline_ms:
+                call.release(lambda: handler(node, call, request))
+            else:
+                self.scheduler.call_later(LOOK_AGAIN_MS, wait, deadline_ms, node, call, request)
+
+        return handle
+
+    # Handlers of its own.
+
+    def _is_cut_off(self, call: Call) -> bool:
+        """Where no leader of the metadata is known, others may know better who leads what: a client that has a
+        connection to this node alone would ask it again and again, so it is cut off, and not greeted."""
+        if self.controller is not None or self.cluster.controller() != NOBODY:
+            return False
+        call.disconnect("no leader of the metadata is known")
+        return True
+
+    def _api_versions(self, node: Any, call: Call, request: Any) -> None:
+        if not self._is_cut_off(call):
+            HANDLERS[ApiKey.API_VERSIONS](node, call, request)
+
+    def _metadata(self, node: Any, call: Call, request: Any) -> None:
+        """A topic that is not known here may be new, or shall be made."""
+        if self._is_cut_off(call):
+            return
+        knows = self._is_current() and all(self._knows(one) for one in request.topics or ())
+        if self.controller is None and knows:
+            metadata.handle(self, call, request)  # type: ignore[arg-type]  # a node, as far as handlers go
+        else:
+            self._at_the_leader(HANDLERS[ApiKey.METADATA])(node, call, request)
+
+    def _find_coordinator(self, node: Any, call: Call, request: Any) -> None:
+        """Where the controller cannot be named, the request waits a moment for one and is cut off otherwise. Never
+        COORDINATOR_NOT_AVAILABLE: after three of those librdkafka 2.16 waits, beyond all its timeouts, until a
+        connection comes or goes (rdkafka_coord.c)."""
+        controller = self.cluster.controller()
+        if any(broker.id == controller for broker in self.cluster.brokers()):
+            HANDLERS[ApiKey.FIND_COORDINATOR](node, call, request)
+        else:
+            hand_on(self._relay, call, request)
+
+    def _describe_configs(self, node: Any, call: Call, request: Any) -> None:
+        """What this node's file says is known here alone."""
+        own = BROKER_RESOURCE, str(self.config.node_id)
+        if any((one.resource_type, one.resource_name) != own for one in request.resources):
+            self._at_the_leader(HANDLERS[ApiKey.DESCRIBE_CONFIGS])(node, call, request)
+        else:
+            describe_configs.handle(self, call, request)  # type: ignore[arg-type]  # a node, as far as handlers go
+
+    def _knows(self, wanted: Any) -> bool:
+        topic_id = getattr(wanted, "topic_id", None)
+        if topic_id is not None:
+            return self.topics.get_by_id(topic_id) is not None
+        return wanted.name is not None and self.topics.get(wanted.name) is not None
+
+    def _produce(self, node: Any, call: Call, request: Any) -> None:
+        if self._is_held(call, request):
+            call.hold()
+            self.scheduler.call_later(AGAIN_MS, call.release, lambda: self._produce(node, call, request))
+            return
+        self._start_write(call, request, self.scheduler.monotonic_ms() + MOST_HELD_MS)
+
+    # The steps are methods: closures that name each other would keep the records until the garbage collector comes.
+
+    def _start_write(self, call: Call, request: Any, deadline_ms: int) -> None:
+        admit = partial(self._admit, call, request, deadline_ms)
+        self._when_it_may_go_on(call, request, deadline_ms, admit, otherwise=admit)
+
+    def _admit(self, call: Call, request: Any, deadline_ms: int) -> None:
+        def write() -> None:
+            HANDLERS[ApiKey.PRODUCE](self, call, request)  # type: ignore[arg-type]  # a node, as far as handlers go
+
+        def admitted() -> None:
+            # A range may have come to its end while the coordinator was asked.
+            again = partial(self._admit, call, request, deadline_ms)
+            self._when_it_may_go_on(call, request, deadline_ms, again, otherwise=write)
+
+        def moved() -> None:
+            """This node may not have heard of it yet."""
+            if self.scheduler.monotonic_ms() > deadline_ms:
+                write()
+            else:
+                call.hold()
+                again = partial(self._start_write, call, request, deadline_ms)
+                self.scheduler.call_later(LOOK_AGAIN_MS, call.release, again)
+
+        if request.transactional_id is None:
+            write()
+        else:
+            self.coordinator.before_write(call, request, admitted, moved)
+
+    def _when_it_may_go_on(
+        self,
+        call: Call,
+        request: Any,
+        deadline_ms: int,
+        again: Callable[[], None],
+        *,
+        otherwise: Callable[[], None],
+    ) -> None:
+        """`otherwise` at once, unless ranges are handed over to others just now: then `again`, when they have been; the
+        connection waits. After the deadline clients hear that somebody else leads, and come again."""
+        if (
+            not self.topics.changing
+            or self.scheduler.monotonic_ms() > deadline_ms
+            or not self._is_handed_over(call, request)
+        ):
+            otherwise()
+        else:
+            call.hold()
+            self._wait(call, request, deadline_ms, again)
+
+    def _wait(self, call: Call, request: Any, deadline_ms: int, again: Callable[[], None]) -> None:
+        if self.scheduler.monotonic_ms() <= deadline_ms and self._is_handed_over(call, request):
+            self.scheduler.call_later(LOOK_AGAIN_MS, self._wait, call, request, deadline_ms, again)
+        else:
+            call.release(again)
+
+    def _is_handed_over(self, call: Call, request: Any) -> bool:
+        return any(self.cluster.is_handed_over(one) for one in self._written_to(call, request))
+
+    def _is_held(self, call: Call, request: Any) -> bool:
+        """Whether another node is about to lead a partition of the request: it waits for that."""
+        return self.cluster.is_any_held() and any(
+            self.cluster.is_held(one) for one in self._written_to(call, request)
+        )
+
+    def _written_to(self, call: Call, request: Any) -> Iterator[Partition]:
+        by_id = call.version >= TOPIC_ID_VERSION
+        for data in request.topic_data:
+            topic = self.topics.get_by_id(data.topic_id) if by_id else self.topics.get(data.name)
+            partitions = topic.partitions if topic is not None else []
+            for part in data.partition_data:
+                if 0 <= part.index < len(partitions):
+                    yield partitions[part.index]

@@ -1,0 +1,1 @@
+"""`sealog dump`: prints segment and metadata files without a running broker."""

@@ -1,0 +1,371 @@
+"""What one node makes of the metadata when it goes on alone (docs/raft.md, section 8, "Unsafe recovery"). Pure.
+
+    the replica is here     the node is its only member; the others have left, and never come back
+    nothing is here yet     the record names the node, and nobody has begun: it begins here, empty or from its parents
+    neither                 the range is lost: nobody leads it, or an empty one takes its place (`replace_lost`)
+
+The metadata and the ranges' logs are of different moments. Guarantees, of what a client is shown then:
+
+- What the metadata say of offsets that are not here any more (`/resolved`, `/aborted`, `/log-start`) is cut off where
+  the log ends: the same offsets will be other records'.
+- A COMMITTED transaction, or group of them, of which some is known to be lost is aborted as a whole. A PREPARING one is
+  decided by the next coordinator, which asks the ranges (T1).
+- Numbers that others may have given out meanwhile are not given out again: producer ids, groups of ranges.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any, Final
+
+from broker.cli.offline.stopped_node import Position, Records, Replica
+from broker.metadata.node_registry import NodeRecord, Standing
+from broker.metadata.records import FIRST_GROUP, RangeRecord
+from broker.replicas.transactions.coordinator_transfer import HANDED_OVER
+from txn import keys
+from txn.transaction import State
+
+TERMS_BETWEEN: Final = 1000
+"""So far above all that is known here a recovered group goes on. What the others did without this node is not known:
+they may have been in terms in which it never was, and clients have heard of those."""
+NUMBERS_BETWEEN: Final = 1_000_000
+"""So many numbers are passed by, for the same reason."""
+
+
+@dataclass(frozen=True, slots=True)
+class Here:
+    """What this node has. `replicas` by group; `coming`: groups that have promised nothing here yet."""
+
+    node: int
+    replicas: Mapping[int, Replica]
+    coming: Collection[int]
+    base_term: int
+    """Above all terms that are known here, and those that the groups are recovered in: a range that begins here begins
+    in it."""
+    highest_group: int
+
+
+@dataclass(slots=True)
+class Plan:
+    """`puts` and `deletes` are for the metadata, in one batch."""
+
+    puts: Records = field(default_factory=dict)
+    deletes: set[str] = field(default_factory=set)
+    alone: list[int] = field(default_factory=list)
+    """Groups of which a replica is here."""
+    fresh: list[int] = field(default_factory=list)
+    """Groups that begin here."""
+    lost: list[int] = field(default_factory=list)
+    """Groups whose partitions are lost."""
+    replaced: list[int] = field(default_factory=list)
+    """Those of them that empty ranges take over from."""
+    cut: dict[tuple[str, int], tuple[int, int]] = field(default_factory=dict)
+    """(topic, partition) -> (the end here, an offset above it that outcomes or log starts speak of)."""
+    halves: list[keys.TxnKey] = field(default_factory=list)
+    """Committed transactions that are aborted, as some of them is lost."""
+    out: set[int] = field(default_factory=set)
+    """All other nodes that are known."""
+
+
+def positions_of(*records: Records) -> dict[int, tuple[Position, ...]]:
+    """By group, where transactions that are committed, or about to be, say that they wrote."""
+    found: dict[int, list[Position]] = {}
+    for some in records:
+        for key, op in _writes(some):
+            group = keys.range_of(op["segment"])
+            found.setdefault(group, []).extend((index, key, last) for index, _, last in op["writes"])
+    return {group: tuple(positions) for group, positions in found.items()}
+
+
+def _writes(records: Records) -> Iterator[tuple[keys.TxnKey, dict[str, Any]]]:
+    """(key, op) of all that transactions wrote."""
+    for path, op in records.items():
+        if path.startswith(keys.TXN_OPS) and op["kind"] == "write":
+            key = keys.parse_txn(path)
+            if keys.txn(key) in records:
+                yield key, op
+
+
+class Planner:
+    """`make` gives the plan; `records` are the metadata at the end of this node's log, `settled` what is known of
+    transactions that are gone from there; `now_ms` is wall-clock time."""
+
+    def __init__(
+        self, records: Records, settled: Records, here: Here, now_ms: int, *, replace_lost: bool
+    ) -> None:
+        self._records = records
+        self._settled = settled
+        self._here = here
+        self._now_ms = now_ms
+        self._replace_lost = replace_lost
+        self._ranges = {
+            keys.parse_range(key): RangeRecord.of(value)
+            for key, value in records.items()
+            if key.startswith(keys.RANGES)
+        }
+        self._plan = Plan()
+        self._next_group = max([FIRST_GROUP, here.highest_group + 1, *(group + 1 for group in self._ranges)])
+        self._next_group = max(self._next_group, records.get(keys.GROUP_NUMBERS, 1) + FIRST_GROUP)
+        self._next_group += NUMBERS_BETWEEN
+
+    def make(self, members: Collection[int]) -> Plan:
+        """`members`: of the metadata's group, so far as it is known."""
+        plan, here = self._plan, self._here
+        known = {keys.parse_cluster_node(key) for key in self._records if key.startswith(keys.NODES)}
+        known |= {one for record in self._ranges.values() for one in (*record.founders, *record.goal)}
+        plan.out = (known | set(members)) - {here.node}
+        self._nodes()
+        for group, record in sorted(self._ranges.items()):
+            self._range(group, record)
+        self._outcomes()
+        self._log_starts()
+        self._transactions()
+        self._numbers()
+        return plan
+
+    def _put(self, key: str, value: Any) -> None:
+        if self._records.get(key) != value:
+            self._plan.puts[key] = value
+
+    # Nodes.
+
+    def _nodes(self) -> None:
+        for node in sorted({*self._plan.out, self._here.node}):
+            key = keys.cluster_node(node)
+            before = NodeRecord(**self._records[key]) if key in self._records else None
+            standing = Standing.UP if node == self._here.node else Standing.REMOVED
+            if before is None and standing is Standing.UP:
+                continue  # it says so itself
+            if before is None or before.standing is not standing:
+                changed = replace(
+                    before or NodeRecord(standing.value), state=standing.value, since_ms=self._now_ms
+                )
+                self._put(key, asdict(changed))
+
+    # Ranges.
+
+    def _range(self, group: int, record: RangeRecord) -> None:
+        key = keys.replicated_range(group)
+        if group in self._here.replicas:
+            self._plan.alone.append(group)
+            self._put(key, self._alone(group, record).value())
+        elif group in self._here.coming and self._may_begin(record):
+            self._plan.fresh.append(group)
+            self._put(key, self._fresh(record).value())
+        elif record.retired and not record.lost:
+            # Others have its partitions, here or not.
+            self._put(key, replace(record, lost=True, target=()).value())
+        elif not record.retired:
+            self._is_lost(key, group, record)
+
+    def _alone(self, group: int, record: RangeRecord) -> RangeRecord:
+        node = self._here.node
+        gone = record.holders | set(record.left)
+        alone = record
+        if record.replicas != (node,) or record.target:
+            alone = replace(
+                record,
+                began=record.founders,
+                replicas=(node,),
+                target=(),
+                step=record.step + 1,
+                left=tuple(sorted(gone - {node})),
+                dropped=tuple(one for one in record.dropped if one != node),
+                wanted=record.factor,
+            )
+        alone = replace(alone, lost=False)
+        if self._here.replicas[group].has_ended and not record.becomes:
+            # Others were to succeed it, and the metadata here have not heard of it.
+            alone = replace(alone, becomes=((self._new_group(), record.first, record.last),))
+        return alone
+
+    def _may_begin(self, record: RangeRecord) -> bool:
+        node = self._here.node
+        if record.lost or node not in record.holders:
+            return False
+        if record.parents:
+            return all(parent in self._here.replicas for parent in record.parents)
+        return node in record.replicas and not record.began
+
+    def _fresh(self, record: RangeRecord) -> RangeRecord:
+        base_term = record.base_term
+        if record.parents:
+            base_term = max(base_term, self._here.base_term)
+        return replace(
+            record,
+            replicas=(self._here.node,),
+            began=(),
+            target=(),
+            left=(),
+            dropped=(),
+            wanted=record.factor,
+            base_term=base_term,
+        )
+
+    def _is_lost(self, key: str, group: int, record: RangeRecord) -> None:
+        plan = self._plan
+        plan.lost.append(group)
+        lost = replace(record, lost=True, target=())
+        if self._replace_lost:
+            plan.replaced.append(group)
+            successor = self._new_group()
+            lost = replace(lost, retired=True, becomes=((successor, record.first, record.last),))
+            empty = RangeRecord(
+                record.topic,
+                record.topic_id,
+                record.first,
+                record.last,
+                (self._here.node,),
+                self._now_ms,
+                wanted=record.factor,
+                base_term=self._here.base_term,
+            )
+            self._put(keys.replicated_range(successor), empty.value())
+        self._put(key, lost.value())
+
+    def _new_group(self) -> int:
+        self._next_group += 1
+        return self._next_group - 1
+
+    # What the metadata say of offsets.
+
+    def _ends(self) -> dict[tuple[str, int], int]:
+        """Of the partitions that are here, where they end."""
+        ends: dict[tuple[str, int], int] = {}
+        for group in self._plan.fresh:
+            record = self._ranges[group]
+            ends.update({(record.topic, index): 0 for index in range(record.first, record.last + 1)})
+        for group in self._plan.alone:
+            record = self._ranges[group]
+            for index, end in self._here.replicas[group].ends.items():
+                at = record.topic, index
+                ends[at] = max(end, ends.get(at, 0))
+        for group in self._plan.replaced:
+            record = self._ranges[group]
+            ends.update({(record.topic, index): 0 for index in range(record.first, record.last + 1)})
+        return ends
+
+    def _topics_of_segments(self) -> dict[int, str]:
+        """By the group that a segment's number names: whose logs are here, or begin here."""
+        topics: dict[int, str] = {}
+        for group in (*self._plan.alone, *self._plan.fresh):
+            record = self._ranges[group]
+            topics |= dict.fromkeys((group, *record.before), record.topic)
+        return topics
+
+    def _outcomes(self) -> None:
+        ends, topics = self._ends(), self._topics_of_segments()
+        segments = {one for replica in self._here.replicas.values() for one in replica.segments}
+        for key, value in self._records.items():
+            if key.startswith(keys.RESOLVED):
+                segment = int(key[len(keys.RESOLVED) :])
+                topic = topics.get(keys.range_of(segment))
+                if topic is None:
+                    continue
+                cut = {index: min(limit, ends.get((topic, index), 0)) for index, limit in value.items()}
+                for index, limit in value.items():
+                    self._note_cut(ends, (topic, index), limit)
+                if segment not in segments:
+                    self._plan.deletes.add(key)
+                else:
+                    self._put(key, cut)
+            elif key.startswith(keys.ABORTED):
+                segment, index, first = keys.parse_aborted(key)
+                topic = topics.get(keys.range_of(segment))
+                if topic is None:
+                    continue
+                last, producer_id = value
+                end = ends.get((topic, index), 0)
+                if segment not in segments or first >= end:
+                    self._plan.deletes.add(key)
+                else:
+                    self._put(key, [min(last, end - 1), producer_id])
+
+    def _note_cut(self, ends: Mapping[tuple[str, int], int], at: tuple[str, int], offset: int) -> None:
+        end = ends.get(at, offset)
+        if offset > end:
+            self._plan.cut[at] = end, max(offset, self._plan.cut.get(at, (0, 0))[1])
+
+    def _log_starts(self) -> None:
+        ends = self._ends()
+        for key, value in self._records.items():
+            if not key.startswith(keys.LOG_STARTS):
+                continue
+            topic = key[len(keys.LOG_STARTS) :]
+            for index, offset in value.items():
+                self._note_cut(ends, (topic, index), offset)
+            self._put(
+                key, {index: min(offset, ends.get((topic, index), offset)) for index, offset in value.items()}
+            )
+
+    # Transactions.
+
+    def _transactions(self) -> None:
+        """Those of which some is lost for certain. What is decided together is aborted together."""
+        units: dict[Any, list[keys.TxnKey]] = {}
+        writes: dict[keys.TxnKey, list[dict[str, Any]]] = {}
+        for records in (self._records, self._settled):
+            for key, header in records.items():
+                if key.startswith(keys.TXNS) and self._is_committed(header):
+                    txn_key = keys.parse_txn(key)
+                    unit = tuple(header["member"][:2]) if header["member"] else txn_key
+                    units.setdefault(unit, []).append(txn_key)
+            for txn_key, op in _writes(records):
+                writes.setdefault(txn_key, []).append(op)
+        for members in units.values():
+            if any(self._is_half(one, op) for one in members for op in writes.get(one, ())):
+                for one in members:
+                    self._abort(one, writes.get(one, ()))
+
+    def _is_committed(self, header: dict[str, Any]) -> bool:
+        if header["state"] == State.COMMITTED.value:
+            return True
+        if header["state"] in (State.OPEN.value, State.ABORTED.value) or not header["member"]:
+            return False
+        sink, batch, _ = header["member"]
+        group = self._records.get(keys.txn_group(sink, batch))
+        return group is not None and group["state"] == State.COMMITTED.value
+
+    def _is_half(self, key: keys.TxnKey, op: dict[str, Any]) -> bool:
+        """Whether something that it wrote there is not here."""
+        group = keys.range_of(op["segment"])
+        record = self._ranges.get(group)
+        if keys.topic(op["topic"]) not in self._records:
+            return False  # deleted, the transaction's records too
+        starts = self._records.get(keys.log_starts(op["topic"]), {})
+        wanted = [(index, key, last) for index, _, last in op["writes"] if last >= starts.get(index, 0)]
+        replica = self._here.replicas.get(group)
+        if replica is not None:
+            return any(one in replica.lost for one in wanted)
+        # Without a record it lies in what came before other ranges, which is here as a whole or not at all.
+        return bool(wanted) and record is not None and (not record.retired or self._is_fresh(record))
+
+    def _is_fresh(self, record: RangeRecord) -> bool:
+        """Whether nothing of its successors is here either."""
+        return not any(child in self._here.replicas for child, _, _ in record.becomes)
+
+    def _abort(self, key: keys.TxnKey, ops: Collection[dict[str, Any]]) -> None:
+        plan = self._plan
+        plan.halves.append(key)
+        header = self._records.get(keys.txn(key))
+        if header is not None:
+            self._put(keys.txn(key), {**header, "state": State.ABORTED.value})
+        ends = self._ends()
+        segments = {one for replica in self._here.replicas.values() for one in replica.segments}
+        for op in ops:
+            for index, first, last in op["writes"]:
+                end = ends.get((op["topic"], index), 0)
+                if op["segment"] in segments and first < end:
+                    # What is below /resolved would be shown otherwise, when the header is gone.
+                    self._put(keys.aborted(op["segment"], index, first), [min(last, end - 1), key[0]])
+
+    # Numbers.
+
+    def _numbers(self) -> None:
+        node = self._records.get(keys.NODE)
+        if node is not None and HANDED_OVER in node:
+            # What the next coordinator goes on with would be what this node had heard of.
+            self._put(keys.NODE, {name: value for name, value in node.items() if name != HANDED_OVER})
+        self._put(keys.PRODUCER_IDS, self._records.get(keys.PRODUCER_IDS, 1) + NUMBERS_BETWEEN)
+        self._put(keys.GROUP_NUMBERS, self._next_group - FIRST_GROUP)

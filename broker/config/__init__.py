@@ -1,0 +1,1 @@
+"""The configuration file, dynamic broker settings and topic settings."""

@@ -1,0 +1,1 @@
+"""What the metadata leader decides: placement, splits, merges and membership."""

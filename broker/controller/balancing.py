@@ -1,0 +1,184 @@
+"""The policy of the layout where ranges have leaders of their own: it advises, or acts, on the controller.
+
+What a change costs there is a new group on every member, and an election: so one at a time in the whole cluster, and
+none while another is under way, whoever asked for it, while a node is away, or while replicas move (`held_back`). Of a
+topic that a node has told nothing of nothing is decided. A topic keeps a range for each node, as it began with: fewer
+would take its load off nodes. What cannot be done is left alone for as long as a merge waits.
+
+Only topics that may have something to change are looked at, so idle ones cost nothing, however many there are.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from broker.controller.split_merge import RangeReshapes
+from broker.metadata.cluster_view import NOBODY
+from broker.metadata.layout_policy import Decision, RangeLoad, decide
+from broker.metadata.records import RangeRecord
+from broker.replicas import loads
+from broker.replicas.single.layout_controller import Arranged
+from broker.replicas.topics import RangeTopics, ReplicatedTopic
+from storage.io.clock import Periodic, Scheduler
+from wire.errors import KafkaError
+
+log = logging.getLogger("sealog")
+
+UNKNOWN: Final = "its leader has not told yet what it carries"
+
+Advised = tuple[str, int, int, int]
+
+
+def held_back(ranges: Iterable[RangeRecord], away: Collection[int]) -> str:
+    """Why no range is changed without being asked for, at the moment; empty: it may be."""
+    if away:
+        return f"node {min(away)} is away"
+    for one in ranges:
+        if one.becomes:
+            return f"{one.topic} {one.first}-{one.last} is being changed"
+        if one.target or len(one.replicas) > one.factor:
+            return f"replicas of {one.topic} {one.first}-{one.last} move"
+        if len(one.replicas) < one.factor:
+            return f"{one.topic} {one.first}-{one.last} has {len(one.replicas)} of {one.factor} replicas"
+    return ""
+
+
+class RangeBalancer:
+    """Ends with the controller (`scheduler` does). `leader_of(group)` may be NOBODY; `nodes()`: how many there are."""
+
+    def __init__(
+        self,
+        topics: RangeTopics,
+        reshapes: RangeReshapes,
+        scheduler: Scheduler,
+        *,
+        leader_of: Callable[[int], int],
+        away: Callable[[], Collection[int]],
+        nodes: Callable[[], int],
+        interval_ms: int,
+        automatic: bool,
+    ) -> None:
+        self._topics = topics
+        self._reshapes = reshapes
+        self._scheduler = scheduler
+        self._leader_of = leader_of
+        self._away = away
+        self._nodes = nodes
+        self._automatic = automatic
+        self.loads = loads.Loads(scheduler.now_ms, scheduler.monotonic_ms)
+        self._is_changing = False
+        self._not_before_ms: dict[str, int] = {}
+        """Topics that could not be changed, and until when they are left alone, by the monotonic clock."""
+        self._advised: dict[str, set[Advised]] = {}
+        """What the log says already."""
+        self._periodic = Periodic(scheduler, interval_ms, self.look)
+
+    def advice(self, topic: ReplicatedTopic) -> list[Decision]:
+        """What the policy would do now, and why; and what it waits for."""
+        reason = self._held_back() if self._automatic else ""
+        return [
+            replace(one, reason=f"{one.reason}; later: {reason}") if reason and one.action != "none" else one
+            for one in self._decisions(topic)
+        ]
+
+    def _held_back(self) -> str:
+        topic = self._reshapes.merge_under_way()
+        if topic:
+            return f"ranges of {topic} come together"
+        return held_back(self._topics.ranges.values(), self._away())
+
+    def size_of(self, group: int) -> int | None:
+        """Of its log, in bytes, as its leader told it about; None where it has not."""
+        leader = self._leader_of(group)
+        told = self.loads.of(group, leader) if leader != NOBODY else None
+        return told[0].log_bytes if told is not None else None
+
+    def _decisions(self, topic: ReplicatedTopic) -> list[Decision]:
+        carried = self._carried(topic)
+        if carried is None:
+            return [Decision("none", 0, len(topic.partitions) - 1, UNKNOWN)]
+        policy = replace(loads.POLICY, min_ranges=self._nodes())
+        return decide(carried, policy, self._scheduler.now_ms())
+
+    def _carried(self, topic: ReplicatedTopic) -> list[RangeLoad] | None:
+        found = []
+        for group, _ in topic.groups:
+            record, leader = self._topics.ranges.get(group), self._leader_of(group)
+            told = self.loads.of(group, leader) if leader != NOBODY else None
+            if record is None or told is None:
+                return None
+            load, since_ms = told
+            found.append(
+                RangeLoad(
+                    record.first,
+                    record.last,
+                    load.bytes_per_s,
+                    load.flush_ms,
+                    max(since_ms, record.created_ms),
+                    dict(load.sizes),
+                    frozenset(record.replicas),
+                )
+            )
+        return found
+
+    def look(self) -> None:
+        topics = self._worth_a_look()
+        self._advised = {name: said for name, said in self._advised.items() if name in topics}
+        may_act = bool(topics) and self._automatic and not self._is_changing and not self._held_back()
+        now_ms = self._scheduler.monotonic_ms()
+        self._not_before_ms = {name: at_ms for name, at_ms in self._not_before_ms.items() if at_ms > now_ms}
+        for name, topic in topics.items():
+            changes = [one for one in self._decisions(topic) if one.action != "none"]
+            self._say_once(topic, changes)
+            if may_act and changes and name not in self._not_before_ms:
+                self._act(topic, changes[0])
+                may_act = False
+
+    def _worth_a_look(self) -> dict[str, ReplicatedTopic]:
+        found: dict[str, ReplicatedTopic] = {}
+        least = self._nodes()
+        busy = {self._topics.ranges[group].topic for group in self.loads.busy if group in self._topics.ranges}
+        for topic in self._topics:
+            if len(topic.groups) > least or topic.name in busy:
+                found[topic.name] = topic
+        return found
+
+    def _say_once(self, topic: ReplicatedTopic, changes: list[Decision]) -> None:
+        if self._automatic:
+            return
+        advised: set[Advised] = {(one.action, one.first, one.last, one.at) for one in changes}
+        for one in changes:
+            if (one.action, one.first, one.last, one.at) not in self._advised.get(topic.name, ()):
+                log.warning(
+                    "%s: a %s of %d-%d is advised: %s",
+                    topic.name,
+                    one.action,
+                    one.first,
+                    one.last,
+                    one.reason,
+                )
+        self._advised[topic.name] = advised
+
+    def _act(self, topic: ReplicatedTopic, change: Decision) -> None:
+        log.warning(
+            "%s: %s of %d-%d: %s", topic.name, change.action, change.first, change.last, change.reason
+        )
+        self._is_changing = True
+        done = partial(self._changed, topic.name)
+        if change.action == "split":
+            self._reshapes.split(topic, [change.at], done)
+        else:
+            self._reshapes.merge(topic, change.first, change.last, done)
+
+    def _changed(self, name: str, result: Arranged | KafkaError) -> None:
+        self._is_changing = False
+        if isinstance(result, KafkaError):
+            log.warning("%s is left as it is for now: %s", name, result.message)
+            self._not_before_ms[name] = self._scheduler.monotonic_ms() + loads.POLICY.merge_cooldown_ms
+
+    def close(self) -> None:
+        self._periodic.close()

@@ -1,0 +1,162 @@
+"""A merge of ranges that are on different nodes, as its record has it: their replicas come together first. Pure.
+
+    (none) --asked--> COMING TOGETHER --all are on the same nodes--> merged as any (`succession`); the record is gone
+                      COMING TOGETHER --a node is gone, a split is asked for--> GIVEN UP: the record says why, until
+                                                                                the topic's ranges are changed next
+
+The nodes are those of one of the ranges, so that the fewest bytes have to be copied, and stay the same until the end. A
+replica moves as ever: the new one is a voter that has all before an old one goes (`moves`). So whenever this is given
+up each range is whole, somewhere; placement puts right what is one too many.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from broker.metadata import succession
+from broker.metadata.placement import AddReplica, Move, NodeView, RemoveReplica
+from broker.metadata.records import RangeRecord
+
+Parents = Mapping[int, RangeRecord]
+"""By group, in the order of their partitions."""
+
+
+class NoPlace(Exception):
+    """The ranges cannot come together anywhere; says why."""
+
+
+class NotNow(NoPlace):
+    """It may be otherwise in a moment."""
+
+
+@dataclass(frozen=True, slots=True)
+class MergeRecord:
+    """Partitions `first` to `last` of a topic shall be one range, on `nodes`. `given_up`: why they will not."""
+
+    topic_id: bytes
+    first: int
+    last: int
+    nodes: tuple[int, ...]
+    given_up: str = ""
+
+    @classmethod
+    def of(cls, value: Any) -> MergeRecord:
+        return cls(**{**value, "nodes": tuple(value["nodes"])})
+
+    def value(self) -> dict[str, Any]:
+        return {**asdict(self), "nodes": list(self.nodes)}
+
+
+def choose(parents: Parents, nodes: Collection[NodeView], weight: Callable[[int], int]) -> tuple[int, ...]:
+    """The nodes where all of them shall be: those of one of them. `weight(group)` is what a copy of it costs. Raises
+    NoPlace, NotNow."""
+    states = {node.id: node.state for node in nodes}
+    failure = NoPlace("none of them has as many replicas as it should have")
+    factor = max(len(one.replicas) for one in parents.values())
+    best: tuple[int, int, tuple[int, ...]] | None = None
+    for one in parents.values():
+        home = one.replicas
+        if len(home) < factor:
+            continue
+        if reason := unfit(home, states):
+            failure = failure if isinstance(failure, NotNow) else NoPlace(reason)
+        elif reason := _barred(home, parents.values()):
+            failure = NotNow(reason)
+        else:
+            copies = sum(
+                weight(group) * len(set(home) - set(other.replicas)) for group, other in parents.items()
+            )
+            if best is None or (copies, one.first) < best[:2]:
+                best = copies, one.first, home
+    if best is None:
+        raise failure
+    return best[2]
+
+
+def unfit(home: Collection[int], states: Mapping[int, str]) -> str:
+    """Why nothing can come to these nodes; empty: it can."""
+    for node in sorted(home):
+        state = states.get(node, "not there any more")
+        if state != "up":
+            return f"node {node} is {state}"
+    return ""
+
+
+def _barred(home: Collection[int], parents: Collection[RangeRecord]) -> str:
+    for one in parents:
+        for node in sorted(set(home) - set(one.replicas)):
+            if node in one.left:
+                return f"node {node} has left {one.topic} {one.first}-{one.last}, and not all know that yet"
+    return ""
+
+
+def are_whole(merge: MergeRecord, parents: Parents) -> bool:
+    """Whether they are ranges that begin and end where the merge does."""
+    records = list(parents.values())
+    return bool(records) and (records[0].first, records[-1].last) == (merge.first, merge.last)
+
+
+def are_together(merge: MergeRecord, parents: Parents) -> bool:
+    return all(
+        succession.is_at_rest(one) and set(one.replicas) == set(merge.nodes) for one in parents.values()
+    )
+
+
+def next_moves(
+    merge: MergeRecord, parents: Parents, up: Collection[int], room: int
+) -> list[tuple[int, Move]]:
+    """What to order now, with the group of each: at most one for a range, and no more than `room` that begin."""
+    found: list[tuple[int, Move]] = []
+    begun = 0
+    for group, one in parents.items():
+        move = _going_back(one, up) if one.target else _next_move(merge, one, up)
+        if move is None or (not one.target and begun >= room):
+            continue
+        begun += not one.target
+        found.append((group, move))
+    return found
+
+
+def _going_back(one: RangeRecord, up: Collection[int]) -> Move | None:
+    """What was on its way to a node that is away is given up; it is begun anew if that comes back."""
+    for node in one.target:
+        if node not in one.replicas and node not in up:
+            return RemoveReplica(_name(one), node, f"node {node} is away, and was only catching up")
+    return None
+
+
+def _next_move(merge: MergeRecord, one: RangeRecord, up: Collection[int]) -> Move | None:
+    missing = [node for node in merge.nodes if node not in one.replicas]
+    extra = sorted((node for node in one.replicas if node not in merge.nodes), key=lambda node: node in up)
+    why = f"for the merge of {merge.first}-{merge.last}"
+    if missing and len(one.replicas) <= len(merge.nodes):
+        is_free = missing[0] in up and missing[0] not in one.left
+        return AddReplica(_name(one), missing[0], why) if is_free else None
+    for node in extra:
+        rest = [other for other in one.replicas if other != node]
+        if sum(other in up for other in rest) > len(rest) // 2:
+            return RemoveReplica(_name(one), node, why)
+    return None
+
+
+def _name(one: RangeRecord) -> str:
+    return f"{one.topic} {one.first}-{one.last}"
+
+
+def progress(merge: MergeRecord, parents: Parents) -> str:
+    """What people read of it."""
+    what = f"merge of {merge.first}-{merge.last}"
+    if merge.given_up:
+        return f"{what}: given up: {merge.given_up}"
+    lines = []
+    for one in parents.values():
+        there = set(one.replicas) == set(merge.nodes) and not one.target
+        on = ", ".join(map(str, sorted(one.replicas)))
+        coming = "".join(f", {node} is coming" for node in one.target if node not in one.replicas)
+        going = "".join(
+            f", {node} is going" for node in one.replicas if one.target and node not in one.target
+        )
+        lines.append(f"{one.first}-{one.last} {'is there' if there else f'on {on}{coming}{going}'}")
+    return f"{what}: replicas move to nodes {', '.join(map(str, sorted(merge.nodes)))}: {'; '.join(lines)}"

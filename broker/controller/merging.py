@@ -1,0 +1,178 @@
+"""Merges of ranges that are on different nodes, carried out by the controller (`broker.controller.merges`).
+
+What is wanted is on record, so a successor goes on with it, whoever asked or has gone. Runs with the controller, and
+ends with it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from typing import Final
+
+from broker.controller import merges
+from broker.controller.merges import MergeRecord, NoPlace, NotNow
+from broker.metadata.placement import Move, NodeView
+from broker.metadata.records import RangeRecord
+from broker.replicas.topics import RangeTopics
+from storage.io.clock import Scheduler
+from txn import keys
+from txn.store import Delete, MetaStore, Op, Put
+from wire.errors import ErrorCode, KafkaError
+
+log = logging.getLogger("sealog")
+
+AWAY_PATIENCE_MS: Final = 30_000
+"""A node that is away for longer is gone, as far as a merge goes. One that is started anew is back sooner."""
+STEP_PATIENCE_MS: Final = 3_600_000
+"""So long no replica of a merge may have come or gone: what keeps one from coming, a full disk say, may last."""
+MOST_MOVES: Final = 4
+"""Ranges on the move at a time, in the whole cluster; as `broker.controller.range_placement.REPLICA_MOVES`."""
+
+
+class Merging:
+    """`order(group, move)` as placement's moves are; `size_of(group)` in bytes, where it is known."""
+
+    def __init__(
+        self,
+        store: MetaStore,
+        topics: RangeTopics,
+        scheduler: Scheduler,
+        *,
+        order: Callable[[int, Move], None],
+        nodes: Callable[[], Sequence[NodeView]],
+        size_of: Callable[[int], int | None],
+    ) -> None:
+        self._store = store
+        self._topics = topics
+        self._scheduler = scheduler
+        self._order = order
+        self._nodes = nodes
+        self._size_of = size_of
+        self._away_since_ms: dict[int, int] = {}
+        self._steps: dict[str, tuple[object, int]] = {}
+        """By topic: how its ranges were, and since when; by the monotonic clock, as the above."""
+
+    # On record.
+
+    def of(self, topic: str) -> MergeRecord | None:
+        """The one that is under way, or was given up last."""
+        found = self._store.get(keys.merge(topic))
+        return MergeRecord.of(found.value) if found is not None else None
+
+    def under_way(self) -> Iterator[tuple[str, MergeRecord]]:
+        for key, record in self._store.scan(keys.MERGES):
+            merge = MergeRecord.of(record.value)
+            if not merge.given_up:
+                yield key[len(keys.MERGES) :], merge
+
+    def begin(
+        self, topic: str, topic_id: bytes, first: int, last: int, parents: dict[int, RangeRecord]
+    ) -> None:
+        """Raises KafkaError: INVALID_REPLICA_ASSIGNMENT where they cannot come together. Raises NotNow,
+        MetaStoreError."""
+        sizes = {group: self._size_of(group) for group in parents}
+        known = {group: size for group, size in sizes.items() if size is not None}
+        by_count = {group: one.last - one.first + 1 for group, one in parents.items()}
+        weights = known if len(known) == len(parents) else by_count
+        try:
+            home = merges.choose(parents, self._nodes(), weights.__getitem__)
+        except NotNow:
+            raise
+        except NoPlace as error:
+            raise KafkaError(
+                ErrorCode.invalid_replica_assignment,
+                f"the ranges are on different nodes, and cannot come together: {error}",
+            ) from error
+        merge = MergeRecord(topic_id, first, last, home)
+        self._store.apply([Put(keys.merge(topic), merge.value())])
+        log.warning("%s: %s", topic, merges.progress(merge, parents))
+
+    def give_up(self, topic: str, merge: MergeRecord, reason: str) -> None:
+        """Raises MetaStoreError."""
+        self._store.apply([Put(keys.merge(topic), replace(merge, given_up=reason).value())])
+        log.warning("%s: the merge of %d-%d is given up: %s", topic, merge.first, merge.last, reason)
+
+    def done_ops(self, topic: str) -> list[Op]:
+        """In the batch that changes the topic's ranges: what is on record of a merge is over, or of no interest."""
+        return [Delete(keys.merge(topic))] if self.of(topic) is not None else []
+
+    # What others have to know.
+
+    def groups(self) -> set[int]:
+        """Ranges whose replicas are no matter of placement now."""
+        return {group for topic, merge in self.under_way() for group in self.parents(topic, merge)}
+
+    def progress(self, topic: str) -> str:
+        merge = self.of(topic)
+        return merges.progress(merge, self.parents(topic, merge)) if merge is not None else ""
+
+    def parents(self, topic: str, merge: MergeRecord) -> dict[int, RangeRecord]:
+        """The ranges that hold its partitions, by the newest records."""
+        named = self._topics.get(topic)
+        found: dict[int, RangeRecord] = {}
+        if named is None or named.id.bytes != merge.topic_id:
+            return found
+        for group, _ in named.groups:
+            record = self._store.get(keys.replicated_range(group))
+            one = RangeRecord.of(record.value) if record is not None else None
+            if one is not None and one.first <= merge.last and one.last >= merge.first:
+                found[group] = one
+        return found
+
+    # Going on.
+
+    def look(self) -> list[tuple[str, MergeRecord, dict[int, RangeRecord]]]:
+        """Order what comes next. Those whose ranges have come together: they can be merged. Raises MetaStoreError."""
+        ready = []
+        under_way = list(self.under_way())
+        if not under_way:
+            self._away_since_ms.clear()
+            self._steps.clear()
+            return []
+        views = self._nodes()
+        states = self._states(views)
+        up = {node.id for node in views if node.state == "up"}
+        for topic, merge in under_way:
+            parents = self.parents(topic, merge)
+            named = self._topics.get(topic)
+            if named is None or named.id.bytes != merge.topic_id:
+                self._store.apply([Delete(keys.merge(topic))])
+                continue
+            reason = self._why_not(topic, merge, parents, states)
+            if reason:
+                self.give_up(topic, merge, reason)
+            elif merges.are_together(merge, parents):
+                ready.append((topic, merge, parents))
+            else:
+                moving = sum(bool(one.target) for one in self._topics.ranges.values())
+                for group, move in merges.next_moves(merge, parents, up, MOST_MOVES - moving):
+                    log.info("%s", move)
+                    self._order(group, move)
+        return ready
+
+    def _states(self, views: Sequence[NodeView]) -> dict[int, str]:
+        """As the nodes are, but that one that is away for a moment counts as up."""
+        now_ms = self._scheduler.monotonic_ms()
+        away = {node.id for node in views if node.state == "away"}
+        self._away_since_ms = {node: self._away_since_ms.get(node, now_ms) for node in away}
+        return {
+            node.id: "up"
+            if node.id in away and now_ms - self._away_since_ms[node.id] < AWAY_PATIENCE_MS
+            else node.state
+            for node in views
+        }
+
+    def _why_not(
+        self, topic: str, merge: MergeRecord, parents: dict[int, RangeRecord], states: dict[int, str]
+    ) -> str:
+        if not merges.are_whole(merge, parents):
+            return "its partitions are in other ranges now"
+        now_ms = self._scheduler.monotonic_ms()
+        step = tuple((group, one.replicas, one.target) for group, one in parents.items())
+        before, since_ms = self._steps.get(topic, (None, now_ms))
+        self._steps[topic] = step, since_ms if step == before else now_ms
+        if step == before and now_ms - since_ms >= STEP_PATIENCE_MS:
+            return "no replica has come or gone for too long"
+        return merges.unfit(merge.nodes, states)

@@ -1,0 +1,1 @@
+"""The cluster metadata as every node sees it."""

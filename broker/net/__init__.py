@@ -1,0 +1,1 @@
+"""Listeners, client connections and request forwarding."""

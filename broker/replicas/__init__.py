@@ -1,0 +1,1 @@
+"""The replica manager: the ranges that this node stores, and their background work."""

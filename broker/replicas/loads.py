@@ -1,0 +1,193 @@
+"""What ranges carry, as their leaders measure it and the controller knows it: for the policy of the layout. Pure.
+
+    a node, every interval   ["loads", life, number, interval, all?, entries, ended]   what has changed since the last
+    the controller           ["loads?"]                                                it has missed one: all of it
+
+A range that carries nothing, and goes on so, is named once. A note says nothing of a range by silence unless all before
+it were heard: a lost one must not make a busy range look idle. So what the controller does not know for certain it does
+not know at all: who is silent, or has not told everything since this controller began, has told nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from broker.metadata.layout_policy import Policy
+from storage.log.replicated.replica import RangeReplica
+
+POLICY: Final = Policy()
+SMOOTHING: Final = 0.3
+"""As on a broker alone (`broker.replicas.single.layout_load`)."""
+NEWS: Final = 0.1
+"""A rate is told anew when it has changed by more than this part of what was told, and by `NEWS_BYTES_PER_S`."""
+NEWS_BYTES_PER_S: Final = 10e3
+NOTHING_BYTES_PER_S: Final = 1e3
+"""Less than this is told as nothing."""
+SMALL_BYTES: Final = 1 << 20
+"""The size of a log is told anew when it has doubled or halved, above this."""
+SILENT_INTERVALS: Final = 3
+"""Whoever has told nothing for so many of its intervals may be gone."""
+
+Sizes = tuple[tuple[int, int], ...]
+"""(partition, bytes of it in the active segment)."""
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """Of one range: bytes appended per second, how long a flush takes, and the size of its log. `sizes` only where it
+    is busy, since they say where it would be split."""
+
+    bytes_per_s: int = 0
+    flush_ms: float = 0.0
+    log_bytes: int = 0
+    sizes: Sizes = ()
+
+    def words(self, group: int) -> list[Any]:
+        return [group, self.bytes_per_s, self.flush_ms, self.log_bytes, [list(one) for one in self.sizes]]
+
+    def is_news(self, said: Load) -> bool:
+        if self.bytes_per_s >= POLICY.busy_bytes_per_s:
+            return True
+        rate = abs(self.bytes_per_s - said.bytes_per_s)
+        if rate > max(NEWS * said.bytes_per_s, NEWS_BYTES_PER_S):
+            return True
+        if (self.bytes_per_s == 0) != (said.bytes_per_s == 0):
+            return True
+        small, large = sorted((max(self.log_bytes, SMALL_BYTES), max(said.log_bytes, SMALL_BYTES)))
+        return large >= 2 * small
+
+
+@dataclass(slots=True)
+class _Measured:
+    replica: RangeReplica
+    lsn: int
+    bytes_per_s: float = 0.0
+    log_bytes: int = 0
+    said: Load | None = None
+
+
+class Measuring:
+    """A node's side: of the ranges that it leads. `life` is a number that no earlier life of the node used."""
+
+    def __init__(self, life: int, interval_ms: int) -> None:
+        self._life = life
+        self._interval_ms = interval_ms
+        self._number = 0
+        self._measured: dict[int, _Measured] = {}
+        self._measured_at_ms = 0
+        self._ended: set[int] = set()
+        self._told: int | None = None
+        """The controller that has heard all but the news."""
+
+    def measure(self, led: Mapping[int, RangeReplica], now_ms: int) -> None:
+        """Once per interval, by the monotonic clock."""
+        seconds = max(now_ms - self._measured_at_ms, 1) / 1000
+        self._measured_at_ms = now_ms
+        self._ended.update(group for group, one in self._measured.items() if one.said is not None)
+        self._ended.difference_update(led)
+        before, self._measured = self._measured, {}
+        for group, replica in led.items():
+            one = before.get(group)
+            if one is None or one.replica is not replica:
+                said = one.said if one is not None else None
+                one = _Measured(replica, replica.appended_lsn, log_bytes=_size(replica), said=said)
+            elif replica.appended_lsn != one.lsn:
+                rate = (replica.appended_lsn - one.lsn) / seconds
+                one.bytes_per_s += SMOOTHING * (rate - one.bytes_per_s)
+                one.lsn = replica.appended_lsn
+                one.log_bytes = _size(replica)
+            elif one.bytes_per_s:
+                one.bytes_per_s *= 1 - SMOOTHING
+            self._measured[group] = one
+
+    def note(self, controller: int) -> list[Any]:
+        """For whoever is the controller. Another one than the last hears all of it."""
+        is_all = controller != self._told
+        self._told = controller
+        self._number += 1
+        entries = []
+        for group, one in self._measured.items():
+            load = self._load(one)
+            if is_all or one.said is None or load.is_news(one.said):
+                one.said = load
+                entries.append(load.words(group))
+        ended, self._ended = sorted(self._ended), set()
+        return ["loads", self._life, self._number, self._interval_ms, is_all, entries, ended]
+
+    def tell_all(self) -> None:
+        """Somebody has missed something."""
+        self._told = None
+
+    @staticmethod
+    def _load(one: _Measured) -> Load:
+        if one.bytes_per_s < NOTHING_BYTES_PER_S:
+            one.bytes_per_s = 0.0
+        sizes: Sizes = ()
+        if one.bytes_per_s >= POLICY.busy_bytes_per_s:
+            indexes = one.replica.active.indexes.items()
+            sizes = tuple((partition, index.size_bytes) for partition, index in indexes if index.size_bytes)
+        return Load(int(one.bytes_per_s), round(one.replica.flush_ms, 1), one.log_bytes, sizes)
+
+
+def _size(replica: RangeReplica) -> int:
+    return sum(one.file_size if one.state == "SEALED" else one.end for one in replica.segments)
+
+
+@dataclass(slots=True)
+class _Told:
+    """What one node has said of the ranges that it leads: `since_ms` by the controller's wall clock."""
+
+    life: int
+    number: int
+    silent_after_ms: int
+    """By the monotonic clock."""
+    loads: dict[int, tuple[Load, int]]
+
+
+class Loads:
+    """The controller's side; it begins with its leadership."""
+
+    def __init__(self, now_ms: Callable[[], int], monotonic_ms: Callable[[], int]) -> None:
+        self._now_ms = now_ms
+        self._monotonic_ms = monotonic_ms
+        self._told: dict[int, _Told] = {}
+        self.busy: set[int] = set()
+        """Groups that carry as much as to be split, perhaps, by what some node said last."""
+
+    def heard(self, node: int, words: Sequence[Any]) -> bool:
+        """False: something of it was missed; all of it must be told."""
+        life, number, interval_ms, is_all, entries, ended = words
+        told = self._told.get(node)
+        if told is None or told.life != life or is_all:
+            if not is_all:
+                return False
+            told = self._told[node] = _Told(life, number, 0, told.loads if told is not None else {})
+            named = {group for group, *_ in entries}
+            self._drop(told, [group for group in told.loads if group not in named])
+        elif number <= told.number:
+            return True  # an older one, late
+        elif number != told.number + 1:
+            return False
+        told.number = number
+        told.silent_after_ms = self._monotonic_ms() + SILENT_INTERVALS * interval_ms
+        for group, rate, flush_ms, log_bytes, sizes in entries:
+            load = Load(rate, flush_ms, log_bytes, tuple((partition, size) for partition, size in sizes))
+            _, since_ms = told.loads.get(group, (load, self._now_ms()))
+            told.loads[group] = load, since_ms
+            (self.busy.add if rate >= POLICY.busy_bytes_per_s else self.busy.discard)(group)
+        self._drop(told, ended)
+        return True
+
+    def _drop(self, told: _Told, groups: Iterable[int]) -> None:
+        for group in groups:
+            if told.loads.pop(group, None) is not None:
+                self.busy.discard(group)
+
+    def of(self, group: int, leader: int) -> tuple[Load, int] | None:
+        """What its leader says of it, and since when that leader does; None: that is not known."""
+        told = self._told.get(leader)
+        if told is None or self._monotonic_ms() > told.silent_after_ms:
+            return None
+        return told.loads.get(group)

@@ -1,0 +1,1 @@
+"""Connects ranges and the metadata store to Raft: logs, hard state and snapshot transfer."""

@@ -1,0 +1,1 @@
+"""Transactions whose ranges are led by other nodes than the coordinator's."""

@@ -1,0 +1,85 @@
+"""Where transactions wrote, by the committed log of a range that this node leads.
+
+The partitions of a range that others have succeeded are served from these. Where they are on other nodes nobody here
+follows outcomes, and the range's own log is asked: a transaction may be open for longer than any range (KIP-939).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+
+from broker.replicas.topics import AbsentRange
+from broker.replicas.transactions.outcomes import Outcomes
+from storage.log.replicated.replica import RangeReplica
+from txn import keys
+from txn.participant.partition import Partition
+from txn.transaction import WritesBySegment, extend
+from wire.errors import KafkaError
+
+logger = logging.getLogger("sealog")
+
+
+def committed_of(
+    key: keys.TxnKey, outcomes: Outcomes, log: RangeReplica, partitions: Iterable[Partition]
+) -> dict[Partition, WritesBySegment] | None:
+    """Of a transaction that is not settled, in these partitions of the range at least; None where that cannot be
+    read."""
+    found = outcomes.writes(key)
+    try:
+        for partition in partitions:
+            if isinstance(partition.log, AbsentRange):
+                found[partition] = written_to(log, partition.index, key)
+    except KafkaError as error:
+        logger.warning("what %s wrote to %s cannot be read: %s", key, log.directory, error)
+        return None
+    return found
+
+
+def written_to(log: RangeReplica, index: int, key: keys.TxnKey) -> WritesBySegment:
+    """Looked for in all of it. Raises KafkaError(KAFKA_STORAGE_ERROR)."""
+    found: WritesBySegment = {}
+    state = log.partition(index)
+    for batch in log.transactional_batches(index, 0):
+        if (batch.producer_id, batch.producer_epoch, batch.txn_seq) == key:
+            segment = state.indexes[state.chain_position(batch.base_offset)].segment
+            extend(found, segment.segment_id, batch.base_offset, batch.last_offset)
+    return found
+
+
+def stands_at(log: RangeReplica, partition: Partition, key: keys.TxnKey, term: int, last: int) -> bool | None:
+    """T1, of one position in the range; None: not known yet. `log` has a commit in its leader's term."""
+    is_served = not isinstance(partition.log, AbsentRange)
+    place = partition if is_served else log.partition(partition.index)
+    if last < place.log_start_offset:
+        return True  # records were deleted, the transaction's too
+    if last >= place.high_watermark:
+        return None if last < place.end_offset else False
+    batch = (partition.log if is_served else log).batch_at(partition.index, last)
+    return (
+        batch is not None
+        and (batch.producer_id, batch.producer_epoch, batch.txn_seq) == key
+        and batch.term <= term
+        and batch.last_offset == last
+    )
+
+
+def forget_sequences(partition: Partition, producer_id: int, txn_seq: int) -> None:
+    """Transactions up to `txn_seq` may have lost batches, so their producer may go on from any sequence.
+
+    Not where it has gone on already, as this is asked for by notes that come late or twice: a repeat of what it wrote
+    since would be taken for new. What is not committed yet at a leader that knows its end was written since.
+    """
+    state = partition.producers.states.get(producer_id)
+    if state is None:
+        return
+    *_, last = state.batches[-1]
+    if last >= partition.high_watermark:
+        return
+    try:
+        batch = partition.log.batch_at(partition.index, last)
+    except KafkaError as error:
+        logger.warning("what producer %d wrote last to %s cannot be read: %s", producer_id, partition, error)
+        return
+    if batch is None or batch.txn_seq <= txn_seq:
+        partition.producers.forget(producer_id)

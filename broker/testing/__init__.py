@@ -1,0 +1,1 @@
+"""Support for programs that start brokers on the local machine."""

@@ -1,0 +1,1 @@
+"""Runnable examples: the flights demo and the Spark pipeline."""

@@ -1,0 +1,1 @@
+"""The Raft state machine. It does no I/O and reads no clock."""

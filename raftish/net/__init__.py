@@ -1,0 +1,1 @@
+"""Messages between nodes: encoding, authentication and transport."""

@@ -1,0 +1,1 @@
+"""The disk and scheduler interfaces, their real implementations, and group commit."""

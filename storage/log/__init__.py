@@ -1,0 +1,1 @@
+"""The log of a range: a chain of segments that several partitions share."""

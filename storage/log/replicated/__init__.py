@@ -1,0 +1,1 @@
+"""The log of a range that is also the log of a Raft group."""

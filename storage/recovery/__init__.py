@@ -1,0 +1,1 @@
+"""Opens logs after a restart, and checks files without changing them."""

@@ -1,0 +1,105 @@
+"""Judging the folder of a replicated range as a start would, without changing a byte of it."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from storage.io.disk import Disk
+from storage.log.replicated import ancestry
+from storage.log.replicated.install_snapshot import named_chain
+from storage.recovery.replica_recovery import ANY_TERM, ReplicaRecovery
+from storage.segment.cache import SegmentCache
+from storage.segment.format import (
+    HEADER_BLOCK_BYTES,
+    SEGMENT_SUFFIX,
+    CorruptLog,
+    HeaderBlock,
+    decode_header_block,
+    parse_name,
+)
+from storage.segment.layout import LogConfig, RangeIdentity
+
+
+class Judged(NamedTuple):
+    """`left_over`: files that a start removes, by path, and why."""
+
+    left_over: dict[str, str]
+    damage: CorruptLog | None
+
+
+def ancestor_ids(disk: Disk, folder: str) -> set[int]:
+    """The segments here that came before the range."""
+    try:
+        return ancestry.read(disk, folder).ids
+    except CorruptLog:
+        return set()
+
+
+def a_numbered_header(disk: Disk, folder: str) -> HeaderBlock | None:
+    """Of some segment of the log here, if it is of a replicated range; where it has none, of what came before."""
+    before = ancestor_ids(disk, folder)
+    found: HeaderBlock | None = None
+    for name in disk.list(folder):
+        parsed = parse_name(name)
+        if parsed is None or parsed.suffix != SEGMENT_SUFFIX:
+            continue
+        file = disk.open_readonly(f"{folder}/{name}" if folder else name)
+        try:
+            header = decode_header_block(file.pread(HEADER_BLOCK_BYTES, 0), file.path)
+        except CorruptLog:
+            continue
+        finally:
+            file.close()
+        if header.numbered is None:
+            return None
+        found = header
+        if parsed.segment_id not in before:
+            return found
+    return found
+
+
+def judge(disk: Disk, folder: str, header: HeaderBlock) -> Judged:
+    """`header`: of any of its segments. Raises OSError."""
+    before = f"{folder}/" if folder else ""
+    try:
+        chain = named_chain(disk, folder)
+    except CorruptLog as error:
+        return Judged({}, error)
+    if chain is not None:
+        kept = {name: aside for aside, name in chain.copies().items()}
+        replaced = [
+            name
+            for name in disk.list(folder)
+            if (parsed := parse_name(name)) is not None
+            and parsed.suffix == SEGMENT_SUFFIX
+            and (name not in kept or kept[name] in disk.list(folder))
+        ]
+        return Judged(
+            {f"{before}{name}": "a chain that was fetched takes its place" for name in replaced}, None
+        )
+    identity = RangeIdentity(folder, header.topic_id, header.first, header.last, ANY_TERM)
+    scan = ReplicaRecovery(disk, identity, LogConfig(), SegmentCache(), 0, readonly=True)
+    try:
+        scan.look_along(None)
+    except CorruptLog as error:
+        return Judged({}, error)
+    finally:
+        scan.close()
+    segments = [*(found.segment for found in scan.found), *scan.before]
+    reached = {(segment.segment_id, segment.generation) for segment in segments}
+    ids = {segment.segment_id for segment in segments}
+    parts = {number for segment in segments for number in segment.header.ids}
+    left_over: dict[str, str] = {}
+    for name in disk.list(folder):
+        parsed = parse_name(name)
+        if parsed is None or parsed.suffix != SEGMENT_SUFFIX:
+            continue
+        if (parsed.segment_id, parsed.generation) in reached:
+            continue
+        if parsed.segment_id in ids:
+            left_over[f"{before}{name}"] = "another file of this segment counts"
+        elif parsed.segment_id in parts:
+            left_over[f"{before}{name}"] = "it is part of another file"
+        else:
+            left_over[f"{before}{name}"] = "the log does not reach it"
+    return Judged(left_over, None)

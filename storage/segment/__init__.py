@@ -1,0 +1,1 @@
+"""One segment file: its format, index, checkpoint and sidecar files."""

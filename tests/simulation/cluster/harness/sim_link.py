@@ -1,0 +1,73 @@
+"""Links between simulated nodes: they lose, delay, and can be cut."""
+
+from __future__ import annotations
+
+from raftish.core.config import Config
+from raftish.net.codec import decode, encode
+
+RAFT = Config(election_timeout_ms=200, heartbeat_ms=30, retry_ms=100)
+
+
+class Link:
+    """One member's network."""
+
+    def __init__(self, cluster, node, life):
+        self.cluster = cluster
+        self.node = node
+        self.life = life
+        self.peers: set[int] = set()
+
+    def set_peers(self, peers):
+        self.peers = set(peers)
+
+    def send(self, peer, messages):
+        for group, message in messages:
+            if self.cluster.lost(self.node, group, message):
+                continue
+            self._pass(peer, "received", *decode(encode(group, message)[4:]))
+
+    def send_beats(self, peer, beats):
+        self._pass(peer, "received_beats", self.node, beats)
+
+    def _pass(self, peer, what, *args):
+        cluster = self.cluster
+        if (
+            self.life.is_over
+            or peer not in self.peers
+            or (self.node, peer) in cluster.cut
+            or cluster.rng.random() < cluster.loss
+        ):
+            return
+        cluster.scheduler.call_later(cluster.rng.uniform(0.2, 3), self._arrive, peer, what, args)
+
+    def _arrive(self, peer, what, args):
+        member = self.cluster.members.get(peer)
+        if member is not None and (self.node, peer) not in self.cluster.cut:
+            getattr(member, what)(*args)
+
+
+def nothing_is_lost(node, group, message):
+    """`lost` of a cluster: whether what a node sends for a group does not arrive."""
+    return False
+
+
+class RelayedTo:
+    """A session's transport that hands one answer back."""
+
+    def __init__(self, new_session, frame, done):
+        self.done = done
+        self.session = new_session(self)
+        self.session.received(frame)
+
+    def write(self, buffers):
+        self._tell(b"".join(bytes(buffer) for buffer in buffers))
+
+    def close(self):
+        self._tell(None)
+
+    def set_reading(self, reading):
+        pass
+
+    def _tell(self, answer):
+        done, self.done = self.done, lambda _: None
+        done(answer)

@@ -1,0 +1,155 @@
+"""Three nodes under transactions, of which one lags behind in some of its logs; two are gone for good, and the one that
+is left goes on alone. `run(seed)` raises AssertionError where something does not hold.
+"""
+
+from __future__ import annotations
+
+import contextlib
+
+from broker.cli.offline.unsafe_recovery import CannotRecover, Recovery
+from broker.replicas.raft.metadata_group import METADATA_GROUP
+from raftish.core.messages import AppendRequest, SnapshotRequest
+from tests.simulation.cluster.harness.sim_link import nothing_is_lost
+from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges
+from tests.simulation.cluster.harness.sim_transactors import (
+    PARTITIONS,
+    Transactor,
+    all_seen,
+    check,
+    check_replicas,
+    headers,
+    take_turns,
+)
+from tests.support.sim_disk import PowerCut
+
+NOW_MS = 1_000_000
+
+
+def recovery_of(cluster, node, **more):
+    return Recovery(cluster.disks[node], NOW_MS, cluster.rng.getrandbits(63), **more)
+
+
+def lose_all_but(cluster, left, seed=1):
+    """The power of all nodes is cut; the others are gone for good."""
+    for node in list(cluster.members):
+        cluster.cut_power(node)
+    cluster.disks[left] = cluster.disks[left].crash(seed)
+    cluster.removed |= set(cluster.names) - {left}
+
+
+def go_on_alone(cluster, left, **more):
+    lose_all_but(cluster, left)
+    line = recovery_of(cluster, left, **more).carry_out("today")
+    cluster.start(left)
+    cluster.controller()
+    return line
+
+
+def recovered(cluster, left, rng):
+    """Whether the power was cut on the way."""
+    if rng.random() < 0.5:
+        cluster.disks[left].stop_after(rng.randint(1, 60))
+    try:
+        recovery_of(cluster, left).carry_out("today")
+    except PowerCut:
+        cluster.disks[left] = cluster.disks[left].crash(rng.random())
+    else:
+        return False
+    with contextlib.suppress(CannotRecover):  # all was done
+        recovery_of(cluster, left).carry_out("again")
+    return True
+
+
+def come_back(cluster, left, others):
+    """The one that is left starts, and the others with the folders that they had: a majority of the groups of before,
+    which leads them where it is there first. They hear that they are out."""
+    gone = sorted(cluster.removed)
+    if others != "never":
+        cluster.removed.clear()
+        for node in gone:
+            cluster.start(node)
+    if others == "before it":
+        cluster.controller()
+        cluster.run_until(
+            lambda: all(
+                cluster.leader("t", partition)[0] in gone
+                for partition in range(len(cluster.members[gone[0]].topics.get("t").partitions))
+            )
+        )
+    cluster.start(left)
+    cluster.run_until(lambda: cluster.removed == set(gone))
+
+
+def lags(cluster, left, rng):
+    """From now on, in some of its groups, it hears nothing new."""
+    groups = set(next(iter(cluster.members.values())).topics.ranges) | {METADATA_GROUP}
+    behind = {group for group in sorted(groups) if rng.random() < 0.4}
+
+    def is_lost(node, number, message):
+        is_log = isinstance(message, AppendRequest | SnapshotRequest)
+        return is_log and message.target == left and number in behind
+
+    cluster.lost = is_lost
+
+
+def run(seed):
+    """How many transactions there were, by what became of them."""
+    cluster = SimRanges(seed)
+    rng = cluster.rng
+    cluster.create_topic("t", 6)
+    before = [Transactor(cluster, f"x{n}", "t", PARTITIONS, 1 + n % 2) for n in range(3)]
+    for steps in take_turns(rng, before, 10).values():
+        for _ in steps:
+            pass
+    cluster.whole()
+    kept = all_seen(cluster)
+    check(before, kept)
+    marks = {one: (len(one.committed), len(one.aborted), len(one.unknown)) for one in before}
+    left = rng.choice(cluster.names)
+    lags(cluster, left, rng)
+    # What is under way when the power goes is told to nobody.
+    take_turns(rng, before, rng.randint(1, 12))
+    lose_all_but(cluster, left, rng.random())
+    cluster.lost = nothing_is_lost
+    recovered(cluster, left, rng)
+    come_back(cluster, left, rng.choice(("never", "never", "with it", "before it")))
+    cluster.controller()
+    after = [Transactor(cluster, f"y{n}", "t", PARTITIONS, 1 + n % 2) for n in range(2)]
+    for steps in take_turns(rng, after, 8).values():
+        for _ in steps:
+            pass
+    if rng.random() < 0.3:
+        operator = Operator(cluster)
+        for node in (3, 4):
+            operator.wants("add", node)
+            cluster.come(node, [left])
+            operator.finish()
+        cluster.run_until(
+            lambda: all(
+                len(one.replicas) == 3 and not one.target
+                for one in cluster.members[left].topics.ranges.values()
+            )
+        )
+    seen = all_seen(cluster)
+    check(after, seen)
+    counts = _judge(before, marks, kept, seen)
+    check_replicas(cluster, seen)
+    cluster.run_until(lambda: not headers(cluster))
+    assert all_seen(cluster) == seen
+    return counts
+
+
+def _judge(before, marks, kept, seen):
+    counts = {"whole": 0, "gone": 0}
+    for partition, values in kept.items():
+        assert seen[partition][: len(values)] == values, f"what all nodes had is not there: {partition}"
+    for one in before:
+        committed, aborted, unknown = marks[one]
+        for wrote in one.aborted[aborted:]:
+            for partition, values in wrote.items():
+                assert not set(values) & set(seen[partition]), f"aborted, and seen: {values}"
+        for wrote in one.committed[committed:] + one.unknown[unknown:]:
+            there = [value in seen[partition] for partition, values in wrote.items() for value in values]
+            assert all(there) or not any(there), f"a half of {wrote}"
+            counts["whole" if all(there) else "gone"] += 1
+    return counts

@@ -1,0 +1,306 @@
+"""Producers with two-phase commit (KIP-939) over ranges with leaders on several nodes, in virtual time.
+
+What their holders leave prepared others take up. Nothing may end such a transaction but who holds its id.
+"""
+
+from __future__ import annotations
+
+import random
+
+from tests.simulation.cluster.harness.sim_ranges import Operator
+from tests.simulation.cluster.harness.sim_reshapes import Reshaper
+from tests.simulation.cluster.harness.sim_transactors import (
+    PARTITIONS,
+    Transactor,
+    counted,
+    live_through_faults,
+)
+from wire.apis import ApiKey
+from wire.errors import ErrorCode
+
+NOTHING = (-1, -1)
+
+
+class TwoPhaseTransactor(Transactor):
+    """`kept`: how many transactions were taken up by another holder. `stray`: what was sent and perhaps not taken."""
+
+    def __init__(self, cluster, name, topic, partitions, protocol):
+        super().__init__(cluster, name, topic, partitions, protocol, timeout_ms=1_000)
+        self.group = f"g-{name}"
+        self.ongoing = NOTHING
+        self.kept = 0
+        self.offset = self.next_offset = 0
+        """Of its group: what is committed; what the transaction that is open commits, 0: nothing."""
+
+    def begin(self, *, keep=False, named=False):
+        """`named`: by who knows the present holder, which is perhaps itself (KIP-360)."""
+        holder = (self.producer_id, self.epoch) if named else (-1, -1)
+
+        def attempt():
+            answer = self.ask(
+                ApiKey.INIT_PRODUCER_ID,
+                6,
+                transactional_id=self.name,
+                transaction_timeout=self.timeout_ms,
+                producer_id=holder[0],
+                producer_epoch=holder[1],
+                enable2_pc=True,
+                keep_prepared_txn=keep,
+            )
+            if answer is not None and answer.error_code is ErrorCode.none:
+                self.producer_id, self.epoch = answer.producer_id, answer.producer_epoch
+                self.ongoing = answer.ongoing_txn_producer_id, answer.ongoing_txn_producer_epoch
+                self.sequences = {}
+            return answer.error_code if answer is not None else None
+
+        yield from self._until(attempt)
+
+    def add_group(self):
+        def attempt():
+            answer = self.ask(
+                ApiKey.ADD_OFFSETS_TO_TXN,
+                3,
+                transactional_id=self.name,
+                producer_id=self.producer_id,
+                producer_epoch=self.epoch,
+                group_id=self.group,
+            )
+            return answer.error_code if answer is not None else None
+
+        yield from self._until(attempt)
+
+    def commit_offset(self, offset):
+        """As part of the transaction."""
+
+        def attempt():
+            answer = self.ask(
+                ApiKey.TXN_OFFSET_COMMIT,
+                5 if self.protocol == 2 else 3,
+                transactional_id=self.name,
+                group_id=self.group,
+                producer_id=self.producer_id,
+                producer_epoch=self.epoch,
+                generation_id=-1,
+                member_id="",
+                group_instance_id=None,
+                topics=(
+                    {
+                        "name": self.topic,
+                        "partitions": (
+                            {
+                                "partition_index": 0,
+                                "committed_offset": offset,
+                                "committed_leader_epoch": -1,
+                                "committed_metadata": "",
+                            },
+                        ),
+                    },
+                ),
+            )
+            return answer.topics[0].partitions[0].error_code if answer is not None else None
+
+        if self.protocol == 1:
+            yield from self.add_group()
+        yield from self._until(attempt)
+
+    def committed_offset(self):
+        """Of its group, 0 where there is none."""
+        cluster = self.cluster
+        for _ in range(200):
+            answer = self.ask(
+                ApiKey.OFFSET_FETCH,
+                7,
+                group_id=self.group,
+                topics=({"name": self.topic, "partition_indexes": (0,)},),
+                require_stable=True,
+            )
+            if answer is not None and answer.error_code is ErrorCode.none:
+                one = answer.topics[0].partitions[0]
+                if one.error_code is ErrorCode.none:
+                    return max(one.committed_offset, 0)
+            cluster.advance(20)
+        raise AssertionError(f"{self.group}: no offset")
+
+    def values(self):
+        found = [f"{self.name}-{self.count}-{n}".encode() for n in range(self.cluster.rng.randint(1, 3))]
+        self.count += 1
+        return found
+
+    def prepare(self):
+        """What is written of one transaction, per partition; all of it is answered."""
+        rng = self.cluster.rng
+        wrote: dict[int, list[bytes]] = {}
+        places = rng.sample(self.partitions, rng.randint(1, len(self.partitions)))
+        if self.protocol == 1:
+            yield from self.add(places)
+        for partition in places * rng.randint(1, 2):
+            values = self.values()
+            wrote.setdefault(partition, []).extend(values)
+            yield from self.write(partition, values)
+        self.next_offset = 0
+        if rng.random() < 0.5:
+            self.next_offset = self.count
+            yield from self.commit_offset(self.next_offset)
+        return wrote
+
+    def ended(self, wrote, *, commit):
+        (self.committed if commit else self.aborted).append(wrote)
+        if commit and self.next_offset:
+            self.offset = self.next_offset
+        self.next_offset = 0
+
+    def stray(self, partition):
+        """One attempt to write, whatever becomes of it; perhaps it is under way still when others come."""
+        values = self.values()
+        self.unknown.append({partition: values})
+        if self.cluster.rng.random() < 0.5:
+            self.produce(partition, values)
+            return
+        node, _ = self.cluster.leader(self.topic, partition)
+        if node in self.cluster.members:
+            version, fields = self.to_write(partition, values, self.take(partition, values))
+            self.cluster.send(node, ApiKey.PRODUCE, version, **fields)
+
+    def late(self, holder, partition):
+        """The former holder writes on."""
+        producer_id, epoch, sequence = holder
+        mine = self.producer_id, self.epoch
+        values = self.values()
+        self.producer_id, self.epoch = producer_id, epoch
+        code = self.produce(partition, values, sequence=sequence)
+        self.producer_id, self.epoch = mine
+        assert code is not ErrorCode.none, "a fenced producer writes"
+        self.aborted.append({partition: values})
+
+    def take_up(self, wrote):
+        """Another instance, after the one that prepared it has gone; or after some that did no more than come."""
+        rng = self.cluster.rng
+        prepared = self.producer_id, self.epoch
+        partition = rng.choice(list(wrote))
+        if rng.random() < 0.5:
+            self.stray(partition)
+        sequences = dict(self.sequences)
+        for _ in range(rng.choice((1, 1, 2))):
+            yield from self.begin(keep=True, named=rng.random() < 0.3)
+            assert self.ongoing == prepared, (self.name, self.ongoing, prepared)
+        self.kept += 1
+        if rng.random() < 0.5:
+            partition = rng.choice(self.partitions)
+            yield
+            self.late((*prepared, sequences.get(partition, 0)), partition)
+
+    def steps(self, commit=None):
+        rng = self.cluster.rng
+        if commit is None:
+            commit = rng.random() < 0.7
+        if self.producer_id < 0:
+            yield from self.begin()
+        wrote = yield from self.prepare()
+        for _ in range(rng.choice((0, 0, 20))):
+            yield  # an outer coordinator takes its time
+        what = rng.random()
+        if what < 0.6:
+            yield from self.take_up(wrote)
+        elif what < 0.7:
+            yield from self.begin()
+            assert self.ongoing == NOTHING
+            self.ended(wrote, commit=False)
+            return
+        yield from self.end(commit)
+        self.ended(wrote, commit=commit)
+
+
+def all_at_once(cluster):
+    """Now and then the power of all nodes goes, and comes back."""
+    rng = random.Random(cluster.rng.random())
+    goes_on = True
+
+    def cut():
+        if not goes_on:
+            return
+        for node in list(cluster.members):
+            cluster.cut_power(node)
+        cluster.heal()
+        cluster.scheduler.call_later(int(10 ** rng.uniform(2.5, 4)), cut)
+
+    def end():
+        nonlocal goes_on
+        goes_on = False
+
+    cluster.scheduler.call_later(1000, cut)
+    return end
+
+
+class Mover:
+    """A node comes, and now one of them drains and now another."""
+
+    def __init__(self, cluster):
+        self.cluster = cluster
+        self.operator = Operator(cluster)
+        self.is_over = False
+        cluster.scheduler.call_later(cluster.rng.randrange(300, 3000), self._come)
+
+    def _come(self):
+        self.cluster.come(3, (0, 1, 2))
+        self.operator.wants("add", 3)
+        for _ in range(3):
+            node = self.cluster.rng.randrange(4)
+            self.operator.wants("drain", node)
+            self.operator.wants("undrain", node)
+        self._step()
+
+    def _step(self):
+        if not self.is_over:
+            self.operator.step()
+            self.cluster.scheduler.call_later(200, self._step)
+
+    def end(self):
+        self.is_over = True
+        self.operator.finish()
+
+
+def live_with_two_phases(seed, transactions=40, *, moves=False, reshapes=False):
+    """Two ordinary producers and three with two-phase commit under all faults; `reshapes`: and over splits and merges;
+    `moves`: and replicas that move. How transactions ended, as counts."""
+    made, reshapers, movers = [], [], []
+
+    def beside(cluster):
+        end = all_at_once(cluster)
+        if reshapes:
+            most_ms = cluster.rng.choice((100, 500, 2000))
+            reshapers.append(Reshaper(cluster, "t", len(PARTITIONS), most_ms))
+        if moves:
+            movers.append(Mover(cluster))
+
+        def over():
+            end()
+            for mover in movers:
+                mover.end()
+            for one in reshapers:
+                # What others have succeeded stays as long as a transaction is open that wrote there.
+                one.is_over = True
+
+        return over
+
+    def transactors(cluster):
+        ordinary = [Transactor(cluster, f"x{n}", "t", PARTITIONS, 1 + n % 2, 60_000, 0.1) for n in range(2)]
+        made.extend(TwoPhaseTransactor(cluster, f"y{n}", "t", PARTITIONS, 1 + n % 2) for n in range(3))
+        return ordinary + made
+
+    def judged(transactors):
+        check_two_phases(transactors)
+        for one in reshapers:
+            one.end()
+
+    live_through_faults(seed, transactions, beside=beside, transactors=transactors, judged=judged)
+    return counted(made) | {
+        "kept": sum(one.kept for one in made),
+        "changes": sum(one.done for one in reshapers),
+    }
+
+
+def check_two_phases(transactors):
+    for one in transactors:
+        if isinstance(one, TwoPhaseTransactor):
+            assert not one.ends, (one.name, one.ends)
+            assert one.committed_offset() == one.offset, one.name

@@ -1,0 +1,103 @@
+"""Two-phase commit over ranges that is wrong on purpose. Each is a patch, and a word on what it breaks."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+from broker.replicas.transactions import positions, verification
+from broker.replicas.transactions.participants import Participants
+from broker.replicas.transactions.verification import Admitted
+from storage.log.replicated.replica import RangeReplica
+from tests.simulation.cluster.mutants.txn_mutants import forgets_where_transactions_wrote
+from txn.coordinator import load
+from txn.coordinator.commit_protocol import CommitProtocol
+from txn.coordinator.open_transactions import OpenTransactions
+from txn.coordinator.verification import Verification
+
+
+def answers_writes_before_a_majority_has_them():
+    """As in an ordinary transaction, whose commit would miss what is lost."""
+    return patch.object(verification, "Admitted", lambda key, two_phase: Admitted(key))
+
+
+def lets_in_before_that_is_on_record():
+    """A coordinator that dies leaves no trace of where the transaction wrote."""
+    return patch.object(Verification, "when_traced", lambda self, two_phase, done: done(None))
+
+
+def a_new_coordinator_drops_what_is_open():
+    """As it does with ordinary transactions that nobody handed over."""
+    may_go_on = load._may_go_on
+
+    def mutant(found, transaction, held, *, handed_over):
+        return handed_over and may_go_on(found, transaction, held, handed_over=True)
+
+    return patch.object(load, "_may_go_on", mutant)
+
+
+def aborts_what_is_kept_with_a_hand_over():
+    """A coordinator takes over only what the present holder began."""
+    may_go_on = load._may_go_on
+
+    def mutant(found, transaction, held, *, handed_over):
+        is_own = held is not None and (held.producer_id, held.epoch) == transaction.key[:2]
+        return is_own and may_go_on(found, transaction, held, handed_over=handed_over)
+
+    return patch.object(load, "_may_go_on", mutant)
+
+
+def keeps_without_telling_the_leaders():
+    """Who was let in before may write on."""
+    return patch.object(CommitProtocol, "fence", lambda self, transaction, done: done(None))
+
+
+def misses_what_another_term_took():
+    """At every change of a range's leader, as if the writes in it were ordinary ones."""
+    close = Participants.close
+
+    def mutant(self, transaction, done, *, commit):
+        two_phase, transaction.two_phase = transaction.two_phase, False
+        close(self, transaction, done, commit=commit)
+        transaction.two_phase = two_phase
+
+    return patch.object(Participants, "close", mutant)
+
+
+def says_only_what_is_known_elsewhere():
+    """A leader leaves out what the log has."""
+    return patch.object(verification, "committed_of", lambda key, outcomes, log, partitions: {})
+
+
+def asks_only_who_serves_the_partition():
+    """The leader of a range whose successors are elsewhere knows of no outcomes."""
+    return patch.object(positions, "written_to", lambda log, index, key: {})
+
+
+def says_what_is_not_committed_yet():
+    """A leader does not wait for what it took last."""
+    return patch.object(RangeReplica, "when_all_committed", lambda self, done: done(None))
+
+
+def ends_it_at_its_deadline():
+    """T9, of a transaction that has none."""
+    begin = OpenTransactions.begin
+
+    def mutant(self, held):
+        two_phase, held.two_phase = held.two_phase, False
+        transaction = begin(self, held)
+        transaction.two_phase = held.two_phase = two_phase
+        return transaction
+
+    return patch.object(OpenTransactions, "begin", mutant)
+
+
+MUTANTS = {
+    a_new_coordinator_drops_what_is_open: (0, 20),
+    aborts_what_is_kept_with_a_hand_over: (0, 20),
+    keeps_without_telling_the_leaders: (0, 20),
+    misses_what_another_term_took: (0, 20),
+    says_only_what_is_known_elsewhere: (0, 20),
+    ends_it_at_its_deadline: (0, 20),
+    forgets_where_transactions_wrote: (0, 20),
+}
+"""With the first seed and the number of seeds in which each is found; the others are found by scenes of their own."""

@@ -1,0 +1,126 @@
+"""What `sealog check` says of a node's folder besides its segments, and what `sealog dump` takes from it."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from broker.cli.offline.check import check_node
+from broker.cli.offline.stopped_node import HARD_STATES, METADATA_FOLDER
+from broker.metadata.records import directory
+from broker.replicas.raft.hard_states import PLACE_BYTES, HardStateTable
+from broker.replicas.raft.metadata_group import METADATA_GROUP
+from raftish.core.entries import HardState
+from storage.segment.files import delete_files
+from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges
+from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, Transactor, take_turns
+from tests.simulation.cluster.test_moves import written
+from tests.support.sim_loop import SimScheduler
+
+
+def findings(disk):
+    return list(check_node(disk))
+
+
+def damage(disk):
+    return [str(one) for one in findings(disk) if one.damaged]
+
+
+def stopped(seed=1, **config):
+    """The folder of a node that has lost its power, with some ranges."""
+    cluster = SimRanges(seed, **config)
+    cluster.create_topic("t", 6)
+    written(cluster, "t", 6)
+    cluster.whole()
+    cluster.cut_power(0)
+    return cluster, cluster.disks[0].crash(seed)
+
+
+def test_a_sound_folder_is_sound():
+    _, disk = stopped()
+    assert not damage(disk)
+    assert [one.status for one in findings(disk)] == ["ok", "ok"]
+    assert "promises of 4 groups" in str(findings(disk)[0])
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_what_a_power_cut_leaves_is_no_damage(seed):
+    """At any moment: leaders change, ranges move, transactions are under way."""
+    cluster = SimRanges(seed, snapshot_log_bytes=20_000)
+    rng = random.Random(seed)
+    cluster.create_topic("t", 6)
+    operator = Operator(cluster)
+    operator.wants("add", 3)
+    cluster.come(3, [0])
+    transactors = [Transactor(cluster, f"x{n}", "t", PARTITIONS, 1 + n % 2) for n in range(3)]
+
+    def cut():
+        operator.step()
+        if len(cluster.members) == len(cluster.names):
+            node = rng.choice(cluster.names)
+            cluster.cut_power(node)
+            for one in range(3):
+                found = damage(cluster.disks[node].crash(rng.random(), keep=("random", "all", "none")[one]))
+                assert not found
+            cluster.disks[node] = cluster.disks[node].crash(rng.random())
+            assert not damage(cluster.disks[node])
+        cluster.heal()
+        cluster.scheduler.call_later(rng.randint(5, 400), cut)
+
+    cluster.scheduler.call_later(100, cut)
+    take_turns(cluster.rng, transactors, 25)
+
+
+def test_damage_is_named():
+    cluster = SimRanges(3)
+    cluster.create_topic("t", 6)
+    written(cluster, "t", 6, count=60)
+    for _ in range(2):
+        # Terms of the metadata and of ranges, and the note of what is durable of their log.
+        cluster.cut_power(cluster.controller().node_id)
+        cluster.advance(2000)
+        cluster.heal()
+        cluster.whole()
+        cluster.create_topic("u", 1)
+        cluster.advance(2000)
+    cluster.cut_power(0)
+    disk = cluster.disks[0].crash(1, keep="all")
+    group = min(cluster.members[1].topics.ranges)
+    log = next(name for name in disk.list(f"{METADATA_FOLDER}/log") if name.endswith(".raft"))
+    for harm, said in (
+        (lambda one: one.overwrite(f"{METADATA_FOLDER}/log/{log}", 60, b"\xff" * 8), "are damaged or gone"),
+        (lambda one: one.overwrite(HARD_STATES, PLACE_BYTES + 4, b"\xff"), "damaged at byte"),
+        (lambda one: delete_files(one, directory(group)), "are gone"),
+        (lambda one: _promise(one, METADATA_GROUP), "of the metadata, and the log has term"),
+        (lambda one: _promise(one, group), "and the log has term"),
+        (lambda one: one.open("RECOVERING", create=True).close(), "cut short"),
+    ):
+        harmed, disk = disk.crash(1, keep="all"), disk.crash(1, keep="all")
+        harm(harmed)
+        found = damage(harmed)
+        assert len(found) == 1, (said, found, findings(harmed))
+        assert said in found[0]
+
+
+def _promise(disk, group):
+    """Less than it has."""
+    places = HardStateTable(disk, SimScheduler(), HARD_STATES)
+    places.recover(
+        group, places.since(group), HardState(0, None) if group == METADATA_GROUP else HardState(0, 1)
+    )
+    places.flush()
+    places.close()
+
+
+def test_a_damaged_snapshot_is_named():
+    cluster = SimRanges(2, snapshot_log_bytes=2000)
+    for number in range(12):
+        cluster.create_topic(f"t{number}", 2)
+    cluster.cut_power(0)
+    disk = cluster.disks[0].crash(2)
+    assert not damage(disk)
+    path = f"{METADATA_FOLDER}/snapshot-0000000001"
+    disk.overwrite(path, 4200, b"\xff\xfe\xfd")
+    assert len(damage(disk)) == 1
+    assert "snapshot-0000000001" in damage(disk)[0]

@@ -1,0 +1,358 @@
+"""Compacted topics whose ranges are split and merged: what came before a range goes on being compacted in it.
+
+SEALOG_COMPACTION_SEEDS: how many seeds of faults, 6 by default.
+"""
+
+from __future__ import annotations
+
+import os
+from unittest import mock
+
+import pytest
+
+from broker.replicas.transactions.resolution import Reports
+from tests.simulation.cluster.harness.sim_compaction import (
+    KEYS,
+    SETTINGS,
+    SMALL,
+    KeyedTransactor,
+    KeyedWriter,
+    is_mark,
+    key_of,
+    last_of,
+    run_with_reshapes,
+    shown,
+    transacted,
+    transacted_key,
+)
+from tests.simulation.cluster.harness.sim_ranges import SimRanges
+from tests.simulation.cluster.harness.sim_reshapes import layout
+from tests.simulation.cluster.harness.sim_transactors import Transactor
+from tests.simulation.cluster.mutants.compaction_mutants import (
+    PLANTED_BESIDE_RESHAPES,
+    WITHIN,
+    beyond_what_must_not_be,
+    keeps_what_came_before,
+    one_id_for_all,
+)
+from tests.simulation.cluster.mutants.planted import must_be_found
+from wire.errors import ErrorCode
+
+SEEDS = range(int(os.environ.get("SEALOG_COMPACTION_SEEDS", "6")))
+
+
+def world(seed, partitions=2, **settings):
+    cluster = SimRanges(seed, **SMALL)
+    assert cluster.create_topic("t", partitions, **{**SETTINGS, **settings}).error_code is ErrorCode.none
+    return cluster, [KeyedWriter(cluster, "t", number) for number in range(partitions)]
+
+
+def write(writers, count):
+    for writer in writers:
+        wanted = len(writer.acked) + count
+        while len(writer.acked) < wanted:
+            writer.step()
+
+
+def merge(cluster, count):
+    asked(cluster, "merge", first=0, last=count - 1)
+    settled(cluster, 1)
+
+
+def split(cluster, *at):
+    asked(cluster, "split", at=at)
+    settled(cluster, len(at) + 1)
+
+
+def asked(cluster, what, **fields):
+    """Again where the metadata's leader moves in that moment."""
+    for _ in range(3):
+        cluster.controller()
+        answer = layout(cluster, what, "t", **fields)
+        if answer is not None and answer.error == 0:
+            return
+    raise AssertionError(answer)
+
+
+def settled(cluster, count):
+    """Only so many ranges are on record, and every node has its replicas of them."""
+
+    def is_so(member):
+        hosted = member.hosting.hosted
+        return len(member.topics.ranges) == count == len(hosted) and all(
+            one.range is not None for one in hosted.values()
+        )
+
+    cluster.run_until(lambda: all(map(is_so, cluster.members.values())))
+
+
+def replicas(cluster, node):
+    return [hosted.replica for hosted in cluster.members[node].hosting.hosted.values()]
+
+
+def expected(writer):
+    last = {}
+    for value, offset in sorted(writer.acked.items(), key=lambda one: one[1]):
+        last[key_of(value)] = (offset, value)
+    return {key: one for key, one in last.items() if not is_mark(one[1])}
+
+
+def check(cluster, writers):
+    """Every node shows the last value of every key, and nothing that was deleted."""
+    cluster.run_until(lambda: all(one.topics.get("t") is not None for one in cluster.members.values()))
+    cluster.whole()
+    for writer in writers:
+        for node, member in cluster.members.items():
+            partition = member.topics.get("t").partitions[writer.partition]
+            end = len(writer.acked)
+            cluster.run_until(lambda one=partition, end=end: one.high_watermark == end)
+            assert last_of(shown(partition)) == expected(writer), f"node {node}, {partition}"
+
+
+def rewritten(replica, *, own):
+    return sum(one.generation > 0 and replica.is_ancestor(one) != own for one in replica.segments)
+
+
+def is_known(cluster):
+    """All replicas have looked at all that is sealed."""
+    for node in cluster.names:
+        for replica in replicas(cluster, node):
+            sealed = [one for one in replica.segments if one.state == "SEALED"]
+            assert sealed
+            assert all(replica.slot_of(one) in replica.names for one in sealed)
+
+
+def restart(cluster):
+    for node in tuple(cluster.members):
+        cluster.cut_power(node)
+    cluster.heal()
+
+
+def until_the_last_one_is_deleted(writers):
+    for writer in writers:
+        while not writer.acked or not is_mark(max(writer.acked, key=writer.acked.get)):
+            writer.step()
+
+
+def test_what_came_before_is_compacted_in_the_range_that_a_split_began():
+    cluster, writers = world(1, segment_ms=1000)
+    write(writers, 40)
+    merge(cluster, 2)
+    write(writers, 40)
+    split(cluster, 1)
+    for _ in range(3):
+        write(writers, 10)
+        cluster.advance(4000)
+    cluster.advance(8000)
+    is_known(cluster)
+    for node in cluster.names:
+        for replica in replicas(cluster, node):
+            assert rewritten(replica, own=False) >= 2
+            assert rewritten(replica, own=True)
+            for one in replica.segments:
+                if replica.is_ancestor(one) and one.generation:
+                    assert set(one.indexes) <= set(range(replica.first, replica.last + 1))
+            (writer,) = [one for one in writers if one.partition == replica.first]
+            kept = shown(cluster.members[node].topics.get("t").partitions[replica.first])
+            # Of the newest ones, which are not sealed yet, there may be more than one.
+            active = replica.active.indexes.get(replica.first)
+            begin = active.start_offset if active is not None else len(writer.acked)
+            sealed = [key for offset, key, _ in kept if offset < begin]
+            assert len(sealed) == len(set(sealed))
+    check(cluster, writers)
+    restart(cluster)
+    check(cluster, writers)
+
+
+def test_ranges_merge_that_have_written_what_they_share_anew_and_part_again():
+    cluster, writers = world(3, partitions=3, segment_ms=1000)
+    write(writers, 30)
+    merge(cluster, 3)
+    write(writers, 30)
+    cluster.advance(3000)
+    split(cluster, 1, 2)
+    write(writers, 20)
+    cluster.advance(6000)
+    merge(cluster, 3)
+    in_parts = 0
+    for node in cluster.names:
+        (replica,) = replicas(cluster, node)
+        ids = [one.segment_id for one in replica.segments]
+        in_parts += len(ids) - len(set(ids))
+    assert in_parts
+    check(cluster, writers)
+    write(writers, 20)
+    cluster.advance(8000)
+    is_known(cluster)
+    check(cluster, writers)
+    restart(cluster)
+    split(cluster, 2)
+    write(writers, 10)
+    cluster.advance(8000)
+    check(cluster, writers)
+
+
+def test_a_part_of_a_segment_goes_by_its_own_age():
+    """Of one segment two ranges have made files of their own; in one range again, each part is as old as it is."""
+    cluster, writers = world(9, cleanup_policy="compact,delete", retention_ms=60_000)
+    merge(cluster, 2)
+    began_ms = cluster.scheduler.now_ms()
+    write(writers[:1], 3)
+    write(writers[1:], 1)
+    cluster.advance(30_000)
+    write(writers[1:], 1)
+    split(cluster, 1)
+    write(writers, 30)
+    cluster.advance(3000)
+    merge(cluster, 2)
+    for node in cluster.names:
+        (replica,) = replicas(cluster, node)
+        ids = [one.segment_id for one in replica.segments]
+        assert len(ids) > len(set(ids))
+    cluster.advance(began_ms + 75_000 - cluster.scheduler.now_ms())
+    for member in cluster.members.values():
+        old, young = member.topics.get("t").partitions
+        assert old.log_start_offset
+        assert not young.log_start_offset
+    check(cluster, writers[1:])
+    cluster.advance(60_000)
+    for member in cluster.members.values():
+        assert member.topics.get("t").partitions[1].log_start_offset
+
+
+def deleted_while_one_was_away(seed):
+    """The others know no more that a key was there, nor that it was deleted; it has a value in what came before."""
+    cluster, writers = world(seed, segment_ms=1000)
+    write(writers, 30)
+    merge(cluster, 2)
+    write(writers, 30)
+    away = next(node for node in cluster.names if cluster.members[node].node.controller is None)
+    cluster.cut_power(away)
+    write(writers, 60)
+    until_the_last_one_is_deleted(writers)
+    cluster.advance(12_000)
+    cluster.heal()
+    check(cluster, writers)
+    (replica,) = replicas(cluster, away)
+    assert rewritten(replica, own=True), "it got the files, not the entries"
+    assert any(replica.is_ancestor(one) for one in replica.segments)
+    assert any(len(expected(writer)) < KEYS for writer in writers)
+    cluster.advance(8000)
+    check(cluster, writers)
+    restart(cluster)
+    check(cluster, writers)
+
+
+def open_beside(seed):
+    """A transaction is open in an old segment: that stays as it is, and so do the marks of what it has."""
+    cluster, writers = world(seed, segment_ms=1000)
+    merge(cluster, 2)
+    transactor = Transactor(cluster, "x", "t", [0], 2)
+    transactor.pack = transacted
+    list(transactor.begin())
+    writers[1].step()
+    write(writers[1:], KEYS)
+    list(transactor.write(0, [b"x-1-0"]))
+    write(writers[1:], 30)
+    until_the_last_one_is_deleted(writers[1:])
+    cluster.advance(15_000)
+    check(cluster, writers[1:])
+    list(transactor.end(False))
+    cluster.advance(15_000)
+    check(cluster, writers[1:])
+    is_known(cluster)
+
+
+def transactions_in_a_joined_segment(seed):
+    """They were settled when theirs was a segment of its own, and none came after them."""
+    cluster, (writer,) = world(
+        seed, partitions=1, segment_bytes=1 << 16, segment_ms=1000, delete_retention_ms=10
+    )
+    transactor = KeyedTransactor(cluster, "x", "t", [0], 2)
+    for _ in range(4):
+        transactor.run(True)
+    for _ in range(10):
+        write([writer], 5)
+        cluster.advance(3000)
+    for node in cluster.names:
+        (replica,) = replicas(cluster, node)
+        assert max(len(one.header.ids) for one in replica.segments) >= 4
+    for _ in range(2):
+        for member in cluster.members.values():
+            partition = member.topics.get("t").partitions[0]
+            last = last_of(shown(partition))
+            for key, value in {transacted_key(value): value for value in transactor.committed[-1][0]}.items():
+                assert last[key][1].rstrip(b".") == value
+            assert {key: one for key, one in last.items() if key in expected(writer)} == expected(writer)
+        restart(cluster)
+        cluster.controller()
+        cluster.whole()
+
+
+def holding(cluster, offset):
+    """How many segments that one stands for, on each node, in which this offset of partition 0 is."""
+    found = []
+    for node in cluster.names:
+        (replica,) = replicas(cluster, node)
+        log = replica.partition(0)
+        found.append(len(log.indexes[log.chain_position(offset)].segment.header.ids))
+    return found
+
+
+def test_segments_are_joined_when_their_outcomes_are_on_record():
+    """Until then the record of one may come under the name of a joined segment, which others have as several."""
+    small = {"segment_bytes": 1 << 16, "segment_ms": 1000, "delete_retention_ms": 10}
+    cluster, (writer,) = world(11, partitions=1, **small)
+    transactor = KeyedTransactor(cluster, "x", "t", [0], 2)
+    with mock.patch.object(Reports, "_of", lambda reports, partition: [partition.index, 0, False, [], []]):
+        transactor.run(True)
+        for _ in range(10):
+            write([writer], 5)
+            cluster.advance(3000)
+        assert holding(cluster, 0) == [1, 1, 1]
+        assert min(holding(cluster, max(writer.acked.values()) - 30)) >= 4, "others are joined"
+    write([writer], 20)
+    cluster.advance(6000)
+    write([writer], 5)
+    cluster.advance(6000)
+    assert min(holding(cluster, 0)) > 4
+
+
+SCENES = [deleted_while_one_was_away, open_beside, transactions_in_a_joined_segment]
+
+
+@pytest.mark.parametrize("scene", SCENES, ids=lambda one: one.__name__)
+@pytest.mark.parametrize("seed", range(3))
+def test_a_scene(scene, seed):
+    scene(seed)
+
+
+@pytest.mark.parametrize(
+    ("scene", "mutant"),
+    [
+        (deleted_while_one_was_away, keeps_what_came_before),
+        (open_beside, beyond_what_must_not_be),
+        (transactions_in_a_joined_segment, one_id_for_all),
+    ],
+    ids=lambda one: one.__name__,
+)
+def test_a_planted_fault_is_found_in_a_scene(scene, mutant):
+    must_be_found(scene, mutant, 0, 10)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_the_last_values_stay_under_faults_beside_changes_of_ranges(seed):
+    assert run_with_reshapes(seed).records
+
+
+def test_most_runs_are_about_what_came_before():
+    counts = [run_with_reshapes(seed) for seed in range(1, 6)]
+    assert sum(one.reshapes for one in counts) > 40
+    assert sum(one.before for one in counts) > 40
+    assert sum(one.in_parts for one in counts) > 3
+    assert sum(one.joined for one in counts) > 3
+
+
+@pytest.mark.parametrize("planted", PLANTED_BESIDE_RESHAPES, ids=lambda one: one.mutant.__name__)
+def test_a_planted_fault_is_found(planted):
+    must_be_found(run_with_reshapes, planted.mutant, planted.first_seed, WITHIN)

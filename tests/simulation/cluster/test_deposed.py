@@ -1,0 +1,221 @@
+"""Nodes that lead no more and have not noticed yet: nothing may rest on their word. In virtual time."""
+
+from __future__ import annotations
+
+import contextlib
+from unittest.mock import patch
+
+import msgpack
+import pytest
+
+from broker.replicas.raft.metadata_group import METADATA_GROUP
+from raftish.core.messages import AppendRequest, AppendResponse, Note, VoteRequest
+from tests.simulation.cluster.harness.sim_link import nothing_is_lost
+from tests.simulation.cluster.harness.sim_ranges import SimRanges
+from tests.simulation.cluster.harness.sim_transactors import (
+    PARTITIONS,
+    GivenUp,
+    Transactor,
+    headers,
+    judge,
+    led_elsewhere,
+)
+from txn import keys
+from wire.apis import ApiKey
+from wire.errors import ErrorCode
+
+
+class Scene:
+    """A producer that has committed, and a partition, `place`, whose leader is not the controller."""
+
+    def __init__(self, protocol=1):
+        cluster = self.cluster = SimRanges(21)
+        cluster.create_topic("t", 6)
+        self.producer = Transactor(cluster, "x", "t", PARTITIONS, protocol)
+        self.commit(dict.fromkeys(PARTITIONS, b"first"))
+        cluster.run_until(lambda: not headers(cluster))
+        cluster.advance(200)
+        self.controller, self.place, self.leader = led_elsewhere(cluster)
+        (self.third,) = set(cluster.names) - {self.controller, self.leader}
+        self.group = cluster.members[self.leader].topics.get("t").group_of(self.place)
+        self.beside = next(p for p in PARTITIONS if cluster.leader("t", p)[0] == self.controller)
+
+    def add(self, *places):
+        if self.producer.producer_id < 0:
+            list(self.producer.begin())
+        if self.producer.protocol == 1:
+            list(self.producer.add(places))
+
+    def write(self, values):
+        self.add(*values)
+        for place, value in values.items():
+            list(self.producer.write(place, [value]))
+
+    def end(self, values, *, commit):
+        list(self.producer.end(commit))
+        ended = self.producer.committed if commit else self.producer.aborted
+        ended.append({place: [value] for place, value in values.items()})
+
+    def commit(self, values):
+        self.write(values)
+        self.end(values, commit=True)
+
+    def abort(self, values):
+        self.write(values)
+        self.end(values, commit=False)
+
+    def commit_at(self, node):
+        """The answer to one EndTxn of the first protocol, if one comes."""
+        producer = self.producer
+        return producer.ask(
+            ApiKey.END_TXN,
+            3,
+            node=node,
+            transactional_id=producer.name,
+            producer_id=producer.producer_id,
+            producer_epoch=producer.epoch,
+            committed=True,
+        )
+
+    def lose_appends(self, node, group):
+        self.cluster.lost = lambda *sent: sent[:2] == (node, group) and isinstance(sent[2], AppendRequest)
+
+    @contextlib.contextmanager
+    def unaware(self, node, group):
+        """Another node leads the group, and this one hears nothing of that, nor do its timers tell it: as in the first
+        turn after a pause."""
+        cluster = self.cluster
+        groups = {number: member.host.groups[group] for number, member in cluster.members.items()}
+        with (
+            patch.object(groups[node], "step"),
+            patch.object(groups[node].raft, "tick", return_value=False),
+        ):
+            cluster.run_until(lambda: sum(one.raft.is_leader for one in groups.values()) == 2)
+            cluster.advance(100)
+            yield next(number for number, one in groups.items() if one.raft.is_leader and number != node)
+
+    def judge(self):
+        self.cluster.lost = nothing_is_lost
+        self.cluster.heal()
+        judge(self.cluster, [self.producer])
+
+
+def is_question(message):
+    if not isinstance(message, Note):
+        return False
+    kind, *rest = msgpack.unpackb(message.payload, strict_map_key=False)
+    return kind == "transactions" and rest[0][0] == "ask"
+
+
+@pytest.mark.parametrize("protocol", [1, 2])
+def test_a_coordinator_that_has_handed_over_lets_nothing_in(protocol):
+    """A leader's question comes in one turn with the successor's request for a vote, and behind it."""
+    scene = Scene(protocol)
+    cluster, producer = scene.cluster, scene.producer
+    scene.write({scene.beside: b"second"})
+    scene.add(scene.place)
+    old = cluster.members[scene.controller]
+    received, unread = old.received, []
+
+    def busy(group, message):
+        if isinstance(message, VoteRequest) or is_question(message):
+            unread.append((group, message))
+        elif isinstance(message, AppendResponse):
+            received(group, message)
+
+    client = cluster.client(scene.leader)
+    version, fields = producer.to_write(scene.place, [b"second"], producer.take(scene.place, [b"second"]))
+    with patch.object(old, "received", busy), patch.object(old, "received_beats"):
+        number = client.send(ApiKey.PRODUCE, version, **fields)
+        old.leaderships.hand_over(METADATA_GROUP, scene.third)
+        cluster.run_until(lambda: len(unread) == 2)
+        cluster.advance(10)
+    for group, message in sorted(unread, key=lambda one: is_question(one[1])):
+        received(group, message)
+    cluster.run_until(lambda: number in client.answers)
+    scene.end({scene.beside: b"second", scene.place: b"second"}, commit=True)
+    ops = cluster.controller().metadata.view.scan(keys.TXN_OPS)
+    assert {index for _, op in ops for index, _, _ in op.value["writes"]} == {scene.beside, scene.place}
+    # A leader that was not told of the end would take the next transaction's batches for that one's.
+    cluster.run_until(lambda: not headers(cluster))
+    scene.commit({scene.place: b"third"})
+    scene.judge()
+
+
+def test_a_deposed_leader_takes_no_batch_under_a_transaction_that_ended_at_its_successor():
+    scene = Scene()
+    producer = scene.producer
+    scene.write({scene.place: b"aborted"})
+    with scene.unaware(scene.leader, scene.group):
+        scene.end({scene.place: b"aborted"}, commit=False)
+        scene.add(scene.place)
+        producer.produce(scene.place, [b"lost"], node=scene.leader)
+    with pytest.raises(GivenUp):
+        list(producer.end(True))
+    producer.aborted.append({scene.place: [b"lost"]})
+    scene.judge()
+
+
+def test_a_deposed_coordinator_takes_no_commit_for_a_repeat_of_the_last_that_it_knows():
+    scene = Scene()
+    producer = scene.producer
+    with scene.unaware(scene.controller, METADATA_GROUP) as successor:
+        with patch.object(producer, "any_node", return_value=successor):
+            scene.write({scene.place: b"open"})
+        answer = scene.commit_at(scene.controller)
+    assert answer is None or answer.error_code is not ErrorCode.none
+    scene.end({scene.place: b"open"}, commit=True)
+    scene.judge()
+
+
+def test_a_deposed_coordinator_reports_what_it_could_not_record_itself():
+    """By its own store an abort is on record, which no majority has. It leads the range still."""
+    scene = Scene()
+    cluster = scene.cluster
+    scene.abort({scene.beside: b"aborted"})
+    scene.lose_appends(scene.controller, METADATA_GROUP)
+    cluster.run_until(lambda: not headers(cluster))
+    with scene.unaware(scene.controller, METADATA_GROUP) as successor:
+        old, reports = cluster.members[scene.controller], []
+        group = old.topics.get("t").group_of(scene.beside)
+        asking = cluster.members[successor].transactions.asking
+        asking.ask("report", lambda: [group, [scene.beside]], reports.extend, where=lambda: old.node_id)
+        cluster.run_until(lambda: reports)
+    ((*_, aborted),) = reports
+    assert [(first, last) for _, first, last, _ in aborted] == [(1, 1)]
+    scene.judge()
+
+
+def test_a_deposed_leader_does_not_close_for_whoever_leads():
+    """What a new coordinator asks, which does not know who let a transaction in."""
+    scene = Scene()
+    cluster, answers = scene.cluster, []
+    words = [7, 0, 1, scene.group, [[scene.place, -1]], False, True]
+    asking = cluster.members[scene.controller].transactions.asking
+    with scene.unaware(scene.leader, scene.group) as successor:
+        for node in (scene.leader, successor):
+            asking.ask("close", lambda: words, lambda _, n=node: answers.append(n), where=lambda n=node: n)
+        cluster.advance(50)
+    assert answers == [successor]
+
+
+def test_a_producer_goes_on_where_what_it_aborted_is_lost_with_a_leader():
+    """Under the first protocol its sequences count on, and a gap in them would be its end."""
+    scene = Scene()
+    cluster = scene.cluster
+    scene.lose_appends(scene.leader, scene.group)
+    scene.write({scene.place: b"aborted"})
+    cluster.scheduler.call_later(100, cluster.cut_power, scene.leader)
+    scene.end({scene.place: b"aborted"}, commit=False)
+    cluster.advance(100)
+    scene.commit({scene.place: b"next"})
+    scene.judge()
+
+
+def test_an_end_that_waited_at_another_node_does_not_end_the_next_transaction():
+    """The node stood still, and the producer has had its commit from the coordinator itself meanwhile."""
+    scene = Scene()
+    scene.write({scene.place: b"aborted"})
+    assert scene.commit_at(scene.third).error_code is ErrorCode.not_coordinator
+    scene.end({scene.place: b"aborted"}, commit=False)
+    scene.judge()

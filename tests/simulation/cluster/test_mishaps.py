@@ -1,0 +1,189 @@
+"""What the simulation of whole clusters has found, each in a scene of its own: late notes, disks that fail."""
+
+from __future__ import annotations
+
+import errno
+
+import pytest
+
+from broker.metadata.cluster_view import NOBODY
+from raftish.core.messages import AppendResponse
+from tests.simulation.actors.actor import fetch_fields
+from tests.simulation.cluster.harness.sim_link import nothing_is_lost
+from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer, values_in, write_more
+from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, Transactor, all_seen, led_elsewhere
+from txn import keys
+from wire.apis import ApiKey
+from wire.errors import ErrorCode
+
+
+class Scene:
+    """Three nodes, and a partition whose leader is not the controller."""
+
+    def __init__(self):
+        self.cluster = SimRanges(21)
+        self.cluster.create_topic("t", 6)
+        self.cluster.whole()
+        self.controller, self.place, self.leader = led_elsewhere(self.cluster)
+        (self.third,) = set(self.cluster.names) - {self.controller, self.leader}
+        self.group = self.cluster.members[self.leader].topics.get("t").group_of(self.place)
+        self.writer = Writer(self.cluster, "t", self.place)
+
+    def replica(self, node):
+        return self.cluster.members[node].hosting.replica_of(self.group)
+
+    def next_leader(self):
+        others = self.controller, self.third
+        self.cluster.run_until(lambda: any(self.replica(node).leads for node in others))
+        return next(node for node in others if self.replica(node).leads)
+
+    def goes_on_elsewhere(self):
+        node = self.next_leader()
+        write_more([self.writer], 3)
+        assert self.cluster.read(node, "t", self.place)[1] == list(self.writer.acked)
+
+
+@pytest.fixture
+def scene():
+    return Scene()
+
+
+@pytest.mark.parametrize("question", ["forget", "close"])
+def test_a_late_question_about_a_lost_transaction_lets_nothing_of_the_next_one_in_twice(scene, question):
+    cluster = scene.cluster
+    one = Transactor(cluster, "x", "t", PARTITIONS, 1)
+    list(one.begin())
+    list(one.add([scene.place]))
+    assert one.produce(scene.place, [b"once"], sequence=0) is ErrorCode.none
+    cluster.advance(50)
+    member = cluster.members[scene.controller]
+    if question == "forget":
+        member.node.controller.coordinator.ends.forget_producer(one.producer_id)
+    else:
+        words = [one.producer_id, one.epoch, 1, scene.group, [[scene.place, 0]], False, True]
+        member.transactions.questions(cluster.scheduler)("close", scene.group, lambda: words, lambda _: None)
+    cluster.advance(50)
+    assert one.produce(scene.place, [b"once"], sequence=0) is ErrorCode.none
+    list(one.end(True))
+    assert all_seen(cluster)[scene.place] == [b"once"]
+
+
+def test_a_leader_whose_log_fails_beside_its_writes_is_replaced(scene):
+    """As where a segment cannot be sealed: no write of the group's meets the failure."""
+    write_more([scene.writer], 3)
+    scene.cluster.whole()
+    scene.replica(scene.leader).fail(OSError(errno.EIO, "the device says no"))
+    scene.goes_on_elsewhere()
+
+
+@pytest.mark.parametrize("how", ["error", "damage"])
+def test_a_leader_that_cannot_read_what_a_follower_needs_is_replaced(scene, how):
+    cluster = scene.cluster
+    cluster.cut_power(scene.third)
+    write_more([scene.writer], 3)
+    cluster.advance(50)
+    segment = scene.replica(scene.leader).active
+    if how == "error":
+        cluster.disks[scene.leader].fail("read", segment.path, times=1_000_000)
+    else:
+        cluster.disks[scene.leader].overwrite(segment.path, segment.end - 4, b"oops")
+    cluster.heal()
+    cluster.run_until(lambda: scene.replica(scene.third) is not None)
+    scene.goes_on_elsewhere()
+
+
+def test_a_follower_that_cannot_write_what_is_committed_does_not_take_it_for_its_own(scene):
+    cluster = scene.cluster
+    cluster.isolate(scene.third)
+    write_more([scene.writer], 3)
+    replica = scene.replica(scene.third)
+    committed = replica.commit_index
+    cluster.disks[scene.third].fail("write", replica.directory)
+    cluster.heal()
+    cluster.run_until(lambda: replica.failure is not None)
+    assert replica.commit_index == committed
+
+
+@pytest.mark.parametrize("operation", ["write", "flush"])
+def test_a_node_that_cannot_keep_its_promises_ends(scene, operation):
+    cluster = scene.cluster
+    cluster.disks[scene.third].fail(operation, "hard-states")
+    cluster.cut_power(scene.leader)
+    cluster.scheduler.run_until(lambda: cluster.fatal, max_ms=10_000)
+    assert "hard-states" in str(cluster.fatal[0])
+
+
+def test_a_fetch_waits_until_a_new_leader_knows_its_end(scene):
+    """A reader that reads up to the high watermark would stop before what was acknowledged."""
+    cluster = scene.cluster
+    write_more([scene.writer], 3)
+    cluster.isolate(scene.leader)
+    cluster.lost = lambda node, group, message: group == scene.group and isinstance(message, AppendResponse)
+    node = scene.next_leader()
+    assert cluster.fetch(node, "t", scene.place, 0).error_code is ErrorCode.not_leader_or_follower
+    client = cluster.client(node)
+    fields = fetch_fields("t", {scene.place: 0}, committed=False, max_wait_ms=30_000, max_bytes=1 << 20)
+    number = client.send(ApiKey.FETCH, 11, **fields)
+    cluster.advance(20)
+    assert number not in client.answers
+    cluster.lost = nothing_is_lost
+    cluster.run_until(lambda: number in client.answers, max_ms=1_000)
+    assert values_in(client.answers[number].responses[0].partitions[0].records, 0) == list(scene.writer.acked)
+
+
+def test_a_report_of_a_leader_that_knows_less_takes_nothing_from_an_aborted_range(scene):
+    controller = scene.cluster.controller().node.controller
+    segment = scene.replica(scene.leader).active.segment_id
+    for limit in (20, 14):
+        report = [scene.place, limit, False, [[segment, limit]], [[segment, 11, limit - 1, 7]]]
+        controller._settlement._told(scene.group, 0, [report])
+    assert controller.store.get(keys.resolved(segment)).value == {scene.place: 20}
+    assert list(controller.store.get(keys.aborted(segment, scene.place, 11)).value) == [19, 7]
+
+
+def test_a_node_that_stops_is_away_at_once_and_until_it_serves_again(scene):
+    """Or it would be handed leaderships, and a rolling restart would go on to the next node without it."""
+    cluster = scene.cluster
+    view = cluster.controller().view
+    cluster.stop(scene.leader)
+    cluster.run_until(lambda: not cluster.stopping)
+    assert list(view.away()) == [scene.leader]
+    assert scene.leader in [one.id for one in view.brokers()]
+    cluster.start_stopped()
+    cluster.run_until(lambda: not view.away())
+    assert len(cluster.members[scene.leader].hosting.here()) == 3
+
+
+def test_a_node_that_knows_no_controller_cuts_off_who_asks_for_a_coordinator(scene):
+    """With a real client: test_finding_coordinators.py."""
+    cluster = scene.cluster
+    question = {"key_type": 0, "key": "g"}
+    assert cluster.ask(scene.third, ApiKey.FIND_COORDINATOR, 3, **question).node_id == scene.controller
+    cluster.isolate(scene.third)
+    cluster.run_until(lambda: cluster.members[scene.third].view.controller() == NOBODY)
+    client = cluster.client(scene.third)
+    client.send(ApiKey.FIND_COORDINATOR, 3, **question)
+    cluster.advance(10)
+    assert client.closed
+    assert not client.answers
+
+
+def test_a_start_from_an_old_snapshot_does_not_make_a_range_again_that_is_gone():
+    """Empty, and without its promises: several such nodes would elect a leader in a term that has had one."""
+    scene = Scene()
+    cluster = scene.cluster
+    cluster.members[scene.third].metadata.snapshot()
+    cluster.advance(200)
+    cluster.ask(scene.controller, ApiKey.DELETE_TOPICS, 4, topic_names=("t",), timeout=1000)
+    cluster.run_until(lambda: not cluster.members[scene.third].hosting.hosted)
+    cluster.cut_power(scene.third)
+    cluster.isolate(scene.third)
+    cluster.start(scene.third)
+    cluster.advance(200)
+    member = cluster.members[scene.third]
+    assert scene.group in member.topics.ranges
+    assert not member.hosting.hosted
+    cluster.heal()
+    cluster.create_topic("new", 3)
+    cluster.whole()
+    assert set(member.hosting.hosted) == set(member.topics.ranges)

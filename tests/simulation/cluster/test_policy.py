@@ -1,0 +1,284 @@
+"""The policy of the layout where ranges have groups of their own, in virtual time: it advises, acts, and holds back.
+
+SEALOG_POLICY_SEEDS: how many seeds of faults, 12 by default.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections import Counter
+from unittest import mock
+
+import pytest
+
+from broker.controller import balancing
+from broker.controller.balancing import RangeBalancer
+from broker.metadata import succession
+from broker.metadata.layout_policy import Policy
+from broker.replicas import loads
+from broker.replicas.loads import Load, Loads
+from tests.simulation.cluster.harness import sim_moves
+from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer
+from tests.simulation.cluster.harness.sim_reshapes import check_epochs, layout, spans
+from tests.simulation.cluster.harness.sim_transactors import add_up, live_through_faults
+
+SEEDS = int(os.environ.get("SEALOG_POLICY_SEEDS", "12"))
+CHUNK = 6
+
+POLICY = Policy(
+    split_bytes_per_s=150e3,
+    split_flush_bytes_per_s=150e3,
+    merge_bytes_per_s=40e3,
+    split_cooldown_ms=3000,
+    merge_cooldown_ms=20_000,
+    max_ranges=6,
+)
+INTERVAL_MS = 500
+
+
+@pytest.fixture(autouse=True)
+def small_policy():
+    with mock.patch.object(loads, "POLICY", POLICY):
+        yield
+
+
+def world(seed, automatic=True):
+    cluster = SimRanges(seed, layout_automatic=automatic, layout_check_interval_ms=INTERVAL_MS)
+    cluster.create_topic("t", 6)
+    return cluster, [Writer(cluster, "t", n) for n in range(6)]
+
+
+def write_for(cluster, writers, ms):
+    """All of them, one after the other, as fast as they are answered."""
+    until_ms = cluster.scheduler.monotonic_ms() + ms
+    while cluster.scheduler.monotonic_ms() < until_ms:
+        cluster.rng.choice(writers).step()
+
+
+def check(cluster, writers):
+    cluster.controller()
+    cluster.whole()
+    for writer in writers:
+        while writer.waiting is not None:
+            writer.step()
+        leader = cluster.leader("t", writer.partition)[0]
+        values = cluster.read(leader, "t", writer.partition)[1]
+        assert {value: values.index(value) for value in writer.acked} == writer.acked
+
+
+def actions(cluster):
+    answer = layout(cluster, "show", "t")
+    return [(one.action, one.first, one.last) for one in answer.advice]
+
+
+def test_what_is_busy_is_split_and_what_is_idle_again_merged():
+    cluster, writers = world(71)
+    assert spans(cluster, "t") == [(0, 1), (2, 3), (4, 5)]
+    write_for(cluster, writers[:2], 9000)
+    assert spans(cluster, "t") == [(0, 0), (1, 1), (2, 3), (4, 5)]
+    assert ("split", 0, 1) not in actions(cluster)
+    cluster.advance(45_000)
+    assert len(spans(cluster, "t")) == 3, "as many as there are nodes, as it began"
+    cluster.advance(45_000)
+    assert len(spans(cluster, "t")) == 3
+    write_for(cluster, writers, 100)
+    check(cluster, writers)
+
+
+def test_it_only_advises_unless_it_may_act(caplog):
+    cluster, writers = world(72, automatic=False)
+    cluster.advance(3 * INTERVAL_MS)
+    assert {action for action, *_ in actions(cluster)} == {"none"}
+    with caplog.at_level(logging.WARNING, "sealog"):
+        write_for(cluster, writers[:2], 6000)
+        assert ("split", 0, 1) in actions(cluster)
+        write_for(cluster, writers[:2], 3000)
+    assert spans(cluster, "t") == [(0, 1), (2, 3), (4, 5)]
+    said = [one.getMessage() for one in caplog.records if "is advised" in one.getMessage()]
+    assert [one.split(" is advised")[0] for one in said] == ["t: a split of 0-1"], said
+
+
+def while_a_node_is_away():
+    cluster, writers = world(73)
+    away = next(node for node in cluster.names if cluster.members[node].node.controller is None)
+    cluster.cut_power(away)
+    cluster.advance(2000)
+    write_for(cluster, writers[:2], 9000)
+    return cluster, writers
+
+
+def test_nothing_is_changed_while_a_node_is_away():
+    cluster, writers = while_a_node_is_away()
+    assert spans(cluster, "t") == [(0, 1), (2, 3), (4, 5)]
+    advice = layout(cluster, "show", "t").advice
+    assert any("is away" in one.reason for one in advice if one.action == "split"), advice
+    cluster.heal()
+    write_for(cluster, writers[:2], 9000)
+    assert len(spans(cluster, "t")) == 4
+    check(cluster, writers)
+
+
+def test_a_policy_that_does_not_hold_back_is_found():
+    with mock.patch.object(balancing, "held_back", return_value=""):
+        cluster, _ = while_a_node_is_away()
+        assert len(spans(cluster, "t")) > 3
+
+
+def while_reports_are_lost(ms=12_000):
+    """Four ranges, all of them busy enough not to be merged, of which no controller hears."""
+    cluster, writers = world(74)
+    assert layout(cluster, "split", "t", at=(1,)).changed
+    quiet = Policy(
+        merge_bytes_per_s=POLICY.merge_bytes_per_s,
+        merge_cooldown_ms=6000,
+        split_bytes_per_s=1e12,
+        split_flush_bytes_per_s=1e12,
+    )
+    with mock.patch.object(Loads, "heard", return_value=True), mock.patch.object(loads, "POLICY", quiet):
+        write_for(cluster, writers, ms)
+    return cluster, writers
+
+
+def test_a_range_of_which_nothing_is_heard_is_not_taken_for_idle():
+    cluster, writers = while_reports_are_lost()
+    assert len(spans(cluster, "t")) == 4
+    assert actions(cluster) == [("none", 0, 5)]
+    cluster.advance(45_000)
+    assert len(spans(cluster, "t")) == 3
+    check(cluster, writers)
+
+
+def test_a_controller_that_takes_silence_for_idleness_is_found():
+    of = Loads.of
+
+    def mutant(self, group, leader):
+        return of(self, group, leader) or (Load(), 0)
+
+    with mock.patch.object(Loads, "of", mutant):
+        cluster, _ = while_reports_are_lost()
+        assert len(spans(cluster, "t")) == 3
+
+
+def one_at_a_time(seed=75):
+    """Three topics become busy at the same time, and it takes a while until the leaders have ended a range. How many
+    changes were under way together, at most."""
+    cluster = SimRanges(seed, layout_automatic=True, layout_check_interval_ms=INTERVAL_MS)
+    most, writers = [0], []
+    for name in ("t", "u", "v"):
+        cluster.create_topic(name, 6)
+        writers += [Writer(cluster, name, n) for n in range(2)]
+
+    def count():
+        for member in cluster.members.values():
+            under_way = {
+                one.topic for one in member.topics.ranges.values() if one.becomes and not one.retired
+            }
+            most[0] = max(most[0], len(under_way))
+        cluster.scheduler.call_later(1, count)
+
+    count()
+    slow_until_ms = cluster.scheduler.monotonic_ms() + 6000
+    has_ended = succession.has_ended
+
+    def slowly(record, led):
+        return cluster.scheduler.monotonic_ms() > slow_until_ms and has_ended(record, led)
+
+    with mock.patch.object(succession, "has_ended", slowly):
+        write_for(cluster, writers, 18_000)
+    changed = sum(len(spans(cluster, name)) > 3 for name in ("t", "u", "v"))
+    return most[0], changed
+
+
+def test_one_change_at_a_time():
+    most, changed = one_at_a_time()
+    assert changed >= 2
+    assert most == 1
+
+
+def test_a_policy_that_changes_several_at_a_time_is_found():
+    never = mock.PropertyMock(return_value=False)
+    with (
+        mock.patch.object(balancing, "held_back", return_value=""),
+        mock.patch.object(RangeBalancer, "_is_changing", never, create=True),
+    ):
+        # Whether the topics become busy within one look of the policy is up to the seed.
+        assert any(one_at_a_time(seed)[0] > 1 for seed in range(75, 85))
+
+
+def test_idle_topics_are_not_looked_at():
+    cluster, _ = world(76)
+    for number in range(20):
+        cluster.create_topic(f"idle-{number}", 3)
+    cluster.advance(5000)
+    looked = Counter()
+    decisions = RangeBalancer._decisions
+
+    def counts(self, topic):
+        looked[topic.name] += 1
+        return decisions(self, topic)
+
+    said = Counter()
+    for member in cluster.members.values():
+        say = member._load_reports._say
+
+        def counted(peer, words, say=say):
+            said["entries"] += len(words[5])
+            said["notes"] += 1
+            say(peer, words)
+
+        member._load_reports._say = counted
+    with mock.patch.object(RangeBalancer, "_decisions", counts):
+        cluster.advance(10 * INTERVAL_MS)
+    assert not looked
+    assert said["notes"] <= 22, "one for each interval, from two nodes"
+    assert not said["entries"]
+
+
+def policy_through_faults(seed):
+    """Transactions pass through whatever the policy does, which has much to do; and it never begins anything beside
+    something else, as its node knew at that moment."""
+    changes = Counter()
+    act = RangeBalancer._act
+
+    def watched(self, topic, change):
+        records = list(self._topics.ranges.values())
+        assert not any(one.becomes or one.target for one in records), records
+        changes[change.action] += 1
+        act(self, topic, change)
+
+    settings = {"layout_automatic": True, "layout_check_interval_ms": 200}
+    restless = Policy(
+        split_bytes_per_s=2e3,
+        split_flush_bytes_per_s=2e3,
+        merge_bytes_per_s=1e3,
+        split_cooldown_ms=500,
+        merge_cooldown_ms=1000,
+    )
+    init = SimRanges.__init__
+
+    def with_settings(self, seed, **more):
+        init(self, seed, **settings | more)
+
+    with (
+        mock.patch.object(loads, "POLICY", restless),
+        mock.patch.object(loads, "NOTHING_BYTES_PER_S", 50),
+        mock.patch.object(loads, "NEWS_BYTES_PER_S", 100),
+        mock.patch.object(RangeBalancer, "_act", watched),
+        mock.patch.object(SimRanges, "__init__", with_settings),
+    ):
+        if seed % 3 == 2:
+            sim_moves.run(seed)
+            return changes
+        clusters = []
+        counts = live_through_faults(seed, beside=lambda cluster: clusters.append(cluster) or (lambda: None))
+        check_epochs(clusters[0], "t")
+    return Counter(counts) + changes
+
+
+@pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
+def test_transactions_pass_through_what_the_policy_does_under_faults(first):
+    counts = add_up(policy_through_faults, range(first, min(first + CHUNK, SEEDS)))
+    print(counts)
+    assert counts["committed"] > CHUNK
+    assert counts["split"] > CHUNK // 2

@@ -1,0 +1,304 @@
+"""`sealog seal` where ranges have groups of their own, in virtual time.
+
+SEALOG_SEAL_SEEDS: how many seeds of faults, 12 by default.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from unittest import mock
+
+import pytest
+
+from broker.replicas import seals
+from storage.log.replicated.replica import RangeReplica
+from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer, write_more
+from tests.simulation.cluster.harness.sim_reshapes import AtRandomMoments, Reshaper, layout, spans
+from tests.simulation.cluster.harness.sim_transactors import (
+    PARTITIONS,
+    Transactor,
+    add_up,
+    all_seen,
+    live_through_faults,
+)
+from tests.simulation.cluster.harness.sim_transactors import check as check_transactions
+from wire.errors import ErrorCode, KafkaError
+
+SEEDS = int(os.environ.get("SEALOG_SEAL_SEEDS", "12"))
+CHUNK = 6
+
+
+def world(seed, partitions=3, **config):
+    cluster = SimRanges(seed, **config)
+    cluster.create_topic("t", partitions)
+    writers = [Writer(cluster, "t", n) for n in range(partitions)]
+    write_more(writers, 3)
+    return cluster, writers
+
+
+def replicas(cluster, partition):
+    """Of the range of a partition, by node."""
+    found = {}
+    for node, member in cluster.members.items():
+        topic = member.topics.get("t")
+        replica = member.topics.replica_of(topic.group_of(partition))
+        if replica is not None:
+            found[node] = replica
+    return found
+
+
+def leader_of(cluster, partition):
+    """The node that leads it, as it says itself."""
+
+    def found():
+        return [node for node, one in replicas(cluster, partition).items() if one.leads]
+
+    cluster.run_until(lambda: len(found()) == 1)
+    return found()[0]
+
+
+def states(replica):
+    return [(one.segment_id, one.state) for one in replica.segments]
+
+
+def sealed_ends(replica):
+    return [(one.segment_id, one.end_offsets()) for one in replica.segments[:-1] if one.state == "SEALED"]
+
+
+def test_a_range_is_sealed_on_all_replicas_and_goes_on():
+    cluster, writers = world(51)
+    answer = layout(cluster, "seal", "t", partition=1)
+    assert (answer.error, answer.changed) == (0, True), answer
+    assert answer.ranges == tuple(spans(cluster, "t"))
+    leader = replicas(cluster, 1)[leader_of(cluster, 1)]
+    assert [state for _, state in states(leader)] == ["SEALED", "WRITABLE"], "answered when it has its footer"
+    cluster.whole()
+    cluster.run_until(lambda: len({str(sealed_ends(one)) for one in replicas(cluster, 1).values()}) == 1)
+    assert all(len(sealed_ends(one)) == 1 for one in replicas(cluster, 1).values())
+    assert len(leader_segments(cluster, 0)) == 1, "the other ranges are as they were"
+    answer = layout(cluster, "seal", "t", partition=1)
+    assert (answer.error, answer.changed) == (0, False), answer
+    write_more(writers, 2)
+    for writer in writers:
+        values = cluster.read(leader_of(cluster, writer.partition), "t", writer.partition)[1]
+        assert {value: values.index(value) for value in writer.acked} == writer.acked
+    for node in cluster.names:
+        cluster.cut_power(node)
+    cluster.heal()
+    cluster.controller()
+    cluster.whole()
+    write_more(writers, 1)
+
+
+def leader_segments(cluster, partition):
+    return replicas(cluster, partition)[leader_of(cluster, partition)].segments
+
+
+def test_a_partition_that_is_not_there():
+    cluster, _ = world(52)
+    answer = layout(cluster, "seal", "t", partition=3)
+    assert answer.error == ErrorCode.unknown_topic_or_partition, answer
+
+
+def test_open_transactions_are_not_in_the_way():
+    cluster = SimRanges(53)
+    cluster.create_topic("t", 3)
+    transactors = [Transactor(cluster, f"x{n}", "t", [0, 1, 2], 1 + n) for n in range(2)]
+    wrote = {}
+    for transactor in transactors:
+        list(transactor.begin())
+        if transactor.protocol == 1:
+            list(transactor.add([0]))
+        wrote[transactor] = {0: [f"{transactor.name}-{n}".encode() for n in range(2)]}
+        list(transactor.write(0, wrote[transactor][0][:1]))
+    assert layout(cluster, "seal", "t", partition=0).changed
+    for transactor in transactors:
+        list(transactor.write(0, wrote[transactor][0][1:]))
+        commit = transactor.protocol == 2
+        list(transactor.end(commit))
+        (transactor.committed if commit else transactor.aborted).append(wrote[transactor])
+    check_transactions(transactors, all_seen(cluster, partitions=[0, 1, 2]))
+
+
+def repeated_question():
+    """The leader's answers are lost for a while, so that every question comes again. How many segments there are."""
+    cluster, writers = world(54)
+    node = leader_of(cluster, 0)
+    cluster.run_until(
+        lambda: cluster.members[node].node.controller is None or hand_metadata_over(cluster, node)
+    )
+    asking = cluster.members[node].transactions.asking
+    say, lost = asking._say, Counter()
+
+    def loses(peer, words):
+        kind = words[2][0] if words[0] == "told" and words[2] else ""
+        if kind in ("tail", "sealed") and lost[kind] < 3:
+            lost[kind] += 1
+            write_more(writers[:1], 1)  # the next segment is not empty either
+            return
+        say(peer, words)
+
+    asking._say = loses
+    answer = layout(cluster, "seal", "t", partition=0)
+    assert answer is not None
+    assert (answer.error, answer.changed) == (0, True), answer
+    assert lost == {"tail": 3, "sealed": 3}
+    cluster.whole()
+    return len(leader_segments(cluster, 0))
+
+
+def hand_metadata_over(cluster, node):
+    """Another one is to be the controller."""
+    cluster.members[node].hand_over(next(one for one in cluster.names if one != node))
+    cluster.advance(500)
+    return False
+
+
+def test_a_question_that_comes_again_seals_nothing_more():
+    assert repeated_question() == 2
+
+
+def test_a_leader_that_takes_the_question_for_a_new_one_is_found():
+    asked = seals.Sealing._asked
+
+    def mutant(self, words, answer):
+        group, segment_id = words
+        hosted = self._hosting.hosted.get(group)
+        if segment_id != seals.ANY and hosted is not None and hosted.replica is not None:
+            segment_id = hosted.replica.active.segment_id
+        asked(self, [group, segment_id], answer)
+
+    with mock.patch.object(seals.Sealing, "_asked", mutant):
+        assert repeated_question() > 2
+
+
+def cut_off_leader(seed):
+    """The leader has the question and writes the roll, and nobody hears of it; the next one answers. How many
+    segments were sealed at whoever answered, by then."""
+    cluster, writers = world(seed)
+    node = leader_of(cluster, 0)
+    cluster.run_until(
+        lambda: cluster.members[node].node.controller is None or hand_metadata_over(cluster, node)
+    )
+    asked = []
+    roll = RangeReplica.roll
+
+    def rolls(replica, **more):
+        if replica is cluster.members[node].topics.replica_of(group) and not asked:
+            asked.append(replica)
+            cluster.isolate(node)
+        return roll(replica, **more)
+
+    group = cluster.members[node].topics.get("t").group_of(0)
+    with mock.patch.object(RangeReplica, "roll", rolls):
+        answers = []
+        controller = cluster.controller().node.controller
+        controller.layouts.seal(controller.topics.get("t"), 0, answers.append)
+        cluster.run_until(lambda: answers)
+    assert asked
+    assert not isinstance(answers[0], KafkaError), answers
+    assert answers[0].changed
+    leaders = [one for n, one in replicas(cluster, 0).items() if one.leads and n != node]
+    sealed = [len(sealed_ends(one)) for one in leaders]
+    cluster.heal()
+    cluster.controller()
+    cluster.whole()
+    assert {len(one.segments) for one in replicas(cluster, 0).values()} == {2}
+    write_more(writers, 1)
+    return sealed
+
+
+@pytest.mark.parametrize("seed", range(60, 64))
+def test_the_next_leader_seals_what_the_one_before_did_not(seed):
+    assert cut_off_leader(seed) == [1]
+
+
+def test_an_answer_before_it_is_sealed_is_found():
+    seal = seals.Sealing._seal
+
+    def mutant(self, hosted, segment_id, answer):
+        if segment_id != seals.ANY and hosted.replica is not None and hosted.replica.leads:
+            hosted.replica.roll()
+            answer(["sealed"])
+        else:
+            seal(self, hosted, segment_id, answer)
+
+    with mock.patch.object(seals.Sealing, "_seal", mutant):
+        cluster, _ = world(51)
+        assert layout(cluster, "seal", "t", partition=1).changed
+        leader = replicas(cluster, 1)[leader_of(cluster, 1)]
+        assert [state for _, state in states(leader)] != ["SEALED", "WRITABLE"]
+
+
+def test_a_leader_that_does_not_answer():
+    answers = []
+    with (
+        mock.patch.object(seals, "PATIENCE_MS", 3000),
+        mock.patch.object(seals.Sealing, "_asked", lambda self, words, answer: answer(None)),
+    ):
+        cluster, _ = world(55)
+        controller = cluster.controller().node.controller
+        began_ms = cluster.scheduler.monotonic_ms()
+        controller.layouts.seal(controller.topics.get("t"), 0, answers.append)
+        cluster.run_until(lambda: answers)
+    assert answers[0].code is ErrorCode.request_timed_out
+    assert cluster.scheduler.monotonic_ms() - began_ms >= 3000
+
+
+def test_a_topic_that_is_deleted_meanwhile():
+    answers = []
+    with mock.patch.object(seals.Sealing, "_asked", lambda self, words, answer: answer(None)):
+        cluster, _ = world(56)
+        controller = cluster.controller().node.controller
+        topic = controller.topics.get("t")
+        controller.layouts.seal(topic, 0, answers.append)
+        controller.topics.delete(topic, (), lambda error: None)
+        cluster.run_until(lambda: answers)
+    assert answers[0].code is ErrorCode.unknown_topic_or_partition
+
+
+class Sealer(AtRandomMoments):
+    """Asks for seals of whatever partition."""
+
+    def __init__(self, cluster, partitions, most_ms):
+        super().__init__(cluster, most_ms)
+        self.partitions = partitions
+        self.sealed = self.empty = 0
+
+    def act(self):
+        for member in self.cluster.members.values():
+            controller = member.node.controller
+            topic = controller.topics.get("t") if controller is not None else None
+            if topic is not None:
+                controller.layouts.seal(topic, self.cluster.rng.randrange(self.partitions), self._told)
+                return
+
+    def _told(self, result):
+        self.sealed += getattr(result, "changed", None) is True
+        self.empty += getattr(result, "changed", None) is False
+
+
+def seal_through_faults(seed):
+    sealers, reshapers = [], []
+
+    def beside(cluster):
+        sealers.append(Sealer(cluster, len(PARTITIONS), cluster.rng.choice((50, 200, 1000))))
+        if seed % 2:
+            reshapers.append(Reshaper(cluster, "t", len(PARTITIONS), cluster.rng.choice((300, 2000))))
+
+        def end():
+            for one in (*sealers, *reshapers):
+                one.end()
+
+        return end
+
+    counts = live_through_faults(seed, beside=beside)
+    return counts | {"sealed": sealers[0].sealed, "empty": sealers[0].empty}
+
+
+@pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
+def test_transactions_pass_through_seals_under_faults(first):
+    counts = add_up(seal_through_faults, range(first, min(first + CHUNK, SEEDS)))
+    assert counts["committed"] > CHUNK
+    assert counts["sealed"] > CHUNK

@@ -1,0 +1,419 @@
+"""Two-phase commit (KIP-939) over ranges whose leaders are on several nodes, in virtual time.
+
+SEALOG_TWO_PHASE_SEEDS: how many seeds of faults, 12 by default; half as many over splits and merges, and over moves
+besides.
+"""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+
+import pytest
+
+from broker.replicas.raft.metadata_group import METADATA_GROUP
+from broker.replicas.topics import AbsentRange
+from raftish.core.messages import AppendRequest
+from tests.simulation.cluster.harness.sim_link import nothing_is_lost
+from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges
+from tests.simulation.cluster.harness.sim_reshapes import layout
+from tests.simulation.cluster.harness.sim_transactors import (
+    PARTITIONS,
+    GivenUp,
+    Transactor,
+    add_up,
+    all_seen,
+    check,
+    headers,
+    led_elsewhere,
+)
+from tests.simulation.cluster.harness.sim_two_phase import NOTHING, TwoPhaseTransactor, live_with_two_phases
+from tests.simulation.cluster.mutants.planted import must_be_found
+from tests.simulation.cluster.mutants.two_phase_mutants import (
+    MUTANTS,
+    answers_writes_before_a_majority_has_them,
+    asks_only_who_serves_the_partition,
+    lets_in_before_that_is_on_record,
+    says_what_is_not_committed_yet,
+)
+from wire.apis import ApiKey
+from wire.errors import ErrorCode
+
+SEEDS = int(os.environ.get("SEALOG_TWO_PHASE_SEEDS", "12"))
+CHUNK = 6
+
+both_protocols = pytest.mark.parametrize("protocol", [1, 2], ids=["v1", "v2"])
+
+
+def world(seed=50):
+    cluster = SimRanges(seed, transaction_two_phase_commit=True)
+    cluster.create_topic("t", 6)
+    return cluster
+
+
+def producer(cluster, protocol=2):
+    return TwoPhaseTransactor(cluster, "y", "t", PARTITIONS, protocol)
+
+
+def run(steps):
+    """What they give."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            return end.value
+
+
+def prepared(one, word="a"):
+    """A value in every partition, and an offset."""
+    if one.producer_id < 0:
+        run(one.begin())
+    wrote = {partition: [f"{word}-{partition}".encode()] for partition in PARTITIONS}
+    if one.protocol == 1:
+        run(one.add(PARTITIONS))
+    for partition, values in wrote.items():
+        run(one.write(partition, values))
+    one.next_offset = 7
+    run(one.commit_offset(7))
+    return wrote
+
+
+def outlive(cluster, what):
+    """The death of whoever led something."""
+    controller = cluster.controller().node_id
+    leaders = [cluster.leader("t", partition)[0] for partition in PARTITIONS]
+    match what:
+        case "a range's leader":
+            cluster.cut_power(next(node for node in leaders if node != controller))
+        case "the coordinator":
+            cluster.cut_power(controller)
+        case "every node":
+            for node in cluster.names:
+                cluster.cut_power(node)
+        case "one after the other":
+            for node in cluster.names:
+                cluster.cut_power(node)
+                cluster.controller()
+                cluster.start_stopped()
+                cluster.whole()
+        case "clean stops":
+            for node in cluster.names:
+                cluster.stop(node)
+                cluster.run_until(lambda: not cluster.stopping)
+                cluster.start_stopped()
+                cluster.whole()
+        case "the coordinator, cut off":
+            cluster.isolate(controller)
+            others = [one for node, one in cluster.members.items() if node != controller]
+            cluster.run_until(lambda: any(one.node.controller is not None for one in others))
+    cluster.heal()
+    cluster.controller()
+    cluster.whole()
+
+
+ENDINGS = (
+    "",
+    "a range's leader",
+    "the coordinator",
+    "the coordinator, cut off",
+    "every node",
+    "one after the other",
+    "clean stops",
+)
+
+
+@both_protocols
+@pytest.mark.parametrize("commit", [True, False], ids=["commit", "abort"])
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_a_new_producer_ends_what_the_former_one_prepared(ending, commit, protocol):
+    """The first crashed after it had flushed; an outer coordinator knows the outcome."""
+    cluster = world()
+    first = producer(cluster, protocol)
+    wrote = prepared(first)
+    outlive(cluster, ending)
+    second = producer(cluster, protocol)
+    run(second.begin(keep=True))
+    assert second.ongoing == (first.producer_id, first.epoch)
+    outlive(cluster, ending)
+    # Undecided still, and nobody can add to it.
+    assert not any(all_offsets(cluster).values())
+    assert first.produce(0, [b"late"]) is not ErrorCode.none
+    with pytest.raises(GivenUp, match=str(ErrorCode.producer_fenced.value)):
+        run(first.end(True))
+    if protocol == 2:
+        assert second.produce(0, [b"early"]) is ErrorCode.transaction_abortable
+        second.sequences = {}
+    run(second.end(commit))
+    second.next_offset = first.next_offset
+    second.ended(wrote, commit=commit)
+    assert second.committed_offset() == (7 if commit else 0)
+    second.committed.append(prepared(second, "next"))
+    run(second.end(True))
+    outlive(cluster, "every node")
+    check([second], all_seen(cluster))
+    cluster.run_until(lambda: not headers(cluster))
+    check([second], all_seen(cluster))
+
+
+def all_offsets(cluster):
+    """The last stable offset of every partition, by its leader."""
+    found = {}
+    for partition in PARTITIONS:
+        leader = cluster.leader("t", partition)[0]
+        found[partition] = cluster.fetch(leader, "t", partition, 0, committed=True).last_stable_offset
+    return found
+
+
+def test_it_is_off_by_default():
+    cluster = SimRanges(51)
+    with pytest.raises(AssertionError, match=str(ErrorCode.transactional_id_authorization_failed.value)):
+        run(producer(cluster).begin())
+
+
+@both_protocols
+def test_no_deadline_ends_it(protocol):
+    cluster = world()
+    one = producer(cluster, protocol)
+    assert one.timeout_ms == 1_000
+    one.committed.append(prepared(one))
+    cluster.advance(600_000)
+    run(one.end(True))
+    check([one], all_seen(cluster))
+
+
+def test_without_keep_it_is_aborted():
+    cluster = world()
+    first, second = producer(cluster), producer(cluster)
+    first.aborted.append(prepared(first))
+    run(second.begin())
+    assert second.ongoing == NOTHING
+    check([first], all_seen(cluster))
+
+
+def test_keep_without_anything_prepared_is_a_plain_begin():
+    cluster = world()
+    one = producer(cluster)
+    run(one.begin(keep=True))
+    assert one.ongoing == NOTHING
+    one.committed.append(prepared(one))
+    run(one.end(True))
+    check([one], all_seen(cluster))
+
+
+@both_protocols
+def test_a_repeated_end_hears_the_same(protocol):
+    cluster = world()
+    first, second = producer(cluster, protocol), producer(cluster, protocol)
+    second.committed.append(prepared(first))
+    run(second.begin(keep=True))
+    identity = second.producer_id, second.epoch
+    for ending in ("", "the coordinator", "every node"):
+        outlive(cluster, ending)
+        second.producer_id, second.epoch = identity
+        run(second.end(True))
+    check([second], all_seen(cluster))
+
+
+def test_a_repeated_keep_says_what_is_kept():
+    """Its answer was lost, and the coordinator is another one."""
+    cluster = world()
+    first, second = producer(cluster), producer(cluster)
+    prepared(first)
+    second.producer_id, second.epoch = holder = first.producer_id, first.epoch
+    run(second.begin(keep=True, named=True))
+    identity = second.producer_id, second.epoch
+    outlive(cluster, "the coordinator")
+    second.producer_id, second.epoch = holder
+    run(second.begin(keep=True, named=True))
+    assert (second.producer_id, second.epoch) == identity
+    assert second.ongoing == holder
+
+
+def an_ordinary_one_beside_is_aborted():
+    """The same faults cost who does without two-phase commit its transaction."""
+    cluster = world()
+    one = Transactor(cluster, "x", "t", PARTITIONS, 2)
+    run(one.begin())
+    for partition in PARTITIONS:
+        run(one.write(partition, [b"x"]))
+    outlive(cluster, "every node")
+    run(one.end(True))
+
+
+def test_what_is_shown_here_is_not_so_of_ordinary_transactions():
+    with pytest.raises(GivenUp):
+        an_ordinary_one_beside_is_aborted()
+
+
+# Nothing is answered that could be lost.
+
+
+def cut_off_while_it_writes():
+    """A range's leader takes a write that reaches no other node, and dies."""
+    cluster = world()
+    one = producer(cluster)
+    wrote = prepared(one)
+    controller, place, leader = led_elsewhere(cluster)
+    cluster.isolate(leader)
+    sequence = one.take(place, [b"more"])
+    answered = one.produce(place, [b"more"], node=leader, sequence=sequence)
+    assert answered is not ErrorCode.none, "answered before a majority has it"
+    cluster.run_until(lambda: cluster.leader("t", place, asking=controller)[0] not in (leader, -1))
+    cluster.heal()
+    cluster.whole()
+    run(one._until(lambda: one.produce(place, [b"more"], sequence=sequence)))
+    wrote[place].append(b"more")
+    run(one.end(True))
+    one.committed.append(wrote)
+    check([one], all_seen(cluster))
+
+
+def test_a_write_is_answered_when_a_majority_has_it():
+    cut_off_while_it_writes()
+    with answers_writes_before_a_majority_has_them(), pytest.raises(AssertionError, match="majority"):
+        cut_off_while_it_writes()
+
+
+def cut_off_while_it_lets_in():
+    """The coordinator dies before anybody else knows where the transaction writes."""
+    cluster = world()
+    one = producer(cluster)
+    run(one.begin())
+    controller = cluster.controller().node_id
+    first, second = [p for p in PARTITIONS if cluster.leader("t", p)[0] != controller][:2]
+    run(one.write(first, [b"first"]))
+    cluster.lost = lambda node, number, message: (
+        (node, number) == (controller, METADATA_GROUP) and isinstance(message, AppendRequest)
+    )
+    answered = one.produce(second, [b"second"], sequence=0)
+    assert answered is not ErrorCode.none, "let in without a record"
+    cluster.cut_power(controller)
+    cluster.lost = nothing_is_lost
+    cluster.heal()
+    run(one._until(lambda: one.produce(second, [b"second"], sequence=0)))
+    run(one.end(True))
+    one.committed.append({first: [b"first"], second: [b"second"]})
+    check([one], all_seen(cluster))
+
+
+def test_a_write_is_answered_when_it_is_on_record_where_it_went():
+    cut_off_while_it_lets_in()
+    with lets_in_before_that_is_on_record(), pytest.raises(AssertionError, match="record"):
+        cut_off_while_it_lets_in()
+
+
+def committed_over_a_write_that_is_under_way():
+    """What its holder never heard of is in the log of a leader that dies, and nowhere else."""
+    cluster = world()
+    one = producer(cluster)
+    wrote = prepared(one)
+    controller, place, leader = led_elsewhere(cluster)
+    group = cluster.members[leader].topics.get("t").group_of(place)
+    cluster.lost = lambda node, number, message: (
+        (node, number) == (leader, group) and isinstance(message, AppendRequest) and bool(message.entries)
+    )
+    assert one.produce(place, [b"stray"], node=leader) is None
+    client = cluster.client(controller)
+    number = client.send(
+        ApiKey.END_TXN,
+        5,
+        transactional_id="y",
+        producer_id=one.producer_id,
+        producer_epoch=one.epoch,
+        committed=True,
+    )
+    cluster.advance(300)
+    assert number not in client.answers, "the position of what is not committed is said"
+    cluster.cut_power(leader)
+    cluster.lost = nothing_is_lost
+    cluster.run_until(lambda: number in client.answers)
+    assert client.answers[number].error_code is ErrorCode.none
+    cluster.heal()
+    one.committed.append(wrote)
+    one.unknown.append({place: [b"stray"]})
+    check([one], all_seen(cluster))
+    cluster.run_until(lambda: not headers(cluster))
+
+
+def test_a_commit_is_of_what_is_committed():
+    committed_over_a_write_that_is_under_way()
+    with says_what_is_not_committed_yet(), pytest.raises(AssertionError, match="position"):
+        committed_over_a_write_that_is_under_way()
+
+
+def on_a_range_that_went_elsewhere():
+    """It wrote to a range that others have succeeded, and others these, which are on other nodes than it is."""
+    cluster = SimRanges(60, transaction_two_phase_commit=True)
+    cluster.create_topic("t", 3)
+    one = TwoPhaseTransactor(cluster, "y", "t", [0, 1, 2], 2)
+    run(one.begin())
+    wrote = {partition: [b"%d" % partition] for partition in range(3)}
+    for partition, values in wrote.items():
+        run(one.write(partition, values))
+    first = set(cluster.controller().topics.ranges)
+    for what, fields in (("merge", {"first": 0, "last": 2}), ("split", {"at": (1,)})):
+        assert layout(cluster, what, "t", **fields).changed
+        cluster.advance(3000)
+    operator = Operator(cluster)
+    for node in (3, 4, 5):
+        cluster.come(node, (0, 1, 2))
+        operator.wants("add", node)
+    operator.finish()
+
+    def holders():
+        ranges = cluster.controller().topics.ranges
+        return {node for group, one in ranges.items() if group not in first for node in one.replicas}
+
+    for node in (0, 1, 2):
+        operator.wants("drain", node)
+        operator.finish()
+        cluster.run_until(lambda node=node: node not in holders(), max_ms=120_000)
+    cluster.advance(3000)
+    for node in (0, 1, 2):
+        partition = cluster.members[node].topics.get("t").partitions[0]
+        assert isinstance(partition.log, AbsentRange)
+    assert first < set(cluster.controller().topics.ranges)
+    operator.wants("remove", 0)
+    for _ in range(20):
+        operator.step()
+        cluster.advance(500)
+    assert 0 not in cluster.removed, "it has a part of what was written"
+    run(one.end(True))
+    one.committed.append(wrote)
+    # What was written to it is on record as settled before its header goes: nobody after this could tell.
+    cluster.run_until(lambda: not headers(cluster))
+    cluster.advance(3000)
+    for node in list(cluster.members):
+        cluster.cut_power(node)
+    cluster.heal()
+    check([one], all_seen(cluster, partitions=[0, 1, 2]))
+    operator.finish()
+    assert not first & set(cluster.controller().topics.ranges)
+
+
+def test_it_outlives_ranges_that_went_elsewhere():
+    on_a_range_that_went_elsewhere()
+    with asks_only_who_serves_the_partition(), pytest.raises(ValueError, match="not in list"):
+        on_a_range_that_went_elsewhere()
+
+
+@pytest.mark.parametrize(
+    ("beside", "first"),
+    [
+        (beside, first)
+        for beside, seeds in (("", SEEDS), ("reshapes", SEEDS // 2), ("moves reshapes", SEEDS // 2))
+        for first in range(0, seeds, CHUNK)
+    ],
+)
+def test_two_phases_are_whole_under_faults(beside, first):
+    counts = add_up(
+        partial(live_with_two_phases, **dict.fromkeys(beside.split(), True)),
+        range(first, min(first + CHUNK, SEEDS)),
+    )
+    assert min(counts["committed"], counts["aborted"], counts["kept"]) > CHUNK
+    assert (counts["changes"] > CHUNK) is ("reshapes" in beside)
+
+
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)
+def test_a_wrong_broker_is_found(mutant):
+    must_be_found(live_with_two_phases, mutant, *MUTANTS[mutant])

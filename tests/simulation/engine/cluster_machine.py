@@ -1,0 +1,140 @@
+"""A machine whose broker is a node of a cluster: what `broker.app.serve_cluster` wires together, in virtual time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from broker.app.cluster_node import ClusterNode
+from broker.config.broker_config import BrokerConfig
+from broker.metadata.node_marker import claim
+from broker.net.forwarding_client import LOOK_S
+from raftish.core.config import Config
+from raftish.core.messages import Message
+from raftish.net.codec import decode, encode
+from raftish.net.datagram import Beat
+from tests.simulation.cluster.harness.sim_link import RelayedTo
+from tests.simulation.engine.loop import Process
+from tests.simulation.engine.machine import Machine, Worker
+from tests.simulation.engine.peers import Peers
+
+RAFT = Config(election_timeout_ms=300, heartbeat_ms=75, retry_ms=150)
+
+
+class ClusterMachine(Machine):
+    """It is its member's links and relay, too."""
+
+    member: ClusterNode
+
+    def __init__(self, number: int, peers: Peers, *args: Any, **named: Any) -> None:
+        super().__init__(*args, **named)
+        self.number = number
+        self._peers = peers
+        self._known: set[int] = set()
+
+    # -- life
+
+    def _launch(self, process: Process) -> None:
+        claim(self.disk, self.number)
+        self.member = ClusterNode(
+            self.number,
+            {number: (one.name, 9093) for number, one in enumerate(self._peers.machines)},
+            self.disk,
+            process,
+            BrokerConfig(node_id=self.number, **self.settings),
+            self,
+            self.random.random,
+            self._new_uuid,
+            self,
+            Worker(self.disk, process, self.random),
+            on_ready=lambda: None,
+            on_controller=lambda term: self.count("controllers"),
+            fatal=lambda error: process.call_soon(self._gave_up, error),
+            raft_config=RAFT,
+        )
+        self.member.advertised = (self.name, 9092)
+        self.member.start()
+        self._ready(process, self.member.node, None)
+
+    def _gave_up(self, error: Exception) -> None:
+        if not self.disk.has_failed:
+            self.on_fault(f"{self.name} gave up, though its disk is whole: {error!r}")
+        self.count("nodes that gave up at a fault of the disk")
+        self.die("kill")
+
+    def stop(self, stopped: Callable[[Exception | None], None]) -> None:
+        """Clients are served until others lead."""
+
+        def handed_over() -> None:
+            if self.serving:
+                self._close_connections()
+                self.member.stop(lambda: stopped(None))
+
+        self.process.call_later(0, self.member.hand_all_over, lambda: self.process.call_soon(handed_over))
+
+    def hand_over(self) -> None:
+        """About half of what it leads goes to other nodes, whether these are there or not."""
+        for group in list(self.member.host.groups):
+            if self.random.random() < 0.5:
+                self.member.leaderships.hand_over(group, self.random.randrange(len(self._peers.machines)))
+
+    # -- `broker.replicas.raft.neighbours.Links`
+
+    def set_peers(self, peers: Mapping[int, object]) -> None:
+        self._known = set(peers)
+
+    def send(self, peer: int, messages: Sequence[tuple[int, Message]]) -> None:
+        if peer in self._known:
+            frames = [encode(group, message) for group, message in messages]
+            self._peers.send((self.number, peer), self._other(peer)._received, frames)
+
+    def send_beats(self, peer: int, beats: Sequence[Beat]) -> None:
+        if peer in self._known and (there := self._other(peer)).up:
+            self._peers.send(
+                (self.number, peer), there.member.received_beats, self.number, beats, stream=False
+            )
+
+    def _received(self, frames: list[bytes]) -> None:
+        for frame in frames:
+            self.member.received(*decode(frame[4:]))
+
+    def _other(self, number: int) -> ClusterMachine:
+        machine = self._peers.machines[number]
+        assert isinstance(machine, ClusterMachine)
+        return machine
+
+    # -- `broker.net.forwarding.Relay`
+
+    def ask(self, frame: bytes, done: Callable[[bytes | None], None]) -> None:
+        address = self.member.leader_address()
+        if address is None:
+            self.process.call_soon(done, None)
+            return
+        there = self._other(self.member.view.controller())
+        asker, asked = self.process, there.process
+        is_over = False
+
+        def end(answer: bytes | None) -> None:
+            nonlocal is_over
+            if not is_over and asker.alive:
+                is_over = True
+                done(answer)
+
+        def carry(way: tuple[int, int], arrive: Callable[..., None], *args: Any) -> None:
+            if not self._peers.send(way, arrive, *args):
+                asker.call_later(1000 * LOOK_S, end, None)
+
+        def arrived() -> None:
+            if there.serving:
+                RelayedTo(
+                    there.new_session, frame, lambda answer: carry((there.number, self.number), end, answer)
+                )
+
+        def look() -> None:
+            if not (asked.alive and there.serving) or self.member.leader_address() != address:
+                end(None)
+            elif not is_over:
+                asker.call_later(1000 * LOOK_S, look)
+
+        carry((self.number, there.number), arrived)
+        asker.call_later(1000 * LOOK_S, look)

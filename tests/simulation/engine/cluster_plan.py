@@ -1,0 +1,60 @@
+"""What a seed means for several nodes: the same clients, for longer, and what else can happen to a cluster."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+from typing import Any
+
+from tests.simulation.engine.plan import FAULT_KINDS, Fault, Plan, draw_plan, fault_arguments
+
+CLUSTER_FAULT_KINDS = (
+    *FAULT_KINDS,
+    *("cut_off",) * 6,
+    *("pause",) * 4,
+    *("hand_over",) * 4,
+    *("busy",) * 3,
+    *("blackout",) * 2,
+    *("lossy",) * 2,
+    *("slow_disk",) * 2,
+)
+LASTS_MS = (50, 400, 800, 1_500)
+"""From far less than an election timeout to several."""
+RESTLESS = 0.15
+"""The share of plans in which leaderships are handed over all the time: the moments that matter there are short."""
+
+
+def draw_for(seed: int, nodes: int) -> Plan:
+    """Of a broker alone where `nodes` is 1."""
+    plan = draw_plan(seed)
+    if nodes == 1:
+        return plan
+    rng = random.Random(f"{seed}/cluster")
+    duration_ms = rng.choice((1_000, 2_000, 3_000))
+    faults = [
+        Fault(rng.randrange(duration_ms), kind, _arguments(rng, kind, nodes), rng.randrange(nodes))
+        for kind in rng.choices(CLUSTER_FAULT_KINDS, k=rng.choice((1, 3, 5, 8)))
+    ]
+    if rng.random() < RESTLESS:
+        faults += [Fault(at_ms, "hand_over", {}, rng.randrange(nodes)) for at_ms in range(0, duration_ms, 40)]
+    return replace(
+        plan,
+        nodes=nodes,
+        duration_ms=duration_ms,
+        settings=plan.settings | {"default_replication_factor": rng.choice((3, nodes))},
+        faults=tuple(sorted(faults, key=lambda fault: fault.at_ms)),
+        damage=False,
+    )
+
+
+def _arguments(rng: random.Random, kind: str, nodes: int) -> dict[str, Any]:
+    if kind == "cut_off":
+        return {
+            "others": sorted(rng.sample(range(nodes), rng.choice((2, nodes, nodes)))),
+            "ways": rng.choice(("both", "both", "in", "out")),
+            "for_ms": rng.choice(LASTS_MS),
+            "holds": rng.random() < 0.5,
+        }
+    if kind in ("pause", "busy", "lossy", "slow_disk"):
+        return {"for_ms": rng.choice(LASTS_MS)}
+    return fault_arguments(rng, kind)

@@ -1,0 +1,295 @@
+"""Targets of the cluster: what nodes say to each other, and what each of them keeps of the group's log."""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import random
+import struct
+import zlib
+from functools import cache
+
+from broker.metadata.fatal import Fatal
+from broker.replicas.raft.hard_states import SECTOR_BYTES, HardStateTable
+from broker.replicas.raft.raft_log import SUFFIX, CorruptRaftLog, FileLog
+from raftish.core import membership
+from raftish.core.entries import Entry, HardState, Kind
+from raftish.core.membership import Membership
+from raftish.core.messages import (
+    AppendRequest,
+    AppendResponse,
+    Heartbeat,
+    HeartbeatResponse,
+    Message,
+    Note,
+    PreVoteRequest,
+    PreVoteResponse,
+    SnapshotRequest,
+    TimeoutNow,
+    VoteRequest,
+    VoteResponse,
+)
+from raftish.net import codec
+from raftish.net.codec import BadMessage, Frames
+from raftish.net.datagram import MAX_BEATS, Gate, Sender, heartbeat_key
+from raftish.net.handshake import Acceptor, HandshakeFailed, Initiator
+from tests.simulation.fuzz.mutations import mutated
+from tests.simulation.fuzz.target import Seeded, Target
+from tests.support.sim_disk import SimDisk
+from tests.support.sim_loop import SimScheduler
+
+MEMBERS = Membership(frozenset({1, 2, 3}), frozenset({4}))
+SECRET = b"the cluster's secret"
+
+# -- what nodes say to each other
+
+
+def _entries() -> tuple[Entry, ...]:
+    return (
+        Entry(3, 8, Kind.NOOP, b""),
+        Entry(4, 9, Kind.NORMAL, b"payload" * 9),
+        Entry(4, 10, Kind.MEMBERSHIP, membership.encode(MEMBERS)),
+    )
+
+
+MESSAGES: tuple[Message, ...] = (
+    PreVoteRequest(1, 2, 5, 9, 4),
+    PreVoteResponse(2, 1, 5, True),
+    VoteRequest(1, 2, 5, 9, 4, False),
+    VoteResponse(2, 1, 5, False),
+    AppendRequest(1, 2, 5, 7, 3, 6, _entries()),
+    AppendRequest(1, 2, 5, 7, 3, 6, ()),
+    AppendResponse(2, 1, 5, True, 10, 0, 0),
+    Heartbeat(1, 2, 5, 100, 6),
+    HeartbeatResponse(2, 1, 5, 100),
+    SnapshotRequest(1, 2, 5, 70, 4, MEMBERS),
+    TimeoutNow(1, 2, 5),
+    Note(1, 2, 5, b"a word"),
+)
+
+
+def _streams() -> list[bytes]:
+    each = [codec.encode(group, message) for group, message in enumerate(MESSAGES)]
+    return [*each, b"".join(each)]
+
+
+def _frames(stream: bytes, size: int) -> list[bytes] | None:
+    """None: the stream is refused."""
+    reader = Frames(1 << 16)
+    found: list[bytes] = []
+    try:
+        for at in range(0, len(stream), size):
+            found += reader.feed(stream[at : at + size])
+    except BadMessage:
+        return None
+    return found
+
+
+def _check_stream(stream: bytes) -> None:
+    """Cut anywhere, the same bytes are the same frames; each is refused, or is a message that is written the same."""
+    frames = _frames(stream, len(stream) or 1)
+    assert _frames(stream, 7) == frames
+    for frame in frames or ():
+        _check_message(frame)
+        # The same behind a right checksum, which a change of a message's fields would not have.
+        _check_message(struct.pack(">I", zlib.crc32(frame[4:])) + frame[4:])
+
+
+def _check_message(frame: bytes) -> None:
+    try:
+        group, message = codec.decode(frame)
+    except BadMessage:
+        return
+    assert codec.encode(group, message) == struct.pack(">I", len(frame)) + frame
+
+
+def _datagrams() -> list[bytes]:
+    beats = [(number, Heartbeat(1, 2, 5, 7, 100 + number)) for number in range(3)]
+    answers = [(number, HeartbeatResponse(1, 2, 5, 7)) for number in range(3)]
+    sender = Sender(SECRET, 1, 2, incarnation=9)
+    return [*sender.pack(beats), *sender.pack([*beats, *answers]), *sender.pack([beats[0]] * MAX_BEATS)]
+
+
+def _check_datagram(datagram: bytes) -> None:
+    """Only what a holder of the secret made is let in, once; behind a right signature it is refused or read whole."""
+    try:
+        Gate(SECRET, 2).open(datagram)
+    except BadMessage:
+        pass
+    else:
+        assert datagram in _datagrams(), "a datagram that nobody made"
+    body = datagram[:-16]
+    signed = body + hmac.digest(heartbeat_key(SECRET), body, hashlib.sha256)[:16]
+    gate = Gate(SECRET, 2)
+    try:
+        source, beats = gate.open(signed)
+    except BadMessage:
+        return
+    incarnation, sequence = struct.unpack_from(">QQ", signed, 11)
+    again = Sender(SECRET, source, 2, incarnation)
+    again._sequence = sequence - 1
+    assert again._pack(beats) == signed
+    try:
+        gate.open(signed)
+    except BadMessage:
+        return
+    raise AssertionError("it was let in twice")
+
+
+NONCES = bytes(range(32)), bytes(range(32, 64))
+
+
+def _handshake() -> list[bytes]:
+    initiator, acceptor = Initiator(SECRET, 1, 2, NONCES[0]), Acceptor(SECRET, 2, NONCES[1])
+    hello = initiator.hello()
+    challenge = acceptor.challenge(hello)
+    return [hello + challenge + initiator.prove(challenge)]
+
+
+def _check_handshake(said: bytes) -> None:
+    """Any of the three things said, changed on its way, ends it on the side that hears it."""
+    (true,) = _handshake()
+    hello_end = len(Initiator(SECRET, 1, 2, NONCES[0]).hello())
+    proof_start = len(true) - 32
+    hello, challenge, proof = said[:hello_end], said[hello_end:proof_start], said[proof_start:]
+    acceptor = Acceptor(SECRET, 2, NONCES[1])
+    try:
+        acceptor.challenge(hello)
+        peer = acceptor.accept(proof)
+    except HandshakeFailed:
+        pass
+    else:
+        assert (hello, proof, peer) == (true[:hello_end], true[proof_start:], 1)
+    initiator = Initiator(SECRET, 1, 2, NONCES[0])
+    initiator.hello()
+    try:
+        assert initiator.prove(challenge) == true[proof_start:]
+    except HandshakeFailed:
+        assert challenge != true[hello_end:proof_start]
+    else:
+        assert challenge == true[hello_end:proof_start]
+
+
+# -- what a node keeps
+
+
+def _names(error: Exception, file: str) -> None:
+    """Whoever reads it knows which file is meant."""
+    if file not in str(error):
+        raise AssertionError("refused without the name of the file") from error
+
+
+LOG = "log"
+
+
+def _open_log(disk: SimDisk) -> FileLog:
+    return FileLog(disk, SimScheduler(), LOG, part_bytes=1500, step_bytes=2000)
+
+
+@cache
+def _log_files(seed: int) -> tuple[dict[str, bytes], list[Entry]]:
+    """A log of several files, and what is in it."""
+    chance = random.Random(seed)
+    disk = SimDisk()
+    log = _open_log(disk)
+    entries: list[Entry] = []
+    for index in range(1, 40):
+        kind = Kind.MEMBERSHIP if index % 11 == 0 else Kind.NORMAL
+        payload = (
+            membership.encode(MEMBERS) if kind is Kind.MEMBERSHIP else chance.randbytes(chance.randrange(200))
+        )
+        entries.append(Entry(1 + index // 10, index, kind, payload))
+        log.write(None, [entries[-1]])
+    log.flush()
+    return {name: disk.content(f"{LOG}/{name}") for name in disk.list(LOG) if name.endswith(SUFFIX)}, entries
+
+
+def _damage_log(chance: random.Random) -> None:
+    """Refused, or what is left is what was there from the first entry on, up to a place in the last file."""
+    files, entries = _log_files(chance.randrange(3))
+    names = sorted(files)
+    name = chance.choice([*names, names[-1]])
+    others = [data[:2000].rstrip(b"\0") for data in files.values()]
+    used = files[name].rstrip(b"\0")
+    damaged = mutated(used, chance, others)
+    if len(damaged) == len(used) or chance.random() < 0.5:
+        damaged += files[name][len(used) :]
+    disk = SimDisk()
+    disk.make_dir(LOG)
+    for one, data in files.items():
+        disk.replace(f"{LOG}/{one}", damaged if one == name else data)
+    try:
+        log = _open_log(disk)
+        found = _all_entries(log)
+    except CorruptRaftLog as error:
+        _names(error, LOG)
+        return
+    assert found == entries[: len(found)], "entries that nobody wrote"
+    assert len(found) >= int(names[-1].partition(".")[0]) - 1, "only the last file may have lost something"
+    # What was cut off does not come back, and the log goes on.
+    log.write(None, [Entry(9, len(found) + 1, Kind.NORMAL, b"next")])
+    log.flush()
+    log.close()
+    again = _all_entries(_open_log(disk))
+    assert again == [*found, Entry(9, len(found) + 1, Kind.NORMAL, b"next")]
+
+
+def _all_entries(log: FileLog) -> list[Entry]:
+    found: list[Entry] = []
+    while len(found) < log.last_index:
+        found += log.entries(len(found) + 1, log.last_index, 4096)
+    return found
+
+
+STATES = "raft/hard-states"
+GROUPS = (2, 16, 17)
+STATE_BYTES = 44
+
+
+def _open_states(disk: SimDisk) -> HardStateTable:
+    return HardStateTable(disk, disk.scheduler, STATES)
+
+
+@cache
+def _state_files() -> list[tuple[bytes, dict[int, HardState]]]:
+    """Files after so many writes, and what counts in each."""
+    found = []
+    disk = SimDisk(SimScheduler())
+    disk.make_dir("raft")
+    table = _open_states(disk)
+    promised = {}
+    for number in range(8):
+        group = GROUPS[number % len(GROUPS)]
+        if group not in table:
+            table.add(group, number)
+        promised[group] = HardState(3 * number + 1, number or None)
+        table.write(group, promised[group])
+        found.append((disk.content(STATES), dict(promised)))
+    return found
+
+
+def _damage_state(chance: random.Random) -> None:
+    """A promise that was flushed is known, or the file is refused: never an earlier one, which allows another vote."""
+    content, promised = chance.choice(_state_files())
+    at = chance.randrange(0, len(content), SECTOR_BYTES)
+    sector = content[at : at + SECTOR_BYTES]
+    damaged = mutated(sector[:STATE_BYTES], chance)[:SECTOR_BYTES].ljust(SECTOR_BYTES, b"\0")
+    disk = SimDisk(SimScheduler())
+    disk.make_dir("raft")
+    disk.replace(STATES, content[:at] + damaged + content[at + SECTOR_BYTES :])
+    try:
+        table = _open_states(disk)
+        found = {group: table.state(group) for group in table.groups}
+    except Fatal as error:
+        _names(error, STATES)
+        return
+    assert found == promised or damaged == sector, f"{found} in place of {promised}"
+
+
+TARGETS: tuple[Target, ...] = (
+    Target("raft-messages", _streams, _check_stream),
+    Target("raft-datagrams", _datagrams, _check_datagram),
+    Target("raft-handshake", _handshake, _check_handshake),
+    Seeded("raft-log", _damage_log),
+    Seeded("raft-hard-state", _damage_state),
+)

@@ -1,0 +1,163 @@
+"""`./run counts`: how many instructions of the interpreter the broker spends on an operation.
+
+Whole brokers in virtual time, so a count is the same on every machine and under any load, for one minor version of
+Python. What the broker calls in libraries counts where that is Python; what is done in C or by the kernel does not.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from types import CodeType, FrameType
+from typing import Any
+
+from tests.simulation.actors.actor import fetch_fields, produce_fields
+from tests.simulation.cluster.harness.sim_ranges import SimRanges
+from tests.support.sim_node import SimNode, batch
+from wire.apis import ApiKey
+from wire.errors import ErrorCode
+
+ROOT = Path(__file__).resolve().parents[3]
+TABLE = Path(__file__).with_suffix(".json")
+PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
+TIMES = 100
+VALUE = bytes(1024)
+_BROKER = tuple(f"{ROOT / name}/" for name in ("broker", "raftish", "storage", "txn"))
+_TESTS = f"{ROOT / 'tests'}/"
+
+Operation = Callable[[], None]
+
+
+class Client:
+    """Of a topic `t`, by the requests that the Java client sends: one to each leader, transactions v2."""
+
+    def __init__(self, partitions: int, nodes: int = 1) -> None:
+        if nodes == 1:
+            self.world: SimNode | SimRanges = SimNode()
+            self.coordinator = self.world.client()
+            topic = {"name": "t", "num_partitions": partitions, "replication_factor": 1}
+            self.coordinator.ask(ApiKey.CREATE_TOPICS, 7, topics=(topic,), timeout=30_000)
+            self.leaders = {self.coordinator: list(range(partitions))}
+        else:
+            cluster = self.world = SimRanges(1, nodes=nodes, segment_bytes=1 << 30)
+            cluster.create_topic("t", partitions)
+            cluster.whole()
+            self.coordinator = cluster.client(cluster.controller().node_id)
+            self.leaders = {cluster.client(cluster.leader("t", at)[0]): [at] for at in range(partitions)}
+        self.me = self._init("x")
+
+    def _init(self, name: str) -> Any:
+        return self.coordinator.ask(
+            ApiKey.INIT_PRODUCER_ID, 4, transactional_id=name, transaction_timeout=900_000
+        )
+
+    def _begin(self, name: str, me: Any) -> None:
+        data = batch(
+            VALUE, producer_id=me.producer_id, epoch=me.producer_epoch, sequence=0, transactional=True
+        )
+        self.produce(data, name)
+
+    def _commit(self, name: str, me: Any) -> Any:
+        whose = {"transactional_id": name, "producer_id": me.producer_id, "producer_epoch": me.producer_epoch}
+        answer = self.coordinator.ask(ApiKey.END_TXN, 5, **whose, committed=True)
+        assert answer.error_code is ErrorCode.none
+        return answer
+
+    def leave_open(self) -> Operation:
+        """Another producer's transaction in all partitions; what commits it."""
+        other = self._init("other")
+        self._begin("other", other)
+        return partial(self._commit, "other", other)
+
+    def produce(self, data: bytes = batch(VALUE), name: str | None = None) -> None:
+        for leader, partitions in self.leaders.items():
+            fields = produce_fields("t", dict.fromkeys(partitions, data), transactional_id=name)
+            parts = leader.ask(ApiKey.PRODUCE, 12, **fields).responses[0].partition_responses
+            assert {part.error_code for part in parts} == {ErrorCode.none}
+
+    def transact(self) -> None:
+        self._begin("x", self.me)
+        self.me = self._commit("x", self.me)
+
+    def fetching(self, batches: int) -> Operation:
+        for _ in range(batches):
+            self.transact()
+        return partial(self._fetch, batches)
+
+    def _fetch(self, batches: int) -> None:
+        fields = fetch_fields("t", {0: 0}, committed=True, max_wait_ms=0, max_bytes=1 << 20)
+        answer = self.coordinator.ask(ApiKey.FETCH, 11, **fields)
+        assert len(answer.responses[0].partitions[0].records) > batches * len(VALUE)
+
+
+OPERATIONS: dict[str, Callable[[], Operation]] = {
+    "produce, 1 partition": lambda: Client(1).produce,
+    "transaction, 1 partition": lambda: Client(1).transact,
+    "transaction, 4 partitions": lambda: Client(4).transact,
+    "transaction, 50 partitions": lambda: Client(50).transact,
+    "fetch, 1 batch": lambda: Client(1).fetching(1),
+    "fetch, 100 batches": lambda: Client(1).fetching(100),
+    "three nodes: produce, 1 partition": lambda: Client(1, nodes=3).produce,
+    "three nodes: transaction, 3 leaders": lambda: Client(3, nodes=3).transact,
+}
+
+
+def count(operation: Operation) -> Counter[CodeType]:
+    """By function, of `TIMES` operations and what else the broker does meanwhile, after some that fill caches."""
+    for _ in range(10):
+        operation()
+    found: Counter[CodeType] = Counter()
+
+    def step(frame: FrameType, event: str, _: object) -> Any:
+        found[frame.f_code] += event == "opcode"
+        return step
+
+    def called(frame: FrameType, *_: object) -> Any:
+        file = frame.f_code.co_filename
+        by_the_broker = frame.f_back is not None and frame.f_back.f_trace is step
+        if file.startswith(_BROKER) or (by_the_broker and not file.startswith(_TESTS)):
+            frame.f_trace_opcodes, frame.f_trace_lines = True, False
+            return step
+        return None
+
+    before = sys.gettrace()
+    sys.settrace(called)
+    try:
+        for _ in range(TIMES):
+            operation()
+    finally:
+        sys.settrace(before)
+    return found
+
+
+def recorded() -> dict[str, dict[str, int]]:
+    """By version of Python, and operation."""
+    return json.loads(TABLE.read_text(encoding="utf-8"))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="./run counts", description=__doc__)
+    parser.add_argument("words", nargs="?", default="", help="only the operations with this in their names")
+    parser.add_argument("--top", type=int, default=0, metavar="N", help="the N functions that spend most")
+    parser.add_argument("--record", action="store_true", help=f"write them to {TABLE.name}, for the suite")
+    options = parser.parse_args()
+    table = recorded()
+    known = table.setdefault(PYTHON, {})
+    for name in (name for name in OPERATIONS if options.words in name):
+        found = count(OPERATIONS[name]())
+        each = found.total() // TIMES
+        print(f"{name:<40}{each:>8,}" + (f"{each / known[name] - 1:>+8.1%}" if name in known else ""))
+        for code, spent in found.most_common(options.top):
+            print(f"    {spent // TIMES:>7,}  {Path(code.co_filename).stem}: {code.co_qualname}")
+        known[name] = each
+    if options.record:
+        TABLE.write_text(json.dumps(table, indent=1) + "\n", encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,31 @@
+"""No operation costs more instructions than is on record, nor so many less that the record guards nothing."""
+
+from __future__ import annotations
+
+import pytest
+
+from broker.api.data import produce
+from tests.support.left_out import leave_out
+from tests.system.bench.counts import OPERATIONS, PYTHON, TIMES, count, recorded
+
+JUMP = 0.05
+
+
+def hold_to_the_record(name: str) -> None:
+    if PYTHON not in recorded():
+        leave_out("left out: no counts of instructions", f"none of Python {PYTHON}: ./run counts --record")
+    advice = f"./run counts '{name}' --top 20 says where they go; --record if it is meant"
+    each = count(OPERATIONS[name]()).total() / TIMES
+    assert each == pytest.approx(recorded()[PYTHON][name], rel=JUMP), advice
+
+
+@pytest.mark.parametrize("name", OPERATIONS)
+def test_an_operation_costs_what_is_on_record(name: str) -> None:
+    hold_to_the_record(name)
+
+
+def test_a_batch_that_is_checked_twice_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    twice = eval("lambda *a, **k: [once(*a, **k), once(*a, **k)][0]", {"once": produce.validate_produced})
+    monkeypatch.setattr(produce, "validate_produced", twice)  # by eval: what is a test's code is not counted
+    with pytest.raises(AssertionError, match="says where they go"):
+        hold_to_the_record("transaction, 50 partitions")

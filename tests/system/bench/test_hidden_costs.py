@@ -1,0 +1,66 @@
+"""What a count of one operation does not show: work that grows with the past, garbage, flushes that nobody needs."""
+
+from __future__ import annotations
+
+import gc
+
+import pytest
+
+from tests.system.bench.counts import OPERATIONS, Client, count
+from txn import keys
+from txn.coordinator.resolution import PASS_DELAY_MS, PASS_TRANSACTIONS
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_what_has_finished_behind_an_open_transaction_costs_nothing_until_that_ends(nodes: int) -> None:
+    client = Client(1, nodes)
+    world = client.world
+    store = world.node.store if nodes == 1 else world.controller().node.controller.store
+    commit = client.leave_open()
+
+    def cost_of_waiting() -> int:
+        return count(lambda: world.scheduler.advance(20)).total()
+
+    client.transact()
+    with_one = cost_of_waiting()
+    for _ in range(1_000):
+        client.transact()
+    world.scheduler.advance(2 * PASS_DELAY_MS)
+    assert store.count(keys.TXNS) == 1_002
+    assert cost_of_waiting() < 1.3 * with_one
+    commit()
+    world.scheduler.advance(4 * PASS_DELAY_MS)
+    assert store.count(keys.TXNS) == store.count(keys.TXN_OPS) == 0
+
+
+def test_passes_of_settlement_stay_short_under_load() -> None:
+    client = Client(4)
+    for _ in range(300):
+        client.transact()
+        assert client.world.node.store.count(keys.TXNS) < 2 * PASS_TRANSACTIONS
+
+
+def test_commits_that_follow_each_other_are_the_only_flushes_of_the_metadata() -> None:
+    client = Client(1)
+    store = client.world.node.store
+    before = store.stats().flushes
+    for _ in range(100):
+        client.transact()
+        client.world.scheduler.advance(30)
+    assert store.stats().flushes - before == 100
+    client.world.scheduler.advance(1_000)
+    assert store.durable_lsn == store.lsn
+
+
+@pytest.mark.parametrize("name", OPERATIONS)
+def test_a_request_leaves_nothing_to_the_garbage_collector(name: str) -> None:
+    operation = OPERATIONS[name]()
+    operation()
+    gc.collect()
+    gc.disable()
+    try:
+        for _ in range(100):
+            operation()
+        assert gc.collect() < 100
+    finally:
+        gc.enable()

@@ -1,0 +1,20 @@
+"""The clients that every scenario runs through."""
+
+from tests.system.clients.adapters.adapter_aiokafka import AioKafka
+from tests.system.clients.adapters.adapter_base import Client
+from tests.system.clients.adapters.adapter_confluent import Confluent
+from tests.system.clients.adapters.adapter_go import FranzGo, KafkaGo, Sarama
+from tests.system.clients.adapters.adapter_java import Java
+from tests.system.clients.adapters.adapter_kafka_python import KafkaPython
+from tests.system.clients.adapters.adapter_kafkajs import KafkaJs
+
+CLIENTS: tuple[type[Client], ...] = (
+    KafkaPython,
+    AioKafka,
+    Confluent,
+    Java,
+    FranzGo,
+    Sarama,
+    KafkaGo,
+    KafkaJs,
+)

@@ -1,0 +1,239 @@
+"""Three real processes that compact, each with a worker of its own: stock clients, kills, a node that was away."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+
+import msgpack
+from click.testing import CliRunner
+from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient, NewTopic
+
+from broker.cli.main import main
+from storage.segment.format import HEADER_BLOCK_BYTES, CorruptLog, decode_header_block
+from tests.system.cluster.harness.brokers import Brokers
+from tests.system.cluster.test_retention import PATIENCE_S, wait_until
+from tests.system.cluster.test_split_merge import asked
+from tests.system.crash.isolated import isolated
+
+KEYS = 40
+PARTITIONS = 2
+TABLE = {
+    "cleanup.policy": "compact",
+    "min.cleanable.dirty.ratio": "0.01",
+    "segment.bytes": "65536",
+    "delete.retention.ms": "600000",
+}
+
+
+class CompactingBrokers(Brokers):
+    config = "compaction_interval_ms = 200\nretention_check_interval_ms = 300\n"
+
+
+def write(brokers, table, rounds, *, transactional):
+    """Rounds over all keys; some are deleted. Transactions that are aborted stand between those that are not."""
+    config = {
+        "bootstrap.servers": brokers.bootstrap,
+        "enable.idempotence": True,
+        "compression.type": "zstd",
+        "batch.size": 10_000,
+    }
+    if transactional:
+        config["transactional.id"] = "writer"
+    producer = Producer(config)
+    if transactional:
+        producer.init_transactions(PATIENCE_S)
+    for number in range(rounds):
+        aborted = transactional and number % 3 == 1
+        if transactional:
+            producer.begin_transaction()
+        for key in range(KEYS):
+            value = None if (number + key) % 9 == 0 else b"%d.%d." % (key, len(table)) + os.urandom(400)
+            name = b"key-%d" % key
+            if aborted:
+                producer.produce("table", b"aborted", name, partition=key % PARTITIONS)
+            else:
+                table[name] = value
+                producer.produce("table", value, name, partition=key % PARTITIONS)
+            producer.poll(0)
+        if transactional:
+            (producer.abort_transaction if aborted else producer.commit_transaction)(PATIENCE_S)
+    assert producer.flush(PATIENCE_S) == 0
+
+
+def read(brokers):
+    """(how many records, the table that they make)"""
+    consumer = Consumer(
+        {
+            "bootstrap.servers": brokers.bootstrap,
+            "group.id": "reader",
+            "enable.partition.eof": True,
+            "isolation.level": "read_committed",
+            "check.crcs": True,
+        }
+    )
+    consumer.assign([TopicPartition("table", number, 0) for number in range(PARTITIONS)])
+    count, table, ended = 0, {}, set()
+    try:
+        while len(ended) < PARTITIONS:
+            message = consumer.poll(PATIENCE_S)
+            assert message is not None, "the end was never reached"
+            error = message.error()
+            if error is not None:
+                assert error.code() == KafkaError._PARTITION_EOF, error
+                ended.add(message.partition())
+                continue
+            count += 1
+            table[message.key()] = message.value()
+        return count, {key: value for key, value in table.items() if value is not None}
+    finally:
+        consumer.close()
+
+
+def expected(table):
+    return {key: value for key, value in table.items() if value is not None}
+
+
+def generations(brokers, node):
+    return sum(path.name.count(".") == 2 for path in brokers.range_files(node))
+
+
+def through_compaction(folder):
+    with CompactingBrokers(folder) as brokers:
+        admin = AdminClient({"bootstrap.servers": brokers.bootstrap})
+        admin.create_topics([NewTopic("table", PARTITIONS, 3, config=TABLE)])["table"].result(PATIENCE_S)
+        table = {}
+        write(brokers, table, 12, transactional=True)
+        write(brokers, table, 30, transactional=False)
+        wait_until(
+            lambda: all(generations(brokers, node) > 1 for node in brokers.nodes), "nothing is compacted"
+        )
+        wait_until(lambda: read(brokers)[0] < 16 * KEYS, "too much is left")
+        assert read(brokers)[1] == expected(table)
+
+        away = (brokers.leader() + 1) % 3
+        brokers.kill(away)
+        write(brokers, table, 20, transactional=False)
+        others = [node for node in brokers.nodes if node != away]
+        wait_until(lambda: read(brokers)[0] < 20 * KEYS, "too much is left")
+        assert read(brokers)[1] == expected(table)
+        brokers.launch(away)
+        brokers.leader()
+        wait_until(
+            lambda: "replaced by the leader's segments" in brokers.log(away), "it was to fetch segments"
+        )
+        # It leads with what it has.
+        for node in others[:1]:
+            brokers.kill(node)
+        write(brokers, table, 2, transactional=True)
+        assert read(brokers)[1] == expected(table)
+        brokers.launch(others[0])
+        brokers.leader()
+    are_well(brokers, folder)
+
+
+def are_well(brokers, folder):
+    """What the nodes have left, read as files."""
+    for node in brokers.nodes:
+        root = str(folder / str(node))
+        checked = CliRunner().invoke(main, ["check", root])
+        assert checked.exit_code == 0, checked.output
+        assert "ok" in checked.output
+        for one in (folder / str(node) / "ranges").iterdir():
+            dumped = CliRunner().invoke(main, ["dump", str(one), "--json"])
+            assert dumped.exit_code == 0, dumped.output[-2000:]
+            kinds = {json.loads(line)["kind"] for line in dumped.output.splitlines()}
+            assert {"segment", "batch", "entry"} <= kinds
+
+
+def test_a_table_on_three_nodes(tmp_path):
+    isolated(through_compaction, tmp_path)
+
+
+def rewritten_before(brokers, node, *, or_looked_at=False):
+    """The ranges in which compaction has made files of what came before them; or has seen that there is none to make,
+    as they came from another node."""
+    found = set()
+    for path in brokers.range_files(node, "compacted"):
+        try:
+            # After the CRC; changed as one, by its name.
+            names = msgpack.unpackb(path.read_bytes()[4:])
+        except FileNotFoundError:
+            continue  # its range has gone meanwhile
+        group = int(path.parent.name)
+        for number, generation, cleaned_ms, _, _, listed in names:
+            is_done = cleaned_ms is not None if or_looked_at else generation > listed
+            if number >> 32 != group and is_done:
+                found.add(group)
+    return found
+
+
+def joined(brokers, node):
+    """How many files were made of several segments."""
+    count = 0
+    for path in brokers.range_files(node):
+        # The nodes are at work: a file may be gone, or its header block not whole yet. `are_well` looks for damage.
+        with contextlib.suppress(FileNotFoundError, CorruptLog), path.open("rb") as file:
+            count += len(decode_header_block(file.read(HEADER_BLOCK_BYTES), path.name).ids) > 1
+    return count
+
+
+def through_reshapes(folder):
+    """A split and a merge before compaction and after it, with a node away over one of them."""
+    with CompactingBrokers(folder) as brokers:
+        admin = AdminClient({"bootstrap.servers": brokers.bootstrap})
+        config = {**TABLE, "segment.ms": "1500", "delete.retention.ms": "3000"}
+        admin.create_topics([NewTopic("table", PARTITIONS, 3, config=config)])["table"].result(PATIENCE_S)
+        table = {}
+        write(brokers, table, 9, transactional=True)
+        # Before anything of it is compacted, perhaps.
+        assert len(asked(brokers, lambda client: client.merge("table", 0, 1)).ranges) == 1
+        write(brokers, table, 30, transactional=False)
+        wait_until(
+            lambda: all(rewritten_before(brokers, node) for node in brokers.nodes), "nothing is compacted"
+        )
+        wait_until(lambda: read(brokers)[0] < 8 * KEYS, "too much is left")
+        assert read(brokers)[1] == expected(table)
+        (merged,) = rewritten_before(brokers, 0)
+
+        assert len(asked(brokers, lambda client: client.split("table", (1,))).ranges) == 2
+        away = (brokers.leader() + 1) % 3
+        brokers.kill(away)
+        write(brokers, table, 9, transactional=True)
+        write(brokers, table, 12, transactional=False)
+        others = [node for node in brokers.nodes if node != away]
+        wait_until(
+            lambda: all(len(rewritten_before(brokers, node) - {merged}) == 2 for node in others),
+            "what came before is not compacted in both ranges",
+        )
+        assert read(brokers)[1] == expected(table)
+        brokers.launch(away)
+        brokers.leader()
+        wait_until(
+            lambda: len(rewritten_before(brokers, away, or_looked_at=True) - {merged}) == 2,
+            "it does not compact what came before",
+        )
+        brokers.kill(others[0])
+        write(brokers, table, 2, transactional=True)
+        assert read(brokers)[1] == expected(table)
+        brokers.launch(others[0])
+        brokers.leader()
+        assert len(asked(brokers, lambda client: client.merge("table", 0, 1)).ranges) == 1
+        assert read(brokers)[1] == expected(table)
+        wait_until(lambda: read(brokers)[0] < 8 * KEYS, "too much is left")
+        wait_until(
+            lambda: all(joined(brokers, node) for node in brokers.nodes), "no small segments become one"
+        )
+        for node in brokers.nodes:
+            brokers.kill(node)
+        for node in brokers.nodes:
+            brokers.launch(node)
+        brokers.leader()
+        assert read(brokers)[1] == expected(table)
+    are_well(brokers, folder)
+
+
+def test_a_table_whose_ranges_are_split_and_merged(tmp_path):
+    isolated(through_reshapes, tmp_path)

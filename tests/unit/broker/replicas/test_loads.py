@@ -1,0 +1,195 @@
+"""What leaders say of the load of their ranges, and when the policy acts on it: by parts, without a cluster."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from types import SimpleNamespace
+
+import pytest
+
+from broker.controller.balancing import held_back
+from broker.metadata.layout_policy import Policy, RangeLoad, decide
+from broker.metadata.records import RangeRecord
+from broker.replicas import loads
+from broker.replicas.loads import Load, Loads, Measuring
+
+MB = 1_000_000
+INTERVAL_MS = 1000
+
+
+@dataclass
+class Replica:
+    """As far as measuring goes."""
+
+    appended_lsn: int = 0
+    flush_ms: float = 2.0
+    written: dict[int, int] = field(default_factory=dict)
+
+    @property
+    def active(self):
+        return SimpleNamespace(
+            state="WRITABLE",
+            end=self.appended_lsn,
+            indexes={n: SimpleNamespace(size_bytes=size) for n, size in self.written.items()},
+        )
+
+    @property
+    def segments(self):
+        return [self.active]
+
+    def append(self, size, partition=0):
+        self.appended_lsn += size
+        self.written[partition] = self.written.get(partition, 0) + size
+
+
+class Pair:
+    """A node 1 that measures, and a controller that hears what is not lost."""
+
+    def __init__(self):
+        self.now_ms = 0
+        self.node = Measuring(7, INTERVAL_MS)
+        self.controller = Loads(lambda: 1_000_000 + self.now_ms, lambda: self.now_ms)
+        self.led: dict[int, Replica] = {}
+        self.lost = False
+
+    def turn(self):
+        """The note's entries."""
+        self.now_ms += INTERVAL_MS
+        self.node.measure(self.led, self.now_ms)
+        note = self.node.note(0)
+        if not self.lost and not self.controller.heard(1, note[1:]):
+            self.node.tell_all()
+            assert self.controller.heard(1, self.node.note(0)[1:])
+        return note[5]
+
+    def rate(self, group):
+        found = self.controller.of(group, 1)
+        return found[0].bytes_per_s if found is not None else None
+
+
+def test_hundreds_of_idle_ranges_are_told_once():
+    pair = Pair()
+    pair.led = {group: Replica() for group in range(400)}
+    assert len(pair.turn()) == 400
+    assert [pair.turn() for _ in range(5)] == [[]] * 5
+    assert all(pair.rate(group) == 0 for group in pair.led)
+
+
+def test_a_rate_is_told_when_it_changes_and_ends_at_nothing():
+    pair = Pair()
+    pair.led = {1: Replica(), 2: Replica()}
+    pair.turn()
+    for _ in range(20):
+        pair.led[1].append(MB)
+        pair.turn()
+    assert pair.rate(1) == pytest.approx(MB, rel=0.12)
+    assert pair.rate(2) == 0
+    told = 0
+    for _ in range(40):
+        told += len(pair.turn())
+    assert pair.rate(1) == 0
+    assert told < 25
+    assert pair.turn() == []
+
+
+def test_a_busy_range_says_where_its_bytes_go():
+    pair = Pair()
+    pair.led = {1: Replica()}
+    pair.turn()
+    for _ in range(10):
+        pair.led[1].append(30 * MB, partition=3)
+        pair.led[1].append(10 * MB, partition=4)
+        pair.turn()
+    load, _ = pair.controller.of(1, 1)
+    assert dict(load.sizes) == {3: 300 * MB, 4: 100 * MB}
+    assert pair.controller.busy == {1}
+    assert load.log_bytes == 400 * MB
+    for _ in range(10):
+        pair.turn()
+    assert pair.controller.busy == set()
+
+
+def test_what_was_missed_is_told_again():
+    pair = Pair()
+    pair.led = {1: Replica(), 2: Replica()}
+    pair.turn()
+    pair.lost = True
+    pair.led[1].append(50 * MB)
+    del pair.led[2]
+    pair.turn()
+    assert pair.rate(1) == 0
+    pair.lost = False
+    pair.turn()
+    assert pair.rate(1) > MB
+    assert pair.rate(2) is None, "it leads that no more, and said so in the note that was lost"
+
+
+def test_silence_is_no_load_at_all():
+    pair = Pair()
+    pair.led = {1: Replica()}
+    pair.turn()
+    assert pair.rate(1) == 0
+    pair.now_ms += loads.SILENT_INTERVALS * INTERVAL_MS
+    assert pair.rate(1) == 0
+    pair.now_ms += 1
+    assert pair.rate(1) is None
+    assert pair.controller.of(1, 2) is None, "another node has said nothing"
+
+
+def test_another_controller_and_another_life_begin_anew():
+    pair = Pair()
+    pair.led = {1: Replica()}
+    pair.turn()
+    assert pair.controller.of(1, 1)[1] == 1_000_000 + INTERVAL_MS
+    pair.turn()
+    assert pair.controller.of(1, 1)[1] == 1_000_000 + INTERVAL_MS, "since it was told first"
+    pair.controller = Loads(lambda: 2_000_000, lambda: pair.now_ms)
+    pair.turn()
+    assert pair.controller.of(1, 1)[1] == 2_000_000
+    pair.node = Measuring(8, INTERVAL_MS)
+    pair.led = {2: Replica()}
+    pair.turn()
+    assert pair.rate(1) is None
+    assert pair.rate(2) == 0
+
+
+def test_a_note_of_a_life_that_is_not_known_counts_only_if_it_has_all():
+    controller = Loads(lambda: 0, lambda: 0)
+    assert not controller.heard(1, [7, 5, INTERVAL_MS, False, [Load(1).words(1)], []])
+    assert controller.of(1, 1) is None
+    assert controller.heard(1, [7, 6, INTERVAL_MS, True, [Load(1).words(1)], []])
+    assert controller.heard(1, [7, 6, INTERVAL_MS, False, [Load(9).words(1)], []]), "it was heard already"
+    assert controller.of(1, 1)[0] == Load(1)
+    assert not controller.heard(1, [7, 8, INTERVAL_MS, False, [], []])
+
+
+AT_REST = RangeRecord("t", b"", 0, 2, (0, 1, 2), 0)
+
+
+@pytest.mark.parametrize(
+    ("record", "away", "said"),
+    [
+        (AT_REST, (), ""),
+        (AT_REST, (4, 2), "node 2 is away"),
+        (replace(AT_REST, target=(0, 1)), (), "replicas of t 0-2 move"),
+        (replace(AT_REST, wanted=2), (), "replicas of t 0-2 move"),
+        (replace(AT_REST, wanted=4), (), "t 0-2 has 3 of 4 replicas"),
+        (replace(AT_REST, becomes=((9, 0, 2),)), (), "t 0-2 is being changed"),
+        (replace(AT_REST, becomes=((9, 0, 2),), retired=True), (), "t 0-2 is being changed"),
+    ],
+)
+def test_nothing_is_changed_beside_anything_else(record, away, said):
+    assert held_back([AT_REST, record], away) == said
+
+
+def test_a_topic_keeps_a_range_for_each_node_and_merges_move_no_data():
+    def cold(first, last, nodes=(0, 1, 2)):
+        return RangeLoad(first, last, 0.0, 1.0, 0, {}, frozenset(nodes))
+
+    def merges(*ranges, least):
+        decisions = decide(ranges, Policy(min_ranges=least), 10**9)
+        return [(one.first, one.last) for one in decisions if one.action == "merge"]
+
+    assert merges(cold(0, 0), cold(1, 1), cold(2, 2), least=3) == []
+    assert merges(cold(0, 0), cold(1, 1), cold(2, 2), least=2) == [(0, 1)]
+    assert merges(cold(0, 0), cold(1, 1, (0, 1, 3)), cold(2, 2, (0, 1, 3)), least=2) == [(1, 2)]

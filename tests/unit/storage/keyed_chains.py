@@ -1,0 +1,174 @@
+"""Replicas whose records have keys, and their compaction as a worker does it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from storage.cleanup.compaction_job import Job, JobSegment, Outcome
+from storage.cleanup.compaction_rewrite import rewrite
+from storage.log.replicated.log_start import ReplicaFront
+from storage.log.replicated.replica import RangeReplica
+from storage.log.replicated.replica_compaction import Generations, ReplicaCompaction
+from storage.segment.cache import SegmentCache
+from storage.segment.numbering import NORMAL, Entry
+from storage.segment.payloads import Roll, encode_batch, encode_roll
+from storage.segment.settled import SettledPartition
+from tests.support.sim_disk import SimDisk
+from tests.support.sim_loop import SimScheduler
+from tests.unit.storage.replica_chains import Chain
+from wire.records.batch import assign
+from wire.records.encoding import Record, build_batch, iterate_records
+
+KEYS = 3
+PER_SEGMENT = 7
+"""Entries: six keyed records in two partitions, and the roll."""
+
+
+class KeyedChain(Chain):
+    """Segments of records of a few keys; the value says at which entry it was written."""
+
+    def __init__(self, segments: int = 3, *, terms: bool = False) -> None:
+        self.terms = terms
+        super().__init__(0, tail=0)
+        for number in range(segments):
+            self.fill(PER_SEGMENT - 1)
+            self.roll(number + 2)
+        self.settle()
+        self.fill(2)
+        self.settle()
+        self.compaction = self.compaction_of()
+
+    def compaction_of(self) -> ReplicaCompaction:
+        self.front = ReplicaFront(self.disk, self.scheduler, self.replica)
+        return ReplicaCompaction(self.disk, self.scheduler, self.replica, self.front, SegmentCache())
+
+    def term(self) -> int:
+        return 1 + (self.replica.last_index // 4 if self.terms else 0)
+
+    def entry(self, *, producer: int, sequence: int) -> Entry:
+        index = self.replica.last_index + 1
+        partition = index % 2
+        return self.keyed(partition, b"k%d" % (index // 2 % KEYS), b"v%d" % index, producer, sequence)
+
+    def keyed(
+        self, partition: int, key: bytes, value: bytes | None, producer: int, sequence: int, bits: int = 0
+    ) -> Entry:
+        data = build_batch(
+            [Record(key, value)],
+            producer_id=producer,
+            producer_epoch=0 if producer >= 0 else -1,
+            base_sequence=sequence if producer >= 0 else -1,
+            attributes=bits,
+        )
+        term, index = self.term(), self.replica.last_index + 1
+        made = assign(data, self.ends[partition], term)
+        self.ends[partition] += 1
+        return Entry(term, index, NORMAL, encode_batch(partition, 9 if bits else 0, *made))
+
+    def roll(self, child_id: int) -> None:
+        index = self.replica.last_index + 1
+        self.replica.write(
+            None, [Entry(self.term(), index, NORMAL, encode_roll(Roll(child_id, 100 + index)))]
+        )
+
+
+def job_of(
+    replica: RangeReplica,
+    dirty: Any = None,
+    *,
+    join: Sequence[int] = (),
+    over: Any = (),
+    aborted: Any = (),
+    recorded: Any = None,
+    max_keys: int = 1000,
+) -> Job:
+    """`dirty`, `over`: segment ids. `join`: the ids of those that are to become one."""
+    becomes = Generations(replica)
+    return Job(
+        topic="t",
+        directory=replica.directory,
+        segments=[
+            JobSegment(
+                segment_id=one.segment_id,
+                generation=one.generation,
+                becomes=becomes.next(one.segment_id),
+                is_ancestor=replica.is_ancestor(one),
+                learn=not join and (dirty is None or one.segment_id in dirty),
+                without_tombstones=one.segment_id in over,
+                outcomes={
+                    number: SettledPartition(index.start_offset, index.end_offset, list(aborted))
+                    for number, index in one.indexes.items()
+                },
+                recorded=recorded or {},
+            )
+            for one in replica.segments
+            if one.state == "SEALED" and (not join or one.segment_id in join)
+        ],
+        max_keys=max_keys,
+        join=bool(join),
+    )
+
+
+def compact(chain: Any, **more: Any) -> Outcome:
+    """`chain` has a disk, a scheduler, a replica and its compaction."""
+    chain.compaction.begin()
+    job = job_of(chain.replica, **more)
+    outcome = rewrite(chain.disk, job)
+    told: list[Any] = []
+    joined = [(one.segment_id, one.generation) for one in job.segments[:-1]] if job.join else []
+    chain.compaction.adopt(outcome.segments, told.append, joined=joined)
+    chain.scheduler.run_until(lambda: bool(told), max_ms=1000)
+    assert told == [None]
+    return outcome
+
+
+def records(replica: Any) -> dict[int, list[tuple[int, bytes | None, bytes | None]]]:
+    """(offset, key, value) of each partition, as readers see them."""
+    found: dict[int, list[tuple[int, bytes | None, bytes | None]]] = {}
+    for partition in range(replica.first, replica.last + 1):
+        log = replica.partition(partition)
+        at, mine = log.log_start_offset, found.setdefault(partition, [])
+        while at < log.high_watermark:
+            read = replica.read(
+                partition, at, limit_offset=log.high_watermark, max_bytes=400, at_least_one=True
+            )
+            assert read.batches, f"nothing gets past offset {at}"
+            for batch in read.batches:
+                mine += [(one.offset, one.key, one.value) for one in iterate_records(batch.data)]
+            at = read.batches[-1].last_offset + 1
+    return found
+
+
+def last_values(replica: Any) -> dict[tuple[int, bytes | None], tuple[int, bytes | None]]:
+    return {
+        (partition, key): (offset, value)
+        for partition, found in records(replica).items()
+        for offset, key, value in found
+    }
+
+
+class KeyedRange:
+    """A replica of a range that succeeds others, in a folder of its own."""
+
+    def __init__(self, disk: SimDisk, scheduler: SimScheduler, replica: RangeReplica) -> None:
+        self.disk = disk
+        self.scheduler = scheduler
+        self.replica = replica
+        self.front = ReplicaFront(disk, scheduler, replica)
+        self.compaction = ReplicaCompaction(disk, scheduler, replica, self.front, SegmentCache())
+
+    def put(self, partition: int, key: bytes, value: bytes | None, term: int = 3) -> None:
+        log = self.replica.partition(partition)
+        made = assign(build_batch([Record(key, value)]), log.end_offset, term)
+        entry = Entry(term, self.replica.last_index + 1, NORMAL, encode_batch(partition, 0, *made))
+        self.replica.write(None, [entry])
+
+    def roll(self, *, retires: bool = False, term: int = 3) -> None:
+        roll = Roll(self.replica.active.segment_id + 1, 900, retires)
+        self.replica.write(None, [Entry(term, self.replica.last_index + 1, NORMAL, encode_roll(roll))])
+        self.settle()
+
+    def settle(self) -> None:
+        self.replica.commit_to(self.replica.last_index)
+        self.scheduler.advance(500)

@@ -1,0 +1,1 @@
+"""Development tools. The product does not import them."""

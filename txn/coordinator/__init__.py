@@ -1,0 +1,1 @@
+"""The transaction coordinator: producer ids, open transactions, commit, abort and recovery."""

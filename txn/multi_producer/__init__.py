@@ -1,0 +1,1 @@
+"""Multi-producer transactions: the transactions of many producers commit as one."""

@@ -1,0 +1,1 @@
+"""Messages of sealog's own APIs, which Kafka does not have."""
