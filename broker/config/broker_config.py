@@ -87,6 +87,10 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     min_cleanable_dirty_ratio: Annotated[float, Meta(ge=0, le=1)] = 0.5
     min_compaction_lag_ms: NotNegative = 0
     max_compaction_lag_ms: Positive = (1 << 63) - 1
+    compression_type: Literal["producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"] = "producer"
+    """The default of the topic setting `compression.type`."""
+    min_insync_replicas: Positive = 1
+    """The default of the topic setting `min.insync.replicas`."""
     flush_linger_ms: NotNegative = 20
     """How long written bytes that nobody waits for may stay unflushed."""
     kernel_flush: bool = True

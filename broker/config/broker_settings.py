@@ -14,8 +14,9 @@ from typing import Any
 
 import msgspec
 
+from broker.config import value_types
 from broker.config.broker_config import BrokerConfig
-from broker.config.topic_config import ConfigType, text_of
+from broker.config.value_types import ConfigType, ValueType, format_value
 from wire.errors import ErrorCode, KafkaError
 
 
@@ -73,6 +74,7 @@ _NAMES = {
 _DYNAMIC = {
     "auto_create_topics": "Whether a topic that is asked for by name is made if it does not exist.",
     "cleanup_policy": "What happens to old data of topics that set nothing else: delete, compact, or both.",
+    "compression_type": "The codec in which batches are stored; topics may set their own.",
     "delete_retention_ms": "How long the marks of deleted keys outlive a compaction, in ms; topics may set their own.",
     "group_initial_rebalance_delay_ms": "How long an empty group waits for more than its first member, in ms.",
     "group_max_session_timeout_ms": "The longest session timeout that a member of a group may ask for, in ms.",
@@ -82,6 +84,7 @@ _DYNAMIC = {
     "min_cleanable_dirty_ratio": "Which part of a log must be uncompacted for a compaction to begin; topics may set "
     "their own.",
     "min_compaction_lag_ms": "How long a record is left alone by compaction, in ms; topics may set their own.",
+    "min_insync_replicas": "How many replicas must have an acks=all write; topics may set their own.",
     "num_partitions": "Partitions of topics that are created without a number.",
     "offsets_retention_check_interval_ms": "How often offsets of groups that are gone are looked for, in ms.",
     "offsets_retention_minutes": "How long a group's offsets are kept after its last member left, in minutes.",
@@ -185,7 +188,7 @@ class BrokerSettings:
                 raise KafkaError(ErrorCode.invalid_request, f"{name} cannot be changed while the broker runs")
             if value is None:
                 raise KafkaError(ErrorCode.invalid_config, f"{name} needs a value")
-            checked[name] = value.strip()
+            checked[name] = format_value(_parsed(name, value))
         self._combined({**self._stored, level: checked})
         return checked
 
@@ -227,8 +230,8 @@ class BrokerSettings:
         default, static = getattr(BrokerConfig(), field), getattr(self._static, field)
         chain = [(_SOURCES[level], values[name]) for level, values in self._set.items() if name in values]
         if static != default:
-            chain.append((Source.STATIC, text_of(static)))
-        chain.append((Source.DEFAULT, text_of(default)))
+            chain.append((Source.STATIC, format_value(static)))
+        chain.append((Source.DEFAULT, format_value(default)))
         kind = ConfigType.LONG if field in _LONG else _TYPES.get(type(static), ConfigType.STRING)
         return Entry(name, kind, field not in _DYNAMIC, tuple(chain), _DYNAMIC.get(field, ""))
 
@@ -241,7 +244,7 @@ class BrokerSettings:
         static = getattr(self._static, find(name))
         if not isinstance(static, list):
             raise KafkaError(ErrorCode.invalid_config, f"{name} is not a list of values")
-        return text_of(static)
+        return format_value(static)
 
     def entries(self) -> Iterator[Entry]:
         """Every setting."""
@@ -273,23 +276,25 @@ class BrokerSettings:
         return config
 
 
+_PARSERS: Mapping[type, ValueType[object]] = {
+    bool: value_types.boolean(),
+    int: value_types.int64(),
+    float: value_types.ratio(),
+    str: ValueType(ConfigType.STRING, "a string", str),
+    list: ValueType(ConfigType.LIST, "a list", lambda text: list(value_types.split_list(text))),
+}
+"""By the type of a field's default. `BrokerConfig` checks the range of the parsed value."""
+
+
 def _parsed(name: str, text: str) -> object:
-    """The text as the field's type."""
-    default = getattr(BrokerConfig(), FIELDS[name])
-    if isinstance(default, list):
-        return [part.strip() for part in text.split(",") if part]
-    if isinstance(default, float):
-        try:
-            return float(text)
-        except ValueError:
-            raise KafkaError(
-                ErrorCode.invalid_config, f"{name} = {text!r} is refused: a number is needed"
-            ) from None
-    if isinstance(default, bool):
-        if text.lower() not in ("true", "false"):
-            raise KafkaError(ErrorCode.invalid_config, f"{name} = {text!r} is refused: true or false")
-        return text.lower() == "true"
-    digits = text.removeprefix("-")
-    if not (digits.isascii() and digits.isdigit() and len(digits) <= 19 and int(digits) < 1 << 63):
-        raise KafkaError(ErrorCode.invalid_config, f"{name} = {text!r} is refused: a whole number is needed")
-    return int(text)
+    """Parse the value of a dynamic setting as Kafka does.
+
+    Raises:
+        KafkaError: INVALID_CONFIG.
+    """
+    try:
+        return _PARSERS[type(getattr(BrokerConfig(), FIELDS[name]))].parse(text)
+    except ValueError as reason:
+        raise KafkaError(
+            ErrorCode.invalid_config, f"invalid value {text[:100]!r} for {name}: {reason}"
+        ) from reason

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 from uuid import UUID
 
-from broker.config import topic_config
+from broker.config import topic_names, topic_settings
 from broker.metadata.assignment import assign, split_evenly
 from broker.metadata.cluster_view import NOBODY
 from broker.metadata.placement import NodeView
@@ -87,11 +87,11 @@ class LedTopics:
 
     def check_new(self, name: str, partitions: int, config: Mapping[str, str | None]) -> dict[str, str]:
         """As `broker.replicas.single.topics.Topics.check_new`."""
-        topic_config.check_name(name)
+        topic_names.check_creatable(name)
         if self._store.get(keys.topic(name)) is not None or name in self._creating:
             raise KafkaError(ErrorCode.topic_already_exists, f"topic {name!r} already exists")
         self._check_room(partitions, partitions)
-        return {key: topic_config.check(key, value) for key, value in config.items()}
+        return topic_settings.validate(config)
 
     def _check_room(self, partitions: int, added: int) -> None:
         limits = self._topics.config.limits

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from uuid import UUID
 
-from broker.config import topic_config
+from broker.config import topic_settings as settings
 from broker.config.broker_config import BrokerConfig
 from storage.log.range_log import RangeLog
 from storage.segment.layout import LogConfig
@@ -19,34 +19,66 @@ from txn.participant.partition import Partition
 
 NO_LIMIT_MS = (1 << 63) - 1
 
+_COMPRESSION_LEVELS = {
+    "gzip": settings.COMPRESSION_GZIP_LEVEL,
+    "lz4": settings.COMPRESSION_LZ4_LEVEL,
+    "zstd": settings.COMPRESSION_ZSTD_LEVEL,
+}
+
 
 @dataclass(frozen=True, slots=True)
 class Rules:
-    """What is in force when a batch arrives. Sizes in bytes, times in milliseconds."""
+    """The settings in force for a topic, parsed. `broker.config.topic_settings` describes each of them."""
 
     max_message_bytes: int
     segment_bytes: int
+    segment_ms: int
     keyed: bool
-    """cleanup.policy has compact: every record needs a key."""
+    """`cleanup.policy` includes `compact`, so every record needs a key."""
+    deletes: bool
+    """`cleanup.policy` includes `delete`."""
     append_time: bool
-    """message.timestamp.type = LogAppendTime: the broker's clock sets the timestamps."""
+    """`message.timestamp.type` is `LogAppendTime`."""
     timestamp_before_max_ms: int
     timestamp_after_max_ms: int
+    compression_type: str
+    """`producer`, `uncompressed`, `gzip`, `snappy`, `lz4` or `zstd`."""
+    compression_level: int | None
+    """The level of `compression_type`, or None if it has no levels."""
+    min_insync_replicas: int
+    retention_ms: int
+    """-1 means no limit."""
+    retention_bytes: int
+    """Per partition. -1 means no limit."""
+    delete_retention_ms: int
+    min_compaction_lag_ms: int
+    max_compaction_lag_ms: int
+    min_cleanable_dirty_ratio: float
 
     @classmethod
     def of(cls, config: Mapping[str, str], broker: BrokerConfig) -> Rules:
-        """The rules of a topic with these checked settings, under the broker's defaults."""
-
-        def setting(name: str) -> str:
-            return topic_config.effective(config, name, broker)
-
+        """Combine a topic's validated settings with the broker's defaults."""
+        policy = settings.CLEANUP_POLICY.of(config, broker)
+        codec = settings.COMPRESSION_TYPE.of(config, broker)
+        level = _COMPRESSION_LEVELS.get(codec)
         return cls(
-            int(setting("max.message.bytes")),
-            int(setting("segment.bytes")),
-            "compact" in setting("cleanup.policy").split(","),
-            setting("message.timestamp.type") == "LogAppendTime",
-            int(setting("message.timestamp.before.max.ms")),
-            int(setting("message.timestamp.after.max.ms")),
+            max_message_bytes=min(settings.MAX_MESSAGE_BYTES.of(config, broker), settings.MAX_BATCH_BYTES),
+            segment_bytes=settings.SEGMENT_BYTES.of(config, broker),
+            segment_ms=settings.SEGMENT_MS.of(config, broker),
+            keyed="compact" in policy,
+            deletes="delete" in policy,
+            append_time=settings.TIMESTAMP_TYPE.of(config, broker) == "LogAppendTime",
+            timestamp_before_max_ms=settings.TIMESTAMP_BEFORE_MAX_MS.of(config, broker),
+            timestamp_after_max_ms=settings.TIMESTAMP_AFTER_MAX_MS.of(config, broker),
+            compression_type=codec,
+            compression_level=level.of(config, broker) if level is not None else None,
+            min_insync_replicas=settings.MIN_INSYNC_REPLICAS.of(config, broker),
+            retention_ms=settings.RETENTION_MS.of(config, broker),
+            retention_bytes=max(settings.RETENTION_BYTES.of(config, broker), -1),
+            delete_retention_ms=settings.DELETE_RETENTION_MS.of(config, broker),
+            min_compaction_lag_ms=settings.MIN_COMPACTION_LAG_MS.of(config, broker),
+            max_compaction_lag_ms=settings.MAX_COMPACTION_LAG_MS.of(config, broker),
+            min_cleanable_dirty_ratio=settings.MIN_CLEANABLE_DIRTY_RATIO.of(config, broker),
         )
 
     def log_config(self, broker: BrokerConfig) -> LogConfig:

@@ -17,11 +17,10 @@ import logging
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from broker.config import topic_config
 from broker.metadata.records import directory
 from broker.replicas.compaction_queue import CompactionTurns, Turn, Worker
 from broker.replicas.manager import Hosted, ReplicaManager, Stage
-from broker.replicas.single.compactor import is_compacted, policy_of
+from broker.replicas.single.compactor import policy_of
 from broker.replicas.single.settled_files import settled_partitions
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from broker.replicas.view import SILENT_TIMEOUTS
@@ -103,11 +102,7 @@ class RangeCompactor:
     def _choose(self, topic: ReplicatedTopic, hosted: Hosted, segments: Sequence[Segment]) -> Choice | None:
         """By their numbers in `segments`: all that is sealed, in order. None is compacted beyond one that must not be,
         whatever partitions they are of."""
-
-        def setting(name: str) -> str:
-            return topic_config.effective(topic.config, name, self._topics.config)
-
-        if not is_compacted(setting):
+        if not topic.rules.keyed:
             return None
         assert hosted.replica is not None
         needed = needed_from(hosted)
@@ -115,7 +110,7 @@ class RangeCompactor:
         for number, segment in enumerate(segments):
             before = segments[number - 1] if number else None
             candidates.append(self._candidate(topic, hosted.replica, segment, before, number, needed))
-        return choose(candidates, policy_of(setting), self._scheduler.now_ms())
+        return choose(candidates, policy_of(topic.rules), self._scheduler.now_ms())
 
     @staticmethod
     def _candidate(

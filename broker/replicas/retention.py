@@ -10,7 +10,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 
-from broker.config import topic_config
 from broker.replicas.log_starts import LogStarts
 from broker.replicas.manager import Hosted, ReplicaManager, Stage
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
@@ -89,15 +88,11 @@ class RangeRetention:
 
         self._log_starts.move_log_starts(topic, starts, moved)
 
-    def _setting(self, topic: ReplicatedTopic, name: str) -> int:
-        return int(topic_config.effective(topic.config, name, self._topics.config))
-
     def _policy(self, topic: ReplicatedTopic, partitions: int) -> Policy:
-        cleanup = topic_config.effective(topic.config, "cleanup.policy", self._topics.config)
-        per_partition = self._setting(topic, "retention.bytes")
+        per_partition = topic.rules.retention_bytes
         return Policy(
-            "delete" in cleanup.split(","),
-            self._setting(topic, "retention.ms"),
+            topic.rules.deletes,
+            topic.rules.retention_ms,
             per_partition * partitions if per_partition >= 0 else -1,
         )
 
@@ -106,7 +101,7 @@ class RangeRetention:
             return False
         if policy.delete and 0 <= policy.retention_ms < now_ms - newest_ms(active):
             return True
-        return now_ms - active.header.created_ms >= self._setting(topic, "segment.ms")
+        return now_ms - active.header.created_ms >= topic.rules.segment_ms
 
     @staticmethod
     def _candidate(

@@ -11,8 +11,8 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from broker.config import topic_config
-from broker.config.topic_config import ConfigType
+from broker.config import topic_names, topic_settings
+from broker.config.value_types import ConfigType
 from broker.metadata.topic import Topic
 from broker.net.call import Call
 from wire.errors import ErrorCode, KafkaError
@@ -55,13 +55,13 @@ class _TopicResource:
         return self._node.changes.stored_config(self._topic)
 
     def list_default(self, name: str) -> str:
-        setting = topic_config.find(name)
-        if setting.type is not ConfigType.LIST:
+        setting = topic_settings.find(name)
+        if setting.type.config_type is not ConfigType.LIST:
             raise KafkaError(ErrorCode.invalid_config, f"{name} is not a list of values")
-        return setting.default_of(self._node.config)
+        return setting.default_text(self._node.config)
 
     def check(self, values: Mapping[str, str | None]) -> dict[str, str]:
-        return {name: topic_config.check(name, value) for name, value in values.items()}
+        return topic_settings.validate(values)
 
     def replace(self, values: dict[str, str], done: Done) -> None:
         self._node.changes.configure(self._topic, values, done)
@@ -104,7 +104,7 @@ def find_topic(node: Node, name: str) -> Topic:
     Raises:
         KafkaError: INVALID_TOPIC_EXCEPTION, UNKNOWN_TOPIC_OR_PARTITION.
     """
-    topic_config.check_name(name)
+    topic_names.check_legal(name)
     topic = node.topics.get(name)
     if topic is None:
         raise KafkaError(ErrorCode.unknown_topic_or_partition, f"topic {name!r} does not exist")

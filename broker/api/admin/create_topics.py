@@ -6,8 +6,7 @@ from collections import Counter
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from broker.api.admin.describe_configs import topic_entry
-from broker.config import topic_config
+from broker.api.admin.describe_configs import topic_entries
 from broker.metadata import cluster_view
 from broker.metadata.topic import Topic
 from broker.net.call import Call
@@ -103,9 +102,7 @@ def _result(
                 config_source=int(entry.source),
                 is_sensitive=False,
             )
-            for entry, _ in (
-                topic_entry(node, setting, settings) for setting in topic_config.SETTINGS.values()
-            )
+            for entry, _ in topic_entries(node, settings)
         )
         if call.version >= 5
         else None,

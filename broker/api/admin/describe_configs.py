@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from broker.api.admin.config_resources import BROKER_RESOURCE, TOPIC_RESOURCE, find_topic
-from broker.config import topic_config
+from broker.config import topic_settings
 from broker.config.broker_settings import Entry, Level, Source, broker_level
-from broker.config.topic_config import Setting
+from broker.config.topic_settings import Setting
 from broker.net.call import Call
 from wire.errors import ErrorCode, KafkaError
 
@@ -47,8 +47,8 @@ def _resource(node: Node, call: Call, request: Any, resource: Any) -> Any:
     )
 
 
-_DEFAULT_IS_NO_SYNONYM = frozenset({"retention.ms"})
-"""Settings whose default is not that of the broker's setting in Apache Kafka, so that no synonym names it there."""
+_DEFAULT_IS_NO_SYNONYM = frozenset({"retention.ms", "segment.ms"})
+"""Kafka takes their defaults from broker settings in hours, so it lists no default among their synonyms."""
 
 _Chain = tuple[tuple[Source, str, str], ...]
 """(source, name there, value) of every place that has a value, the one in force first."""
@@ -56,9 +56,7 @@ _Chain = tuple[tuple[Source, str, str], ...]
 
 def _entries(node: Node, kind: int, name: str) -> Iterator[tuple[Entry, _Chain]]:
     if kind == TOPIC_RESOURCE:
-        config = find_topic(node, name).config
-        for setting in topic_config.SETTINGS.values():
-            yield topic_entry(node, setting, config)
+        yield from topic_entries(node, find_topic(node, name).config)
     elif kind == BROKER_RESOURCE:
         level = broker_level(node.config.node_id, name)
         entries = node.settings.entries() if level is Level.BROKER else node.settings.set_for_all()
@@ -68,20 +66,26 @@ def _entries(node: Node, kind: int, name: str) -> Iterator[tuple[Entry, _Chain]]
         raise KafkaError(ErrorCode.invalid_request, f"resources of type {kind} have no settings here")
 
 
-def topic_entry(node: Node, setting: Setting, config: Mapping[str, str]) -> tuple[Entry, _Chain]:
-    """A setting of a topic that sets `config`, with the broker's settings that are its default."""
+def topic_entries(node: Node, overrides: Mapping[str, str]) -> Iterator[tuple[Entry, _Chain]]:
+    """Yield every setting of a topic with its synonyms. `overrides` is what the topic sets itself."""
+    for name, setting in topic_settings.SETTINGS.items():
+        if not setting.internal or name in overrides:
+            yield _topic_entry(node, setting, overrides)
+
+
+def _topic_entry(node: Node, setting: Setting[object], overrides: Mapping[str, str]) -> tuple[Entry, _Chain]:
     chain: list[tuple[Source, str, str]] = []
-    if setting.name in config:
-        chain.append((Source.TOPIC, setting.name, config[setting.name]))
-    server_name = setting.server_name or setting.name
-    if setting.field is None:
-        chain.append((Source.DEFAULT, server_name, setting.default))
+    if setting.name in overrides:
+        chain.append((Source.TOPIC, setting.name, overrides[setting.name]))
+    broker_name = setting.broker_name or setting.name
+    if setting.broker_field is None:
+        chain.append((Source.DEFAULT, broker_name, setting.default_text(node.config)))
     else:
-        chain += [(source, server_name, value) for source, value in node.settings.entry(server_name).chain]
+        chain += [(source, broker_name, value) for source, value in node.settings.entry(broker_name).chain]
     values = tuple((source, value) for source, _, value in chain)
-    if setting.name in _DEFAULT_IS_NO_SYNONYM:
+    if setting.broker_name is None or setting.name in _DEFAULT_IS_NO_SYNONYM:
         chain = [each for each in chain if each[0] is not Source.DEFAULT]
-    return Entry(setting.name, setting.type, False, values, setting.documentation), tuple(chain)
+    return Entry(setting.name, setting.type.config_type, False, values, setting.documentation), tuple(chain)
 
 
 def _config(call: Call, request: Any, entry: Entry, chain: _Chain) -> Any:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from broker.api.admin.config_resources import Resource, alter
+from broker.config.value_types import split_list
 from broker.net.call import Call
 from wire.errors import ErrorCode, KafkaError
 
@@ -44,4 +45,4 @@ def _changed(resource: Resource, wanted: Any) -> dict[str, str | None]:
 
 
 def _parts(value: str | None) -> list[str]:
-    return [part.strip() for part in (value or "").split(",") if part.strip()]
+    return [part for part in split_list(value or "") if part]

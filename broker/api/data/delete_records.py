@@ -8,7 +8,6 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from broker.config import topic_config
 from broker.metadata import cluster_view
 from broker.metadata.topic import Topic
 from broker.net.call import Call
@@ -78,8 +77,7 @@ def _offset(node: Node, topic: Topic | None, wanted: Any) -> int:
     view = cluster_view.of(node)
     if not (view.leads(partition) and view.has_committed_in_term(partition)):
         raise KafkaError(ErrorCode.not_leader_or_follower)
-    policy = topic_config.effective(topic.config, "cleanup.policy", node.config)
-    if "compact" in policy and "delete" not in policy:
+    if topic.rules.keyed and not topic.rules.deletes:
         raise KafkaError(ErrorCode.policy_violation)
     high_watermark = partition.high_watermark
     offset = high_watermark if wanted.offset == _HIGH_WATERMARK else int(wanted.offset)

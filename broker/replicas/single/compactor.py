@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable
 from functools import partial
 
-from broker.config import topic_config
-from broker.metadata.topic import Topic
+from broker.metadata.topic import Rules, Topic
 from broker.replicas.compaction_queue import CompactionTurns, Turn, Worker
 from broker.replicas.single import layouts
 from broker.replicas.single.removals import Removals
@@ -28,21 +26,13 @@ from txn.store import MetaStore
 log = logging.getLogger("sealog")
 
 
-Setting = Callable[[str], str]
-"""What is in force for a topic, by the setting's name."""
-
-
-def is_compacted(setting: Setting) -> bool:
-    return "compact" in setting("cleanup.policy").split(",")
-
-
-def policy_of(setting: Setting) -> Policy:
+def policy_of(rules: Rules) -> Policy:
     return Policy(
-        int(setting("min.compaction.lag.ms")),
-        int(setting("max.compaction.lag.ms")),
-        int(setting("delete.retention.ms")),
-        float(setting("min.cleanable.dirty.ratio")),
-        int(setting("segment.bytes")),
+        rules.min_compaction_lag_ms,
+        rules.max_compaction_lag_ms,
+        rules.delete_retention_ms,
+        rules.min_cleanable_dirty_ratio,
+        rules.segment_bytes,
     )
 
 
@@ -103,15 +93,12 @@ class Compactor:
     # -- what
 
     def _choose(self, topic: Topic) -> Choice | None:
-        def setting(name: str) -> str:
-            return topic_config.effective(topic.config, name, self._topics.config)
-
-        if not is_compacted(setting):
+        if not topic.rules.keyed:
             return None
         layout = self._layout_store.get(topic.name)
         if layout is None:
             return None
-        policy = policy_of(setting)
+        policy = policy_of(topic.rules)
         is_settled = self._settled.look()
         segments = self._segments(topic)
         candidates = []

@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 from functools import partial
 
-from broker.config import topic_config
 from broker.metadata.topic import Topic
 from broker.replicas.single import layouts
 from broker.replicas.single.removals import Removals
@@ -74,15 +73,11 @@ class Retention:
             self._busy.add(topic)
             self._hide(topic, verdict)
 
-    def _setting(self, topic: Topic, name: str) -> int:
-        return int(topic_config.effective(topic.config, name, self._topics.config))
-
     def _policy(self, topic: Topic) -> Policy:
-        cleanup = topic_config.effective(topic.config, "cleanup.policy", self._topics.config)
-        per_partition = self._setting(topic, "retention.bytes")
+        per_partition = topic.rules.retention_bytes
         return Policy(
-            "delete" in cleanup.split(","),
-            self._setting(topic, "retention.ms"),
+            topic.rules.deletes,
+            topic.rules.retention_ms,
             per_partition * len(topic.partitions) if per_partition >= 0 else -1,
         )
 
@@ -92,7 +87,7 @@ class Retention:
             return
         age_ms = now_ms - active.header.created_ms
         over = policy.delete and 0 <= policy.retention_ms < now_ms - newest_ms(active)
-        if over or age_ms >= self._setting(topic, "segment.ms"):
+        if over or age_ms >= topic.rules.segment_ms:
             ranges.roll(lambda _: None)
 
     # -- what there is

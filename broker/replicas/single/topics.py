@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 from uuid import UUID
 
-from broker.config import topic_config
+from broker.config import topic_names, topic_settings
 from broker.config.broker_config import BrokerConfig
 from broker.metadata.topic import Rules, Topic
 from broker.replicas.single import layouts
@@ -102,11 +102,11 @@ class Topics:
         Raises:
             KafkaError: INVALID_TOPIC_EXCEPTION, TOPIC_ALREADY_EXISTS, INVALID_PARTITIONS, INVALID_CONFIG.
         """
-        topic_config.check_name(name)
+        topic_names.check_creatable(name)
         if name in self._by_name or name in self._creating:
             raise KafkaError(ErrorCode.topic_already_exists, f"topic {name!r} already exists")
         self.check_room(partitions, partitions)
-        return {key: topic_config.check(key, value) for key, value in config.items()}
+        return topic_settings.validate(config)
 
     def check_room(self, partitions: int, added: int) -> None:
         """

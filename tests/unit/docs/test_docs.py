@@ -9,6 +9,7 @@ import msgspec
 
 from broker.config.broker_config import BrokerConfig, Limits
 from tests.system.clients.features import markdown
+from tools.docgen import topic_settings
 from tools.docgen.api_table import NOTES, api_table
 from tools.docgen.differences_table import differences_table
 from wire.apis import APIS
@@ -62,3 +63,8 @@ def test_every_command_of_the_entry_script_is_named_in_its_help() -> None:
     head = script.split("set -euo")[0]
     for word in words:
         assert f"./run {word}" in head
+
+
+def test_the_topic_settings_page_is_up_to_date() -> None:
+    """Fix it with: python -m tools.docgen.topic_settings"""
+    assert topic_settings.PAGE.read_text(encoding="utf-8") == topic_settings.topic_settings_page()

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from broker.config.broker_settings import FIELDS
-from broker.config.topic_config import SETTINGS
+from broker.config.topic_settings import SETTINGS
 from tests.support.sim_admin import (
     APPEND,
     BROKER,
@@ -222,10 +222,10 @@ class TestTopics:
         world.restart()
         shown = describe(world.client(), TOPIC, "t")
         assert {name: shown[name].value for name in streams} == streams
-        assert set(shown) == set(SETTINGS)
+        assert set(shown) == set(SETTINGS) - {"internal.segment.bytes"}
         for name in ("preallocate", "segment.jitter.ms", "flush.messages"):
-            assert "kept and shown" in shown[name].documentation.lower()
-        assert "kept and shown" not in shown["max.message.bytes"].documentation.lower()
+            assert "has no effect" in shown[name].documentation.lower()
+        assert "has no effect" not in shown["max.message.bytes"].documentation.lower()
 
 
 class TestTimestamps:
