@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from broker.api import api_versions
 from broker.api.admin import (
@@ -50,10 +50,8 @@ from broker.api.transactions import (
 from broker.net.call import Call
 from wire.apis import ApiKey
 
-if TYPE_CHECKING:
-    from broker.app.node import Node
-
-Handler = Callable[["Node", Call, Any], None]
+Handler = Callable[[Any, Call, Any], None]
+"""Takes a context of `broker.api.context`, the call, and the decoded request."""
 
 HANDLERS: Mapping[int, Handler] = {
     ApiKey.PRODUCE: produce.handle,

@@ -16,6 +16,7 @@ from uuid import UUID
 
 import msgpack
 
+from broker.api.forwarding import Relay
 from broker.app.catch_up import CatchUpBarrier
 from broker.app.fenced_nodes import FencedNodes
 from broker.app.leaderships import Leaderships
@@ -23,7 +24,6 @@ from broker.app.metadata_leader import MetadataLeader
 from broker.app.node_join import NodeJoin
 from broker.app.request_router import RequestRouter
 from broker.app.transaction_services import RangeTransactions
-from broker.cli.offline.stopped_node import HARD_STATES, METADATA_FOLDER
 from broker.config.broker_config import BrokerConfig
 from broker.controller.controller import Controller
 from broker.controller.member_changes import MemberChanges
@@ -31,9 +31,8 @@ from broker.metadata.cluster_view import NOBODY, Broker
 from broker.metadata.fatal import Fatal
 from broker.metadata.followed_settings import FollowedSettings
 from broker.metadata.leaders import Leaders
-from broker.metadata.node_marker import make_dir_durable
+from broker.metadata.node_marker import HARD_STATES, METADATA_FOLDER, make_dir_durable
 from broker.metadata.records import RangeRecord
-from broker.net.forwarding import Relay
 from broker.replicas.compaction import RangeCompactor
 from broker.replicas.compaction_queue import Worker
 from broker.replicas.load_reports import LoadReports

@@ -8,9 +8,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
+from broker.api.context import AdminContext, DataContext
 from broker.api.handlers import HANDLERS
 from broker.config.broker_config import BrokerConfig
 from broker.controller.services import StoreServices
@@ -33,6 +34,7 @@ from broker.replicas.single.settled_files import SettledFiles
 from broker.replicas.single.settled_segments import SettledSegments
 from broker.replicas.single.topic_changes import TopicChanges
 from broker.replicas.single.topics import Topics
+from broker.replicas.single.view import SingleBrokerView
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
 from storage.recovery.range_recovery import RecoveryReport
@@ -97,8 +99,7 @@ class Node(StoreServices):
         self.durable_ends: DurableEnds
         self.cluster_id = ""
         self.term = 0
-        self.cluster: ClusterView | None = None
-        """None: a cluster of one (`cluster_view.SingleBrokerView`)."""
+        self.cluster: ClusterView = SingleBrokerView(self)
         self.handlers: Mapping[int, Callable[[Any, Call, Any], None]] = HANDLERS
 
     # -- start
@@ -289,3 +290,8 @@ class Node(StoreServices):
             done(error)
 
         self.store.close(closed)
+
+
+if TYPE_CHECKING:
+    # The handler table is untyped, so mypy checks here that a node has what the handlers declare.
+    _CONTEXTS: tuple[type[DataContext], type[AdminContext]] = Node, Node

@@ -14,19 +14,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from broker.api.admin import describe_configs
 from broker.api.admin.config_resources import BROKER_RESOURCE
+from broker.api.context import AdminContext, DataContext
 from broker.api.data import metadata
 from broker.api.data.produce import TOPIC_ID_VERSION
+from broker.api.forwarding import Relay, hand_on
 from broker.api.handlers import HANDLERS
 from broker.config.broker_config import BrokerConfig
 from broker.config.broker_settings import BrokerSettings
 from broker.controller.controller import Controller
 from broker.metadata.cluster_view import NOBODY
 from broker.net.call import Call
-from broker.net.forwarding import Relay, hand_on
 from broker.net.read_ahead import Budget
 from broker.replicas.log_starts import LogStarts
 from broker.replicas.topics import RangeTopics
@@ -185,7 +186,7 @@ class RequestRouter:
             return
         knows = self._is_current() and all(self._knows(one) for one in request.topics or ())
         if self.controller is None and knows:
-            metadata.handle(self, call, request)  # type: ignore[arg-type]  # a node, as far as handlers go
+            metadata.describe(self, call, request)
         else:
             self._at_the_leader(HANDLERS[ApiKey.METADATA])(node, call, request)
 
@@ -205,7 +206,7 @@ class RequestRouter:
         if any((one.resource_type, one.resource_name) != own for one in request.resources):
             self._at_the_leader(HANDLERS[ApiKey.DESCRIBE_CONFIGS])(node, call, request)
         else:
-            describe_configs.handle(self, call, request)  # type: ignore[arg-type]  # a node, as far as handlers go
+            describe_configs.handle(self, call, request)
 
     def _knows(self, wanted: Any) -> bool:
         topic_id = getattr(wanted, "topic_id", None)
@@ -228,7 +229,7 @@ class RequestRouter:
 
     def _admit(self, call: Call, request: Any, deadline_ms: int) -> None:
         def write() -> None:
-            HANDLERS[ApiKey.PRODUCE](self, call, request)  # type: ignore[arg-type]  # a node, as far as handlers go
+            HANDLERS[ApiKey.PRODUCE](self, call, request)
 
         def admitted() -> None:
             # A range may have come to its end while the coordinator was asked.
@@ -293,3 +294,8 @@ class RequestRouter:
             for part in data.partition_data:
                 if 0 <= part.index < len(partitions):
                     yield partitions[part.index]
+
+
+if TYPE_CHECKING:
+    # The handler table is untyped, so mypy checks here that both targets have what the handlers declare.
+    _CONTEXTS: tuple[type[DataContext], type[AdminContext]] = RequestRouter, Controller

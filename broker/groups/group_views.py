@@ -5,19 +5,27 @@ A group that nobody ever joined exists as long as it has offsets, and is shown a
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import Protocol
 
-from broker.groups import GroupDescription, GroupOverview, GroupState
+from broker.groups import GroupDescription, GroupOverview, Groups, GroupState
 from broker.groups.consumer.embedded import MalformedProtocol, read_subscription
-
-if TYPE_CHECKING:
-    from broker.controller.services import StoreServices
+from txn.participant.offsets import GroupOffsets
 
 CONSUMER_PROTOCOL = "consumer"
 """The protocol type of consumers: their metadata names the topics they subscribe to."""
 
 
-def all_groups(node: StoreServices) -> list[GroupOverview]:
+class GroupSource(Protocol):
+    """The two places that know consumer groups: the membership state and the committed offsets."""
+
+    @property
+    def groups(self) -> Groups: ...
+
+    @property
+    def offsets(self) -> GroupOffsets: ...
+
+
+def all_groups(node: GroupSource) -> list[GroupOverview]:
     """Every group once."""
     groups = {group.group_id: group for group in node.groups.list_groups()}
     for group_id in node.offsets.group_ids():
@@ -26,7 +34,7 @@ def all_groups(node: StoreServices) -> list[GroupOverview]:
     return list(groups.values())
 
 
-def describe(node: StoreServices, group_id: str) -> GroupDescription | None:
+def describe(node: GroupSource, group_id: str) -> GroupDescription | None:
     """None for a group that does not exist."""
     described = node.groups.describe(group_id)
     if described is not None:

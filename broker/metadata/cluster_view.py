@@ -1,22 +1,17 @@
 """What a node knows of its cluster, as the handlers ask for it: who is there, who leads what, who can be read from.
 
-A broker by itself is a cluster of one: `SingleBrokerView`. In a cluster the node has a `ClusterView` in its
-attribute `cluster`.
+The implementations are `broker.replicas.single.view.SingleBrokerView` and `broker.replicas.view.RangesView`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from broker.metadata.placement import RangeView
 from broker.metadata.read_replica import Replica
 from txn.participant.partition import Partition
-from wire.errors import ErrorCode, KafkaError
-
-if TYPE_CHECKING:
-    from broker.app.node import Node
 
 NOBODY = -1
 """In place of a node's number: none is known."""
@@ -151,77 +146,6 @@ class ClusterView(Protocol):
         ...
 
 
-class SingleBrokerView:
-    """A cluster of one broker."""
-
-    __slots__ = ("_node",)
-
-    def __init__(self, node: Node) -> None:
-        self._node = node
-
-    @property
-    def node_id(self) -> int:
-        return self._node.config.node_id
-
-    @property
-    def fixed_members(self) -> bool:
-        return True
-
-    def brokers(self) -> Sequence[Broker]:
-        config = self._node.config
-        return (Broker(config.node_id, *self._node.advertised, config.broker_rack or None),)
-
-    def controller(self) -> int:
-        return self.node_id
-
-    def leadership(self, partition: Partition | None) -> Leadership:
-        here = (self.node_id,)
-        return Leadership(self.node_id, partition.log.term if partition is not None else -1, here, here)
-
-    def leads(self, partition: Partition) -> bool:
-        return True
-
-    def has_committed_in_term(self, partition: Partition) -> bool:
-        return True
-
-    def led_lately(self, partition: Partition) -> bool:
-        return False
-
-    def goes_on(self, partition: Partition, *, two_phase: bool = False) -> bool:
-        return False
-
-    def replicas(self, partition: Partition) -> Sequence[Replica]:
-        return ()
-
-    def ranges(self) -> Sequence[RangeStatus]:
-        here = (self.node_id,)
-        return [
-            RangeStatus(range_name(topic.name, log.first, log.last), here, self.node_id, log.term)
-            for topic in self._node.topics
-            for log in topic.ranges
-        ]
-
-    def away(self) -> Collection[int]:
-        return ()
-
-    def coordinator(self, kind: int, key: str) -> int:
-        return self.node_id
-
-    def replication_factor(self, wanted: int) -> int:
-        if wanted not in (-1, 1):
-            raise KafkaError(
-                ErrorCode.invalid_replication_factor,
-                f"replication factor {wanted} is refused: there is one broker",
-            )
-        return 1
-
-
 def range_name(topic: str, first: int, last: int) -> str:
     """What people read: the topic and its partitions."""
     return f"{topic} {first}" if first == last else f"{topic} {first}-{last}"
-
-
-def of(node: Node) -> ClusterView:
-    """The node's view of its cluster."""
-    view: ClusterView | None = getattr(node, "cluster", None)
-    return view if view is not None else SingleBrokerView(node)

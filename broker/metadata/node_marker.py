@@ -8,6 +8,8 @@ from storage.segment.files import ancestors
 
 MARKER = "CLUSTER"
 REMOVED = "REMOVED"
+METADATA_FOLDER = "raft/metadata"
+HARD_STATES = "raft/hard-states"
 FORMAT_VERSION = 1
 REMOVED_LINE = "this node was removed from its cluster: it serves no more, and its folder is of no use"
 KIND = "cluster of ranges"

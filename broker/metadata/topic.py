@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from typing import Protocol
 from uuid import UUID
 
 from broker.config import topic_settings as settings
@@ -90,6 +91,17 @@ class Rules:
             producer_ttl_ms=broker.producer_id_expiration_ms,
             max_producers=broker.limits.producers_per_topic,
         )
+
+
+class TopicView(Protocol):
+    """A topic as request handlers see it, on a single broker and on a cluster."""
+
+    name: str
+    id: UUID
+    config: dict[str, str]
+    """The settings that differ from the defaults."""
+    rules: Rules
+    partitions: list[Partition]
 
 
 @dataclass(slots=True, eq=False)

@@ -28,7 +28,7 @@ class _GivenUp(Exception):
 
 
 class LeaderRelay:
-    """A `broker.net.forwarding.Relay`: one request at a time on each of its connections.
+    """A `broker.api.forwarding.Relay`: one request at a time on each of its connections.
 
     `address` gives where the leader is reached; None where none is known, or this node leads.
     """

@@ -19,7 +19,7 @@ from broker.net.session import Session
 from wire.framing import FrameError
 
 if TYPE_CHECKING:
-    from broker.net.session import Serving
+    from broker.net.session import RequestTarget
 
 log = logging.getLogger("sealog")
 
@@ -170,7 +170,7 @@ class ClientProtocol(asyncio.Protocol):
 class Server:
     """Listens, and keeps the set of open connections within its limit."""
 
-    def __init__(self, node: Serving) -> None:
+    def __init__(self, node: RequestTarget) -> None:
         self.node = node
         self.faults = 0
         self._most = descriptors_for_clients()
@@ -195,7 +195,7 @@ class Server:
         name = self._server.sockets[0].getsockname()
         return name[0], name[1]
 
-    def switch(self, node: Serving) -> None:
+    def switch(self, node: RequestTarget) -> None:
         """Serve by another one from now on. Who is connected is cut off, and comes again."""
         if node is self.node:
             return

@@ -10,26 +10,21 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 from uuid import UUID
 
 from typing_extensions import Buffer
 
-from broker.app.node import Node
-from broker.metadata.topic import Topic
+from broker.config.broker_config import BrokerConfig
+from broker.metadata.topic import TopicView
 from broker.net.call import Call
 from broker.net.read_ahead import ReadAhead
+from storage.io.clock import Scheduler
 from wire import codec
 from wire.apis import APIS, ApiKey
 from wire.codec.guard import MalformedRequest
 from wire.connection import Connection, ProtocolError, Request
 from wire.framing import Allocate, FrameError, LargeFrame, anonymous_memory
-
-if TYPE_CHECKING:
-    from broker.app.request_router import RequestRouter
-
-    Serving = Node | RequestRouter
-    """What answers."""
 
 log = logging.getLogger("sealog")
 
@@ -49,12 +44,36 @@ class Transport(Protocol):
     def set_reading(self, reading: bool) -> None: ...
 
 
+class TopicsByKey(Protocol):
+    def get(self, name: str) -> TopicView | None: ...
+
+    def get_by_id(self, topic_id: UUID | None) -> TopicView | None: ...
+
+
+class RequestTarget(Protocol):
+    """The node behind a session. Each handler receives this object as its first argument."""
+
+    @property
+    def config(self) -> BrokerConfig: ...
+
+    @property
+    def scheduler(self) -> Scheduler: ...
+
+    @property
+    def topics(self) -> TopicsByKey: ...
+
+    @property
+    def handlers(self) -> Mapping[int, Callable[[Any, Call, Any], None]]:
+        """The handler of each API key that this node serves."""
+        ...
+
+
 class Session:
     """The requests of one connection on their way. `received`, `written` and `lost` come from the socket."""
 
     def __init__(
         self,
-        node: Serving,
+        node: RequestTarget,
         transport: Transport,
         peer: str,
         *,
@@ -117,10 +136,8 @@ class Session:
         """The size above which a batch for a topic is refused in any case, whatever else is wrong with it."""
         topics = self._node.topics
         found = topics.get_by_id(topic) if isinstance(topic, UUID) else topics.get(topic)
-        # Another node leads it, or there is none: so large a batch is not taken, but for one that is made meanwhile.
-        return (
-            found.rules.max_message_bytes if isinstance(found, Topic) else self._node.config.message_max_bytes
-        )
+        # An unknown topic gets the default limit, because it may be auto-created before the request is complete.
+        return found.rules.max_message_bytes if found is not None else self._node.config.message_max_bytes
 
     def _take(self, receive: Callable[[], list[Request]]) -> None:
         try:

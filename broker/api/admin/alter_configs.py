@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from broker.api.admin.config_resources import Resource, alter
+from broker.api.context import AdminContext
 from broker.net.call import Call
 from wire.errors import ErrorCode, KafkaError
 
-if TYPE_CHECKING:
-    from broker.app.node import Node
 
-
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: AdminContext, call: Call, request: Any) -> None:
     alter(node, call, request, _replaced)
 
 

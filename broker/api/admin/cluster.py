@@ -3,25 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING
 
 from broker.api.admin.cluster_changes import check_add, check_remove
-from broker.metadata import cluster_view, node_registry
-from broker.metadata.cluster_view import NOBODY, ClusterView, RangeStatus, SingleBrokerView
+from broker.api.context import AdminContext
+from broker.metadata import node_registry
+from broker.metadata.cluster_view import NOBODY, ClusterView, RangeStatus
 from broker.metadata.node_registry import Event, NodeRecord, NodeRegistry, Standing
 from broker.metadata.placement import Policy, decide
 from broker.net.call import Call
+from broker.replicas.single.view import SingleBrokerView
 from txn.store import Conflict, StoreFailed
 from wire.admin import cluster as messages
 from wire.admin import private_api
 from wire.errors import ErrorCode, KafkaError
 
-if TYPE_CHECKING:
-    from broker.app.node import Node
 
-
-def handle(node: Node, call: Call, request: messages.Request) -> None:
-    view = cluster_view.of(node)
+def handle(node: AdminContext, call: Call, request: messages.Request) -> None:
+    view = node.cluster
     if isinstance(request, messages.Status):
         _answer(call, _status(node, view))
         return
@@ -49,7 +47,10 @@ def handle(node: Node, call: Call, request: messages.Request) -> None:
 
 
 def _change(
-    node: Node, call: Call, view: ClusterView, request: messages.Add | messages.Drain | messages.Remove
+    node: AdminContext,
+    call: Call,
+    view: ClusterView,
+    request: messages.Add | messages.Drain | messages.Remove,
 ) -> None:
     registry = NodeRegistry(node.store, node.scheduler.now_ms)
     event: Event
@@ -92,7 +93,7 @@ def _notes(
     return check_remove(request, registry.all(), ranges[0], view.away())
 
 
-def _plan(node: Node, view: ClusterView, nodes: dict[int, NodeRecord]) -> tuple[str, ...]:
+def _plan(node: AdminContext, view: ClusterView, nodes: dict[int, NodeRecord]) -> tuple[str, ...]:
     """What placement would do next with these nodes."""
     ranges = [one.for_placement() for one in view.ranges()]
     policy = Policy(replication_factor=max((len(one.replicas) for one in ranges), default=1))
@@ -101,7 +102,7 @@ def _plan(node: Node, view: ClusterView, nodes: dict[int, NodeRecord]) -> tuple[
     )
 
 
-def _status(node: Node, view: ClusterView) -> messages.Response:
+def _status(node: AdminContext, view: ClusterView) -> messages.Response:
     registry = NodeRegistry(node.store, node.scheduler.now_ms)
     nodes = _by_themselves(view) | registry.all()
     return messages.Response(

@@ -9,16 +9,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
+from broker.api.context import AdminContext, NodeContext
 from broker.config import topic_names, topic_settings
 from broker.config.value_types import ConfigType
-from broker.metadata.topic import Topic
+from broker.metadata.topic import TopicView
 from broker.net.call import Call
 from wire.errors import ErrorCode, KafkaError
-
-if TYPE_CHECKING:
-    from broker.app.node import Node
 
 TOPIC_RESOURCE: Final = 2
 BROKER_RESOURCE: Final = 4
@@ -47,7 +45,7 @@ class Resource(Protocol):
 
 
 class _TopicResource:
-    def __init__(self, node: Node, topic: Topic) -> None:
+    def __init__(self, node: AdminContext, topic: TopicView) -> None:
         self._node = node
         self._topic = topic
 
@@ -68,7 +66,7 @@ class _TopicResource:
 
 
 class _BrokerResource:
-    def __init__(self, node: Node, name: str) -> None:
+    def __init__(self, node: AdminContext, name: str) -> None:
         self._node = node
         self._level, self._record = node.settings_of(name)
 
@@ -85,7 +83,7 @@ class _BrokerResource:
         self._node.configure(self._level, self._record, values, done)
 
 
-def find_resource(node: Node, kind: int, name: str) -> Resource:
+def find_resource(node: AdminContext, kind: int, name: str) -> Resource:
     """
     Raises:
         KafkaError: INVALID_TOPIC_EXCEPTION, UNKNOWN_TOPIC_OR_PARTITION, INVALID_REQUEST.
@@ -99,7 +97,7 @@ def find_resource(node: Node, kind: int, name: str) -> Resource:
     raise KafkaError(ErrorCode.invalid_request, f"resources of type {kind} have no settings here")
 
 
-def find_topic(node: Node, name: str) -> Topic:
+def find_topic(node: NodeContext, name: str) -> TopicView:
     """
     Raises:
         KafkaError: INVALID_TOPIC_EXCEPTION, UNKNOWN_TOPIC_OR_PARTITION.
@@ -112,7 +110,7 @@ def find_topic(node: Node, name: str) -> Topic:
 
 
 def alter(
-    node: Node, call: Call, request: Any, changed: Callable[[Resource, Any], dict[str, str | None]]
+    node: AdminContext, call: Call, request: Any, changed: Callable[[Resource, Any], dict[str, str | None]]
 ) -> None:
     """Alter every resource of a request. `changed` says what is to be set on a resource afterwards."""
     times = Counter((wanted.resource_type, wanted.resource_name) for wanted in request.resources)

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from broker.api.context import AdminContext
 from broker.net.call import Call
 from wire.errors import ErrorCode, KafkaError
 
-if TYPE_CHECKING:
-    from broker.app.node import Node
 
-
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: AdminContext, call: Call, request: Any) -> None:
     results: dict[str, Any] = {}
     waiting = 1
     times = Counter(wanted.name for wanted in request.topics)
@@ -54,7 +52,7 @@ def handle(node: Node, call: Call, request: Any) -> None:
     arrived()
 
 
-def _check_assignments(node: Node, wanted: Any, added: int) -> None:
+def _check_assignments(node: AdminContext, wanted: Any, added: int) -> None:
     if wanted.assignments is None:
         return
     if len(wanted.assignments) != added:

@@ -4,19 +4,16 @@ from __future__ import annotations
 
 from collections import Counter
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from broker.api.admin.describe_configs import topic_entries
-from broker.metadata import cluster_view
-from broker.metadata.topic import Topic
+from broker.api.context import AdminContext
+from broker.metadata.topic import TopicView
 from broker.net.call import Call
 from wire.errors import ErrorCode, KafkaError
 
-if TYPE_CHECKING:
-    from broker.app.node import Node
 
-
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: AdminContext, call: Call, request: Any) -> None:
     results: list[Any] = []
     waiting = 1
     times = Counter(topic.name for topic in request.topics)
@@ -27,7 +24,7 @@ def handle(node: Node, call: Call, request: Any) -> None:
         if not waiting:
             call.answer(topics=tuple(results))
 
-    def created(name: str, result: Topic | KafkaError) -> None:
+    def created(name: str, result: TopicView | KafkaError) -> None:
         results.append(
             _refused(call, name, result) if isinstance(result, KafkaError) else _created(node, call, result)
         )
@@ -52,7 +49,7 @@ def handle(node: Node, call: Call, request: Any) -> None:
     arrived()
 
 
-def _partition_count(node: Node, wanted: Any) -> int:
+def _partition_count(node: AdminContext, wanted: Any) -> int:
     if wanted.assignments:
         if wanted.num_partitions != -1 or wanted.replication_factor != -1:
             raise KafkaError(ErrorCode.invalid_request, "give partition counts or an assignment, not both")
@@ -66,19 +63,19 @@ def _partition_count(node: Node, wanted: Any) -> int:
     return node.config.num_partitions if wanted.num_partitions == -1 else int(wanted.num_partitions)
 
 
-def _replication_factor(node: Node, wanted: Any) -> int:
+def _replication_factor(node: AdminContext, wanted: Any) -> int:
     if wanted.assignments:
         return len(wanted.assignments[0].broker_ids)
-    return cluster_view.of(node).replication_factor(int(wanted.replication_factor))
+    return node.cluster.replication_factor(int(wanted.replication_factor))
 
 
-def _created(node: Node, call: Call, topic: Topic) -> Any:
-    factor = len(cluster_view.of(node).leadership(topic.partitions[0]).replicas)
+def _created(node: AdminContext, call: Call, topic: TopicView) -> Any:
+    factor = len(node.cluster.leadership(topic.partitions[0]).replicas)
     return _result(node, call, topic.name, topic.id, len(topic.partitions), factor, topic.config)
 
 
 def _result(
-    node: Node,
+    node: AdminContext,
     call: Call,
     name: str,
     topic_id: Any,

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 from collections import Counter
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
-from broker.metadata.topic import Topic
+from broker.api.context import AdminContext
+from broker.metadata.topic import TopicView
 from broker.net.call import Call
 from wire.errors import ErrorCode, KafkaError
 
-if TYPE_CHECKING:
-    from broker.app.node import Node
 
-
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: AdminContext, call: Call, request: Any) -> None:
     if call.version >= 6:
         wanted = [(state.name, state.topic_id) for state in request.topics]
     else:
@@ -59,11 +57,11 @@ def handle(node: Node, call: Call, request: Any) -> None:
     arrived()
 
 
-def _known_as(node: Node, name: str | None, topic_id: UUID | None) -> str | UUID | None:
+def _known_as(node: AdminContext, name: str | None, topic_id: UUID | None) -> str | UUID | None:
     """What is the same for every way to name a topic."""
     topic = node.topics.get_by_id(topic_id) if name is None else None
     return topic.name if topic is not None else name or topic_id
 
 
-def _delete(node: Node, topic: Topic, done: Any) -> None:
+def _delete(node: AdminContext, topic: TopicView, done: Any) -> None:
     node.topics.delete(topic, node.offsets.delete_topic_ops(topic.name), done)

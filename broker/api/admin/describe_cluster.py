@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from broker.api.context import NodeContext
 from broker.api.operations import CLUSTER, allowed
-from broker.metadata import cluster_view
 from broker.net.call import Call
 from wire.errors import ErrorCode
-
-if TYPE_CHECKING:
-    from broker.app.node import Node
 
 _BROKERS, _CONTROLLERS = 1, 2
 
 
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: NodeContext, call: Call, request: Any) -> None:
     endpoint_type = getattr(request, "endpoint_type", _BROKERS)
     if endpoint_type != _BROKERS:
         known = endpoint_type == _CONTROLLERS
@@ -27,7 +24,7 @@ def handle(node: Node, call: Call, request: Any) -> None:
             brokers=(),
         )
         return
-    view = cluster_view.of(node)
+    view = node.cluster
     call.answer(
         error_code=ErrorCode.none,
         endpoint_type=_BROKERS,

@@ -3,24 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from broker.api.admin.config_resources import BROKER_RESOURCE, TOPIC_RESOURCE, find_topic
+from broker.api.context import NodeContext
 from broker.config import topic_settings
 from broker.config.broker_settings import Entry, Level, Source, broker_level
 from broker.config.topic_settings import Setting
 from broker.net.call import Call
 from wire.errors import ErrorCode, KafkaError
 
-if TYPE_CHECKING:
-    from broker.app.node import Node
 
-
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: NodeContext, call: Call, request: Any) -> None:
     call.answer(results=tuple(_resource(node, call, request, resource) for resource in request.resources))
 
 
-def _resource(node: Node, call: Call, request: Any, resource: Any) -> Any:
+def _resource(node: NodeContext, call: Call, request: Any, resource: Any) -> Any:
     try:
         entries = list(_entries(node, resource.resource_type, resource.resource_name))
     except KafkaError as refused:
@@ -54,7 +52,7 @@ _Chain = tuple[tuple[Source, str, str], ...]
 """(source, name there, value) of every place that has a value, the one in force first."""
 
 
-def _entries(node: Node, kind: int, name: str) -> Iterator[tuple[Entry, _Chain]]:
+def _entries(node: NodeContext, kind: int, name: str) -> Iterator[tuple[Entry, _Chain]]:
     if kind == TOPIC_RESOURCE:
         yield from topic_entries(node, find_topic(node, name).config)
     elif kind == BROKER_RESOURCE:
@@ -66,14 +64,16 @@ def _entries(node: Node, kind: int, name: str) -> Iterator[tuple[Entry, _Chain]]
         raise KafkaError(ErrorCode.invalid_request, f"resources of type {kind} have no settings here")
 
 
-def topic_entries(node: Node, overrides: Mapping[str, str]) -> Iterator[tuple[Entry, _Chain]]:
+def topic_entries(node: NodeContext, overrides: Mapping[str, str]) -> Iterator[tuple[Entry, _Chain]]:
     """Yield every setting of a topic with its synonyms. `overrides` is what the topic sets itself."""
     for name, setting in topic_settings.SETTINGS.items():
         if not setting.internal or name in overrides:
             yield _topic_entry(node, setting, overrides)
 
 
-def _topic_entry(node: Node, setting: Setting[object], overrides: Mapping[str, str]) -> tuple[Entry, _Chain]:
+def _topic_entry(
+    node: NodeContext, setting: Setting[object], overrides: Mapping[str, str]
+) -> tuple[Entry, _Chain]:
     chain: list[tuple[Source, str, str]] = []
     if setting.name in overrides:
         chain.append((Source.TOPIC, setting.name, overrides[setting.name]))

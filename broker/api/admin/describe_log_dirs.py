@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from broker.api.context import NodeContext
 from broker.net.call import Call
 from wire.errors import ErrorCode
 
-if TYPE_CHECKING:
-    from broker.app.node import Node
 
-
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: NodeContext, call: Call, request: Any) -> None:
     """Sizes are of the partitions' entries; segments are shared by the partitions of a range, preallocated space and
     indexes are nobody's. Free space is not reported."""
     if request.topics is None:

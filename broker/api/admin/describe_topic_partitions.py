@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from broker.api.context import NodeContext
 from broker.api.data.metadata import leadership
 from broker.api.operations import TOPIC, allowed
-from broker.metadata.topic import Topic
+from broker.metadata.topic import TopicView
 from broker.net.call import Call
 from wire.errors import ErrorCode
-
-if TYPE_CHECKING:
-    from broker.app.node import Node
 
 MAX_PARTITIONS = 2_000
 """Per answer, whatever is asked for (Kafka's max.request.partition.size.limit)."""
 
 
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: NodeContext, call: Call, request: Any) -> None:
     cursor = request.cursor
     start = (cursor.topic_name, cursor.partition_index) if cursor is not None else ("", 0)
     named = {topic.name for topic in request.topics}
@@ -50,7 +48,7 @@ def handle(node: Node, call: Call, request: Any) -> None:
     call.answer(topics=tuple(found), next_cursor=next_cursor)
 
 
-def _topic(node: Node, call: Call, topic: Topic, partitions: Any) -> Any:
+def _topic(node: NodeContext, call: Call, topic: TopicView, partitions: Any) -> Any:
     return call.build(
         "DescribeTopicPartitionsResponseTopic",
         error_code=ErrorCode.none,

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, cast
 
 import msgspec
 
+from broker.api.context import AdminContext
 from broker.metadata.layout_policy import Decision
 from broker.metadata.topic import Topic
 from broker.net.call import Call
@@ -17,14 +18,13 @@ from wire.admin import private_api
 from wire.errors import ErrorCode, KafkaError
 
 if TYPE_CHECKING:
-    # A broker alone imports nothing of a cluster.
-    from broker.app.node import Node
-    from broker.controller.balancing import RangeBalancer
+    # A single broker starts faster if it does not import the cluster code.
     from broker.controller.split_merge import RangeReshapes
+    from broker.replicas.single.topics import Topics
     from broker.replicas.topics import ReplicatedTopic
 
 
-def handle(node: Node, call: Call, request: messages.Request) -> None:
+def handle(node: AdminContext, call: Call, request: messages.Request) -> None:
     def reply(result: Arranged | KafkaError) -> None:
         if isinstance(result, KafkaError):
             response = messages.Response(error=int(result.code), message=result.message)
@@ -44,12 +44,13 @@ def handle(node: Node, call: Call, request: messages.Request) -> None:
         case messages.Seal():
             node.layouts.seal(topic, request.partition, reply)
         case messages.Describe():
-            _answer(
-                call, _describe(node, topic) if isinstance(topic, Topic) else _describe_ranges(node, topic)
-            )
+            if isinstance(topic, Topic):
+                _answer(call, _describe(node, topic))
+            else:
+                _answer(call, _describe_ranges(node, cast("ReplicatedTopic", topic)))
 
 
-def _describe(node: Node, topic: Topic) -> messages.Response:
+def _describe(node: AdminContext, topic: Topic) -> messages.Response:
     open_in: dict[int, int] = {}
     for transaction in node.coordinator.open_transactions():
         written = {
@@ -60,7 +61,7 @@ def _describe(node: Node, topic: Topic) -> messages.Response:
         }
         for segment_id in written:
             open_in[segment_id] = open_in.get(segment_id, 0) + 1
-    layout = node.topics.layout_store.get(topic.name)
+    layout = cast("Topics", node.topics).layout_store.get(topic.name)
     return messages.Response(
         ranges=tuple((log.first, log.last) for log in topic.ranges),
         epoch=layout["epoch"] if layout is not None else 0,
@@ -71,16 +72,16 @@ def _describe(node: Node, topic: Topic) -> messages.Response:
     )
 
 
-def _describe_ranges(node: Node, topic: ReplicatedTopic) -> messages.Response:
+def _describe_ranges(node: AdminContext, topic: ReplicatedTopic) -> messages.Response:
     """Where each range has leaders of its own: of segments, those that the controller has itself."""
-    layouts, balancer = cast("RangeReshapes", node.layouts), cast("RangeBalancer", node.balancer)
+    layouts = cast("RangeReshapes", node.layouts)
     return messages.Response(
         ranges=layouts.spans(topic),
         segments=tuple(
             msgspec.structs.replace(_segment(one, 0), parents=parents)
             for _, (one, parents) in sorted(layouts.segments(topic).items())
         ),
-        advice=_advice(balancer.advice(topic)),
+        advice=_advice(node.balancer.advice(topic)),
         progress=tuple(layouts.progress(topic)),
     )
 

@@ -6,21 +6,18 @@ The bytes stay in their segments until these are dropped as a whole; no client s
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from broker.metadata import cluster_view
-from broker.metadata.topic import Topic
+from broker.api.context import DataContext
+from broker.metadata.topic import TopicView
 from broker.net.call import Call
 from wire.errors import ErrorCode, KafkaError
-
-if TYPE_CHECKING:
-    from broker.app.node import Node
 
 _HIGH_WATERMARK = -1
 _NOTHING = -1
 
 
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: DataContext, call: Call, request: Any) -> None:
     results: list[Any] = []
     waiting = 1
 
@@ -31,7 +28,7 @@ def handle(node: Node, call: Call, request: Any) -> None:
             call.answer(topics=tuple(results))
 
     def report(
-        wanted: Any, topic: Topic | None, codes: dict[int, ErrorCode], error: KafkaError | None = None
+        wanted: Any, topic: TopicView | None, codes: dict[int, ErrorCode], error: KafkaError | None = None
     ) -> None:
         """What became of one topic's partitions; `error`: of those that nothing was wrong with."""
         partitions = []
@@ -71,10 +68,10 @@ def handle(node: Node, call: Call, request: Any) -> None:
     arrived()
 
 
-def _offset(node: Node, topic: Topic | None, wanted: Any) -> int:
+def _offset(node: DataContext, topic: TopicView | None, wanted: Any) -> int:
     partition = node.topics.partition(topic, wanted.partition_index)
     assert topic is not None
-    view = cluster_view.of(node)
+    view = node.cluster
     if not (view.leads(partition) and view.has_committed_in_term(partition)):
         raise KafkaError(ErrorCode.not_leader_or_follower)
     if topic.rules.keyed and not topic.rules.deletes:

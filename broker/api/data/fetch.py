@@ -8,14 +8,15 @@ is refused.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import Struct
 
+from broker.api.context import DataContext
 from broker.api.data import leader_hints
-from broker.metadata import cluster_view, read_replica
+from broker.metadata import read_replica
 from broker.metadata.cluster_view import NOBODY
-from broker.metadata.topic import Topic
+from broker.metadata.topic import TopicView
 from broker.net.call import Call
 from broker.net.read_ahead import Wanted
 from storage.io.clock import Timer
@@ -29,9 +30,6 @@ from wire.codec.fetch_codec import (
 )
 from wire.errors import ErrorCode, KafkaError
 
-if TYPE_CHECKING:
-    from broker.app.node import Node
-
 TOPIC_ID_VERSION = 13
 LATE_MS = 4
 """An empty answer comes this much after `max_wait`: kafka-go cuts its own deadline to whole ms and would reconnect."""
@@ -40,7 +38,7 @@ FULL_FETCH, BEGIN_SESSION = -1, 0
 _READ_COMMITTED = 1
 
 
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: DataContext, call: Call, request: Any) -> None:
     # Other epochs begin or end a session, whatever its id: what they ask for is a full fetch.
     if getattr(request, "session_epoch", FULL_FETCH) not in (FULL_FETCH, BEGIN_SESSION):
         call.answer_raw(
@@ -85,7 +83,7 @@ class _Fetch:
         "_woken",
     )
 
-    def __init__(self, node: Node, call: Call, request: Any) -> None:
+    def __init__(self, node: DataContext, call: Call, request: Any) -> None:
         self._node = node
         self._call = call
         self._request = request
@@ -96,14 +94,14 @@ class _Fetch:
         self._max_bytes = min(allowed, max(limits.fetch_answer_bytes, request.min_bytes))
         self._committed = getattr(request, "isolation_level", 0) == _READ_COMMITTED
         self._rack: str = getattr(request, "rack_id", "")
-        self._view = cluster_view.of(node)
+        self._view = node.cluster
         self._timer: Timer | None = None
         self._watched: list[Partition] = []
         self._woken = False
         self._is_unsure = False
         """At the last reading some partition's leader did not know its end: that passes, so the answer waits."""
         by_id = call.version >= TOPIC_ID_VERSION
-        self._topics: list[tuple[Topic | None, Any]] = [
+        self._topics: list[tuple[TopicView | None, Any]] = [
             (node.topics.get_by_id(wanted.topic_id) if by_id else node.topics.get(wanted.topic), wanted)
             for wanted in request.topics
         ]
@@ -217,7 +215,7 @@ class _Fetch:
 
         return sorted(self._order, key=is_kept, reverse=True)
 
-    def _read_one(self, topic: Topic | None, one: Any, left: int, *, first: bool) -> _Read:
+    def _read_one(self, topic: TopicView | None, one: Any, left: int, *, first: bool) -> _Read:
         partition: Partition | None = None
         try:
             if topic is None and self._call.version >= TOPIC_ID_VERSION:

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from broker.api.context import NodeContext
 from broker.api.data.fetch import check_leader_epoch
-from broker.metadata import cluster_view
 from broker.net.call import Call
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
-
-if TYPE_CHECKING:
-    from broker.app.node import Node
 
 _LATEST, _EARLIEST, _MAX_TIMESTAMP, _EARLIEST_LOCAL, _LATEST_TIERED = -1, -2, -3, -4, -5
 _EARLIEST_PENDING_UPLOAD = -6
@@ -22,10 +19,10 @@ _READ_COMMITTED = 1
 OFFSET_NOT_AVAILABLE_VERSION = 5
 
 
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: NodeContext, call: Call, request: Any) -> None:
     committed = getattr(request, "isolation_level", 0) == _READ_COMMITTED
 
-    view = cluster_view.of(node)
+    view = node.cluster
 
     def one(name: str, wanted: Any, *, repeated: bool) -> Any:
         try:

@@ -3,26 +3,29 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
+from broker.api.context import AdminContext, NodeContext, TopicAdmin
 from broker.api.operations import CLUSTER, TOPIC, allowed
-from broker.metadata import cluster_view
 from broker.metadata.cluster_view import NOBODY
-from broker.metadata.topic import Topic
+from broker.metadata.topic import TopicView
 from broker.net.call import Call
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
-
-if TYPE_CHECKING:
-    from broker.app.node import Node
-
 
 TOPIC_ID_VERSION = 12
 """Versions 10 and 11 have the field already; there a topic still goes by its name."""
 
 
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: AdminContext, call: Call, request: Any) -> None:
+    """Answer on the controller, which creates missing topics if the request and the settings allow it."""
+    may_create = node.config.auto_create_topics and getattr(request, "allow_auto_topic_creation", True)
+    describe(node, call, request, node.topics if may_create else None)
+
+
+def describe(node: NodeContext, call: Call, request: Any, creator: TopicAdmin | None = None) -> None:
+    """Answer from this node's view. A missing topic is created by `creator`, or reported as unknown."""
     wanted = request.topics
     asked = getattr(request, "include_topic_authorized_operations", False)
     cluster_asked = getattr(request, "include_cluster_authorized_operations", False)
@@ -38,7 +41,6 @@ def handle(node: Node, call: Call, request: Any) -> None:
         ]
         call.answer(brokers=(), cluster_id=None, controller_id=-1, topics=tuple(refused))
         return
-    may_create = node.config.auto_create_topics and getattr(request, "allow_auto_topic_creation", True)
     found: list[Any] = []
     waiting = 1
 
@@ -48,7 +50,7 @@ def handle(node: Node, call: Call, request: Any) -> None:
         if not waiting:
             _answer(node, call, found, cluster_asked)
 
-    def created(name: str, result: Topic | KafkaError) -> None:
+    def created(name: str, result: TopicView | KafkaError) -> None:
         if isinstance(result, KafkaError):
             found.append(_absent(call, name, None, result.code))
         else:
@@ -64,9 +66,9 @@ def handle(node: Node, call: Call, request: Any) -> None:
             found.append(_absent(call, None, topic_id, ErrorCode.unknown_topic_id))
         elif not name:
             found.append(_absent(call, name, None, ErrorCode.invalid_topic_exception))
-        elif may_create:
+        elif creator is not None:
             waiting += 1
-            node.topics.create_or_join(name, node.config.num_partitions, partial(created, name))
+            creator.create_or_join(name, node.config.num_partitions, partial(created, name))
         else:
             found.append(_absent(call, name, None, ErrorCode.unknown_topic_or_partition))
     arrived()
@@ -77,9 +79,9 @@ def _named(one: Any) -> tuple[UUID | None, str | None]:
     return (topic_id, None) if topic_id is not None else (None, one.name)
 
 
-def leadership(node: Node, partition: Partition) -> dict[str, Any]:
+def leadership(node: NodeContext, partition: Partition) -> dict[str, Any]:
     """Who leads and holds a partition, as Metadata and DescribeTopicPartitions name it."""
-    known = cluster_view.of(node).leadership(partition)
+    known = node.cluster.leadership(partition)
     return {
         "error_code": ErrorCode.none if known.leader != NOBODY else ErrorCode.leader_not_available,
         "partition_index": partition.index,
@@ -90,7 +92,7 @@ def leadership(node: Node, partition: Partition) -> dict[str, Any]:
     }
 
 
-def _topic(node: Node, call: Call, topic: Topic, asked: bool) -> Any:
+def _topic(node: NodeContext, call: Call, topic: TopicView, asked: bool) -> Any:
     return call.build(
         "MetadataResponseTopic",
         error_code=ErrorCode.none,
@@ -110,8 +112,8 @@ def _absent(call: Call, name: str | None, topic_id: Any, code: ErrorCode) -> Any
     return call.build("MetadataResponseTopic", error_code=code, name=name, topic_id=topic_id, partitions=())
 
 
-def _answer(node: Node, call: Call, topics: list[Any], asked: bool) -> None:
-    view = cluster_view.of(node)
+def _answer(node: NodeContext, call: Call, topics: list[Any], asked: bool) -> None:
+    view = node.cluster
     call.answer(
         brokers=tuple(
             call.build("MetadataResponseBroker", node_id=one.id, host=one.host, port=one.port, rack=one.rack)

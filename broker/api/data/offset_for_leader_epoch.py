@@ -6,22 +6,19 @@ Source of the cases: Kafka's LeaderEpochFileCache.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from broker.api.context import NodeContext
 from broker.api.data.fetch import check_leader_epoch
-from broker.metadata import cluster_view
 from broker.net.call import Call
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
 
-if TYPE_CHECKING:
-    from broker.app.node import Node
-
 _UNDEFINED = -1
 
 
-def handle(node: Node, call: Call, request: Any) -> None:
-    view = cluster_view.of(node)
+def handle(node: NodeContext, call: Call, request: Any) -> None:
+    view = node.cluster
 
     def one(name: str, wanted: Any) -> Any:
         code, epoch, end_offset = ErrorCode.none, _UNDEFINED, _UNDEFINED

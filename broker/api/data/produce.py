@@ -6,12 +6,12 @@ Outside a transaction acks=all waits for a flush; inside one nothing waits, the 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from broker.api.context import DataContext
 from broker.api.data import leader_hints, timestamps
-from broker.metadata import cluster_view
 from broker.metadata.cluster_view import NOBODY, ClusterView
-from broker.metadata.topic import Topic
+from broker.metadata.topic import TopicView
 from broker.net.call import Call
 from storage.log.sequencing import SequencedRange
 from storage.segment.layout import Appended
@@ -23,9 +23,6 @@ from wire.errors import NO_ERROR, ErrorCode, KafkaError
 from wire.framing import LARGE_FRAME_BYTES
 from wire.records.batch import NO_TIMESTAMP, TRANSACTIONAL_BIT, BatchHeader, validate_produced
 from wire.records.encoding import iterate_records
-
-if TYPE_CHECKING:
-    from broker.app.node import Node
 
 IMPLICIT_ADD_VERSION = 12
 """From here on the produce itself adds its partition to the transaction (KIP-890)."""
@@ -88,12 +85,12 @@ class _Produce:
         self.waiting = 0
 
 
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: DataContext, call: Call, request: Any) -> None:
     acks = request.acks
     if acks not in (-1, 0, 1):
         _answer_all(call, request, ErrorCode.invalid_required_acks)
         return
-    state = _Produce(call, request, node.scheduler.now_ms(), cluster_view.of(node))
+    state = _Produce(call, request, node.scheduler.now_ms(), node.cluster)
     if call.size_bytes > LARGE_FRAME_BYTES or (
         call.size_bytes > 8 * MANY_PARTITIONS
         and sum(len(data.partition_data) for data in request.topic_data) > MANY_PARTITIONS
@@ -113,13 +110,13 @@ def handle(node: Node, call: Call, request: Any) -> None:
     _finish(node, state)
 
 
-def _take(node: Node, state: _Produce, parts: Iterator[int]) -> None:
+def _take(node: DataContext, state: _Produce, parts: Iterator[int]) -> None:
     """Append what a turn may take of a large request, and the rest in others: who else is there waits for a turn.
 
     Between two of them a transaction may have ended, a topic or a leader gone: each turn looks for itself.
     """
     state.admitted.clear()
-    state.view = cluster_view.of(node)
+    state.view = node.cluster
     taken_bytes = 0
     for size in parts:
         taken_bytes += size
@@ -129,7 +126,7 @@ def _take(node: Node, state: _Produce, parts: Iterator[int]) -> None:
     _finish(node, state)
 
 
-def _one_by_one(node: Node, state: _Produce, topic_data: Any) -> Iterator[int]:
+def _one_by_one(node: DataContext, state: _Produce, topic_data: Any) -> Iterator[int]:
     """Append the batches, and say how much of a turn each took, in bytes."""
     by_id = state.call.version >= TOPIC_ID_VERSION
     for data in topic_data:
@@ -143,7 +140,7 @@ def _one_by_one(node: Node, state: _Produce, topic_data: Any) -> Iterator[int]:
             yield PARTITION_BYTES + len(part.records or b"")
 
 
-def _finish(node: Node, state: _Produce) -> None:
+def _finish(node: DataContext, state: _Produce) -> None:
     """All is appended or refused: answer when it is as safe as was asked for."""
     acks = state.acks
     if acks == 0:
@@ -155,7 +152,7 @@ def _finish(node: Node, state: _Produce) -> None:
 
 
 def _append(
-    node: Node, state: _Produce, topic: Topic | None, part: Any, *, by_id: bool
+    node: DataContext, state: _Produce, topic: TopicView | None, part: Any, *, by_id: bool
 ) -> ProducePartitionResult:
     call = state.call
     partition: Partition | None = None
@@ -337,7 +334,7 @@ def _code_for(call: Call, code: ErrorCode) -> ErrorCode:
     return code
 
 
-def _wait(node: Node, state: _Produce, acks: int) -> None:
+def _wait(node: DataContext, state: _Produce, acks: int) -> None:
     state.waiting = 1
 
     def arrived(log: SequencedRange | None = None, error: Exception | None = None) -> None:

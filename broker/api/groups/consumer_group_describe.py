@@ -2,26 +2,24 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from broker.api.context import CoordinatorContext
 from broker.api.operations import GROUP, allowed
 from broker.groups import ConsumerMemberDescription
 from broker.net.call import Call
 from wire.errors import ErrorCode
 
-if TYPE_CHECKING:
-    from broker.app.node import Node
-
 _CLASSIC, _CONSUMER = 0, 1
 """Kinds of members (version 1 and above)."""
 
 
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
     asked = request.include_authorized_operations
     call.answer(groups=tuple(_group(node, call, group_id, asked) for group_id in request.group_ids))
 
 
-def _group(node: Node, call: Call, group_id: str, asked: bool) -> Any:
+def _group(node: CoordinatorContext, call: Call, group_id: str, asked: bool) -> Any:
     group = node.groups.describe_consumer_group(group_id)
     if group is None:
         return call.build(
@@ -43,7 +41,7 @@ def _group(node: Node, call: Call, group_id: str, asked: bool) -> Any:
     )
 
 
-def _member(node: Node, call: Call, member: ConsumerMemberDescription) -> Any:
+def _member(node: CoordinatorContext, call: Call, member: ConsumerMemberDescription) -> Any:
     return call.build(
         "Member",
         member_id=member.member_id,
@@ -60,7 +58,7 @@ def _member(node: Node, call: Call, member: ConsumerMemberDescription) -> Any:
     )
 
 
-def _assignment(node: Node, call: Call, partitions: Any) -> Any:
+def _assignment(node: CoordinatorContext, call: Call, partitions: Any) -> Any:
     topics = ((node.topics.get_by_id(topic_id), numbers) for topic_id, numbers in partitions.items())
     return call.build(
         "Assignment",

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
+from broker.api.context import CoordinatorContext
 from broker.groups import HeartbeatRequest, HeartbeatResult
 from broker.net.call import Call
 from wire.codec.building import to_ms
 
-if TYPE_CHECKING:
-    from broker.app.node import Node
-
 NAMES_ITSELF_VERSION = 1
 
 
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
     def reply(result: HeartbeatResult) -> None:
         call.answer(
             error_code=result.error,

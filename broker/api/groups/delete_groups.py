@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from broker.api.context import CoordinatorContext
 from broker.groups import group_views
 from broker.net.call import Call
 from txn.store import StoreFailed
 from wire.errors import ErrorCode
 
-if TYPE_CHECKING:
-    from broker.app.node import Node
 
-
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
     results: dict[str, ErrorCode] = {}
     waiting = 1
 
@@ -39,7 +37,7 @@ def handle(node: Node, call: Call, request: Any) -> None:
     arrived()
 
 
-def delete_group(node: Node, group_id: str, reply: Any) -> None:
+def delete_group(node: CoordinatorContext, group_id: str, reply: Any) -> None:
     """Offsets first: a crash in between leaves an empty group without any."""
     group = group_views.describe(node, group_id)
     if group is None:

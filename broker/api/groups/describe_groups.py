@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from broker.api.context import CoordinatorContext
 from broker.api.operations import GROUP, allowed
 from broker.groups import CLASSIC_TYPE, GroupState, group_views
 from broker.net.call import Call
 from wire.errors import ErrorCode
 
-if TYPE_CHECKING:
-    from broker.app.node import Node
-
 NOT_FOUND_VERSION = 6
 
 
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
     asked = getattr(request, "include_authorized_operations", False)
     call.answer(groups=tuple(_group(node, call, group_id, asked) for group_id in request.groups))
 
 
-def _group(node: Node, call: Call, group_id: str, asked: bool) -> Any:
+def _group(node: CoordinatorContext, call: Call, group_id: str, asked: bool) -> Any:
     group = group_views.describe(node, group_id)
     if group is None or group.group_type != CLASSIC_TYPE:
         known = call.version < NOT_FOUND_VERSION

@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from broker.metadata import cluster_view
+from broker.api.context import NodeContext
 from broker.metadata.cluster_view import GROUP, NOBODY, TRANSACTION
 from broker.net.call import Call
 from wire.errors import ErrorCode
 
-if TYPE_CHECKING:
-    from broker.app.node import Node
-
 BATCHED_VERSION = 4
 
 
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: NodeContext, call: Call, request: Any) -> None:
     kind = getattr(request, "key_type", GROUP)
     known = kind in (GROUP, TRANSACTION)
-    view = cluster_view.of(node)
+    view = node.cluster
     brokers = {broker.id: broker for broker in view.brokers()}
 
     def find(key: str) -> dict[str, Any]:

@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from broker.api.context import CoordinatorContext
 from broker.groups import JoinRequest, JoinResult
 from broker.net.call import Call
 from wire.codec.building import to_ms
-
-if TYPE_CHECKING:
-    from broker.app.node import Node
 
 KNOWN_MEMBER_VERSION = 4
 NULLABLE_PROTOCOL_VERSION = 7
 SKIP_ASSIGNMENT_VERSION = 9
 
 
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
     def reply(result: JoinResult) -> None:
         protocol_name = result.protocol_name
         if protocol_name is None and call.version < NULLABLE_PROTOCOL_VERSION:

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from broker.api.context import CoordinatorContext
 from broker.groups import LeaveRequest, LeavingMember
 from broker.net.call import Call
-
-if TYPE_CHECKING:
-    from broker.app.node import Node
 
 BATCHED_VERSION = 3
 
 
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
     if call.version < BATCHED_VERSION:
         members = [LeavingMember(member_id=request.member_id)]
     else:

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from broker.api.context import CoordinatorContext
 from broker.groups.group_views import all_groups
 from broker.net.call import Call
 from wire.errors import ErrorCode
 
-if TYPE_CHECKING:
-    from broker.app.node import Node
 
-
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
     states = {state.strip().lower() for state in getattr(request, "states_filter", ())}
     types = {kind.strip().lower() for kind in getattr(request, "types_filter", ())}
     call.answer(

@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
+from broker.api.context import CoordinatorContext
 from broker.net.call import Call
 from txn.store import StoreFailed
 from txn.transaction import PendingOffset, TopicPartition
 from wire.errors import ErrorCode
 
-if TYPE_CHECKING:
-    from broker.app.node import Node
-
 MEMBER_EPOCH_VERSION = 9
 TOPIC_ID_VERSION = 10
 
 
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
     generation = getattr(request, "generation_id_or_member_epoch", -1)
     refused = node.groups.validate_offset_commit(
         request.group_id,
@@ -60,7 +58,7 @@ def topic_key(topic: Any) -> str | UUID | None:
     return key
 
 
-def of_an_empty_group(node: Node, group_id: str, refused: ErrorCode) -> ErrorCode:
+def of_an_empty_group(node: CoordinatorContext, group_id: str, refused: ErrorCode) -> ErrorCode:
     """A group that only holds offsets is an empty group: what is wrong then is the member (as in Kafka)."""
     if refused not in (ErrorCode.illegal_generation, ErrorCode.group_id_not_found):
         return refused
@@ -73,7 +71,7 @@ def of_an_empty_group(node: Node, group_id: str, refused: ErrorCode) -> ErrorCod
     return ErrorCode.unknown_member_id if holds_offsets else refused
 
 
-def named_partitions(node: Node, topics: Any) -> Iterator[tuple[UUID, int]]:
+def named_partitions(node: CoordinatorContext, topics: Any) -> Iterator[tuple[UUID, int]]:
     """The partitions that a request names, of topics that exist: looked up when somebody asks for them."""
     for topic in topics:
         key = topic_key(topic)
@@ -84,7 +82,7 @@ def named_partitions(node: Node, topics: Any) -> Iterator[tuple[UUID, int]]:
 
 
 def check_offsets(
-    node: Node, topics: Any, refused: ErrorCode
+    node: CoordinatorContext, topics: Any, refused: ErrorCode
 ) -> tuple[Codes, dict[TopicPartition, PendingOffset]]:
     """The code for each partition, and the offsets that may be committed."""
     codes: Codes = {}

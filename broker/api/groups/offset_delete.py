@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from broker.api.context import CoordinatorContext
 from broker.groups import group_views
 from broker.net.call import Call
 from txn.store import StoreFailed
 from txn.transaction import TopicPartition
 from wire.errors import ErrorCode
 
-if TYPE_CHECKING:
-    from broker.app.node import Node
 
-
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
     if not request.group_id:
         call.answer(error_code=ErrorCode.invalid_group_id, topics=())
         return

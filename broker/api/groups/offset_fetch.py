@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
+from broker.api.context import CoordinatorContext
 from broker.net.call import Call
 from txn.transaction import TopicPartition
 from wire.errors import ErrorCode
-
-if TYPE_CHECKING:
-    from broker.app.node import Node
 
 TOP_ERROR_VERSION = 2
 BATCHED_VERSION = 8
 TOPIC_ID_VERSION = 10
 
 
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
     stable = getattr(request, "require_stable", False)
     if call.version >= BATCHED_VERSION:
         call.answer(groups=tuple(_group(node, call, group, stable) for group in request.groups))
@@ -33,13 +31,13 @@ def handle(node: Node, call: Call, request: Any) -> None:
         call.answer(topics=topics, error_code=unavailable)
 
 
-def _unavailable(node: Node) -> ErrorCode:
+def _unavailable(node: CoordinatorContext) -> ErrorCode:
     """After the metadata store has failed, what a commit that was answered put into force may be missing in memory; the
     next start finds it."""
     return ErrorCode.coordinator_not_available if node.store.failure is not None else ErrorCode.none
 
 
-def _group(node: Node, call: Call, group: Any, stable: bool) -> Any:
+def _group(node: CoordinatorContext, call: Call, group: Any, stable: bool) -> Any:
     refused = node.groups.validate_offset_fetch(
         group.group_id, getattr(group, "member_id", None), getattr(group, "member_epoch", -1)
     )
@@ -51,7 +49,9 @@ def _group(node: Node, call: Call, group: Any, stable: bool) -> Any:
     return call.build("OffsetFetchResponseGroup", group_id=group.group_id, topics=topics, error_code=refused)
 
 
-def _topics(node: Node, call: Call, group_id: str, wanted: Any, stable: bool, name: str) -> tuple[Any, ...]:
+def _topics(
+    node: CoordinatorContext, call: Call, group_id: str, wanted: Any, stable: bool, name: str
+) -> tuple[Any, ...]:
     partition_name = name.replace("Topic", "Partition")
 
     def build(key: str | UUID | None, partitions: list[tuple[int, Any]]) -> Any:
@@ -85,7 +85,7 @@ def _topics(node: Node, call: Call, group_id: str, wanted: Any, stable: bool, na
 
 
 def _everything(
-    node: Node, call: Call, group_id: str, stable: bool
+    node: CoordinatorContext, call: Call, group_id: str, stable: bool
 ) -> dict[str | UUID | None, list[tuple[int, Any]]]:
     """All that the group has committed, and what is pending for it where the caller wants only stable offsets."""
     at = {where for where, _ in node.offsets.all_committed(group_id)}
@@ -100,7 +100,7 @@ def _everything(
     return found
 
 
-def _offset(node: Node, group_id: str, at: TopicPartition, stable: bool) -> dict[str, Any]:
+def _offset(node: CoordinatorContext, group_id: str, at: TopicPartition, stable: bool) -> dict[str, Any]:
     if _unavailable(node) is not ErrorCode.none:
         return _nothing(ErrorCode.coordinator_not_available)
     if stable and node.offsets.is_pending(group_id, *at):

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from broker.api.context import CoordinatorContext
 from broker.groups import SyncRequest, SyncResult
 from broker.net.call import Call
-
-if TYPE_CHECKING:
-    from broker.app.node import Node
 
 PROTOCOL_REQUIRED_VERSION = 5
 
 
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
     def reply(result: SyncResult) -> None:
         call.answer(
             error_code=result.error,

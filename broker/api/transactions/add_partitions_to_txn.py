@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from broker.api.context import CoordinatorContext
 from broker.api.transactions.txn_errors import code_for
 from broker.net.call import Call
 from wire.errors import ErrorCode, KafkaError
 
-if TYPE_CHECKING:
-    from broker.app.node import Node
-
 BATCHED_VERSION = 4
 
 
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
     if call.version < BATCHED_VERSION:
 
         def reply(codes: dict[tuple[str, int], ErrorCode]) -> None:
@@ -89,7 +87,7 @@ def refuse_all(call: Call, request: Any, code: ErrorCode) -> None:
 
 
 def _add(
-    node: Node,
+    node: CoordinatorContext,
     call: Call,
     name: str,
     producer_id: int,
@@ -123,7 +121,7 @@ def _add(
         node.coordinator.admission.add_partitions(name, producer_id, epoch, wanted, done)
 
 
-def _exists(node: Node, at: tuple[str, int]) -> bool:
+def _exists(node: CoordinatorContext, at: tuple[str, int]) -> bool:
     topic = node.topics.get(at[0])
     return topic is not None and 0 <= at[1] < len(topic.partitions)
 

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from broker.api.context import NodeContext
 from broker.net.call import Call
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
 
-if TYPE_CHECKING:
-    from broker.app.node import Node
-
 _NONE = -1
 
 
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: NodeContext, call: Call, request: Any) -> None:
     def one(name: str, index: int) -> Any:
         try:
             partition = node.topics.partition(node.topics.get(name), index)

@@ -2,23 +2,21 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from broker.api.context import CoordinatorContext
 from broker.api.transactions.transaction_states import state_name
 from broker.net.call import Call
 from wire.errors import ErrorCode
 
-if TYPE_CHECKING:
-    from broker.app.node import Node
-
 _NO_TIME = -1
 
 
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
     call.answer(transaction_states=tuple(_state(node, call, name) for name in request.transactional_ids))
 
 
-def _state(node: Node, call: Call, name: str) -> Any:
+def _state(node: CoordinatorContext, call: Call, name: str) -> Any:
     held = node.coordinator.get(name)
     if held is None:
         code = ErrorCode.transactional_id_not_found if name else ErrorCode.invalid_request

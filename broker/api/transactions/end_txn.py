@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from broker.api.context import CoordinatorContext
 from broker.api.transactions.txn_errors import code_for
 from broker.net.call import Call
 from txn.coordinator.identities import Identity
 from wire.errors import ErrorCode, KafkaError
 
-if TYPE_CHECKING:
-    from broker.app.node import Node
-
 BUMP_VERSION = 5
 
 
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
     def reply(result: Identity | KafkaError) -> None:
         if isinstance(result, Identity):
             call.answer(

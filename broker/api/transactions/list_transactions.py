@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from broker.api.context import CoordinatorContext
 from broker.api.transactions.transaction_states import KNOWN, state_name
 from broker.groups.patterns import compile_pattern
 from broker.net.call import Call
 from wire.errors import ErrorCode, KafkaError
 
-if TYPE_CHECKING:
-    from broker.app.node import Node
-
 _NO_DURATION = -1
 
 
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
     """The duration is that of a running transaction: an id without one is longer than nothing."""
     states, producer_ids = set(request.state_filters), set(request.producer_id_filters)
     longer_than_ms = getattr(request, "duration_filter", _NO_DURATION)

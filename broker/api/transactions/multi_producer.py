@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+from broker.api.context import CoordinatorContext
 from broker.net.call import Call
 from txn.multi_producer.state import GroupOutcome
 from txn.transaction import PendingOffset, State, TopicPartition
@@ -11,11 +10,8 @@ from wire.admin import multi_producer as messages
 from wire.admin import private_api
 from wire.errors import ErrorCode, KafkaError
 
-if TYPE_CHECKING:
-    from broker.app.node import Node
 
-
-def handle(node: Node, call: Call, request: messages.Request) -> None:
+def handle(node: CoordinatorContext, call: Call, request: messages.Request) -> None:
     def reply(result: GroupOutcome | KafkaError) -> None:
         if isinstance(result, KafkaError):
             _answer(call, messages.Response(error=int(result.code), message=result.message))
@@ -51,7 +47,9 @@ def _winner(member: messages.Member) -> tuple[str, int, int]:
     return member.transactional_id, member.producer_id, member.epoch
 
 
-def _offsets(node: Node, request: messages.Commit) -> dict[str, dict[TopicPartition, PendingOffset]]:
+def _offsets(
+    node: CoordinatorContext, request: messages.Commit
+) -> dict[str, dict[TopicPartition, PendingOffset]]:
     by_group: dict[str, dict[TopicPartition, PendingOffset]] = {}
     for one in request.offsets:
         node.topics.partition(node.topics.get(one.topic), one.partition)
@@ -62,7 +60,7 @@ def _offsets(node: Node, request: messages.Commit) -> dict[str, dict[TopicPartit
     return by_group
 
 
-def _describe(node: Node, call: Call, sink: str) -> None:
+def _describe(node: CoordinatorContext, call: Call, sink: str) -> None:
     groups = node.coordinator.group_transactions
     last = groups.last_done(sink)
     undecided = tuple(

@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from broker.api.context import CoordinatorContext
 from broker.api.groups.offset_commit import Codes, check_offsets, named_partitions, of_an_empty_group
 from broker.api.transactions.txn_errors import code_for
 from broker.net.call import Call
 from wire.errors import ErrorCode, KafkaError
 
-if TYPE_CHECKING:
-    from broker.app.node import Node
-
 IMPLICIT_ADD_VERSION = 5
 MEMBER_VERSION = 3
 
 
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
     refused = ErrorCode.none if request.group_id else ErrorCode.invalid_group_id
     if refused is ErrorCode.none and call.version >= MEMBER_VERSION:
         refused = node.groups.validate_offset_commit(

@@ -7,20 +7,17 @@ coordinator and fences the producer, as its timeout would have done. To commit s
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from broker.metadata import cluster_view
+from broker.api.context import DataContext
 from broker.net.call import Call
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
 
-if TYPE_CHECKING:
-    from broker.app.node import Node
 
-
-def handle(node: Node, call: Call, request: Any) -> None:
+def handle(node: DataContext, call: Call, request: Any) -> None:
     codes: dict[tuple[int, str, int], ErrorCode] = {}
-    view = cluster_view.of(node)
+    view = node.cluster
     waiting = 1
 
     def arrived() -> None:

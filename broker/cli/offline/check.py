@@ -14,8 +14,6 @@ from typing import Final, Literal
 
 from broker.app.fenced_nodes import RECOVERING
 from broker.cli.offline.stopped_node import (
-    HARD_STATES,
-    METADATA_FOLDER,
     Metadata,
     Unreadable,
     has_files,
@@ -26,6 +24,7 @@ from broker.cli.offline.stopped_node import (
     open_places,
 )
 from broker.metadata.fatal import Fatal
+from broker.metadata.node_marker import HARD_STATES, METADATA_FOLDER
 from broker.metadata.records import RangeRecord, directory
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgpack
 
-from broker.metadata.node_marker import MARKER
+from broker.metadata.node_marker import HARD_STATES, MARKER, METADATA_FOLDER
 from broker.metadata.records import FIRST_GROUP, RangeRecord, directory
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.raft_log import CorruptRaftLog, FileLog, NoRaftLog
@@ -33,8 +33,6 @@ from txn.store.files import Folder
 from txn.store.loading import Image, load_snapshot
 from txn.store.replicated_snapshots import NUMBER
 
-METADATA_FOLDER: Final = "raft/metadata"
-HARD_STATES: Final = "raft/hard-states"
 _READ_BYTES: Final = 4 << 20
 
 Records = dict[str, Any]

@@ -26,8 +26,6 @@ import msgpack
 from broker.app import fenced_nodes
 from broker.cli.offline.recovery_plan import TERMS_BETWEEN, Here, Plan, Planner, positions_of
 from broker.cli.offline.stopped_node import (
-    HARD_STATES,
-    METADATA_FOLDER,
     Metadata,
     Position,
     Replica,
@@ -40,7 +38,7 @@ from broker.cli.offline.stopped_node import (
     open_places,
 )
 from broker.controller.bootstrap import ClusterBootstrap
-from broker.metadata.node_marker import REMOVED
+from broker.metadata.node_marker import HARD_STATES, METADATA_FOLDER, REMOVED
 from broker.metadata.records import RangeRecord, directory
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP

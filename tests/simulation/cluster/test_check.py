@@ -7,7 +7,7 @@ import random
 import pytest
 
 from broker.cli.offline.check import check_node
-from broker.cli.offline.stopped_node import HARD_STATES, METADATA_FOLDER
+from broker.metadata.node_marker import HARD_STATES, METADATA_FOLDER
 from broker.metadata.records import directory
 from broker.replicas.raft.hard_states import PLACE_BYTES, HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP

@@ -103,7 +103,7 @@ class ClusterMachine(Machine):
         assert isinstance(machine, ClusterMachine)
         return machine
 
-    # -- `broker.net.forwarding.Relay`
+    # -- `broker.api.forwarding.Relay`
 
     def ask(self, frame: bytes, done: Callable[[bytes | None], None]) -> None:
         address = self.member.leader_address()

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from broker.metadata.cluster_view import NOBODY, Broker, Leadership
 from broker.metadata.read_replica import NONE, Replica, follower_error, preferred
+from broker.replicas.single.view import SingleBrokerView
 from tests.support.sim_node import SimNode, batch
 from tests.support.sim_producer import create_topic, fetch_fields, produce_fields
 from wire.apis import ApiKey
@@ -71,7 +72,7 @@ def world():
 @pytest.fixture
 def client(world):
     yield world.client()
-    world.node.cluster = None
+    world.node.cluster = SingleBrokerView(world.node)
 
 
 def topic_id(world):
@@ -188,7 +189,7 @@ def test_produce_names_the_leader_from_version_10_on(world, client, version):
     if version >= 10:
         assert {leader(one) for one in results} == {(2, 7)}
         assert endpoints(answer) == [(2, "two", 9002, "b")]
-    world.node.cluster = None
+    world.node.cluster = SingleBrokerView(world.node)
     assert produce(world, client, version).responses[0].partition_responses[0].error_code is ErrorCode.none
 
 

@@ -7,9 +7,9 @@ import time
 
 import pytest
 
+from broker.api.forwarding import hand_on
 from broker.api.handlers import HANDLERS
 from broker.config.broker_config import BrokerConfig
-from broker.net.forwarding import hand_on
 from broker.net.forwarding_client import LeaderRelay
 from tests.support.sim_loop import SimScheduler
 from tests.support.sim_node import SimClient

@@ -1,0 +1,225 @@
+"""What a handler may use of the node that runs it.
+
+Each handler declares the smallest of these interfaces that it needs. A single broker (`broker.app.node.Node`)
+implements all of them. On a cluster, `broker.app.request_router.RequestRouter` implements `DataContext` on every
+node, and `broker.controller.controller.Controller` implements `CoordinatorContext` and `AdminContext` on the
+metadata leader.
+
+The two engines have different topic classes. A parameter `topic: Any` takes a topic that the same context returned.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Protocol
+from uuid import UUID
+
+from broker.config.broker_config import BrokerConfig
+from broker.config.broker_settings import BrokerSettings, Level
+from broker.groups import Groups
+from broker.metadata.cluster_view import ClusterView
+from broker.metadata.layout_policy import Decision
+from broker.metadata.topic import TopicView
+from broker.net.read_ahead import Budget
+from broker.replicas.single.layout_controller import Arranged
+from storage.io.clock import Scheduler
+from txn.coordinator.coordinator import Coordinator
+from txn.participant.offsets import GroupOffsets
+from txn.participant.partition import Partition
+from txn.store import MetaStore, Op
+from txn.transaction import TopicPartition
+from wire.errors import KafkaError
+
+Done = Callable[[KafkaError | None], None]
+"""Called once: with None when the change is durable, or with the error."""
+
+
+class TopicLookup(Protocol):
+    """The topics that this node knows. No method blocks."""
+
+    def __iter__(self) -> Iterator[TopicView]: ...
+
+    def get(self, name: str) -> TopicView | None: ...
+
+    def get_by_id(self, topic_id: UUID | None) -> TopicView | None: ...
+
+    def partition(self, topic: Any, index: int) -> Partition:
+        """Raises KafkaError(UNKNOWN_TOPIC_OR_PARTITION) if `topic` is None or has no such partition."""
+        ...
+
+
+class NodeContext(Protocol):
+    """What every node can answer from: its settings and its view of the cluster."""
+
+    @property
+    def config(self) -> BrokerConfig:
+        """The settings in force, dynamic changes included."""
+        ...
+
+    @property
+    def settings(self) -> BrokerSettings: ...
+
+    @property
+    def scheduler(self) -> Scheduler: ...
+
+    @property
+    def cluster_id(self) -> str: ...
+
+    @property
+    def cluster(self) -> ClusterView: ...
+
+    @property
+    def topics(self) -> TopicLookup: ...
+
+
+class WriteVerification(Protocol):
+    """Checks that a transactional batch belongs to an open transaction, and records the write.
+
+    See `txn.coordinator.verification.Verification` for the arguments and errors.
+    """
+
+    def admit_write(
+        self, name: str | None, producer_id: int, epoch: int, at: TopicPartition, /, *, implicit: bool
+    ) -> Any: ...
+
+    def admit_further(self, transaction: Any, at: TopicPartition, /, *, implicit: bool) -> None: ...
+
+    def wrote(
+        self, transaction: Any, partition: Partition, segment_id: int, first: int, last: int, lsn: int, /
+    ) -> None: ...
+
+    def when_traced(self, durably: bool, done: Callable[[Exception | None], None], /) -> None: ...
+
+
+class AdministrativeAbort(Protocol):
+    def abort_by_administrator(self, producer_id: int, reply: Done, /) -> None:
+        """Abort the producer's open transaction and fence the producer (KIP-664)."""
+        ...
+
+
+class CoordinatorAccess(Protocol):
+    """The transaction coordinator as a range leader reaches it: directly, or over the network."""
+
+    @property
+    def admission(self) -> WriteVerification: ...
+
+    @property
+    def open(self) -> AdministrativeAbort: ...
+
+
+class LogStartChanges(Protocol):
+    def move_log_starts(self, topic: Any, offsets: Mapping[int, int], done: Done) -> None:
+        """Raise the log start offsets; `offsets` maps partition indexes to offsets."""
+        ...
+
+
+class DataContext(NodeContext, Protocol):
+    """For handlers that read and write the ranges on this node."""
+
+    @property
+    def coordinator(self) -> CoordinatorAccess: ...
+
+    @property
+    def changes(self) -> LogStartChanges: ...
+
+    @property
+    def read_ahead_budget(self) -> Budget: ...
+
+
+class CoordinatorContext(NodeContext, Protocol):
+    """For handlers that run on the coordinator of transactions and consumer groups."""
+
+    @property
+    def store(self) -> MetaStore: ...
+
+    @property
+    def coordinator(self) -> Coordinator: ...
+
+    @property
+    def groups(self) -> Groups: ...
+
+    @property
+    def offsets(self) -> GroupOffsets: ...
+
+    def arm_group_timer(self) -> None:
+        """Call after any operation that may have changed a consumer group's next deadline."""
+        ...
+
+
+class TopicAdmin(TopicLookup, Protocol):
+    """Creates and deletes topics."""
+
+    def check_new(self, name: str, partitions: int, config: Mapping[str, str | None]) -> dict[str, str]:
+        """Return the validated settings, or raise the KafkaError that `create` would report."""
+        ...
+
+    def create(
+        self,
+        name: str,
+        partitions: int,
+        config: Mapping[str, str | None],
+        done: Callable[[TopicView | KafkaError], None],
+        replication_factor: int = -1,
+    ) -> None: ...
+
+    def create_or_join(
+        self, name: str, partitions: int, done: Callable[[TopicView | KafkaError], None]
+    ) -> None:
+        """Create the topic with default settings, or wait for a creation that is already in progress."""
+        ...
+
+    def delete(self, topic: Any, more_ops: Sequence[Op], done: Done) -> None:
+        """Delete the topic; `more_ops` are applied to the metadata store in the same batch."""
+        ...
+
+
+class TopicAlterations(Protocol):
+    """Changes the partition count and the settings of an existing topic."""
+
+    def check_growth(self, topic: Any, count: int) -> None: ...
+
+    def grow(self, topic: Any, count: int, done: Done) -> None: ...
+
+    def stored_config(self, topic: Any) -> dict[str, str]: ...
+
+    def configure(self, topic: Any, config: dict[str, str], done: Done) -> None: ...
+
+
+class LayoutChanges(Protocol):
+    """Splits, merges and seals the ranges of a topic."""
+
+    def split(self, topic: Any, at: Sequence[int], done: Callable[[Arranged | KafkaError], None]) -> None: ...
+
+    def merge(
+        self, topic: Any, first: int, last: int, done: Callable[[Arranged | KafkaError], None]
+    ) -> None: ...
+
+    def seal(self, topic: Any, partition: int, done: Callable[[Arranged | KafkaError], None]) -> None: ...
+
+
+class LayoutAdvice(Protocol):
+    def advice(self, topic: Any) -> Sequence[Decision]:
+        """The splits and merges that the layout policy recommends for the current load."""
+        ...
+
+
+class AdminContext(CoordinatorContext, Protocol):
+    """For handlers that change the cluster metadata. They run on the controller."""
+
+    @property
+    def topics(self) -> TopicAdmin: ...
+
+    @property
+    def changes(self) -> TopicAlterations: ...
+
+    @property
+    def layouts(self) -> LayoutChanges: ...
+
+    @property
+    def balancer(self) -> LayoutAdvice: ...
+
+    def settings_of(self, name: str) -> tuple[Level, str]: ...
+
+    def stored_settings(self, record_key: str) -> dict[str, str]: ...
+
+    def configure(self, level: Level, record_key: str, values: dict[str, str], done: Done) -> None: ...

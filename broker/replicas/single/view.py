@@ -1,0 +1,88 @@
+"""The `ClusterView` of a single broker: one node that leads and coordinates everything."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import Protocol
+
+from broker.config.broker_config import BrokerConfig
+from broker.metadata.cluster_view import Broker, Leadership, RangeStatus, range_name
+from broker.metadata.read_replica import Replica
+from broker.metadata.topic import Topic
+from txn.participant.partition import Partition
+from wire.errors import ErrorCode, KafkaError
+
+
+class SingleBroker(Protocol):
+    """The state that `SingleBrokerView` reports."""
+
+    config: BrokerConfig
+    advertised: tuple[str, int]
+
+    @property
+    def topics(self) -> Iterable[Topic]: ...
+
+
+class SingleBrokerView:
+    """A cluster of one broker."""
+
+    __slots__ = ("_node",)
+
+    def __init__(self, node: SingleBroker) -> None:
+        self._node = node
+
+    @property
+    def node_id(self) -> int:
+        return self._node.config.node_id
+
+    @property
+    def fixed_members(self) -> bool:
+        return True
+
+    def brokers(self) -> Sequence[Broker]:
+        config = self._node.config
+        return (Broker(config.node_id, *self._node.advertised, config.broker_rack or None),)
+
+    def controller(self) -> int:
+        return self.node_id
+
+    def leadership(self, partition: Partition | None) -> Leadership:
+        here = (self.node_id,)
+        return Leadership(self.node_id, partition.log.term if partition is not None else -1, here, here)
+
+    def leads(self, partition: Partition) -> bool:
+        return True
+
+    def has_committed_in_term(self, partition: Partition) -> bool:
+        return True
+
+    def led_lately(self, partition: Partition) -> bool:
+        return False
+
+    def goes_on(self, partition: Partition, *, two_phase: bool = False) -> bool:
+        return False
+
+    def replicas(self, partition: Partition) -> Sequence[Replica]:
+        return ()
+
+    def ranges(self) -> Sequence[RangeStatus]:
+        here = (self.node_id,)
+        return [
+            RangeStatus(range_name(topic.name, log.first, log.last), here, self.node_id, log.term)
+            for topic in self._node.topics
+            for log in topic.ranges
+        ]
+
+    def away(self) -> Collection[int]:
+        return ()
+
+    def coordinator(self, kind: int, key: str) -> int:
+        return self.node_id
+
+    def replication_factor(self, wanted: int) -> int:
+        if wanted not in (-1, 1):
+            raise KafkaError(
+                ErrorCode.invalid_replication_factor,
+                f"replication factor {wanted} is refused: there is one broker",
+            )
+        return 1
