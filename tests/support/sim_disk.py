@@ -25,15 +25,51 @@ class PowerCut(BaseException):
     """The machine stopped here. Not an Exception: nothing may catch it and go on."""
 
 
+class Content:
+    """The bytes of a file. Trailing zeros take no memory, because most of a log file is preallocated space."""
+
+    __slots__ = ("_head", "_size")
+
+    def __init__(self, data: bytes | bytearray = b"") -> None:
+        self._head = bytearray(data)
+        self._size = len(data)
+
+    def __len__(self) -> int:
+        return self._size
+
+    def __bytes__(self) -> bytes:
+        return self.read(0, self._size)
+
+    def copy(self) -> Content:
+        result = Content(self._head)
+        result._size = self._size
+        return result
+
+    def read(self, position: int, size: int) -> bytes:
+        size = max(0, min(size, self._size - position))
+        return bytes(self._head[position : position + size]).ljust(size, b"\0")
+
+    def apply(self, position: int, data: bytes | None) -> None:
+        """Write `data` at `position`. If `data` is None, set the file size to `position`."""
+        if data is None:
+            del self._head[position:]
+            self._size = position
+            return
+        if position > len(self._head):
+            self._head.extend(bytes(position - len(self._head)))
+        self._head[position : position + len(data)] = data
+        self._size = max(self._size, position + len(data))
+
+
 class Inode:
     """One file: `cached` as processes see it, `durable` as the device holds it, and the changes between the
     two."""
 
     __slots__ = ("cached", "durable", "flushing", "lost", "pending")
 
-    def __init__(self, content: bytes = b"") -> None:
-        self.cached = bytearray(content)
-        self.durable = bytearray(content)
+    def __init__(self, content: Content | None = None) -> None:
+        self.cached = Content() if content is None else content.copy()
+        self.durable = self.cached.copy()
         # (position, data) for a write, (size, None) for a change of size; in order
         self.pending: list[tuple[int, bytes | None]] = []
         # Of failed flushes: no later one writes it, unless it is written anew.
@@ -41,13 +77,13 @@ class Inode:
         self.flushing = False
 
     def change(self, position: int, data: bytes | None) -> None:
-        apply(self.cached, position, data)
+        self.cached.apply(position, data)
         self.pending.append((position, data))
 
     def settle(self, count: int) -> None:
         """The first `count` pending changes are on the device."""
         for position, data in self.pending[:count]:
-            apply(self.durable, position, data)
+            self.durable.apply(position, data)
         del self.pending[:count]
 
     def lose(self, count: int) -> None:
@@ -55,30 +91,30 @@ class Inode:
         self.lost += self.pending[:count]
         del self.pending[:count]
 
-    def after_crash(self, rng: random.Random, mode: str) -> bytes:
+    def after_crash(self, rng: random.Random, mode: str) -> Content:
         pending = self.lost + self.pending
         total = len(pending)
         if mode == "random":
             mode = rng.choice(("none", "all", "prefix", "sectors", "sectors"))
         if mode == "none" or not total:
-            return bytes(self.durable)
+            return self.durable
         if mode == "all":
-            return bytes(self.cached)
+            return self.cached
         if mode == "prefix":
-            result = bytearray(self.durable)
+            result = self.durable.copy()
             cut = rng.randrange(total)
             for position, data in pending[:cut]:
-                apply(result, position, data)
+                result.apply(position, data)
             position, data = pending[cut]
             if data is not None:
                 end = rng.randrange(position, position + len(data) + 1) // SECTOR_BYTES * SECTOR_BYTES
-                apply(result, position, data[: max(0, end - position)])
-            return bytes(result)
+                result.apply(position, data[: max(0, end - position)])
+            return result
         versions: dict[int, int] = {}
         size = len(self.durable)
         size_version = rng.randrange(total + 1)
-        image = bytearray(max(len(self.cached), len(self.durable)))
-        image[: len(self.durable)] = self.durable
+        image = self.durable.copy()
+        image.apply(max(len(self.cached), len(self.durable)), None)
         for index, (position, data) in enumerate(pending):
             if data is None:
                 first, end = position, len(image)
@@ -90,7 +126,7 @@ class Inode:
                 if index < size_version:
                     size = max(size, end)
             if end > len(image):
-                image.extend(bytes(end - len(image)))
+                image.apply(end, None)
             at = first
             while at < end:
                 sector = at // SECTOR_BYTES
@@ -98,24 +134,10 @@ class Inode:
                 if sector not in versions:
                     versions[sector] = rng.choice((0, total, rng.randrange(total + 1)))
                 if index < versions[sector]:
-                    image[at:stop] = data[at - first : stop - first]
+                    image.apply(at, data[at - first : stop - first])
                 at = stop
-        if size > len(image):
-            image.extend(bytes(size - len(image)))
-        return bytes(image[:size])
-
-
-def apply(content: bytearray, position: int, data: bytes | None) -> None:
-    if data is None:
-        if position < len(content):
-            del content[position:]
-        else:
-            content.extend(bytes(position - len(content)))
-        return
-    end = position + len(data)
-    if end > len(content):
-        content.extend(bytes(end - len(content)))
-    content[position:end] = data
+        image.apply(size, None)
+        return image
 
 
 class Folder:
@@ -167,7 +189,7 @@ class SimFile:
         self._check()
         self._disk.reads[self.path] += 1
         self._disk.meet("read", self.path)
-        return bytes(self._inode.cached[position : position + size_bytes])
+        return self._inode.cached.read(position, size_bytes)
 
     def will_read(self, size_bytes: int, position: int) -> None:
         self._check()
@@ -278,7 +300,7 @@ class SimDisk:
         """Damage a file behind everyone's back, in the cache and on the device."""
         inode = self._inode(path)
         for content in (inode.cached, inode.durable):
-            apply(content, position, data)
+            content.apply(position, data)
 
     def content(self, path: str) -> bytes:
         return bytes(self._inode(path).cached)
@@ -289,7 +311,7 @@ class SimDisk:
     def replace(self, path: str, data: bytes) -> None:
         """Set a file's whole content, in the cache and on the device; creates it durably if it is absent."""
         parent, name = self._parent(path)
-        inode = Inode(data)
+        inode = Inode(Content(data))
         for entries in (parent.cached, parent.durable):
             entries[name] = inode
 

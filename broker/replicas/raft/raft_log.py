@@ -29,6 +29,7 @@ from raftish.core.membership import Membership
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk, File
 from storage.io.flusher import GroupFlusher, tell_all
+from storage.io.zeros import used_bytes
 
 _HEAD: Final = Struct(">QQI")
 _FRAME: Final = Struct(">IIQQB")
@@ -392,4 +393,4 @@ class FileLog:
 
 def _has_more(file: File, position: int, size: int) -> bool:
     """Whether anything but zeros lies behind."""
-    return any(any(file.pread(_READ_BYTES, at)) for at in range(position, size, _READ_BYTES))
+    return any(used_bytes(file.pread(_READ_BYTES, at)) for at in range(position, size, _READ_BYTES))

@@ -23,7 +23,7 @@ import msgpack
 
 from tests.simulation.model.held_disk import HeldDisk
 from tests.simulation.model.world import CRASHES, Keep, World
-from tests.support.sim_disk import Folder, Inode, apply
+from tests.support.sim_disk import Folder, Inode
 from txn.store import frames
 
 FIRST_MS = 1_700_000_000_000
@@ -112,9 +112,9 @@ def _file(node: Inode, covered: int, path: str) -> tuple[Hashable, ...]:
         return durable, len(node.pending), covered, cached, lost
     soon = durable
     if covered:
-        image = bytearray(durable)
+        image = node.durable.copy()
         for at, data in node.pending[:covered]:
-            apply(image, at, data)
+            image.apply(at, data)
         soon = bytes(image)
     if path.startswith("metadata/log-"):
         return _records(durable), _records(soon), _records(cached)

@@ -357,7 +357,7 @@ def test_unreadable_and_shortened_files_are_storage_errors() -> None:
             call()
         assert caught.value.code is ErrorCode.kafka_storage_error
     path = owner.log.segments[0].path
-    owner.disk._inode(path).cached[4200:] = b""
+    owner.disk._inode(path).cached.apply(4200, None)
     with pytest.raises(KafkaError, match="is damaged"):
         owner.log.read(0, 0, limit_offset=end, max_bytes=1 << 30)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from typing import Any
 
 import pytest
@@ -27,6 +26,7 @@ from storage.segment.numbering import MEMBERSHIP, NOOP, NORMAL, PLACE_EVERY_BYTE
 from storage.segment.payloads import BadPayload, Batch, Roll, decode, encode_roll
 from storage.segment.scan import BareEntry, Scanner
 from storage.segment.segment_file import Segment
+from tests.support.campaigns import campaign_size
 from tests.support.sim_disk import SimDisk
 from tests.support.sim_loop import SimScheduler
 from tests.unit.storage.range_model import make_batch
@@ -43,7 +43,7 @@ from tests.unit.storage.replica_model import (
 )
 from wire.errors import ErrorCode, KafkaError
 
-SEEDS = int(os.environ.get("SEALOG_REPLICA_SEEDS", "200"))
+SEEDS = campaign_size("SEALOG_REPLICA_SEEDS", 100, soak=200)
 
 
 class Rig:

@@ -497,8 +497,8 @@ def test_killed_before_the_trailer_was_flushed() -> None:
     inode = owner.disk._inode(segment.path)
     owner.log.close()
     # As if the last flush had not come back: the page cache has a trailer that the device has not.
-    inode.pending.append((len(inode.durable) - 64, bytes(inode.durable[-64:])))
-    inode.durable[-64:] = b""
+    inode.pending.append((len(inode.durable) - 64, bytes(inode.durable)[-64:]))
+    inode.durable.apply(len(inode.durable) - 64, None)
     owner.kill()
     owner.recover()
     owner.power_cut(0, keep="none")
