@@ -1,8 +1,11 @@
 """What every run says at its end, whichever tests it ran and in however many processes."""
 
+import os
+
 import pytest
 from hypothesis import settings
 
+from tests.support.campaigns import SOAK_VARIABLE
 from tests.support.left_out import SECTIONS
 from tests.system.clients.feature_run import FeatureRun
 
@@ -21,6 +24,8 @@ class FromWorkers:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "feature(name, client): what of a client a scenario shows")
+    if config.getoption("--soak"):
+        os.environ[SOAK_VARIABLE] = "1"
     config.pluginmanager.register(FeatureRun())
     if config.pluginmanager.hasplugin("dsession"):
         config.pluginmanager.register(FromWorkers())
@@ -39,7 +44,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--soak", action="store_true", help="also run the tests that are marked `soak`")
+    parser.addoption("--soak", action="store_true", help="run long campaigns and the tests marked `soak`")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

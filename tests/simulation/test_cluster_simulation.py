@@ -16,6 +16,7 @@ from tests.simulation.engine.plan import Plan
 from tests.simulation.engine.simulation import simulate
 
 AT_ONCE = 50
+SOAK = pytest.mark.soak
 HAPPENS = (
     *(f"fault: {kind}" for kind in CLUSTER_FAULT_KINDS),
     "transactions committed",
@@ -28,7 +29,9 @@ HAPPENS = (
 )
 
 
-@pytest.mark.parametrize(("nodes", "first"), [(3, 0), (3, 50), (3, 100), (5, 150)])
+@pytest.mark.parametrize(
+    ("nodes", "first"), [(3, 0), pytest.param(3, 50, marks=SOAK), pytest.param(3, 100, marks=SOAK), (5, 150)]
+)
 def test_no_seed_finds_anything(nodes: int, first: int) -> None:
     total: Counter[str] = Counter()
     for seed in range(first, first + AT_ONCE):

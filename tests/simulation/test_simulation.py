@@ -15,12 +15,13 @@ from tests.simulation.engine.mutants import MUTANTS, planted
 from tests.simulation.engine.plan import FAULT_KINDS, Plan, draw_plan
 from tests.simulation.engine.shrink import shrink
 from tests.simulation.engine.simulation import simulate
+from tests.support.campaigns import campaign_size
 from tests.support.sim_node import batch
 from wire.errors import KafkaError
 from wire.records.batch import parse_header
 
 ROOT = Path(__file__).resolve().parents[2]
-SEEDS = 2_000
+SEEDS = campaign_size("SEALOG_SIMULATION_SEEDS", 480, soak=2_000)
 FIRST = 100
 AT_ONCE = 190
 

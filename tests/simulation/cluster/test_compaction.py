@@ -5,8 +5,6 @@ SEALOG_COMPACTION_SEEDS: how many seeds of faults, 6 by default. Faults that are
 
 from __future__ import annotations
 
-import os
-
 import pytest
 
 from broker.metadata.records import directory
@@ -25,13 +23,14 @@ from tests.simulation.cluster.harness.sim_compaction import (
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.simulation.cluster.mutants.compaction_mutants import PLANTED, WITHIN
 from tests.simulation.cluster.mutants.planted import must_be_found
+from tests.support.campaigns import campaign_size
 from tests.support.sim_node import SimNode
 from tests.support.sim_producer import create_topic, produce_fields
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 from wire.records.encoding import Record, build_batch
 
-SEEDS = range(int(os.environ.get("SEALOG_COMPACTION_SEEDS", "6")))
+SEEDS = range(campaign_size("SEALOG_COMPACTION_SEEDS", 3, soak=6))
 
 
 def world(seed, **settings):

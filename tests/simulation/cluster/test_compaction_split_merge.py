@@ -5,7 +5,6 @@ SEALOG_COMPACTION_SEEDS: how many seeds of faults, 6 by default.
 
 from __future__ import annotations
 
-import os
 from unittest import mock
 
 import pytest
@@ -36,9 +35,10 @@ from tests.simulation.cluster.mutants.compaction_mutants import (
     one_id_for_all,
 )
 from tests.simulation.cluster.mutants.planted import must_be_found
+from tests.support.campaigns import campaign_size
 from wire.errors import ErrorCode
 
-SEEDS = range(int(os.environ.get("SEALOG_COMPACTION_SEEDS", "6")))
+SEEDS = range(campaign_size("SEALOG_COMPACTION_SEEDS", 3, soak=6))
 
 
 def world(seed, partitions=2, **settings):

@@ -6,8 +6,6 @@ SEALOG_HANDOVER_SEEDS: how many seeds of hand-overs, 24 by default.
 
 from __future__ import annotations
 
-import os
-
 import pytest
 
 from broker.replicas.raft.metadata_group import METADATA_GROUP
@@ -35,9 +33,10 @@ from tests.simulation.cluster.mutants.txn_mutants import (
     serves_before_its_take_over_is_durable,
     takes_lineages_for_intervals,
 )
+from tests.support.campaigns import campaign_size
 from wire.errors import ErrorCode
 
-SEEDS = int(os.environ.get("SEALOG_HANDOVER_SEEDS", "24"))
+SEEDS = campaign_size("SEALOG_HANDOVER_SEEDS", 12, soak=24)
 CHUNK = 12
 
 

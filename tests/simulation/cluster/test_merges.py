@@ -5,7 +5,6 @@ SEALOG_MERGE_SEEDS: how many seeds of faults, 12 by default.
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 from dataclasses import replace
 from unittest import mock
@@ -22,10 +21,11 @@ from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer, write
 from tests.simulation.cluster.harness.sim_reshapes import Reshaper, check_epochs, layout, spans
 from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, add_up, live_through_faults
 from tests.simulation.cluster.mutants.planted import must_be_found
+from tests.support.campaigns import campaign_size
 from txn import keys
 from wire.errors import ErrorCode
 
-SEEDS = int(os.environ.get("SEALOG_MERGE_SEEDS", "12"))
+SEEDS = campaign_size("SEALOG_MERGE_SEEDS", 6, soak=12)
 CHUNK = 6
 
 # The decisions.

@@ -5,7 +5,6 @@ SEALOG_MOVES_SEEDS: how many seeds of faults, 4 by default.
 
 from __future__ import annotations
 
-import os
 from dataclasses import replace
 from functools import partial
 
@@ -30,10 +29,11 @@ from tests.simulation.cluster.harness.sim_moves import at_rest, judge, run
 from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, Writer
 from tests.simulation.cluster.mutants.move_mutants import PLANTED, WITHIN
 from tests.simulation.cluster.mutants.planted import must_be_found
+from tests.support.campaigns import campaign_size
 from tests.support.sim_disk import SimDisk
 from tests.support.sim_loop import SimScheduler
 
-SEEDS = [*range(int(os.environ.get("SEALOG_MOVES_SEEDS", "4"))), 345]
+SEEDS = [*range(campaign_size("SEALOG_MOVES_SEEDS", 2, soak=4)), 345]
 """In the last one a leader is lost with all that it had noted of a newcomer, which has it in its log."""
 
 

@@ -6,7 +6,6 @@ SEALOG_POLICY_SEEDS: how many seeds of faults, 12 by default.
 from __future__ import annotations
 
 import logging
-import os
 from collections import Counter
 from unittest import mock
 
@@ -22,8 +21,9 @@ from tests.simulation.cluster.harness import sim_moves
 from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer
 from tests.simulation.cluster.harness.sim_reshapes import check_epochs, layout, spans
 from tests.simulation.cluster.harness.sim_transactors import add_up, live_through_faults
+from tests.support.campaigns import campaign_size
 
-SEEDS = int(os.environ.get("SEALOG_POLICY_SEEDS", "12"))
+SEEDS = campaign_size("SEALOG_POLICY_SEEDS", 6, soak=12)
 CHUNK = 6
 
 POLICY = Policy(

@@ -6,7 +6,6 @@ SEALOG_RECOVERY_SEEDS: how many seeds of transactions, 4 by default.
 from __future__ import annotations
 
 import contextlib
-import os
 
 import pytest
 
@@ -40,12 +39,13 @@ from tests.simulation.cluster.harness.sim_transactors import (
 from tests.simulation.cluster.mutants.planted import must_be_found
 from tests.simulation.cluster.mutants.recovery_mutants import PLANTED, WITHIN, others_are_heard
 from tests.simulation.cluster.test_moves import written
+from tests.support.campaigns import campaign_size
 from tests.support.sim_disk import PowerCut, SimDisk
 from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
-SEEDS = range(int(os.environ.get("SEALOG_RECOVERY_SEEDS", "4")))
+SEEDS = range(campaign_size("SEALOG_RECOVERY_SEEDS", 3, soak=4))
 
 
 def test_one_node_goes_on_with_what_it_has_and_new_ones_take_it_over():

@@ -5,8 +5,6 @@ SEALOG_RANGES_SEEDS: how many seeds of faults, 6 by default.
 
 from __future__ import annotations
 
-import os
-
 import pytest
 
 from broker.metadata.records import directory
@@ -14,10 +12,11 @@ from broker.replicas import snapshot_installs
 from broker.replicas.log_starts import record
 from broker.replicas.manager import Stage
 from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer
+from tests.support.campaigns import campaign_size
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
-SEEDS = range(int(os.environ.get("SEALOG_RANGES_SEEDS", "6")))
+SEEDS = range(campaign_size("SEALOG_RANGES_SEEDS", 3, soak=6))
 SMALL = {"segment_bytes": 1 << 13}
 """Two or three batches of a `Writer`."""
 

@@ -5,7 +5,6 @@ SEALOG_SEAL_SEEDS: how many seeds of faults, 12 by default.
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 from unittest import mock
 
@@ -23,9 +22,10 @@ from tests.simulation.cluster.harness.sim_transactors import (
     live_through_faults,
 )
 from tests.simulation.cluster.harness.sim_transactors import check as check_transactions
+from tests.support.campaigns import campaign_size
 from wire.errors import ErrorCode, KafkaError
 
-SEEDS = int(os.environ.get("SEALOG_SEAL_SEEDS", "12"))
+SEEDS = campaign_size("SEALOG_SEAL_SEEDS", 6, soak=12)
 CHUNK = 6
 
 

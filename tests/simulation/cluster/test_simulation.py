@@ -5,7 +5,6 @@ SEALOG_RANGES_SEEDS: how many seeds of faults, 6 by default.
 
 from __future__ import annotations
 
-import os
 from contextlib import ExitStack
 from unittest.mock import patch
 
@@ -14,11 +13,12 @@ import pytest
 from broker.metadata.fatal import Fatal
 from broker.metadata.records import directory
 from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer
+from tests.support.campaigns import campaign_size
 from tests.support.sim_disk import SimDisk
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
-SEEDS = range(int(os.environ.get("SEALOG_RANGES_SEEDS", "6")))
+SEEDS = range(campaign_size("SEALOG_RANGES_SEEDS", 3, soak=6))
 
 
 def written(cluster, topic, partitions, count=3):

@@ -5,8 +5,6 @@ SEALOG_RESHAPE_SEEDS: how many seeds of faults, 12 by default.
 
 from __future__ import annotations
 
-import os
-
 import pytest
 
 from tests.simulation.cluster.harness import sim_moves
@@ -23,11 +21,12 @@ from tests.simulation.cluster.harness.sim_transactors import check as check_tran
 from tests.simulation.cluster.mutants.planted import must_be_found
 from tests.simulation.cluster.mutants.reshape_mutants import MUTANTS
 from tests.simulation.cluster.test_retention import live_with_retention
+from tests.support.campaigns import campaign_size
 from tests.support.sim_node import batch
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
-SEEDS = int(os.environ.get("SEALOG_RESHAPE_SEEDS", "12"))
+SEEDS = campaign_size("SEALOG_RESHAPE_SEEDS", 6, soak=12)
 CHUNK = 6
 
 

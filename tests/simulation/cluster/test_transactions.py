@@ -5,7 +5,6 @@ SEALOG_RANGES_TXN_SEEDS: how many seeds of faults, 24 by default.
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 
 import msgpack
@@ -39,12 +38,13 @@ from tests.simulation.cluster.mutants.txn_mutants import (
     says_once_where_it_wrote,
     stands_before_it_is_committed,
 )
+from tests.support.campaigns import campaign_size
 from txn import keys
 from wire.admin import multi_producer as messages
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
-SEEDS = int(os.environ.get("SEALOG_RANGES_TXN_SEEDS", "24"))
+SEEDS = campaign_size("SEALOG_RANGES_TXN_SEEDS", 12, soak=24)
 CHUNK = 6
 
 

@@ -6,7 +6,6 @@ besides.
 
 from __future__ import annotations
 
-import os
 from functools import partial
 
 import pytest
@@ -36,10 +35,11 @@ from tests.simulation.cluster.mutants.two_phase_mutants import (
     lets_in_before_that_is_on_record,
     says_what_is_not_committed_yet,
 )
+from tests.support.campaigns import campaign_size
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
-SEEDS = int(os.environ.get("SEALOG_TWO_PHASE_SEEDS", "12"))
+SEEDS = campaign_size("SEALOG_TWO_PHASE_SEEDS", 6, soak=12)
 CHUNK = 6
 
 both_protocols = pytest.mark.parametrize("protocol", [1, 2], ids=["v1", "v2"])

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 
 import pytest
 
 from tests.simulation.raft.metadata_mutants import MUTANTS
 from tests.simulation.raft.metadata_world import World
+from tests.support.campaigns import campaign_size
 from tests.support.coverage import untraced
 
 CHUNK = 20
 FAULTS_MS = 700
 
 
-def chunks(first, seeds):
-    return range(first, first + int(os.environ.get("SEALOG_METADATA_SEEDS", seeds)), CHUNK)
+def chunks(first, seeds, soak):
+    return range(first, first + campaign_size("SEALOG_METADATA_SEEDS", seeds, soak=soak), CHUNK)
 
 
 @untraced()
@@ -41,12 +41,12 @@ def run_chunk(first, voters):
         assert counts[what] > CHUNK // 10, (what, counts)
 
 
-@pytest.mark.parametrize("first", chunks(0, 200))
+@pytest.mark.parametrize("first", chunks(0, 60, soak=200))
 def test_three_nodes_and_a_spare_live_through_faults(first):
     run_chunk(first, 3)
 
 
-@pytest.mark.parametrize("first", chunks(100_000, 20))
+@pytest.mark.parametrize("first", chunks(100_000, 20, soak=60))
 def test_five_nodes_and_a_spare_live_through_faults(first):
     run_chunk(first, 5)
 

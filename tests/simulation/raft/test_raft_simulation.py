@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import os
-
 import pytest
 
 from tests.simulation.raft.checker import Violation
 from tests.simulation.raft.mutants import FAULTS, MUTANTS
 from tests.simulation.raft.world import World
+from tests.support.campaigns import campaign_size
 from tests.support.coverage import untraced
 
 CHUNK = 100
@@ -16,8 +15,8 @@ FAULTS_MS = 1500
 STALE_MS = 1000
 
 
-def chunks(seeds):
-    return range(0, int(os.environ.get("SEALOG_RAFT_SEEDS", seeds)), CHUNK)
+def chunks(seeds, soak):
+    return range(0, campaign_size("SEALOG_RAFT_SEEDS", seeds, soak=soak), CHUNK)
 
 
 @untraced()
@@ -51,17 +50,17 @@ def run_chunk(first, live, *args):
     assert elections > 2 * CHUNK
 
 
-@pytest.mark.parametrize("first", chunks(1400))
+@pytest.mark.parametrize("first", chunks(400, soak=1400))
 def test_three_nodes_and_a_spare_live_through_faults(first):
     run_chunk(first, live_through_faults, 3)
 
 
-@pytest.mark.parametrize("first", chunks(400))
+@pytest.mark.parametrize("first", chunks(100, soak=400))
 def test_five_nodes_and_a_spare_live_through_faults(first):
     run_chunk(first, live_through_faults, 5)
 
 
-@pytest.mark.parametrize("first", chunks(300))
+@pytest.mark.parametrize("first", chunks(100, soak=300))
 def test_no_stale_leader_answers_a_read(first):
     run_chunk(first, live_with_stale_leaders)
 

@@ -5,8 +5,6 @@
 
 from __future__ import annotations
 
-import os
-
 import pytest
 
 from raftish.core.raft import NotLeader
@@ -14,9 +12,10 @@ from tests.simulation.raft.checker import Violation
 from tests.simulation.raft.range_mutants import MUTANTS, WITHIN, found_in, run
 from tests.simulation.raft.range_retention_world import RetentionWorld
 from tests.simulation.raft.range_world import World
+from tests.support.campaigns import campaign_size
 from wire.errors import ErrorCode, KafkaError
 
-SEEDS = int(os.environ.get("SEALOG_RANGE_SEEDS", "80"))
+SEEDS = campaign_size("SEALOG_RANGE_SEEDS", 40, soak=80)
 
 
 def test_nothing_acknowledged_is_lost_and_all_replicas_are_one() -> None:

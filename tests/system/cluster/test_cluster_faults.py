@@ -9,6 +9,7 @@ import os
 import random
 
 from tests.simulation.history.violations import LOST_PLAIN
+from tests.support.campaigns import campaign_size
 from tests.system.cluster.harness.broker_run import run_brokers
 from tests.system.cluster.harness.campaign import Campaign, Limits
 from tests.system.cluster.harness.faults import KINDS, Fault, Trouble, troubles
@@ -17,7 +18,7 @@ from tests.system.cluster.harness.machines import RaftishCluster
 from tests.system.cluster.harness.times import ServiceTimes
 from tests.system.crash.isolated import isolated
 
-FAULTS = int(os.environ.get("SEALOG_CLUSTER_FAULTS", "100"))
+FAULTS = campaign_size("SEALOG_CLUSTER_FAULTS", 25, soak=100)
 FAULTS_AT_A_TIME = 25
 NODES = (1, 2, 3)
 

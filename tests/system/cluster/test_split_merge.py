@@ -5,7 +5,6 @@ SEALOG_RESHAPE_ROUNDS: how often, 6 by default.
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 
@@ -13,12 +12,13 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from broker.cli.client import LayoutClient
+from tests.support.campaigns import campaign_size
 from tests.system.cluster.harness.brokers import Brokers
 from tests.system.cluster.test_replication import PATIENCE_S, read_by_kafka_python
 from tests.system.crash.isolated import isolated
 
 PARTITIONS = 6
-ROUNDS = int(os.environ.get("SEALOG_RESHAPE_ROUNDS", "6"))
+ROUNDS = campaign_size("SEALOG_RESHAPE_ROUNDS", 3, soak=6)
 
 
 class Load(threading.Thread):

@@ -7,7 +7,6 @@ SEALOG_TWO_PHASE_ROUNDS: how often, 2 by default.
 from __future__ import annotations
 
 import contextlib
-import os
 import random
 import socket
 import time
@@ -15,13 +14,14 @@ import time
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, Transactor, check, read_committed
 from tests.simulation.cluster.harness.sim_two_phase import TwoPhaseTransactor
+from tests.support.campaigns import campaign_size
 from tests.system.cluster.harness.brokers import Brokers
 from tests.system.cluster.test_cluster_faults import chosen_seed
 from tests.system.cluster.test_replication import PATIENCE_S
 from wire import codec
 from wire.codec.building import build_request
 
-ROUNDS = int(os.environ.get("SEALOG_TWO_PHASE_ROUNDS", "2"))
+ROUNDS = campaign_size("SEALOG_TWO_PHASE_ROUNDS", 1, soak=2)
 ANSWER_S = 3.0
 
 

@@ -4,16 +4,15 @@ The same checker as for the kills alone judges what clients saw. SEALOG_SHAKING_
 SEALOG_CRASH_SEED repeats a plan.
 """
 
-import os
-
 import pytest
 
 from tests.support.broker_process import BrokerProcess
+from tests.support.campaigns import campaign_size
 from tests.system.crash.isolated import isolated
 from tests.system.crash.rounds import CrashRun, Plan, PoweredMachine, chosen_seed
 from tests.system.crash.shaker import Shaker
 
-ROUNDS = int(os.environ.get("SEALOG_SHAKING_ROUNDS", "16"))
+ROUNDS = campaign_size("SEALOG_SHAKING_ROUNDS", 16, soak=48)
 CHANGES = 200
 
 

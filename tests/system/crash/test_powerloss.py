@@ -4,12 +4,11 @@ breaks for it.
 SEALOG_POWERLOSS_ROUNDS: how many cuts. SEALOG_CRASH_SEED: repeats a plan.
 """
 
-import os
-
+from tests.support.campaigns import campaign_size
 from tests.system.crash.isolated import isolated
 from tests.system.crash.rounds import CrashRun, Plan, PoweredMachine, chosen_seed
 
-ROUNDS = int(os.environ.get("SEALOG_POWERLOSS_ROUNDS", "60"))
+ROUNDS = campaign_size("SEALOG_POWERLOSS_ROUNDS", 15, soak=60)
 
 
 def test_power_cuts_at_random_moments(tmp_path):

@@ -22,6 +22,7 @@ from kio.schema.errors import ErrorCode
 from broker.cli.client import LayoutClient
 from tests.support import shim
 from tests.support.broker_process import BrokerProcess
+from tests.support.campaigns import campaign_size
 from tests.support.raw_batches import batch, parse
 from tests.support.raw_kafka import ConnectionClosed, RawKafka
 from tests.support.raw_transactions import RawTransactions
@@ -29,7 +30,7 @@ from wire.errors import KafkaError
 
 OK = ErrorCode.none
 STOP_SECONDS = float(os.environ.get("SEALOG_STOP_SECONDS", "2"))
-KILLS = int(os.environ.get("SEALOG_KILLS_AT", "3"))
+KILLS = campaign_size("SEALOG_KILLS_AT", 2, soak=3)
 
 
 class Writing:

@@ -3,13 +3,12 @@
 SEALOG_CRASH_ROUNDS: how many kills. SEALOG_CRASH_SEED: repeats a plan.
 """
 
-import os
-
 from tests.support.broker_process import BrokerProcess
+from tests.support.campaigns import campaign_size
 from tests.system.crash.isolated import isolated
 from tests.system.crash.rounds import CrashRun, Plan, chosen_seed
 
-ROUNDS = int(os.environ.get("SEALOG_CRASH_ROUNDS", "100"))
+ROUNDS = campaign_size("SEALOG_CRASH_ROUNDS", 20, soak=100)
 
 
 def test_sigkill_at_random_moments(tmp_path):

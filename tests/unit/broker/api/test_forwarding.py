@@ -51,60 +51,48 @@ def ask(relay):
     return told
 
 
-def test_answers_come_back_over_one_connection():
-    async def scenario():
-        leader = Leader()
-        address = await leader.start()
-        relay = LeaderRelay(lambda: address)
-        assert [await ask(relay) for _ in range(3)] == [ANSWER] * 3
-        assert leader.connections == 1
-        relay.close()
-
-    asyncio.run(scenario())
+async def test_answers_come_back_over_one_connection():
+    leader = Leader()
+    address = await leader.start()
+    relay = LeaderRelay(lambda: address)
+    assert [await ask(relay) for _ in range(3)] == [ANSWER] * 3
+    assert leader.connections == 1
+    relay.close()
 
 
-def test_without_a_leader_a_request_is_given_up_soon():
-    async def scenario():
-        relay = LeaderRelay(lambda: None)
-        began = time.monotonic()
-        assert await ask(relay) is None
-        assert time.monotonic() - began < SOON_S
-        relay.close()
-
-    asyncio.run(scenario())
+async def test_without_a_leader_a_request_is_given_up_soon():
+    relay = LeaderRelay(lambda: None)
+    began = time.monotonic()
+    assert await ask(relay) is None
+    assert time.monotonic() - began < SOON_S
+    relay.close()
 
 
 @pytest.mark.parametrize("next_leader", [None, ("127.0.0.1", 1)])
-def test_a_request_that_hangs_at_a_leader_is_given_up_when_that_leads_no_more(next_leader):
+async def test_a_request_that_hangs_at_a_leader_is_given_up_when_that_leads_no_more(next_leader):
     """A process that is stopped answers nothing and closes nothing; a new leader may be known or not."""
 
-    async def scenario():
-        leader = Leader(hangs=True)
-        known = await leader.start()
-        relay = LeaderRelay(lambda: known)
-        told = ask(relay)
-        await leader.asked.wait()
-        done, _ = await asyncio.wait({told}, timeout=0.7)
-        assert not done, "as long as it leads it is waited for"
-        known = next_leader
-        assert await asyncio.wait_for(told, SOON_S) is None
-        relay.close()
-
-    asyncio.run(scenario())
+    leader = Leader(hangs=True)
+    known = await leader.start()
+    relay = LeaderRelay(lambda: known)
+    told = ask(relay)
+    await leader.asked.wait()
+    done, _ = await asyncio.wait({told}, timeout=0.7)
+    assert not done, "as long as it leads it is waited for"
+    known = next_leader
+    assert await asyncio.wait_for(told, SOON_S) is None
+    relay.close()
 
 
-def test_a_leader_that_comes_within_the_patience_is_asked():
-    async def scenario():
-        address = await Leader().start()
-        known = None
-        relay = LeaderRelay(lambda: known)
-        told = ask(relay)
-        await asyncio.sleep(0)
-        known = address
-        assert await asyncio.wait_for(told, SOON_S) == ANSWER
-        relay.close()
-
-    asyncio.run(scenario())
+async def test_a_leader_that_comes_within_the_patience_is_asked():
+    address = await Leader().start()
+    known = None
+    relay = LeaderRelay(lambda: known)
+    told = ask(relay)
+    await asyncio.sleep(0)
+    known = address
+    assert await asyncio.wait_for(told, SOON_S) == ANSWER
+    relay.close()
 
 
 # -- what clients hear where nobody leads

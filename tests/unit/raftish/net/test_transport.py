@@ -148,19 +148,16 @@ async def shake_hands(address, node, peer):
     ],
     ids=["in another's name", "for another", "too long", "garbage"],
 )
-def test_a_peer_that_sends_what_it_should_not_is_cut_off(data):
-    async def go():
-        one = Node(1)
-        async with nodes(one) as addresses:
-            reader, writer = await shake_hands(addresses[1], 2, 1)
-            writer.write(encode(9, TimeoutNow(2, 1, 1)) + data)
-            with contextlib.suppress(ConnectionError):
-                assert await reader.read() == b""
-            assert one.heard.messages == [(9, TimeoutNow(2, 1, 1))]
-            assert any("node 2" in line for line in one.lines)
-            writer.close()
-
-    asyncio.run(go())
+async def test_a_peer_that_sends_what_it_should_not_is_cut_off(data):
+    one = Node(1)
+    async with nodes(one) as addresses:
+        reader, writer = await shake_hands(addresses[1], 2, 1)
+        writer.write(encode(9, TimeoutNow(2, 1, 1)) + data)
+        with contextlib.suppress(ConnectionError):
+            assert await reader.read() == b""
+        assert one.heard.messages == [(9, TimeoutNow(2, 1, 1))]
+        assert any("node 2" in line for line in one.lines)
+        writer.close()
 
 
 def test_strangers_are_few_and_do_not_stay(run):

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import functools
 import os
 import threading
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -25,14 +24,6 @@ def _only_where_the_kernel_does_this() -> None:
         KernelFlush(1).close()
     except Unsupported as error:
         leave_out("flushes by the kernel", str(error))
-
-
-def in_a_loop(test: Callable[..., Coroutine[None, None, None]]) -> Callable[..., None]:
-    @functools.wraps(test)
-    def run(**given: object) -> None:
-        asyncio.run(test(**given))
-
-    return run
 
 
 @asynccontextmanager
@@ -58,7 +49,6 @@ def _no_thread_flushes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "fdatasync", fail)
 
 
-@in_a_loop
 async def test_each_end_is_told_once_and_no_thread_is_there(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -78,7 +68,6 @@ async def test_each_end_is_told_once_and_no_thread_is_there(
         assert threading.active_count() == before
 
 
-@in_a_loop
 async def test_a_flush_may_begin_in_the_end_of_another(tmp_path: Path) -> None:
     async with _disk(tmp_path) as disk:
         file = disk.open("f", create=True)
@@ -94,7 +83,6 @@ async def test_a_flush_may_begin_in_the_end_of_another(tmp_path: Path) -> None:
         await _until(lambda: not left[0])
 
 
-@in_a_loop
 async def test_a_descriptor_outlives_its_file_until_the_flush_ended(tmp_path: Path) -> None:
     async with _disk(tmp_path) as disk:
         file = disk.open("f", create=True)
@@ -108,7 +96,6 @@ async def test_a_descriptor_outlives_its_file_until_the_flush_ended(tmp_path: Pa
             os.fstat(file.fileno())
 
 
-@in_a_loop
 async def test_what_the_kernel_says_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """No disk can be made to fail from here: the event is what a failed one gives."""
     async with _disk(tmp_path) as disk:
@@ -126,7 +113,6 @@ async def test_what_the_kernel_says_is_told(tmp_path: Path, monkeypatch: pytest.
         assert outcomes[0].errno == errno.EIO
 
 
-@in_a_loop
 async def test_what_fails_in_one_end_does_not_keep_the_others_from_hearing(tmp_path: Path) -> None:
     loop = asyncio.get_running_loop()
     failures: list[object] = []
@@ -145,7 +131,6 @@ async def test_what_fails_in_one_end_does_not_keep_the_others_from_hearing(tmp_p
         assert all(isinstance(failure, RuntimeError) for failure in failures)
 
 
-@in_a_loop
 async def test_more_at_once_than_it_takes_go_to_threads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -162,7 +147,6 @@ async def test_more_at_once_than_it_takes_go_to_threads(
         assert len(threads) == 3
 
 
-@in_a_loop
 async def test_where_the_kernel_does_not_threads_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kernel_flush.platform, "machine", lambda: "pdp11")
     with pytest.raises(Unsupported, match="pdp11"):
@@ -180,7 +164,6 @@ def test_a_refused_context_says_why() -> None:
         KernelFlush(1 << 30)
 
 
-@in_a_loop
 async def test_a_closed_disk_tells_of_what_was_under_way(tmp_path: Path) -> None:
     outcomes: list[OSError | None] = []
     async with _disk(tmp_path) as disk:

@@ -331,7 +331,7 @@ class LoopScheduler:
         return self._loop.call_later(delay_ms / 1000, callback, *args)
 
 
-def test_range_log_on_a_real_disk(tmp_path: Path) -> None:
+async def test_range_log_on_a_real_disk(tmp_path: Path) -> None:
     layout = [SegmentInfo(1, 0, 1, "ACTIVE")]
     sealed: list[int] = []
 
@@ -387,9 +387,9 @@ def test_range_log_on_a_real_disk(tmp_path: Path) -> None:
         disk.close()
         return log.end_offsets()
 
-    assert asyncio.run(write()) == {0: 300, 1: 300}
+    assert await write() == {0: 300, 1: 300}
     assert len(layout) > 4
-    assert asyncio.run(read()) == {0: 300, 1: 300}
+    assert await read() == {0: 300, 1: 300}
 
 
 def test_there_are_as_many_flush_threads_as_flushes_at_once(

@@ -267,7 +267,7 @@ class AsyncioScheduler:
         return self._loop.call_later(delay_ms / 1000, callback, *args)
 
 
-def test_on_a_real_disk_and_loop(tmp_path: Path) -> None:
+async def test_on_a_real_disk_and_loop(tmp_path: Path) -> None:
     options = Options(
         allocate_bytes=65536, snapshot_log_bytes=20_000, snapshot_turn_records=20, mark_idle_ms=20
     )
@@ -297,7 +297,7 @@ def test_on_a_real_disk_and_loop(tmp_path: Path) -> None:
         disk.close()
         return contents
 
-    expected = asyncio.run(serve())
+    expected = await serve()
 
     async def look() -> dict[str, Any]:
         loop = asyncio.get_running_loop()
@@ -308,4 +308,4 @@ def test_on_a_real_disk_and_loop(tmp_path: Path) -> None:
         disk.close()
         return dict(store.scan(""))
 
-    assert asyncio.run(look()) == expected
+    assert await look() == expected
