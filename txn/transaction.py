@@ -144,9 +144,8 @@ class Transaction:
     that was split or merged since is one more place of the partition."""
     offsets: dict[str, dict[TopicPartition, PendingOffset]] = field(default_factory=dict)
     op_count: int = 0
-    two_phase: bool = False
-    """Of a KIP-939 producer: each answer waits for the disk, so that the transaction outlives everything, and no
-    deadline ends it."""
+    durable: bool = False
+    """Copied from `TransactionalId.durable` when the transaction begins."""
     untraced: bool = False
     """Nothing tells the next leader that it was begun, but that its id's record says so of all (`TransactionalId`)."""
     membership: Membership | None = None
@@ -172,7 +171,8 @@ class Transaction:
             groups=set(header["groups"]),
             membership=Membership(*header["member"]) if header["member"] else None,
             terms={(group, topic, index): term for group, topic, index, term in header.get("terms", ())},
-            two_phase=header.get("two_phase", False),
+            # Older headers carry the flag under the name "two_phase".
+            durable=header.get("durable", header.get("two_phase", False)),
         )
         for op in ops:
             transaction.op_count += 1
@@ -215,8 +215,8 @@ class Transaction:
             "groups": sorted(self.groups) if is_open else [],
             "member": list(self.membership) if self.membership else None,
         }
-        if self.two_phase:
-            record["two_phase"] = True
+        if self.durable:
+            record["durable"] = True
         if self.terms and state in (State.OPEN, State.ABORTED):
             record["terms"] = [[*place, term] for place, term in sorted(self.terms.items())]
         return record
@@ -284,6 +284,10 @@ class TransactionalId:
     untraced: bool = False
     """In a cluster, of transactions v2: a transaction may have been begun since this record was written without having
     been made durable before its first write was answered. See `txn.coordinator.untraced`."""
+    durable: bool = False
+    """Requests in this producer's transactions are acknowledged only after a flush, so that no node failure or power
+    cut aborts them. InitProducerId decides this for KIP-939 producers and for those with a long transaction timeout.
+    See docs/concepts/durable-transactions.md."""
     early_commit_epoch: int = -1
     """The last epoch whose commit came with nothing open, and was asked to come again. In memory alone."""
     open: Transaction | None = None
@@ -305,6 +309,7 @@ class TransactionalId:
             "lost": self.lost,
             "used_ms": self.used_ms,
             "untraced": self.untraced,
+            "durable": self.durable,
         }
 
     @classmethod
@@ -322,6 +327,7 @@ class TransactionalId:
             record["lost"],
             record.get("used_ms", 0),
             record.get("untraced", False),
+            record.get("durable", record["two_phase"]),
         )
 
     def note_lost(self) -> None:

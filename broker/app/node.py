@@ -182,6 +182,7 @@ class Node(StoreServices):
             CommitProtocol(self.store, self.scheduler, self.offsets, settlement, LocalRanges()),
             TxnConfig(
                 max_timeout_ms=self.config.transaction_max_timeout_ms,
+                durable_threshold_ms=self.config.durable_transaction_threshold_ms,
                 two_phase_commit=self.config.transaction_two_phase_commit,
                 max_open_transactions=self.config.limits.open_transactions,
                 max_transactional_ids=self.config.limits.transactional_ids,

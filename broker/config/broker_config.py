@@ -98,6 +98,9 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     flush_threads: Positive = 16
     """Otherwise at most so many files are flushed at once; threads start as they are needed."""
     transaction_max_timeout_ms: Positive = 900_000
+    durable_transaction_threshold_ms: NotNegative = 60_000
+    """Producers whose `transaction.timeout.ms` is above this get durable transactions: each write waits for a flush,
+    and no node failure or power cut aborts the transaction. 0 makes all transactions durable."""
     transaction_two_phase_commit: bool = False
     """Let producers ask for two-phase commit (KIP-939): no deadline ends their transactions."""
     transactional_id_expiration_ms: Positive = 604_800_000

@@ -166,6 +166,7 @@ class Controller(StoreServices):
             self._ending,
             TxnConfig(
                 max_timeout_ms=config.transaction_max_timeout_ms,
+                durable_threshold_ms=config.durable_transaction_threshold_ms,
                 two_phase_commit=config.transaction_two_phase_commit,
                 max_open_transactions=limits.open_transactions,
                 max_transactional_ids=limits.transactional_ids,
@@ -263,7 +264,7 @@ class Controller(StoreServices):
 
     def admit(self, words: Words, answer: Answer) -> None:
         """A range's leader asks: [name, producer id, epoch, implicit, [group, topic, partition, lineage]...] ->
-        ["ok", txn_seq, whether it is a two-phase one], or ["no", error code, message], or ["moved"]: others have
+        ["ok", txn_seq, whether it is a durable transaction], or ["no", error code, message], or ["moved"]: others have
         succeeded one of these ranges. `lineage` as of `broker.replicas.raft.lineage`; its own term is the last.
 
         No is said only by who leads the metadata for certain: whoever does may know of a newer epoch.
@@ -287,12 +288,12 @@ class Controller(StoreServices):
 
             self._confirm(confirmed)
             return
-        yes = ["ok", transaction.txn_seq, transaction.two_phase]
+        yes = ["ok", transaction.txn_seq, transaction.durable]
         if implicit and transaction.untraced:
             answer(yes)
             return
         self.coordinator.admission.when_traced(
-            transaction.two_phase, lambda error: answer(yes if error is None else None)
+            transaction.durable, lambda error: answer(yes if error is None else None)
         )
 
     def _admit(
@@ -300,9 +301,11 @@ class Controller(StoreServices):
     ) -> Transaction:
         """Raises KafkaError as `Verification.admit_write`; TRANSACTION_ABORTABLE where what it wrote to a partition
         before may be lost, as that has another leader now; NOT_LEADER_OR_FOLLOWER where who asks is the leader no
-        more. Raises
-        StoreFailed. Of a two-phase one all that was answered is in the log of whoever leads, and who it lets in must
-        be on record before it writes: all coordinators after this one ask there (docs/raft.md, section 8)."""
+        more. Raises StoreFailed.
+
+        A durable transaction is never refused for a leader change: every later leader has all of its acknowledged
+        writes. Its header must name the range before the first write, so that later coordinators know whom to ask.
+        """
         admission = self.coordinator.admission
         for _, topic, index, _ in places:
             if self._find_partition(topic, index) is None:
@@ -317,14 +320,14 @@ class Controller(StoreServices):
                 raise KafkaError(
                     ErrorCode.not_leader_or_follower, f"{topic}-{index} is led in the later term {kept}"
                 )
-            if kept != UNKNOWN_TERM and kept not in terms and not transaction.two_phase:
+            if kept != UNKNOWN_TERM and kept not in terms and not transaction.durable:
                 raise KafkaError(
                     ErrorCode.transaction_abortable,
                     f"{topic}-{index} has another leader now, and may have lost some of the transaction",
                 )
             # Before it writes there: a leader after it that has nothing of its term must not pass for one that has.
             transaction.terms[place] = term
-        if transaction.two_phase:
+        if transaction.durable:
             self.coordinator.open.store_header(transaction)
         return transaction
 

@@ -116,9 +116,9 @@ class ClusterView(Protocol):
         """Whether clients may still have batches under way to, or failing at, the node that led it before this one."""
         ...
 
-    def goes_on(self, partition: Partition, *, two_phase: bool = False) -> bool:
+    def goes_on(self, partition: Partition, *, durable: bool = False) -> bool:
         """Whether transactions came here lately, from a leader to which clients may still have batches under way.
-        Those with two-phase commit come from one that was lost, too."""
+        Durable transactions also continue after the failure of a leader."""
         ...
 
     def replicas(self, partition: Partition) -> Sequence[Replica]:

@@ -102,11 +102,6 @@ class RangesView:
         joined = self._joined(group)
         return joined is not None and joined.has_lease
 
-    def leads_for_certain(self, group: int) -> bool:
-        """As `raftish.host.host.Group.leads_for_certain`, of a range."""
-        joined = self._joined(group)
-        return joined is not None and joined.leads_for_certain
-
     def _joined(self, group: int) -> Group | None:
         hosted = self._hosting.hosted.get(group)
         return hosted.range.group if hosted is not None and hosted.range is not None else None
@@ -143,9 +138,9 @@ class RangesView:
             return False
         return self._clock.monotonic_ms() - hosted.led_since_monotonic_ms < LATELY_MS
 
-    def goes_on(self, partition: Partition, *, two_phase: bool = False) -> bool:
+    def goes_on(self, partition: Partition, *, durable: bool = False) -> bool:
         hosted = self._hosted(partition)
-        if hosted is None or (len(self.lineage(hosted.number)) < 2 and not two_phase):
+        if hosted is None or (len(self.lineage(hosted.number)) < 2 and not durable):
             return False
         return self._clock.monotonic_ms() - hosted.led_since_monotonic_ms < GOES_ON_MS
 

@@ -50,7 +50,7 @@ class Leadership:
         self.transfer_target: int | None = None
         self._transfer_deadline_ms = 0.0
         self._handed_over = False
-        """A TimeoutNow went out in this term: it may come late, so no lease holds any more."""
+        """TimeoutNow was sent in this term. It may arrive at any later time, so the lease never holds again."""
         self._quorum_until_ms = NEVER
         self._round = 0
         self._round_wanted = True
@@ -238,6 +238,15 @@ class Leadership:
         ):
             self._handed_over = True
             self._raft.send(TimeoutNow(self._id, target, self._raft.term))
+
+    @property
+    def must_step_down(self) -> bool:
+        """Whether a transfer was abandoned after TimeoutNow was sent.
+
+        The target can still receive that message and win an election at once, whatever lease this leader believes it
+        has. Only a new term makes the message harmless. A transfer that never got that far is simply cancelled.
+        """
+        return self._handed_over and self._raft.now_ms >= self._transfer_deadline_ms
 
     def leave(self) -> None:
         """Its own removal is committed: tell the others, and let the one that has most go on."""

@@ -139,9 +139,15 @@ class Raft:
         if now_ms > self.now_ms:
             self.now_ms = now_ms
         if self.leadership is not None:
-            if self.leadership.has_quorum():
+            if not self.leadership.has_quorum():
+                self._become_follower(self.term, None)
+            elif self.leadership.must_step_down:
+                self._become_follower(self.term, None)
+                if self._is_able():
+                    # This node gave up the only lease, so the voters need not wait for it to expire.
+                    self._campaign(transfer=True)
+            else:
                 return self.leadership.tick()
-            self._become_follower(self.term, None)
             return True
         if now_ms < self._timeout_at_ms:
             return False
@@ -186,7 +192,11 @@ class Raft:
         return Proposed(self.term, *self._leading().change_members(change))
 
     def transfer(self, target: int, now_ms: float) -> None:
-        """Hand leadership to a voter; given up after an election timeout. Raises as `change_members`."""
+        """Transfer the leadership to a voter. Raises as `change_members`.
+
+        The transfer is abandoned after an election timeout. If TimeoutNow was sent by then, this node steps down and
+        campaigns for the next term.
+        """
         self._at(now_ms)
         self._leading().transfer(target)
 

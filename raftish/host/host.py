@@ -228,18 +228,12 @@ class Group:
 
     @property
     def has_lease(self) -> bool:
-        """Whether this node leads, hands nothing over, and a majority has promised to elect nobody until now. Cheaper
-        than `read`, and weaker by one case: a hand-over that was given up, and whose word arrives after all."""
+        """Whether this node leads, no leadership transfer is in progress, and a majority has promised to elect nobody
+        until now. Cheaper than `read`."""
         leadership = self.raft.leadership
         if leadership is None or leadership.transfer_target is not None:
             return False
         return self._host.now_ms() < leadership.lease_until_ms()
-
-    @property
-    def leads_for_certain(self) -> bool:
-        """`has_lease` without that case, for who has another way to go: it may stay False for the rest of a term."""
-        leadership = self.raft.leadership
-        return leadership is not None and leadership.lease_holds(self._host.now_ms())
 
     def transfer(self, target: int) -> None:
         self._check()

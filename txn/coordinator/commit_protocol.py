@@ -205,7 +205,7 @@ class CommitProtocol:
 
     def abort(self, transaction: Transaction, with_ops: Sequence[Op], done: Done) -> None:
         """Record ABORTED; expose and answer when that is durable, and no further write of it is taken."""
-        if transaction.two_phase:
+        if transaction.durable:
             # One after the other: should it turn out not to be recorded it goes on, as if nobody had asked for this.
             def closed(error: KafkaError | None) -> None:
                 self.expose(transaction)

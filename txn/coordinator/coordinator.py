@@ -36,6 +36,8 @@ class TxnConfig:
     """Limits of the coordinator. Times in milliseconds, as Kafka's broker configs of the same meaning."""
 
     max_timeout_ms: int = 900_000
+    durable_threshold_ms: int = 60_000
+    """Producers with a transaction timeout above this get durable transactions (`TransactionalId.durable`)."""
     two_phase_commit: bool = False
     """Whether producers may ask for two-phase commit (KIP-939): transactions that no deadline ends."""
     max_open_transactions: int = 20_000
@@ -67,6 +69,7 @@ class Coordinator:
             untraced_fence_term=untraced_fence_term,
             max_ids=config.max_transactional_ids,
             max_timeout_ms=config.max_timeout_ms,
+            durable_threshold_ms=config.durable_threshold_ms,
             two_phase_enabled=config.two_phase_commit,
         )
         self._ids.fence = ending.fence

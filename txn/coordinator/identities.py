@@ -70,6 +70,7 @@ class Identities:
         untraced_fence_term: int | None,
         max_ids: int,
         max_timeout_ms: int,
+        durable_threshold_ms: int,
         two_phase_enabled: bool,
     ) -> None:
         self._store = store
@@ -79,6 +80,7 @@ class Identities:
         self._untraced_fence_term = untraced_fence_term
         self._max_ids = max_ids
         self.max_timeout_ms = max_timeout_ms
+        self._durable_threshold_ms = durable_threshold_ms
         self._two_phase_enabled = two_phase_enabled
         self._ids: OrderedDict[str, TransactionalId] = OrderedDict()
         """The one whose last use is longest ago comes first."""
@@ -137,12 +139,12 @@ class Identities:
     def may_have_lost(self, held: TransactionalId) -> bool:
         """Whether a power cut since this id's last durable step may have taken a transaction without a trace.
 
-        Not with two-phase commit: what such a producer was answered is on the disk.
+        Never for a durable producer: everything that was acknowledged to it is on disk.
         """
         fence_term = self._fence_term
         if held.untraced and self._untraced_fence_term is not None:
             fence_term = self._untraced_fence_term
-        return held.lost or (held.term < fence_term and not held.two_phase)
+        return held.lost or (held.term < fence_term and not held.durable)
 
     def holder(self, name: str, producer_id: int, epoch: int, *, aborting: bool = False) -> TransactionalId:
         """The id's state if the caller is its present holder.
@@ -192,7 +194,7 @@ class Identities:
     def ends(self, held: TransactionalId, *, bump: bool) -> None:
         """Its transaction ends, by a request of transactions v2 if `bump`: the record being written says so."""
         self.touch(held)
-        held.untraced = bump and self._untraced_fence_term is not None and not held.two_phase
+        held.untraced = bump and self._untraced_fence_term is not None and not held.durable
         if held.untraced:
             self.untraced[held.name] = held
             self.untraced.move_to_end(held.name)
@@ -326,10 +328,16 @@ class Identities:
                 f"this broker holds its limit of {self._max_ids} transactional ids",
             )
         held = TransactionalId(name, self._producer_ids.allocate()[0], 0, request.timeout_ms, self._term)
-        held.two_phase = request.two_phase
+        self._configure(held, request)
         self._ids[name] = held
         self.used(held)
         self.store_and_answer(held, reply)
+
+    def _configure(self, held: TransactionalId, request: InitRequest) -> None:
+        """Apply a new producer's settings. They are stored with the id and hold until its next InitProducerId."""
+        held.timeout_ms = request.timeout_ms
+        held.two_phase = request.two_phase
+        held.durable = request.two_phase or request.timeout_ms > self._durable_threshold_ms
 
     def _again(
         self,
@@ -341,8 +349,7 @@ class Identities:
     ) -> None:
         transaction = held.open
         kept = transaction if request.keep_prepared and held.two_phase and not held.lost else None
-        held.timeout_ms = request.timeout_ms
-        held.two_phase = request.two_phase
+        self._configure(held, request)
         held.untraced = False
         # A fenced producer's EndTxn is no repeat: it must not be answered with the identity of its successor.
         held.last_end = None

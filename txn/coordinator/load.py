@@ -1,7 +1,7 @@
 """What a new coordinator makes of its predecessor's transactions, where ranges are led elsewhere (design, section 14).
 
 In one batch, with which its own term begins: an OPEN transaction goes on where the coordinator before has handed it
-over (`broker.replicas.transactions.coordinator_transfer`), or where it is a two-phase one (KIP-939), of which
+over (`broker.replicas.transactions.coordinator_transfer`), or where it is a durable transaction, of which
 nothing was answered that is not on record. Otherwise it is aborted, and needs no header for that, nor does an
 ABORTED one: a batch
 of an earlier term without a header is aborted. COMMITTED ones go on to their settlement. A PREPARING one is decided by
@@ -140,9 +140,9 @@ def _may_go_on(
     group that decides it is undecided."""
     if held is None:
         return False
-    if not transaction.two_phase and not (
-        handed_over and (held.producer_id, held.epoch) == transaction.key[:2]
-    ):
+    if not (transaction.durable or handed_over):
+        return False
+    if (held.producer_id, held.epoch) != transaction.key[:2] and not held.two_phase:
         return False
     if transaction.membership is None:
         return True

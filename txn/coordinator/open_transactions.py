@@ -84,7 +84,7 @@ class OpenTransactions:
         transaction = Transaction(
             held.name, held.producer_id, held.epoch, self._next_seq, now_ms, deadline_ms
         )
-        transaction.two_phase = held.two_phase
+        transaction.durable = held.durable
         transaction.untraced = held.untraced
         self._next_seq += 1
         held.open = transaction

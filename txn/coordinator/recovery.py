@@ -239,16 +239,12 @@ class TransactionRecovery:
             self._batch += self._offsets.put_ops(group_id, offsets, self._now_ms)
 
     def _goes_on(self, transaction: Transaction, held: TransactionalId) -> bool:
-        # A two-phase producer was answered nothing that is not on the disk; a newer one may have kept this (KIP-939).
-        if not (self._nothing_lost or held.two_phase):
+        if not (self._nothing_lost or transaction.durable):
             return False
-        if (held.producer_id, held.epoch) != (
-            transaction.producer_id,
-            transaction.epoch,
-        ) and not held.two_phase:
+        # Only KIP-939 lets a newer producer keep the transaction of an older one.
+        if (held.producer_id, held.epoch) != transaction.key[:2] and not held.two_phase:
             return False
         held.open = transaction
-        transaction.two_phase = held.two_phase
         for group_id, offsets in list(transaction.offsets.items()):
             self._offsets.hold(transaction, group_id, offsets)
         self._result.resumed += 1

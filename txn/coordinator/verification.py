@@ -209,19 +209,19 @@ class Verification:
     def _reply_when_safe(self, transaction: Transaction, reply: Reply, *, traced: bool) -> None:
         """Written, not flushed: a killed process finds it again; after a power cut the transaction aborts (D2).
 
-        With two-phase commit the transaction must outlive the power cut, too: flushed. Not `traced`: at once.
+        A durable transaction must outlive the power cut, too: flushed. Not `traced`: at once.
         """
         if not traced:
             reply(None)
             return
 
         self.when_traced(
-            transaction.two_phase, lambda error: reply(unavailable(error) if error is not None else None)
+            transaction.durable, lambda error: reply(unavailable(error) if error is not None else None)
         )
 
-    def when_traced(self, two_phase: bool, done: Callable[[Exception | None], None]) -> None:
+    def when_traced(self, durable: bool, done: Callable[[Exception | None], None]) -> None:
         """When what was recorded so far outlives a kill of this process; a power cut as well, where it must."""
-        if two_phase:
+        if durable:
             self._store.when_durable(self._store.lsn, done)
         else:
             self._store.when_written(done)

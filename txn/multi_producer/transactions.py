@@ -166,7 +166,16 @@ class GroupTransactions:
                 group = self._open(sink, batch, attempt, generation, timeout_ms)
             self._join(group, held)
             outcome = GroupOutcome(batch, attempt, len(group.members), False)
-            self._store.when_written(lambda error: reply(unavailable(error) if error else outcome))
+
+            def recorded(error: Exception | None) -> None:
+                reply(unavailable(error) if error else outcome)
+
+            if held.durable:
+                # A durable producer is not fenced after a power cut. If the cut took its membership, its next write
+                # would begin an ordinary transaction, and its vote would commit that one.
+                self._store.when_durable(self._store.lsn, recorded)
+            else:
+                self._store.when_written(recorded)
 
     def _is_done(self, sink: str, batch: int, reply: OutcomeReply) -> bool:
         """Whether the batch is done; its recorded outcome is answered then, when it is durable."""

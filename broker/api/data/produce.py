@@ -52,6 +52,7 @@ class _Produce:
         "acks",
         "admitted",
         "call",
+        "durable",
         "durable_at",
         "failed",
         "now_ms",
@@ -59,7 +60,6 @@ class _Produce:
         "traced",
         "transactional",
         "transactional_id",
-        "two_phase",
         "view",
         "waiting",
         "written",
@@ -78,8 +78,8 @@ class _Produce:
         self.transactional: set[SequencedRange] = set()
         self.traced = False
         """That its transaction is open must survive a kill of this process as the batch does (design D2)."""
-        self.two_phase = False
-        """Of a transaction that must outlive a power cut (KIP-939): answered when all of it is on the disk."""
+        self.durable = False
+        """The request belongs to a durable transaction: the response waits for a flush, whatever `acks` says."""
         self.failed: dict[SequencedRange, Exception] = {}
         self.written: list[tuple[ProducePartitionResult, Partition, SequencedRange]] = []
         self.waiting = 0
@@ -204,7 +204,7 @@ def _append(
                 require_known_producer=implicit,
             )
         except SequenceGap as gap:
-            if state.view.goes_on(partition, two_phase=transaction.two_phase):
+            if state.view.goes_on(partition, durable=transaction.durable):
                 raise KafkaError(ErrorCode.not_enough_replicas, gap.message) from gap
             raise
         if appended.duplicate:
@@ -218,9 +218,9 @@ def _append(
                 appended.last_offset,
                 appended.lsn,
             )
-        if transaction.two_phase:
+        if transaction.durable:
             state.durable_at[log] = max(appended.lsn, state.durable_at.get(log, 0))
-            state.two_phase = True
+            state.durable = True
         if not (implicit and transaction.untraced):
             state.traced = True
         if log not in state.transactional:
@@ -348,7 +348,7 @@ def _wait(node: DataContext, state: _Produce, acks: int) -> None:
         return lambda error: arrived(log, error)
 
     for log, lsn in state.durable_at.items():
-        if lsn and (acks == -1 or state.two_phase):
+        if lsn and (acks == -1 or state.durable):
             state.waiting += 1
             log.when_durable(lsn, for_log(log))
         elif lsn:
@@ -356,9 +356,17 @@ def _wait(node: DataContext, state: _Produce, acks: int) -> None:
         if log in state.transactional or acks == 1:
             state.waiting += 1
             log.when_written(for_log(log))
+
+    def traced(error: Exception | None) -> None:
+        if error is not None and state.durable:
+            # Without its record in the metadata store, the transaction would not survive a restart.
+            for log in state.transactional:
+                state.failed.setdefault(log, error)
+        arrived()
+
     if state.traced:
         state.waiting += 1
-        node.coordinator.admission.when_traced(state.two_phase, lambda _: arrived())
+        node.coordinator.admission.when_traced(state.durable, traced)
     arrived()
 
 

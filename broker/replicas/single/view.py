@@ -59,7 +59,7 @@ class SingleBrokerView:
     def led_lately(self, partition: Partition) -> bool:
         return False
 
-    def goes_on(self, partition: Partition, *, two_phase: bool = False) -> bool:
+    def goes_on(self, partition: Partition, *, durable: bool = False) -> bool:
         return False
 
     def replicas(self, partition: Partition) -> Sequence[Replica]:

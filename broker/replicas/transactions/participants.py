@@ -84,8 +84,8 @@ class Participants:
         return end
 
     def close(self, transaction: Transaction, done: Done, *, commit: bool) -> None:
-        """No further write of it anywhere; `done` when `transaction.writes` says all that it wrote; of a two-phase one
-        that is committed then.
+        """No further write of it anywhere; `done` when `transaction.writes` says all that it wrote; of a durable
+        transaction that is committed then.
 
         Errors: TRANSACTION_ABORTABLE where some of it may be lost, for a commit.
         """
@@ -100,7 +100,7 @@ class Participants:
             if answer is not None:
                 lineage, written = answer
                 if any(term not in lineage for term in terms.values()) and (
-                    aborts or not transaction.two_phase
+                    aborts or not transaction.durable
                 ):
                     is_lost = True
                     self._forget_in_successors(group, transaction)
@@ -110,9 +110,9 @@ class Participants:
                 self._closed(transaction, done, is_lost=commit and is_lost)
 
         for group, terms in groups.items():
-            words = [*transaction.key, group, list(terms.items()), transaction.two_phase, aborts]
+            words = [*transaction.key, group, list(terms.items()), transaction.durable, aborts]
             self._question("close", group, partial(list, words), partial(told, group, terms))
-        if commit and not transaction.two_phase:
+        if commit and not transaction.durable:
             # On the heels of the other question, so that it finds the transaction closed.
             self._begin_standing(transaction, places)
         if not groups:
@@ -143,7 +143,7 @@ class Participants:
     def when_standing(self, transaction: Transaction, done: Callable[[Exception | None], None]) -> None:
         """`done(None)` when all that it wrote is committed in its ranges; with `LostPosition` when some of it never
         will be. Neither, as long as nobody knows."""
-        if transaction.two_phase:
+        if transaction.durable:
             done(None)  # its leaders waited for that before they said where it wrote
             return
         standing = self._standing.get(transaction.key)

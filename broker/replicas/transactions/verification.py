@@ -53,8 +53,8 @@ class Admitted:
     """Each with the range, and the leader epoch, in which the coordinator let it in last."""
     writes: dict[Partition, WritesBySegment] = field(default_factory=dict)
     lsns: dict[SequencedRange, int] = field(default_factory=dict)
-    two_phase: bool = False
-    """Of a KIP-939 producer: where it wrote is asked of the log."""
+    durable: bool = False
+    """`Transaction.durable`. The positions of such a transaction are read from the committed log."""
 
     untraced = True
     """That it is open is on record by now, where that is due: nothing has to be waited for here."""
@@ -213,9 +213,9 @@ class WriteVerifier:
 
     def _is_still_in(self, producer: Producer, partition: Partition, led: LeaderStatus) -> bool:
         """Where another leader may have closed it, a batch may be of the next transaction under the same epoch, whose
-        commit would not miss it. A two-phase one's is answered by a majority alone."""
+        commit would not miss it. A durable transaction's is answered by a majority alone."""
         return self._is_in(producer, partition) and (
-            self._open[producer].two_phase or self._view.leads_for_certain(led[0])
+            self._open[producer].durable or self._view.has_lease(led[0])
         )
 
     def _ask(
@@ -253,7 +253,7 @@ class WriteVerifier:
             code, message = rest
             asked.done(KafkaError(ErrorCode(code), message))
             return
-        seq, two_phase = rest
+        seq, durable = rest
         key = (*asked.producer, seq)
         if key in asked.ended:
             asked.done(_not_now("its transaction was closed while the coordinator was asked"))
@@ -263,7 +263,7 @@ class WriteVerifier:
             asked.done(_not_now("a coordinator that is one no more has answered"))
             return
         if admitted is None or admitted.key != key:
-            admitted = self._open[asked.producer] = Admitted(key, two_phase=two_phase)
+            admitted = self._open[asked.producer] = Admitted(key, durable=durable)
         admitted.partitions |= asked.wanted
         asked.done(None)
 
@@ -294,7 +294,7 @@ class WriteVerifier:
     def wrote(
         transaction: Admitted, partition: Partition, segment_id: int, first: int, last: int, lsn: int
     ) -> None:
-        if transaction.two_phase:
+        if transaction.durable:
             return
         write = transaction.writes.setdefault(partition, {}).setdefault(segment_id, SegmentWrite(first, last))
         # Offsets go back where the group was full and did not take a turn's batches.
@@ -302,7 +302,7 @@ class WriteVerifier:
         transaction.lsns[partition.log] = lsn
 
     @staticmethod
-    def when_traced(two_phase: bool, done: Callable[[Exception | None], None]) -> None:
+    def when_traced(durable: bool, done: Callable[[Exception | None], None]) -> None:
         """The coordinator waited for that."""
         done(None)
 
@@ -318,13 +318,13 @@ class WriteVerifier:
 
     def _close(self, words: Words, answer: Answer) -> None:
         """[producer id, epoch, txn_seq, group, [[partition, term that it was let in under]...], whether it is a
-        two-phase one, whether it aborts] -> [lineage, writes]
+        durable transaction, whether it aborts] -> [lineage, writes]
 
-        What the transaction wrote under a term that is not in the lineage may be lost. Of a two-phase one that is only
+        What the transaction wrote under a term that is not in the lineage may be lost. If it is durable, that is only
         what was never answered, so the answer is what is committed of it, when all that this leader took is. An abort
         waits for that, too, beside its own record: its producer may count on from the sequences that it used.
         """
-        producer_id, epoch, txn_seq, group, expected, two_phase, aborts = words
+        producer_id, epoch, txn_seq, group, expected, durable, aborts = words
         terms = dict(expected)
         led = self._led(group, terms)
         if led is None:
@@ -333,7 +333,7 @@ class WriteVerifier:
         key = producer_id, epoch, txn_seq
         log, partitions = led
         term, lineage = log.term, self._view.lineage(group)
-        is_all_own = not two_phase and set(terms.values()) == {term} == set(lineage)
+        is_all_own = not durable and set(terms.values()) == {term} == set(lineage)
         if max(terms.values()) > term or (not is_all_own and not self._view.group_knows_end(group)):
             answer(None)
             return
@@ -345,7 +345,7 @@ class WriteVerifier:
         self._refuse_waiting(key, group, partitions, is_repeat=closed is not None and group in closed.terms)
         own = self._end_in(key, group, log, partitions)
         for partition in partitions:
-            if terms[partition.index] not in (*lineage, UNKNOWN_TERM) and (aborts or not two_phase):
+            if terms[partition.index] not in (*lineage, UNKNOWN_TERM) and (aborts or not durable):
                 # Batches of it may be missing: after its abort its sequences may go on from anywhere.
                 forget_sequences(partition, producer_id, txn_seq)
 
@@ -372,7 +372,7 @@ class WriteVerifier:
                 ]
             )
 
-        if two_phase or aborts:
+        if durable or aborts:
             log.when_all_committed(say)
         else:
             say()

@@ -46,7 +46,8 @@ class GroupSink(Actor):
 
     def _instance(self, number: int) -> Instance:
         self.count += 1
-        return Instance(self, f"{self.name}-m{number}", self.count, v2=self.v2, timeout_ms=60_000)
+        timeout_ms = self.options.get("timeout_ms", 60_000)
+        return Instance(self, f"{self.name}-m{number}", self.count, v2=self.v2, timeout_ms=timeout_ms)
 
     async def _attempt(self, batch: int) -> tuple[_Attempt, bool]:
         """Enlist, write, vote; whether all have voted, or there is an outcome already."""

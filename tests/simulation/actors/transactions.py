@@ -7,7 +7,8 @@ from typing import Any
 
 from tests.simulation.actors.actor import OK, Actor, batch_of, produce_fields
 from tests.simulation.engine.network import Gone
-from tests.simulation.history import Begun, EndCalled, Ended, Fenced, OffsetsSent, Placed, Sent
+from tests.simulation.engine.plan import ENDLESS_TIMEOUT_MS
+from tests.simulation.history import Begun, EndCalled, Ended, Fenced, OffsetsSent, Placed, Refused, Sent
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -17,6 +18,7 @@ CLUSTER_RETRIES = 30
 AGAIN = (ErrorCode.concurrent_transactions, ErrorCode.coordinator_load_in_progress)
 ABORTABLE = (ErrorCode.transaction_abortable, ErrorCode.invalid_producer_id_mapping)
 """Answers of EndTxn on which librdkafka and Java's client abort; the second in versions that lack the first."""
+FENCED = (ErrorCode.producer_fenced, ErrorCode.invalid_producer_epoch)
 Records = Mapping[int, Iterable[tuple[str | None, str]]]
 """Per partition, (key, value)."""
 
@@ -48,6 +50,7 @@ class Instance:
         self._sequences: dict[tuple[str, int], int] = {}
         self._added: set[tuple[str, int]] = set()
         self._failed = False
+        self._number: int | None = None
 
     async def init(self) -> None:
         """Until it is initialised. Its predecessors are fenced then."""
@@ -73,8 +76,15 @@ class Instance:
         self.actor.note(Fenced(self.name, self.order))
 
     def begin(self, number: int) -> None:
-        self.actor.note(Begun(self.history_name, number, self.order))
+        durable = self.timeout_ms == ENDLESS_TIMEOUT_MS
+        self.actor.note(Begun(self.history_name, number, self.order, durable))
+        self._number = number
         self._begin()
+
+    def _note_refusal(self, code: ErrorCode) -> None:
+        # Members of a multi-producer transaction have no number: their sink decides, and may abort them.
+        if self._number is not None:
+            self.actor.note(Refused(self.history_name, self._number, code.name, code in FENCED))
 
     def _begin(self) -> None:
         self._added.clear()
@@ -126,6 +136,8 @@ class Instance:
                         self.actor.note(Placed(value, part.base_offset + at))
             elif part.error_code is not ErrorCode.duplicate_sequence_number:
                 refused = part.error_code
+                if refused in (*FENCED, *ABORTABLE, ErrorCode.out_of_order_sequence_number):
+                    self._note_refusal(refused)
         if refused is not None:
             self._failed = True
             raise Failed(refused)
@@ -244,6 +256,8 @@ class Instance:
                 return "acked"
             if code in AGAIN:
                 continue
+            if commit and code is not ErrorCode.coordinator_not_available:
+                self._note_refusal(code)
             if code in ABORTABLE:
                 return "abortable"
             if unanswered or code is ErrorCode.coordinator_not_available:

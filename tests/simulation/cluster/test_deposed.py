@@ -9,7 +9,8 @@ import msgpack
 import pytest
 
 from broker.replicas.raft.metadata_group import METADATA_GROUP
-from raftish.core.messages import AppendRequest, AppendResponse, Note, VoteRequest
+from raftish.core.leader import Leadership
+from raftish.core.messages import AppendRequest, AppendResponse, Note, TimeoutNow, VoteRequest
 from tests.simulation.cluster.harness.sim_link import nothing_is_lost
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.simulation.cluster.harness.sim_transactors import (
@@ -94,6 +95,43 @@ class Scene:
             cluster.advance(100)
             yield next(number for number, one in groups.items() if one.raft.is_leader and number != node)
 
+    def deliver_timeout_now_late(self, node, group):
+        """Hold TimeoutNow back until `node` abandons its transfer, isolate `node`, and deliver the message.
+
+        Returns the node that leads the Raft group among the others.
+        """
+        cluster, held, over = self.cluster, [], []
+
+        def hold(sender, number, message):
+            if isinstance(message, TimeoutNow):
+                held.append(message)
+            return isinstance(message, TimeoutNow)
+
+        cluster.lost = hold
+        cluster.members[node].leaderships.hand_over(group, self.third, lambda: over.append(True))
+        cluster.run_until(lambda: over)
+        cluster.advance(200)
+        cluster.lost = nothing_is_lost
+        cluster.isolate(node)
+        cluster.members[self.third].received(group, held[0])
+        others = {name: one.host.groups[group].raft for name, one in cluster.members.items() if name != node}
+        cluster.run_until(lambda: any(raft.is_leader for raft in others.values()))
+        cluster.advance(100)
+        return next(name for name, raft in others.items() if raft.is_leader)
+
+    def commit_offset(self, node, offset):
+        partition = {"partition_index": 0, "committed_offset": offset, "committed_metadata": ""}
+        answer = self.cluster.ask(
+            node,
+            ApiKey.OFFSET_COMMIT,
+            8,
+            group_id="g",
+            generation_id_or_member_epoch=-1,
+            member_id="",
+            topics=({"name": "t", "partitions": (partition,)},),
+        )
+        assert answer.topics[0].partitions[0].error_code is ErrorCode.none
+
     def judge(self):
         self.cluster.lost = nothing_is_lost
         self.cluster.heal()
@@ -166,6 +204,56 @@ def test_a_deposed_coordinator_takes_no_commit_for_a_repeat_of_the_last_that_it_
     assert answer is None or answer.error_code is not ErrorCode.none
     scene.end({scene.place: b"open"}, commit=True)
     scene.judge()
+
+
+def offset_fetch_after_a_late_timeout_now():
+    scene = Scene()
+    scene.commit_offset(scene.controller, 10)
+    successor = scene.deliver_timeout_now_late(scene.controller, METADATA_GROUP)
+    scene.commit_offset(successor, 20)
+    topics = ({"name": "t", "partition_indexes": (0,)},)
+    answer = scene.cluster.ask(scene.controller, ApiKey.OFFSET_FETCH, 7, group_id="g", topics=topics)
+    assert answer is None or answer.error_code is not ErrorCode.none, "the old leader answered"
+
+
+def commit_after_a_late_timeout_now():
+    """The old controller would take this EndTxn for a retry of the last commit that it knows."""
+    scene = Scene()
+    successor = scene.deliver_timeout_now_late(scene.controller, METADATA_GROUP)
+    with patch.object(scene.producer, "any_node", return_value=successor):
+        scene.add(scene.place)
+    assert scene.producer.produce(scene.place, [b"open"], node=scene.leader) is ErrorCode.none
+    answer = scene.commit_at(scene.controller)
+    assert answer is None or answer.error_code is not ErrorCode.none, "the old leader answered"
+    scene.cluster.heal()
+    scene.end({scene.place: b"open"}, commit=True)
+    scene.judge()
+
+
+def list_offsets_after_a_late_timeout_now():
+    scene = Scene()
+    scene.deliver_timeout_now_late(scene.leader, scene.group)
+    partition = {"partition_index": scene.place, "current_leader_epoch": -1, "timestamp": -1}
+    topics = ({"name": "t", "partitions": (partition,)},)
+    answer = scene.cluster.ask(scene.leader, ApiKey.LIST_OFFSETS, 5, replica_id=-1, topics=topics)
+    assert answer.topics[0].partitions[0].error_code is not ErrorCode.none, "the old leader answered"
+
+
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        offset_fetch_after_a_late_timeout_now,
+        commit_after_a_late_timeout_now,
+        list_offsets_after_a_late_timeout_now,
+    ],
+)
+def test_a_late_timeout_now_does_not_leave_two_leaders_with_a_lease(scenario):
+    scenario()
+    with (
+        patch.object(Leadership, "must_step_down", False),
+        pytest.raises(AssertionError, match="old leader answered"),
+    ):
+        scenario()
 
 
 def test_a_deposed_coordinator_reports_what_it_could_not_record_itself():

@@ -10,7 +10,7 @@ import pytest
 
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from raftish.core.entries import Kind
-from raftish.core.messages import AppendRequest, TimeoutNow
+from raftish.core.messages import AppendRequest, AppendResponse, TimeoutNow
 from tests.simulation.cluster.harness.sim_link import nothing_is_lost
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.simulation.cluster.harness.sim_transactors import (
@@ -120,17 +120,34 @@ def test_a_transaction_goes_on_over_every_leader():
     assert scene.end() is ErrorCode.none
 
 
+@pytest.mark.parametrize("of_metadata", [False, True], ids=["range", "metadata"])
+def test_a_leader_whose_timeout_now_is_lost_steps_down_and_transactions_go_on(of_metadata):
+    scene = Scene(45)
+    cluster = scene.cluster
+    scene.write()
+    group = METADATA_GROUP if of_metadata else scene.group
+    ((source, term),) = scene.leads(group).items()
+    cluster.lost = lambda node, number, message: isinstance(message, TimeoutNow)
+    over = scene.hand_over(group, source, next(node for node in cluster.names if node != source))
+    cluster.run_until(lambda: over)
+    cluster.advance(100)
+    assert list(scene.leads(group).values()) == [term + 1]
+    scene.write()
+    assert scene.end() is ErrorCode.none
+
+
 def behind_a_mark_that_nobody_answered():
-    """The leader marks its log and is not heard by who is to lead. It goes on, what it takes then reaches nobody, and
-    it dies."""
+    """The leader marks its log and never hears that the target has it. It goes on, what it takes then reaches nobody,
+    and it dies."""
     scene = Scene(41)
     cluster, leader, group = scene.cluster, scene.leader, scene.group
     scene.write()
     cluster.lost = lambda node, number, message: (
-        (node, number) == (leader, group) and (isinstance(message, TimeoutNow) or has_batches(message))
+        (node, number) == (scene.controller, group) and isinstance(message, AppendResponse)
     )
     over = scene.hand_over(group, leader, scene.controller)
     cluster.run_until(lambda: over)
+    cluster.lost = lambda node, number, message: (node, number) == (leader, group) and has_batches(message)
     assert leader in scene.leads(group)
     assert scene.transactor.produce(scene.place, [b"lost"], node=leader) is ErrorCode.none
     scene.wrote[scene.place].append(b"lost")
@@ -230,7 +247,7 @@ def behind_a_coordinators_mark_that_nobody_answered():
     scene = Scene(44)
     cluster, controller = scene.cluster, scene.controller
     cluster.lost = lambda node, number, message: (
-        (node, number) == (controller, METADATA_GROUP) and isinstance(message, TimeoutNow)
+        (node, number) == (scene.leader, METADATA_GROUP) and isinstance(message, AppendResponse)
     )
     over = scene.hand_over(METADATA_GROUP, controller, scene.leader)
     cluster.run_until(lambda: over)

@@ -32,22 +32,22 @@ from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
 
-def transaction(*, two_phase=True, **more):
-    return Transaction("y", 7, 3, 1 << 32, 5, NEVER_MS, two_phase=two_phase, **more)
+def transaction(*, durable=True, **more):
+    return Transaction("y", 7, 3, 1 << 32, 5, NEVER_MS, durable=durable, **more)
 
 
 # What is on record.
 
 
-def test_a_header_says_whether_it_has_two_phases():
+def test_a_header_says_whether_the_transaction_is_durable():
     one = transaction(terms={(20, "t", 0): 4})
     again = Transaction.from_record(one.key, one.header(), ())
-    assert (again.two_phase, again.terms) == (True, one.terms)
+    assert (again.durable, again.terms) == (True, one.terms)
     for state in (State.PREPARING, State.ABORTED, State.COMMITTED):
-        assert Transaction.from_record(one.key, one.header(state), ()).two_phase
-    ordinary = transaction(two_phase=False).header()
-    assert "two_phase" not in ordinary
-    assert not Transaction.from_record(one.key, ordinary, ()).two_phase
+        assert Transaction.from_record(one.key, one.header(state), ()).durable
+    ordinary = transaction(durable=False).header()
+    assert "durable" not in ordinary
+    assert not Transaction.from_record(one.key, ordinary, ()).durable
 
 
 def test_what_is_kept_is_another_producers():
@@ -65,7 +65,7 @@ def test_what_is_kept_is_another_producers():
 def recorded(one, *, epoch, **more):
     view = View()
     view.put(keys.txn(one.key), one.header())
-    held = TransactionalId("y", 7, epoch, 1000, 1, two_phase=one.two_phase, **more)
+    held = TransactionalId("y", 7, epoch, 1000, 1, two_phase=one.durable, durable=one.durable, **more)
     view.put(keys.txid("y"), held.record())
     return view
 
@@ -90,7 +90,7 @@ def test_a_new_coordinator_goes_on_with_what_is_open(epoch, goes_on):
 
 
 def test_an_ordinary_one_goes_on_where_it_was_handed_over_alone():
-    one = transaction(two_phase=False)
+    one = transaction(durable=False)
     assert taken_over(recorded(one, epoch=3), goes_on=True).open
     for view, goes_on in ((recorded(one, epoch=3), False), (recorded(one, epoch=4), True)):
         found = taken_over(view, goes_on=goes_on)

@@ -6,7 +6,14 @@ import random
 from dataclasses import replace
 from typing import Any
 
-from tests.simulation.engine.plan import FAULT_KINDS, Fault, Plan, draw_plan, fault_arguments
+from tests.simulation.engine.plan import (
+    FAULT_KINDS,
+    Fault,
+    Plan,
+    draw_plan,
+    fault_arguments,
+    with_durable_producers,
+)
 
 CLUSTER_FAULT_KINDS = (
     *FAULT_KINDS,
@@ -22,11 +29,15 @@ LASTS_MS = (50, 400, 800, 1_500)
 """From far less than an election timeout to several."""
 RESTLESS = 0.15
 """The share of plans in which leaderships are handed over all the time: the moments that matter there are short."""
+FIRST_DURABLE_SEED = 1_000_000
+"""Seeds from here on have durable producers. The seeds below keep their meaning, because tests name some of them."""
 
 
 def draw_for(seed: int, nodes: int) -> Plan:
     """Of a broker alone where `nodes` is 1."""
     plan = draw_plan(seed)
+    if seed >= FIRST_DURABLE_SEED:
+        plan = with_durable_producers(plan)
     if nodes == 1:
         return plan
     rng = random.Random(f"{seed}/cluster")

@@ -7,6 +7,10 @@ import random
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
+ENDLESS_TIMEOUT_MS = 2_000_000_000
+"""A transaction timeout that no run reaches, whatever its clocks do."""
+TRANSACTIONAL_ACTORS = ("writer", "ledger", "loop", "member", "new member", "sink")
+
 
 @dataclass(frozen=True, slots=True)
 class Fault:
@@ -84,6 +88,24 @@ def draw_plan(seed: int) -> Plan:
     )
     again = random.Random(f"{seed}/again")
     return _cuts_in_a_row(again, plan) if again.random() < 0.05 else plan
+
+
+def with_durable_producers(plan: Plan) -> Plan:
+    """Return the plan with most of its transactional producers made durable.
+
+    Some get a timeout that never expires, which lets the checker require that the broker never aborts them. Others get
+    a short one above a lowered threshold, so that timeouts abort durable transactions too.
+    """
+    rng = random.Random(f"{plan.seed}/durable")
+    timeouts_ms = (ENDLESS_TIMEOUT_MS, ENDLESS_TIMEOUT_MS, ENDLESS_TIMEOUT_MS, 400, 300)
+    actors = tuple(
+        replace(actor, options=actor.options | {"timeout_ms": rng.choice(timeouts_ms)})
+        if actor.kind in TRANSACTIONAL_ACTORS
+        else actor
+        for actor in plan.actors
+    )
+    settings = {"durable_transaction_threshold_ms": 300, "transaction_max_timeout_ms": ENDLESS_TIMEOUT_MS}
+    return replace(plan, actors=actors, settings=plan.settings | settings)
 
 
 def _cuts_in_a_row(rng: random.Random, plan: Plan) -> Plan:

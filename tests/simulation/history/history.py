@@ -26,6 +26,7 @@ from tests.simulation.history.history_events import (
     Placed,
     PlainAcked,
     Read,
+    Refused,
     Seen,
     Sent,
     Transaction,
@@ -36,6 +37,8 @@ from tests.simulation.history.history_events import (
 @dataclass(slots=True)
 class Txn:
     instance: int = 0
+    durable: bool = False
+    refusals: list[Refused] = field(default_factory=list)
     sent: list[Sent] = field(default_factory=list)
     offsets: list[OffsetsSent] = field(default_factory=list)
     lists: list[ListRead] = field(default_factory=list)
@@ -88,7 +91,9 @@ class History:
     def _take(self, number: int, event: Event) -> None:
         match event:
             case Begun():
-                self.txns[event.producer, event.txn] = Txn(event.instance)
+                self.txns[event.producer, event.txn] = Txn(event.instance, event.durable)
+            case Refused():
+                self.txns[event.producer, event.txn].refusals.append(event)
             case Fenced():
                 self.fences[event.producer].append((event.instance, number))
             case Sent():

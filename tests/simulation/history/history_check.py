@@ -15,6 +15,8 @@ What a transaction must have come to:
     commit never called, or always refused  aborted
     else                                    either, but as a whole
 
+A durable transaction with an acknowledged write is refused nothing, unless its producer was fenced.
+
 What retention, DeleteRecords, compaction or the deletion of a topic may have taken is not missed.
 """
 
@@ -31,6 +33,7 @@ from tests.simulation.history.violations import (
     CONTRADICTION,
     DISORDER,
     DUPLICATE,
+    DURABLE_ABORTED,
     FENCED_COMMIT,
     FENCED_WRITE,
     GAP,
@@ -61,6 +64,7 @@ def check(events: Iterable[Event], *, markerless: bool = False, news_travel: boo
     history = History(events)
     found: list[Violation] = []
     _check_transactions(history, found)
+    _check_durability(history, found)
     _check_fences(history, found)
     _check_reads(history, found)
     _check_seen(history, found)
@@ -90,6 +94,16 @@ def _check_transactions(history: History, found: list[Violation]) -> None:
     found.extend(
         Violation(LOST_PLAIN, value) for value in lost if not history.may_be_gone(history.sent[value][1])
     )
+
+
+def _check_durability(history: History, found: list[Violation]) -> None:
+    for (producer, number), txn in history.txns.items():
+        if not txn.durable or not any(sent.value in history.offsets for sent in txn.sent):
+            continue
+        # An acknowledged abort shows that the producer was not fenced.
+        errors = [one.error for one in txn.refusals if txn.abort_acked or not one.maybe_fenced]
+        if errors:
+            found.append(Violation(DURABLE_ABORTED, f"transaction {number} of {producer}: {errors[0]}"))
 
 
 def _check_fences(history: History, found: list[Violation]) -> None:

@@ -20,6 +20,19 @@ class Begun:
     txn: int
     instance: int = 0
     """Which of the producers of this transactional id; it counts up."""
+    durable: bool = False
+    """The transaction is durable and its timeout outlasts the history: only its producers may end it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Refused:
+    """A write or the commit of a transaction got an error that clients do not retry."""
+
+    producer: str
+    txn: int
+    error: str
+    maybe_fenced: bool
+    """The error is also the one that a fenced producer gets."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,6 +211,7 @@ class FinalOffset:
 
 ClientEvent = (
     Begun
+    | Refused
     | Fenced
     | Sent
     | Placed

@@ -10,7 +10,9 @@ from tests.simulation.history import (
     FinalOffset,
     FinalRead,
     OffsetsSent,
+    Placed,
     PlainAcked,
+    Refused,
     Seen,
     Sent,
     Unusable,
@@ -168,3 +170,27 @@ def test_violations_say_where():
     assert str(violations[0]) == (
         "an acknowledged commit is not wholly there: transaction 1 of p: b1 (t-1) of 2 missing"
     )
+
+
+@pytest.mark.parametrize(
+    ("durable", "acknowledged", "maybe_fenced", "abort", "is_violation"),
+    [
+        (True, True, False, "unknown", True),
+        (True, True, True, "acked", True),
+        (True, True, True, "failed", False),
+        (True, False, False, "acked", False),
+        (False, True, False, "acked", False),
+    ],
+)
+def test_a_durable_transaction_is_refused_only_when_fenced(
+    durable, acknowledged, maybe_fenced, abort, is_violation
+):
+    events = [
+        Begun("p", 1, durable=durable),
+        Sent("p", 1, "t", 0, "a0"),
+        *([Placed("a0", 0)] if acknowledged else []),
+        Refused("p", 1, "an error", maybe_fenced),
+        EndCalled("p", 1, commit=False),
+        Ended("p", 1, commit=False, outcome=abort),
+    ]
+    assert [violation.kind for violation in check(events)] == [violations.DURABLE_ABORTED] * is_violation

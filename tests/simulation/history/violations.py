@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 LOST_COMMIT = "an acknowledged commit is not wholly there"
+DURABLE_ABORTED = "the broker aborted a durable transaction that had acknowledged writes"
 LOST_PLAIN = "an acknowledged record is not there"
 ABORTED_VISIBLE = "a record of an aborted transaction is visible"
 TORN = "a transaction is there in part"

@@ -53,7 +53,7 @@ class Client:
 
     def _init(self, name: str) -> Any:
         return self.coordinator.ask(
-            ApiKey.INIT_PRODUCER_ID, 4, transactional_id=name, transaction_timeout=900_000
+            ApiKey.INIT_PRODUCER_ID, 4, transactional_id=name, transaction_timeout=60_000
         )
 
     def _begin(self, name: str, me: Any) -> None:

@@ -17,12 +17,12 @@ from txn.coordinator.verification import Verification
 
 def answers_writes_before_a_majority_has_them():
     """As in an ordinary transaction, whose commit would miss what is lost."""
-    return patch.object(verification, "Admitted", lambda key, two_phase: Admitted(key))
+    return patch.object(verification, "Admitted", lambda key, durable: Admitted(key))
 
 
 def lets_in_before_that_is_on_record():
     """A coordinator that dies leaves no trace of where the transaction wrote."""
-    return patch.object(Verification, "when_traced", lambda self, two_phase, done: done(None))
+    return patch.object(Verification, "when_traced", lambda self, durable, done: done(None))
 
 
 def a_new_coordinator_drops_what_is_open():
@@ -56,9 +56,9 @@ def misses_what_another_term_took():
     close = Participants.close
 
     def mutant(self, transaction, done, *, commit):
-        two_phase, transaction.two_phase = transaction.two_phase, False
+        durable, transaction.durable = transaction.durable, False
         close(self, transaction, done, commit=commit)
-        transaction.two_phase = two_phase
+        transaction.durable = durable
 
     return patch.object(Participants, "close", mutant)
 
@@ -85,7 +85,7 @@ def ends_it_at_its_deadline():
     def mutant(self, held):
         two_phase, held.two_phase = held.two_phase, False
         transaction = begin(self, held)
-        transaction.two_phase = held.two_phase = two_phase
+        held.two_phase = two_phase
         return transaction
 
     return patch.object(OpenTransactions, "begin", mutant)

@@ -143,7 +143,7 @@ def test_a_commit_cut_anywhere_is_whole_or_absent_and_stays_so(v2: bool, cut_at:
 def test_which_transaction_an_end_means_after_a_power_cut(trace: str, keep: str) -> None:
     """First protocol, a commit, then a transaction that a power cut takes: the client goes on if a trace of that stayed
     or it writes once more; else its end is refused for good, as it could be the commit's repeat."""
-    world = world_with_topic(flush_linger_ms=60_000)
+    world = world_with_topic(flush_linger_ms=60_000, durable_transaction_threshold_ms=600_000)
     producer = Producer(world.client(), "p", v2=False, timeout_ms=600_000)
     producer.init()
     producer.send("t", {0: [b"a"]})

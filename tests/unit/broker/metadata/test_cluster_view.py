@@ -45,7 +45,7 @@ class View:
     def led_lately(self, partition):
         return self.is_new
 
-    def goes_on(self, partition, *, two_phase=False):
+    def goes_on(self, partition, *, durable=False):
         return self.is_new
 
     def replicas(self, partition):

@@ -44,13 +44,28 @@ def test_transfer_takes_no_proposals_and_sends_timeout_now_when_the_target_has_a
     assert sent(rig.acknowledge(2), TimeoutNow, 2)
 
 
-def test_transfer_is_given_up_after_an_election_timeout():
+def test_a_transfer_to_a_node_that_never_catches_up_is_cancelled():
     rig = Rig().elect()
+    rig.use("propose", [b"x"])
     rig.use("transfer", 2)
     for _ in range(11):
         rig.wait(10)
-        rig.answer_all()
-    assert rig.use("propose", [b"x"])
+        rig.step(HeartbeatResponse, 3, rig.raft.term, 0)
+    assert not sent(rig.sent, TimeoutNow, 2)
+    assert rig.use("propose", [b"y"])
+
+
+@pytest.mark.parametrize(("may_stand", "role"), [(True, Role.CANDIDATE), (False, Role.FOLLOWER)])
+def test_a_leader_steps_down_when_a_transfer_is_abandoned_after_timeout_now(may_stand, role):
+    rig = Rig().elect()
+    term = rig.raft.term
+    rig.raft.may_stand = may_stand
+    rig.use("transfer", 2)
+    assert sent(rig.sent, TimeoutNow, 2)
+    for _ in range(11):
+        rig.wait(10)
+        rig.step(HeartbeatResponse, 3, term, 0)
+    assert (rig.raft.role, rig.raft.term) == (role, term + may_stand)
 
 
 def test_transfer_only_to_another_voter_and_one_at_a_time():

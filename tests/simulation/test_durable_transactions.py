@@ -1,0 +1,43 @@
+"""Durable transactions under random faults, on a single broker and on three nodes.
+
+More seeds: `./run simulate --first-seed 1000000 --seeds 10000`, with or without `--nodes 3`.
+"""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import pytest
+
+from tests.simulation.__main__ import command
+from tests.simulation.engine.cluster_plan import FIRST_DURABLE_SEED, draw_for
+from tests.simulation.engine.simulation import simulate
+from tests.simulation.history.violations import DURABLE_ABORTED
+from txn.coordinator.identities import Identities
+
+SEEDS = {
+    1: range(FIRST_DURABLE_SEED, FIRST_DURABLE_SEED + 100),
+    3: range(FIRST_DURABLE_SEED, FIRST_DURABLE_SEED + 20),
+}
+
+
+@pytest.mark.parametrize("nodes", SEEDS)
+def test_no_fault_aborts_a_durable_transaction(nodes: int) -> None:
+    for seed in SEEDS[nodes]:
+        result = simulate(draw_for(seed, nodes))
+        assert not result.failed, "\n".join([command(seed, nodes, None), *result.violations[:10]])
+
+
+@pytest.mark.parametrize("nodes", SEEDS)
+def test_the_checker_notices_a_broker_without_durable_transactions(nodes: int) -> None:
+    configure = Identities._configure
+
+    def never_durable(self, held, request):
+        configure(self, held, request)
+        held.durable = False
+
+    with patch.object(Identities, "_configure", never_durable):
+        found = (
+            violation for seed in SEEDS[nodes] for violation in simulate(draw_for(seed, nodes)).violations
+        )
+        assert any(violation.startswith(DURABLE_ABORTED) for violation in found)
