@@ -17,6 +17,7 @@ from uuid import UUID
 from broker.config.broker_config import BrokerConfig
 from broker.config.broker_settings import BrokerSettings, Level
 from broker.groups import Groups
+from broker.metadata.assignment import Assignment
 from broker.metadata.cluster_view import ClusterView
 from broker.metadata.layout_policy import Decision
 from broker.metadata.topic import TopicView
@@ -160,6 +161,7 @@ class TopicAdmin(TopicLookup, Protocol):
         config: Mapping[str, str | None],
         done: Callable[[TopicView | KafkaError], None],
         replication_factor: int = -1,
+        assignment: Assignment = (),
     ) -> None: ...
 
     def create_or_join(
@@ -178,7 +180,7 @@ class TopicAlterations(Protocol):
 
     def check_growth(self, topic: Any, count: int) -> None: ...
 
-    def grow(self, topic: Any, count: int, done: Done) -> None: ...
+    def grow(self, topic: Any, count: int, done: Done, assignment: Assignment = ()) -> None: ...
 
     def stored_config(self, topic: Any) -> dict[str, str]: ...
 

@@ -22,7 +22,9 @@ from broker.api.context import AdminContext, DataContext
 from broker.api.data import metadata
 from broker.api.data.produce import TOPIC_ID_VERSION
 from broker.api.forwarding import Relay, hand_on
+from broker.api.groups import list_groups
 from broker.api.handlers import HANDLERS
+from broker.api.transactions import list_transactions
 from broker.config.broker_config import BrokerConfig
 from broker.config.broker_settings import BrokerSettings
 from broker.controller.controller import Controller
@@ -37,6 +39,7 @@ from storage.io.clock import Scheduler
 from txn.participant.partition import Partition
 from txn.retry import AGAIN_MS
 from wire.apis import ApiKey
+from wire.errors import ErrorCode
 
 Handler = Callable[[Any, Call, Any], None]
 
@@ -102,6 +105,8 @@ class RequestRouter:
             ApiKey.METADATA: self._metadata,
             ApiKey.FIND_COORDINATOR: self._find_coordinator,
             ApiKey.DESCRIBE_CONFIGS: self._describe_configs,
+            ApiKey.LIST_GROUPS: self._list(list_groups.handle, list_groups.answer_empty),
+            ApiKey.LIST_TRANSACTIONS: self._list(list_transactions.handle, list_transactions.answer_empty),
         }
 
     @property
@@ -123,9 +128,14 @@ class RequestRouter:
             if not call.answered and not call.abandoned:
                 call.disconnect("another node leads the metadata now")
 
-    def _at_the_leader(self, handler: Handler) -> Handler:
+    def _at_the_leader(self, handler: Handler, elsewhere: Handler | None = None) -> Handler:
+        """Run `handler` on the controller. Other nodes run `elsewhere` if given, and otherwise forward the request."""
+
         def handle(node: Any, call: Call, request: Any) -> None:
             controller = self.controller
+            if controller is None and elsewhere is not None:
+                elsewhere(node, call, request)
+                return
             if controller is None:
                 hand_on(self._relay, call, request)
                 return
@@ -138,6 +148,17 @@ class RequestRouter:
                 self._remember(call)
 
         return handle
+
+    def _list(self, handler: Handler, answer_empty: Callable[[Call, ErrorCode], None]) -> Handler:
+        """Clients send ListGroups and ListTransactions to every broker and concatenate, so only the coordinator
+        lists."""
+
+        def elsewhere(node: Any, call: Call, request: Any) -> None:
+            # While no other node coordinates, the client must retry: it would take empty lists for the whole truth.
+            loading = self.cluster.controller() in (NOBODY, self.cluster.node_id)
+            answer_empty(call, ErrorCode.coordinator_load_in_progress if loading else ErrorCode.none)
+
+        return self._at_the_leader(handler, elsewhere)
 
     def _remember(self, call: Call) -> None:
         if len(self._asked) >= self._most_asked:
@@ -201,9 +222,9 @@ class RequestRouter:
             hand_on(self._relay, call, request)
 
     def _describe_configs(self, node: Any, call: Call, request: Any) -> None:
-        """What this node's file says is known here alone."""
+        """Only this node knows its configuration file, so it answers any request that asks for its own settings."""
         own = BROKER_RESOURCE, str(self.config.node_id)
-        if any((one.resource_type, one.resource_name) != own for one in request.resources):
+        if all((one.resource_type, one.resource_name) != own for one in request.resources):
             self._at_the_leader(HANDLERS[ApiKey.DESCRIBE_CONFIGS])(node, call, request)
         else:
             describe_configs.handle(self, call, request)

@@ -101,7 +101,9 @@ class RangeBalancer:
         carried = self._carried(topic)
         if carried is None:
             return [Decision("none", 0, len(topic.partitions) - 1, UNKNOWN)]
-        policy = replace(loads.POLICY, min_ranges=self._nodes())
+        # A merge would undo an explicit replica assignment.
+        assigned = any(self._topics.ranges[group].assigned for group, _ in topic.groups)
+        policy = replace(loads.POLICY, min_ranges=len(carried) if assigned else self._nodes())
         return decide(carried, policy, self._scheduler.now_ms())
 
     def _carried(self, topic: ReplicatedTopic) -> list[RangeLoad] | None:

@@ -12,7 +12,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from broker.config import topic_names, topic_settings
-from broker.metadata.assignment import assign, split_evenly
+from broker.metadata.assignment import Assignment, assign, assigned_ranges, split_evenly
 from broker.metadata.cluster_view import NOBODY
 from broker.metadata.placement import NodeView
 from broker.metadata.records import FIRST_GROUP, RangeRecord
@@ -60,7 +60,8 @@ class LedTopics:
         self._new_uuid = new_uuid
         self._numbers = IdBlocks(store, keys.GROUP_NUMBERS)
         self._creating: dict[str, _Creating] = {}
-        self._changing: set[str] = set()
+        self._uncommitted: dict[int, RangeRecord] = {}
+        """New ranges that `topics` does not show yet. The next topic of the same request must be placed around them."""
 
     # As every node has them.
 
@@ -100,7 +101,8 @@ class LedTopics:
                 ErrorCode.invalid_partitions,
                 f"{partitions} partitions are refused: a topic has 1 to {limits.partitions_per_topic}",
             )
-        if self._topics.partition_count + added > limits.partitions:
+        uncommitted = sum(one.last - one.first + 1 for one in self._uncommitted_ranges().values())
+        if self._topics.partition_count + uncommitted + added > limits.partitions:
             raise KafkaError(
                 ErrorCode.invalid_partitions, f"this cluster has its limit of {limits.partitions} partitions"
             )
@@ -112,8 +114,12 @@ class LedTopics:
         config: Mapping[str, str | None],
         done: Created,
         replication_factor: int = -1,
+        assignment: Assignment = (),
     ) -> None:
-        """`done` when it is committed and has leaders, or with the error."""
+        """Create a topic, and call `done` when it is committed and has leaders, or with the error.
+
+        `assignment` must have passed `check_assignment`. Without one, the controller places the replicas.
+        """
         try:
             checked = self.check_new(name, partitions, config)
             topic_id = self._new_uuid()
@@ -123,7 +129,7 @@ class LedTopics:
                     {"id": topic_id.bytes, "partitions": partitions, "config": checked},
                     ABSENT,
                 ),
-                *self._range_ops(name, topic_id, 0, partitions, replication_factor),
+                *self._range_ops(name, topic_id, 0, partitions, replication_factor, assignment),
             ]
             lsn = self._store.apply(ops).lsn
         except KafkaError as refused:
@@ -152,18 +158,38 @@ class LedTopics:
         else:
             self.create(name, partitions, {}, done)
 
-    def _range_ops(self, name: str, topic_id: UUID, first: int, count: int, factor: int) -> Iterator[Op]:
-        """The ranges of new partitions: one for each node that could lead one. Raises KafkaError, StoreFailed."""
+    def _range_ops(
+        self, name: str, topic_id: UUID, first: int, count: int, factor: int, assignment: Assignment
+    ) -> Iterator[Op]:
+        """Yield the records of the ranges that hold `count` new partitions. Raises KafkaError, StoreFailed."""
+        placed = assigned_ranges(first, assignment) if assignment else self._place(first, count, factor)
+        now_ms = self._scheduler.now_ms()
+        for (begin, end), replicas in placed:
+            group = self.new_group()
+            record = RangeRecord(
+                name, topic_id.bytes, begin, end, replicas, now_ms, assigned=bool(assignment)
+            )
+            self._uncommitted[group] = record
+            yield Put(keys.replicated_range(group), record.value(), ABSENT)
+
+    def _place(self, first: int, count: int, factor: int) -> list[tuple[tuple[int, int], tuple[int, ...]]]:
+        """Choose one range for each node that could lead one, on the nodes that hold and lead the least."""
         nodes = self._nodes()
         spans = split_evenly(first, count, len(nodes))
-        wanted = self._view.replication_factor(factor)
         leaders = {group: self._view.of_group(group).leader for group in self._topics.ranges}
         known = {group: leader for group, leader in leaders.items() if leader != NOBODY}
-        places = assign(nodes, self._topics.ranges, known, spans, wanted)
-        for (begin, end), replicas in zip(spans, places, strict=True):
-            group = self.new_group()
-            record = RangeRecord(name, topic_id.bytes, begin, end, replicas, self._scheduler.now_ms())
-            yield Put(keys.replicated_range(group), record.value(), ABSENT)
+        ranges = self._topics.ranges | self._uncommitted_ranges()
+        replicas = assign(nodes, ranges, known, spans, self._view.replication_factor(factor))
+        return list(zip(spans, replicas, strict=True))
+
+    def _uncommitted_ranges(self) -> dict[int, RangeRecord]:
+        """Return `_uncommitted` after dropping the ranges that were committed, deleted or never written."""
+        self._uncommitted = {
+            group: record
+            for group, record in self._uncommitted.items()
+            if group not in self._topics.ranges and self._store.get(keys.replicated_range(group)) is not None
+        }
+        return self._uncommitted
 
     def new_group(self) -> int:
         """A number for one more range. Raises StoreFailed."""
@@ -205,8 +231,8 @@ class LedTopics:
             )
         self._check_room(count, count - have)
 
-    def grow(self, topic: ReplicatedTopic, count: int, done: Done) -> None:
-        """CreatePartitions: `count` partitions in all, the new ones in ranges of their own."""
+    def grow(self, topic: ReplicatedTopic, count: int, done: Done, assignment: Assignment = ()) -> None:
+        """Grow a topic to `count` partitions. The new ones get new ranges, with the topic's replication factor."""
         record = self._store.get(keys.topic(topic.name))
         have = record.value["partitions"] if record is not None else 0
         if record is None or record.value["id"] != topic.id.bytes:
@@ -215,9 +241,19 @@ class LedTopics:
         if count <= have:
             done(KafkaError(ErrorCode.invalid_partitions, f"topic {topic.name!r} has {have} partitions"))
             return
+        if assignment and len(assignment) != count - have:
+            # The handler checked the assignment against a count that another request has raised since.
+            done(
+                KafkaError(
+                    ErrorCode.invalid_replica_assignment, f"topic {topic.name!r} has {have} partitions"
+                )
+            )
+            return
 
         def ops() -> list[Op]:
-            ranges = self._range_ops(topic.name, topic.id, have, count - have, -1)
+            first = self._topics.ranges[topic.group_of(0)]
+            factor = min(first.factor, len(first.replicas))
+            ranges = self._range_ops(topic.name, topic.id, have, count - have, factor, assignment)
             return [
                 Put(keys.topic(topic.name), {**record.value, "partitions": count}, record.version),
                 *ranges,

@@ -1,13 +1,79 @@
-"""Which nodes hold a new range. Pure; the choice itself is `broker.metadata.placement.place`."""
+"""Chooses the ranges and replicas of new partitions, or validates a client's choice. No I/O."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from itertools import pairwise
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import groupby, pairwise
 
 from broker.metadata.placement import NodeView, NoPlace, RangeView, place
 from broker.metadata.records import RangeRecord
 from wire.errors import ErrorCode, KafkaError
+
+Assignment = Sequence[tuple[int, ...]]
+"""The replicas of consecutive partitions, as a client gave them. The first replica is the preferred leader."""
+
+
+def check_assignment(
+    assignment: Assignment, factor: int, *, nodes: Collection[int], down: Collection[int], max_ranges: int
+) -> None:
+    """Validate the explicit assignment of a CreateTopics or CreatePartitions request.
+
+    Args:
+        assignment: The replicas of each new partition.
+        factor: How many replicas each partition must have.
+        nodes: The ids of all nodes.
+        down: The nodes that are unreachable.
+        max_ranges: How many ranges the new partitions may take.
+
+    Raises:
+        KafkaError: INVALID_REPLICA_ASSIGNMENT.
+    """
+    for replicas in dict.fromkeys(assignment):
+        problem = _problem(replicas, factor, nodes, down)
+        if problem:
+            raise KafkaError(
+                ErrorCode.invalid_replica_assignment,
+                f"cannot assign replicas {list(replicas[:20])}: {problem}",
+            )
+    needed = len(assigned_ranges(0, assignment))
+    if needed > max_ranges:
+        raise KafkaError(
+            ErrorCode.invalid_replica_assignment,
+            f"the assignment needs {needed} ranges, and limits.ranges_per_topic leaves {max(max_ranges, 0)}: "
+            "give consecutive partitions the same replicas, or omit the assignment",
+        )
+
+
+def _problem(replicas: tuple[int, ...], factor: int, nodes: Collection[int], down: Collection[int]) -> str:
+    if not replicas:
+        return "a partition needs at least one replica"
+    if len(set(replicas)) < len(replicas):
+        return "a broker is listed twice"
+    if any(node not in nodes for node in replicas):
+        return f"the brokers of this cluster are {sorted(nodes)}"
+    if len(replicas) != factor:
+        return f"the other partitions of the topic have {factor} replicas"
+    if sum(node not in down for node in replicas) <= len(replicas) // 2:
+        return f"a majority of them must be up, and brokers {sorted(down)} are down"
+    return ""
+
+
+def assigned_ranges(first: int, assignment: Assignment) -> list[tuple[tuple[int, int], tuple[int, ...]]]:
+    """Group consecutive partitions that have the same replicas.
+
+    Args:
+        first: The index of the first partition.
+        assignment: The replicas of each partition from `first` on.
+
+    Returns:
+        ((first partition, last partition), replicas) for each range.
+    """
+    ranges = []
+    for replicas, run in groupby(assignment):
+        count = len(list(run))
+        ranges.append(((first, first + count - 1), replicas))
+        first += count
+    return ranges
 
 
 def replication_factor(wanted: int, nodes: int, default: int) -> int:

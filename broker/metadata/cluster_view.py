@@ -5,13 +5,14 @@ The implementations are `broker.replicas.single.view.SingleBrokerView` and `brok
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
 from broker.metadata.placement import RangeView
 from broker.metadata.read_replica import Replica
 from txn.participant.partition import Partition
+from wire.errors import KafkaError
 
 NOBODY = -1
 """In place of a node's number: none is known."""
@@ -21,6 +22,9 @@ METADATA = "metadata"
 
 CURRENT_LAG = 1000
 """Entries: a replica that is not further behind can be made the leader at once."""
+
+ReplicaWait = Callable[[Callable[[KafkaError | None], None]], None]
+"""Calls its argument when enough replicas have a committed write, or with the reason why they will not."""
 
 GROUP, TRANSACTION = 0, 1
 """What a coordinator is for (FindCoordinator)."""
@@ -61,6 +65,7 @@ class RangeStatus:
     barred: frozenset[int] = frozenset()
     is_fixed: bool = False
     is_moving: bool = False
+    preferred_leader: int | None = None
     """These as `RangeView` has them."""
 
     def for_placement(self) -> RangeView:
@@ -78,6 +83,8 @@ class RangeStatus:
             self.barred,
             self.is_fixed,
             self.is_moving,
+            self.preferred_leader,
+            is_metadata=self.name == METADATA,
         )
 
 
@@ -119,6 +126,17 @@ class ClusterView(Protocol):
     def goes_on(self, partition: Partition, *, durable: bool = False) -> bool:
         """Whether transactions came here lately, from a leader to which clients may still have batches under way.
         Durable transactions also continue after the failure of a leader."""
+        ...
+
+    def replica_wait(self, partition: Partition, min_insync_replicas: int) -> ReplicaWait | None:
+        """Check `min.insync.replicas` before an `acks=all` write to a partition that this node leads.
+
+        Returns:
+            None if committing the write satisfies the setting. Otherwise a function to call once it is committed.
+
+        Raises:
+            KafkaError: NOT_ENOUGH_REPLICAS.
+        """
         ...
 
     def replicas(self, partition: Partition) -> Sequence[Replica]:

@@ -66,6 +66,10 @@ class RangeView:
     """Its replicas are no matter of placement; its leader is."""
     is_moving: bool = False
     """A change of its replicas is ordered and not done: no other one is decided but to give that one up."""
+    preferred_leader: int | None = None
+    """Set if a client assigned the replicas. Neither they nor the leader are then moved for balance."""
+    is_metadata: bool = False
+    """Its leader is the controller. Moving that cuts off admin requests, so it takes no part in leader balancing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,7 +188,7 @@ class _Decision:
         self.policy = policy
         self.now_ms = now_ms
         self.up = {node.id for node in nodes if node.state == "up"}
-        self.led = Counter(one.leader for one in ranges if one.leader is not None)
+        self.led = Counter(one.leader for one in ranges if one.leader is not None and not one.is_metadata)
         """Leaders per node, with the moves that were decided so far."""
         self.moves: list[Move] = []
         self.touched: set[str] = set()
@@ -195,6 +199,7 @@ class _Decision:
     def plan(self) -> Plan:
         self._drain_leaders()
         self._move_replicas()
+        self._restore_preferred_leaders()
         self._spread_leaders()
         return Plan(tuple(self.moves), tuple(self.waiting))
 
@@ -240,6 +245,25 @@ class _Decision:
             elif self._room_for_leaders():
                 self._move(MoveLeader(one.name, one.leader, able[0], self._why_not(one.leader)))
 
+    def _restore_preferred_leaders(self) -> None:
+        """Return leaderships to the first replica of an explicit assignment, like `auto.leader.rebalance.enable`."""
+        for one in self.ranges:
+            target = one.preferred_leader
+            if target is None or one.leader is None or not self._room_for_leaders():
+                continue
+            if self._is_stable(one) and target in self._successors(one) and self._is_warm(target):
+                self._move(MoveLeader(one.name, one.leader, target, f"node {target} is its preferred leader"))
+
+    def _is_stable(self, one: RangeView) -> bool:
+        """Whether the range's leader may be moved for a reason that is not urgent."""
+        if one.leader not in self.up or one.name in self.touched or one.learners:
+            return False
+        return self.now_ms - one.led_since_ms >= self.policy.leader_cooldown_ms
+
+    def _is_warm(self, node_id: int) -> bool:
+        """Whether the node has been up for long enough to be given leaderships."""
+        return self.now_ms - self.nodes[node_id].since_ms >= self.policy.return_cooldown_ms
+
     def _spread_leaders(self) -> None:
         """From a node to another that leads at least two ranges less, until no such move is left or allowed."""
         while self._room_for_leaders():
@@ -258,14 +282,16 @@ class _Decision:
 
     def _lighter(self, one: RangeView) -> tuple[int, int] | None:
         """(how many ranges less it leads, node) of the replica that the range's leader should move to for balance."""
-        policy = self.policy
-        if one.leader not in self.up or one.name in self.touched or one.learners:
-            return None
-        if self.now_ms - one.led_since_ms < policy.leader_cooldown_ms:
+        if (
+            one.is_metadata
+            or one.preferred_leader is not None
+            or one.leader is None
+            or not self._is_stable(one)
+        ):
             return None
         for target in self._successors(one):
             gap = self.led[one.leader] - self.led[target]
-            if gap >= 2 and self.now_ms - self.nodes[target].since_ms >= policy.return_cooldown_ms:
+            if gap >= 2 and self._is_warm(target):
                 return gap, target
         return None
 
@@ -348,6 +374,8 @@ class _Decision:
                 for gone in [None] if len(one.replicas) < wanted else one.replicas:
                     goal = (*_less(one.replicas, gone), target)
                     order = costs.change(one.replicas, goal, wanted), one.name, target
+                    if one.preferred_leader is not None and order[0][:2] >= NOTHING[:2]:
+                        continue  # an assigned range only replaces replicas that are missing or must go
                     if order[0] < NOTHING and (best is None or order < best):
                         best = order
                         found = AddReplica(one.name, target, self._why_add(one, gone, target, costs))

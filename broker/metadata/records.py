@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import asdict, dataclass
 from typing import Any, Final
 from uuid import UUID
@@ -51,6 +52,8 @@ class RangeRecord:
     lost: bool = False
     """No replica of it is left anywhere (`broker.cli.offline.unsafe_recovery`): its group never has a leader again,
     and what a transaction wrote there is gone."""
+    assigned: bool = False
+    """A client chose the replicas. They are not moved for balance, and the first one is the preferred leader."""
 
     @classmethod
     def of(cls, value: Any) -> RangeRecord:
@@ -58,6 +61,11 @@ class RangeRecord:
 
     def value(self) -> dict[str, Any]:
         return {key: _plain(one) for key, one in asdict(self).items()}
+
+    def ordered(self, nodes: Collection[int]) -> tuple[int, ...]:
+        """Sort nodes as `replicas` lists them, which is the order that clients see. Others come last."""
+        known = tuple(node for node in self.replicas if node in nodes)
+        return known + tuple(node for node in nodes if node not in known)
 
     @property
     def goal(self) -> tuple[int, ...]:

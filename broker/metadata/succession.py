@@ -71,17 +71,19 @@ def succeeded(
         like = parents[mine[0]]
         rest = tuple(node for node in like.replicas if node != leader)
         before = {one for group in mine for one in leds[group].before}
+        assigned = all(parents[group].assigned for group in mine)
         children[child] = RangeRecord(
             like.topic,
             like.topic_id,
             first,
             last,
-            (leader, *rest),
+            like.replicas if assigned else (leader, *rest),
             now_ms,
             parents=tuple(mine),
             before=tuple(sorted(before)),
             wanted=max(parents[group].factor for group in mine),
             base_term=base_term,
+            assigned=assigned,
         )
     return retired, children
 

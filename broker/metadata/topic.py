@@ -103,6 +103,9 @@ class TopicView(Protocol):
     rules: Rules
     partitions: list[Partition]
 
+    @property
+    def range_count(self) -> int: ...
+
 
 @dataclass(slots=True, eq=False)
 class Topic:
@@ -135,6 +138,10 @@ class Topic:
         self.partitions += [
             Partition(self.name, self.id, index, log) for index in range(log.first, log.last + 1)
         ]
+
+    @property
+    def range_count(self) -> int:
+        return len(self.ranges)
 
     @property
     def logs(self) -> list[RangeLog]:

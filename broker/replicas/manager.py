@@ -20,6 +20,7 @@ from broker.metadata.fatal import Fatal
 from broker.metadata.records import FIRST_GROUP, RangeRecord, directory, first_segment
 from broker.replicas.child_bootstrap import ChildBootstrap
 from broker.replicas.raft.hard_states import HardStateTable
+from broker.replicas.raft.min_insync import ReplicaWaiters
 from broker.replicas.raft.notes import Send
 from broker.replicas.raft.range_group import RangeGroup
 from broker.replicas.snapshot_installs import Restorable, Restores
@@ -71,6 +72,8 @@ class Hosted:
         """As of which the record says so."""
         self.stage = Stage.MAKING
         self.range: RangeGroup | None = None
+        self.replica_waiters: ReplicaWaiters | None = None
+        """Created by the first write whose `min.insync.replicas` is above the majority."""
         self.front: ReplicaFront | None = None
         self.compaction: ReplicaCompaction | None = None
         self.led_since_ms = self.led_since_monotonic_ms = 0

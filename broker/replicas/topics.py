@@ -56,6 +56,10 @@ class ReplicatedTopic:
     """(group, last partition)"""
     partitions: list[Partition]
 
+    @property
+    def range_count(self) -> int:
+        return len(self.groups)
+
     def group_of(self, index: int) -> int:
         return next(group for group, last in self.groups if index <= last)
 

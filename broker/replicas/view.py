@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from broker.metadata import moves
@@ -16,16 +17,19 @@ from broker.metadata.cluster_view import (
     Broker,
     Leadership,
     RangeStatus,
+    ReplicaWait,
     range_name,
 )
 from broker.metadata.leaders import Leaders, LeaderStatus
 from broker.metadata.read_replica import Replica
 from broker.replicas.manager import Hosted, ReplicaManager, Stage
+from broker.replicas.raft.min_insync import ReplicaWaiters, required_above_majority, too_few
 from broker.replicas.topics import RangeTopics
 from raftish.host.host import Group
 from storage.io.clock import Scheduler
 from txn import keys
 from txn.participant.partition import Partition
+from wire.errors import ErrorCode
 
 LATELY_MS: Final = 60_000
 """As in `broker.replicas.raft.view`."""
@@ -136,7 +140,26 @@ class RangesView:
         hosted = self._hosted(partition)
         if hosted is None:
             return False
+        if partition.log.term == 1 and not hosted.record.parents:
+            # Nobody led a new range before, so no earlier batch can be in flight elsewhere. A producer that continues
+            # with the sequence numbers of a deleted topic of the same name must not be made to wait for one.
+            return False
         return self._clock.monotonic_ms() - hosted.led_since_monotonic_ms < LATELY_MS
+
+    def replica_wait(self, partition: Partition, min_insync_replicas: int) -> ReplicaWait | None:
+        hosted = self._hosted(partition)
+        group = self._joined(hosted.number) if hosted is not None else None
+        if hosted is None or group is None:
+            return None
+        required = required_above_majority(min_insync_replicas, len(group.raft.membership.voters))
+        if not required:
+            return None
+        in_sync = len(self._in_sync(group))
+        if in_sync < required:
+            raise too_few(ErrorCode.not_enough_replicas, in_sync, required)
+        if hosted.replica_waiters is None:
+            hosted.replica_waiters = ReplicaWaiters(group, partial(self._in_sync, group))
+        return partial(hosted.replica_waiters.add, min_insync_replicas)
 
     def goes_on(self, partition: Partition, *, durable: bool = False) -> bool:
         hosted = self._hosted(partition)
@@ -156,6 +179,11 @@ class RangesView:
             return self._nobody
         assert partition is not None
         known = self._or_of_parent(group, partition, self.of_group(group))
+        record = self._topics.ranges.get(group)
+        if record is not None:
+            known = replace(
+                known, replicas=record.ordered(known.replicas), in_sync=record.ordered(known.in_sync)
+            )
         if known.leader in (NOBODY, self.node_id) or any(one.id == known.leader for one in self._named()):
             return known
         return replace(known, leader=NOBODY)
@@ -234,9 +262,8 @@ class RangesView:
         assert hosted.range is not None
         assert hosted.range.group is not None
         raft = hosted.range.group.raft
-        lag = self._lag(hosted.range.group)
         voters = tuple(sorted(raft.membership.voters))
-        in_sync = tuple(node for node in voters if lag.get(node, 0) <= CURRENT_LAG)
+        in_sync = self._in_sync(hosted.range.group)
         learners = tuple(sorted(raft.membership.learners))
         record = self._topics.ranges.get(hosted.number)
         step, is_whole, is_here = -1, False, False
@@ -264,6 +291,11 @@ class RangesView:
             replica.is_retired,
             tuple(sorted(before)),
         )
+
+    def _in_sync(self, group: Group) -> tuple[int, ...]:
+        """The voters that respond to this node, the leader, and are not far behind."""
+        lag = self._lag(group)
+        return tuple(node for node in sorted(group.raft.membership.voters) if lag.get(node, 0) <= CURRENT_LAG)
 
     def _lag(self, group: Group) -> dict[int, int]:
         """By replica: entries behind. One that answers nothing counts as behind by all, though it may be heard."""
@@ -336,6 +368,7 @@ class RangesView:
             wanted=record.factor,
             barred=frozenset(record.left),
             is_moving=bool(record.target or record.becomes),
+            preferred_leader=record.replicas[0] if record.assigned else None,
         )
 
     def away(self) -> Collection[int]:

@@ -127,6 +127,8 @@ class Group:
         self.number = number
         self.raft = raft
         self.failure: Exception | None = None
+        self.on_progress: Callable[[], None] | None = None
+        """Called after the group has processed its input, when the followers' progress may have changed."""
         self._host = host
         self._log = log
         self._machine = machine
@@ -280,6 +282,8 @@ class Group:
         if told != self._told:
             self._told = told
             self._machine.led_by(*told)
+        if self.on_progress is not None:
+            self.on_progress()
         return output
 
     def _persist(self, output: Output) -> None:
@@ -365,6 +369,8 @@ class Group:
         for ready in reads:
             self._host.scheduler.call_soon(ready.context, GroupFailed(str(error)))
         self._machine.led_by(None, self.raft.term)
+        if self.on_progress is not None:
+            self.on_progress()
 
 
 class Host:

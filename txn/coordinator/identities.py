@@ -318,7 +318,8 @@ class Identities:
         )
 
     def _first(self, name: str, request: InitRequest, reply: IdentityReply) -> None:
-        if request.producer_id != -1:
+        # Producer ids start at 1, so (0, 0) cannot be a former identity. kafka-go sends it to mean "none".
+        if (request.producer_id, request.epoch) not in ((-1, -1), (0, 0)):
             # It may have expired after it was fenced (`txn.coordinator.id_expiry`); librdkafka repeats on any other
             # code for ever.
             raise KafkaError(ErrorCode.producer_fenced, f"{name!r} is not known here any more")

@@ -6,7 +6,10 @@ from collections import Counter
 from functools import partial
 from typing import Any
 
+from broker.api.admin import assignments
 from broker.api.context import AdminContext
+from broker.metadata.assignment import Assignment
+from broker.metadata.topic import TopicView
 from broker.net.call import Call
 from wire.errors import ErrorCode, KafkaError
 
@@ -41,24 +44,28 @@ def handle(node: AdminContext, call: Call, request: Any) -> None:
             if topic is None:
                 raise KafkaError(ErrorCode.unknown_topic_or_partition, f"topic {name!r} does not exist")
             node.changes.check_growth(topic, wanted.count)
-            _check_assignments(node, wanted, wanted.count - len(topic.partitions))
+            assignment = _assignment(node, topic, wanted)
         except KafkaError as refused:
             report(name, refused)
             continue
         if request.validate_only:
             report(name, None)
         else:
-            node.changes.grow(topic, wanted.count, partial(report, name))
+            node.changes.grow(topic, wanted.count, partial(report, name), assignment)
     arrived()
 
 
-def _check_assignments(node: AdminContext, wanted: Any, added: int) -> None:
+def _assignment(node: AdminContext, topic: TopicView, wanted: Any) -> Assignment:
+    """Return the replicas of each new partition, or nothing if the request leaves that open."""
     if wanted.assignments is None:
-        return
+        return ()
+    added = wanted.count - len(topic.partitions)
     if len(wanted.assignments) != added:
         raise KafkaError(
             ErrorCode.invalid_replica_assignment,
-            f"{added} partitions are added, {len(wanted.assignments)} assigned",
+            f"{added} partitions are added, but the assignment lists {len(wanted.assignments)}",
         )
-    if any(tuple(one.broker_ids) != (node.config.node_id,) for one in wanted.assignments):
-        raise KafkaError(ErrorCode.invalid_replica_assignment, f"the only broker is {node.config.node_id}")
+    assignment = [tuple(one.broker_ids) for one in wanted.assignments]
+    factor = len(node.cluster.leadership(topic.partitions[0]).replicas)
+    assignments.check(node, assignment, factor, topic.range_count)
+    return assignment

@@ -1,4 +1,4 @@
-"""CreateTopics (key 19)."""
+"""CreateTopics (key 19; KIP-4, KIP-464 for the defaults, KIP-525 for the settings in the response)."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ from collections import Counter
 from functools import partial
 from typing import Any
 
+from broker.api.admin import assignments
 from broker.api.admin.describe_configs import topic_entries
 from broker.api.context import AdminContext
+from broker.metadata.assignment import Assignment
 from broker.metadata.topic import TopicView
 from broker.net.call import Call
 from wire.errors import ErrorCode, KafkaError
@@ -34,8 +36,14 @@ def handle(node: AdminContext, call: Call, request: Any) -> None:
         try:
             if times[name] > 1:
                 raise KafkaError(ErrorCode.invalid_request, f"topic {name!r} is named more than once")
-            partitions = _partition_count(node, wanted)
-            factor = _replication_factor(node, wanted)
+            assignment = _assignment(node, wanted)
+            if assignment:
+                partitions, factor = len(assignment), len(assignment[0])
+            else:
+                partitions = (
+                    node.config.num_partitions if wanted.num_partitions == -1 else wanted.num_partitions
+                )
+                factor = node.cluster.replication_factor(wanted.replication_factor)
             settings = {setting.name: setting.value for setting in wanted.configs}
             if request.validate_only:
                 checked = node.topics.check_new(name, partitions, settings)
@@ -45,28 +53,28 @@ def handle(node: AdminContext, call: Call, request: Any) -> None:
             results.append(_refused(call, name, refused))
             continue
         waiting += 1
-        node.topics.create(name, partitions, settings, partial(created, name), replication_factor=factor)
+        node.topics.create(name, partitions, settings, partial(created, name), factor, assignment)
     arrived()
 
 
-def _partition_count(node: AdminContext, wanted: Any) -> int:
-    if wanted.assignments:
-        if wanted.num_partitions != -1 or wanted.replication_factor != -1:
-            raise KafkaError(ErrorCode.invalid_request, "give partition counts or an assignment, not both")
-        if sorted(one.partition_index for one in wanted.assignments) != list(range(len(wanted.assignments))):
-            raise KafkaError(ErrorCode.invalid_replica_assignment, "partitions must be numbered from 0 on")
-        if any(tuple(one.broker_ids) != (node.config.node_id,) for one in wanted.assignments):
-            raise KafkaError(
-                ErrorCode.invalid_replica_assignment, f"the only broker is {node.config.node_id}"
-            )
-        return len(wanted.assignments)
-    return node.config.num_partitions if wanted.num_partitions == -1 else int(wanted.num_partitions)
-
-
-def _replication_factor(node: AdminContext, wanted: Any) -> int:
-    if wanted.assignments:
-        return len(wanted.assignments[0].broker_ids)
-    return node.cluster.replication_factor(int(wanted.replication_factor))
+def _assignment(node: AdminContext, wanted: Any) -> Assignment:
+    """Return the replicas of each partition in partition order, or nothing if the request leaves that open."""
+    if not wanted.assignments:
+        return ()
+    if wanted.num_partitions != -1 or wanted.replication_factor != -1:
+        raise KafkaError(
+            ErrorCode.invalid_request, "with an assignment, num_partitions and replication_factor must be -1"
+        )
+    by_index = {one.partition_index: tuple(one.broker_ids) for one in wanted.assignments}
+    indexes = range(len(wanted.assignments))
+    if by_index.keys() != set(indexes):
+        raise KafkaError(
+            ErrorCode.invalid_replica_assignment,
+            "the assignment must list each partition once, starting at 0",
+        )
+    assignment = [by_index[index] for index in indexes]
+    assignments.check(node, assignment, len(assignment[0]))
+    return assignment
 
 
 def _created(node: AdminContext, call: Call, topic: TopicView) -> Any:

@@ -1,4 +1,4 @@
-"""DescribeLogDirs (key 35; KIP-113): one folder, and how much of each partition is in it."""
+"""DescribeLogDirs (key 35; KIP-113): the data directory, and the size of each replica on this node."""
 
 from __future__ import annotations
 
@@ -22,6 +22,11 @@ def handle(node: NodeContext, call: Call, request: Any) -> None:
                 count = len(topic.partitions)
                 partitions = [topic.partitions[index] for index in one.partitions if 0 <= index < count]
                 wanted.append((topic, partitions))
+    view = node.cluster
+    wanted = [
+        (topic, [one for one in partitions if view.node_id in view.leadership(one).replicas])
+        for topic, partitions in wanted
+    ]
     topics = tuple(
         call.build(
             "DescribeLogDirsTopic",

@@ -7,6 +7,7 @@ from typing import Any
 from broker.api.context import NodeContext
 from broker.api.data.metadata import leadership
 from broker.api.operations import TOPIC, allowed
+from broker.config import topic_names
 from broker.metadata.topic import TopicView
 from broker.net.call import Call
 from wire.errors import ErrorCode
@@ -34,7 +35,9 @@ def handle(node: NodeContext, call: Call, request: Any) -> None:
         first = start[1] if name == start[0] else 0
         topic = node.topics.get(name)
         if topic is None:
-            found.append(_refused(call, name, ErrorCode.unknown_topic_or_partition))
+            legal = topic_names.is_legal(name)
+            code = ErrorCode.unknown_topic_or_partition if legal else ErrorCode.invalid_topic_exception
+            found.append(_refused(call, name, code))
             continue
         if not left:
             next_cursor = call.build("Cursor", topic_name=name, partition_index=first)
@@ -49,6 +52,7 @@ def handle(node: NodeContext, call: Call, request: Any) -> None:
 
 
 def _topic(node: NodeContext, call: Call, topic: TopicView, partitions: Any) -> Any:
+    down = node.cluster.away()
     return call.build(
         "DescribeTopicPartitionsResponseTopic",
         error_code=ErrorCode.none,
@@ -57,7 +61,7 @@ def _topic(node: NodeContext, call: Call, topic: TopicView, partitions: Any) -> 
         partitions=tuple(
             call.build(
                 "DescribeTopicPartitionsResponsePartition",
-                **leadership(node, partition),
+                **leadership(node, partition, down),
                 eligible_leader_replicas=(),
                 last_known_elr=(),
             )
@@ -74,7 +78,5 @@ def _refused(call: Call, name: str, code: ErrorCode) -> Any:
         name=name,
         topic_id=None,
         partitions=(),
-        topic_authorized_operations=allowed(
-            TOPIC, bool(name) and code is ErrorCode.unknown_topic_or_partition
-        ),
+        topic_authorized_operations=allowed(TOPIC, bool(name) and code is not ErrorCode.invalid_request),
     )

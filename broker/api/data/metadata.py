@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from functools import partial
 from typing import Any
 from uuid import UUID
 
 from broker.api.context import AdminContext, NodeContext, TopicAdmin
 from broker.api.operations import CLUSTER, TOPIC, allowed
+from broker.config import topic_names
 from broker.metadata.cluster_view import NOBODY
 from broker.metadata.topic import TopicView
 from broker.net.call import Call
@@ -64,7 +66,7 @@ def describe(node: NodeContext, call: Call, request: Any, creator: TopicAdmin | 
             found.append(_topic(node, call, topic, asked))
         elif name is None:
             found.append(_absent(call, None, topic_id, ErrorCode.unknown_topic_id))
-        elif not name:
+        elif not topic_names.is_legal(name):
             found.append(_absent(call, name, None, ErrorCode.invalid_topic_exception))
         elif creator is not None:
             waiting += 1
@@ -79,8 +81,8 @@ def _named(one: Any) -> tuple[UUID | None, str | None]:
     return (topic_id, None) if topic_id is not None else (None, one.name)
 
 
-def leadership(node: NodeContext, partition: Partition) -> dict[str, Any]:
-    """Who leads and holds a partition, as Metadata and DescribeTopicPartitions name it."""
+def leadership(node: NodeContext, partition: Partition, down: Collection[int]) -> dict[str, Any]:
+    """Return a partition's fields for Metadata and DescribeTopicPartitions. `down` are the unreachable nodes."""
     known = node.cluster.leadership(partition)
     return {
         "error_code": ErrorCode.none if known.leader != NOBODY else ErrorCode.leader_not_available,
@@ -89,17 +91,19 @@ def leadership(node: NodeContext, partition: Partition) -> dict[str, Any]:
         "leader_epoch": known.epoch,
         "replica_nodes": known.replicas,
         "isr_nodes": known.in_sync,
+        "offline_replicas": tuple(replica for replica in known.replicas if replica in down),
     }
 
 
 def _topic(node: NodeContext, call: Call, topic: TopicView, asked: bool) -> Any:
+    down = node.cluster.away()
     return call.build(
         "MetadataResponseTopic",
         error_code=ErrorCode.none,
         name=topic.name,
         topic_id=topic.id,
         partitions=tuple(
-            call.build("MetadataResponsePartition", **leadership(node, partition))
+            call.build("MetadataResponsePartition", **leadership(node, partition, down))
             for partition in topic.partitions
         ),
         topic_authorized_operations=allowed(TOPIC, asked),

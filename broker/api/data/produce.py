@@ -6,11 +6,12 @@ Outside a transaction acks=all waits for a flush; inside one nothing waits, the 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 from broker.api.context import DataContext
 from broker.api.data import leader_hints, timestamps
-from broker.metadata.cluster_view import NOBODY, ClusterView
+from broker.metadata.cluster_view import NOBODY, ClusterView, ReplicaWait
 from broker.metadata.topic import TopicView
 from broker.net.call import Call
 from storage.log.sequencing import SequencedRange
@@ -56,6 +57,7 @@ class _Produce:
         "durable_at",
         "failed",
         "now_ms",
+        "replica_waits",
         "results",
         "traced",
         "transactional",
@@ -75,6 +77,8 @@ class _Produce:
         self.admitted: dict[tuple[int, int], Transaction] = {}
         """By (producer id, epoch): the transaction that the request's batches are of."""
         self.durable_at: dict[SequencedRange, int] = {}
+        self.replica_waits: dict[SequencedRange, ReplicaWait] = {}
+        """The logs whose `min.insync.replicas` asks for more than a commit."""
         self.transactional: set[SequencedRange] = set()
         self.traced = False
         """That its transaction is open must survive a kill of this process as the batch does (design D2)."""
@@ -172,6 +176,10 @@ def _append(
             _check_keys(records, partition)
         header, records, append_time_ms = timestamps.admit(rules, header, records, state.now_ms)
         log = partition.log
+        if rules.min_insync_replicas > 1 and state.acks == -1:
+            wait = state.view.replica_wait(partition, rules.min_insync_replicas)
+            if wait is not None:
+                state.replica_waits[log] = wait
         if not header.attributes & TRANSACTIONAL_BIT:
             if partition.transactions.is_writing(header.producer_id):
                 return ProducePartitionResult(
@@ -311,7 +319,11 @@ def _accepted(
         append_time_ms,
         partition.log_start_offset,
     )
-    state.written.append((result, partition, partition.log))
+    log = partition.log
+    state.written.append((result, partition, log))
+    if log in state.replica_waits:
+        # Also inside a transaction, where a write does not otherwise wait for its commit.
+        state.durable_at[log] = max(appended.lsn, state.durable_at.get(log, 0))
     return result
 
 
@@ -347,10 +359,16 @@ def _wait(node: DataContext, state: _Produce, acks: int) -> None:
     def for_log(log: SequencedRange) -> Callable[[Exception | None], None]:
         return lambda error: arrived(log, error)
 
+    def committed(log: SequencedRange, error: Exception | None) -> None:
+        if error is None and log in state.replica_waits:
+            state.replica_waits[log](for_log(log))
+        else:
+            arrived(log, error)
+
     for log, lsn in state.durable_at.items():
         if lsn and (acks == -1 or state.durable):
             state.waiting += 1
-            log.when_durable(lsn, for_log(log))
+            log.when_durable(lsn, partial(committed, log))
         elif lsn:
             log.request_flush()
         if log in state.transactional or acks == 1:

@@ -28,3 +28,8 @@ def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
             and (not types or group.group_type in types)
         ),
     )
+
+
+def answer_empty(call: Call, code: ErrorCode) -> None:
+    """Answer on a node that coordinates no consumer group."""
+    call.answer(error_code=code, groups=())

@@ -16,6 +16,8 @@ def handle(node: NodeContext, call: Call, request: Any) -> None:
     def one(name: str, index: int) -> Any:
         try:
             partition = node.topics.partition(node.topics.get(name), index)
+            if node.cluster.node_id not in node.cluster.leadership(partition).replicas:
+                raise KafkaError(ErrorCode.not_leader_or_follower)
         except KafkaError as refused:
             return call.build(
                 "PartitionResponse", partition_index=index, error_code=refused.code, active_producers=()

@@ -22,7 +22,7 @@ def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
         if getattr(request, "transactional_id_pattern", None):
             pattern = compile_pattern(request.transactional_id_pattern)
     except KafkaError as refused:
-        call.answer(error_code=refused.code, unknown_state_filters=(), transaction_states=())
+        answer_empty(call, refused.code)
         return
     now_ms = node.scheduler.now_ms()
     found = []
@@ -49,3 +49,8 @@ def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
         unknown_state_filters=tuple(sorted(states - KNOWN)),
         transaction_states=tuple(found),
     )
+
+
+def answer_empty(call: Call, code: ErrorCode) -> None:
+    """Answer with no transactions: on a node that coordinates none, or for an invalid request."""
+    call.answer(error_code=code, unknown_state_filters=(), transaction_states=())

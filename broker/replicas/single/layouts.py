@@ -18,8 +18,8 @@ Layout = dict[str, Any]
 
 
 def directory(name: str, topic_id: UUID) -> str:
-    """The folder of a topic's segments."""
-    return f"topics/{name}.{topic_id.hex}"
+    """The directory of a topic's segments. The name is cut so that the whole fits a file name of 255 bytes."""
+    return f"topics/{name[:222]}.{topic_id.hex}"
 
 
 def new_layout(first_segment: SegmentInfo) -> Layout:

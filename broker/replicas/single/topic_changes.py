@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
+from broker.metadata.assignment import Assignment
 from broker.metadata.topic import Topic
 from broker.replicas.single import layouts
 from broker.replicas.single.topics import Topics, storage_error
@@ -56,7 +57,7 @@ class TopicChanges:
             )
         self._topics.check_room(count, count - have)
 
-    def grow(self, topic: Topic, count: int, done: Done) -> None:
+    def grow(self, topic: Topic, count: int, done: Done, assignment: Assignment = ()) -> None:
         """CreatePartitions: `count` partitions in all. Calls for one topic wait for each other.
 
         Errors: INVALID_PARTITIONS, UNKNOWN_TOPIC_OR_PARTITION (deleted meanwhile), KAFKA_STORAGE_ERROR.

@@ -14,6 +14,7 @@ from uuid import UUID
 
 from broker.config import topic_names, topic_settings
 from broker.config.broker_config import BrokerConfig
+from broker.metadata.assignment import Assignment
 from broker.metadata.topic import Rules, Topic
 from broker.replicas.single import layouts
 from broker.replicas.single.layout_store import LayoutStore
@@ -135,9 +136,10 @@ class Topics:
         config: Mapping[str, str | None],
         done: Created,
         replication_factor: int = -1,
+        assignment: Assignment = (),
     ) -> None:
-        """Create a topic of one range; `done` when it is durable, with the error otherwise. Whatever the replication
-        factor, which was checked: all that replicates a topic here is below it."""
+        """Create a topic of one range; `done` when it is durable, with the error otherwise. The handler has checked
+        `replication_factor` and `assignment`, and a single broker has nothing to place."""
         try:
             checked = self.check_new(name, partitions, config)
             topic_id = self._new_uuid()

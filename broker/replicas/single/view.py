@@ -62,6 +62,9 @@ class SingleBrokerView:
     def goes_on(self, partition: Partition, *, durable: bool = False) -> bool:
         return False
 
+    def replica_wait(self, partition: Partition, min_insync_replicas: int) -> None:
+        """Nothing to wait for: as in Kafka, the setting is capped at the replication factor."""
+
     def replicas(self, partition: Partition) -> Sequence[Replica]:
         return ()
 

@@ -1,0 +1,1 @@
+"""Topic settings, placement and admin APIs on one simulated broker and on three."""

@@ -1,0 +1,13 @@
+import pytest
+
+from tests.simulation.admin.deployment import Deployment
+
+
+@pytest.fixture(params=[1, 3], ids=["one-node", "three-nodes"])
+def brokers(request: pytest.FixtureRequest) -> Deployment:
+    return Deployment(request.param)
+
+
+@pytest.fixture
+def three() -> Deployment:
+    return Deployment(3)

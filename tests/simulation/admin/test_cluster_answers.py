@@ -1,0 +1,102 @@
+"""Each node answers for what it holds or coordinates, as a Kafka broker does."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tests.simulation.admin.deployment import Deployment
+from tests.support.sim_admin import BROKER, TOPIC, delete_topic
+from tests.support.sim_node import batch
+from tests.support.sim_producer import Producer
+from wire.apis import ApiKey
+from wire.errors import ErrorCode
+
+
+def list_groups(brokers: Deployment, node: int) -> Any:
+    return brokers.client(node).ask(ApiKey.LIST_GROUPS, 4, states_filter=())
+
+
+def list_transactions(brokers: Deployment, node: int) -> Any:
+    return brokers.client(node).ask(ApiKey.LIST_TRANSACTIONS, 0, state_filters=(), producer_id_filters=())
+
+
+def init_producer(brokers: Deployment, producer_id: int, epoch: int) -> Any:
+    return brokers.client().ask(
+        ApiKey.INIT_PRODUCER_ID,
+        4,
+        transactional_id="txn",
+        transaction_timeout=60_000,
+        producer_id=producer_id,
+        producer_epoch=epoch,
+    )
+
+
+def test_only_the_coordinator_lists_groups_and_transactions(brokers: Deployment) -> None:
+    brokers.create("t")
+    producer = Producer(brokers.client(), "txn")
+    producer.init()
+    assert producer.commit_offsets("group", {("t", 0): 0}) is ErrorCode.none
+    assert producer.end() is ErrorCode.none
+    for node in brokers.nodes:
+        groups, transactions = list_groups(brokers, node), list_transactions(brokers, node)
+        assert groups.error_code is transactions.error_code is ErrorCode.none
+        expected = int(node == brokers.controller)
+        assert [one.group_id for one in groups.groups] == ["group"] * expected
+        assert [one.transactional_id for one in transactions.transaction_states] == ["txn"] * expected
+
+
+def test_lists_are_not_reported_as_empty_while_there_is_no_coordinator(three: Deployment) -> None:
+    node = (three.controller + 1) % 3
+    three.cluster.isolate(node)
+    three.advance(1_000)
+    assert list_groups(three, node).error_code is ErrorCode.coordinator_load_in_progress
+    assert list_transactions(three, node).error_code is ErrorCode.coordinator_load_in_progress
+
+
+def test_a_node_describes_only_the_replicas_that_it_holds(brokers: Deployment) -> None:
+    brokers.create("t", assignment=[[node] for node in brokers.nodes])
+    for node in brokers.nodes:
+        (directory,) = brokers.client(node).ask(ApiKey.DESCRIBE_LOG_DIRS, 4, topics=None).results
+        assert [one.partition_index for one in directory.topics[0].partitions] == [node]
+        wanted = {"name": "t", "partition_indexes": tuple(brokers.nodes)}
+        (topic,) = brokers.client(node).ask(ApiKey.DESCRIBE_PRODUCERS, 0, topics=(wanted,)).topics
+        assert [one.error_code for one in topic.partitions] == [
+            ErrorCode.none if index == node else ErrorCode.not_leader_or_follower for index in brokers.nodes
+        ]
+
+
+def test_a_node_describes_its_own_settings_together_with_a_topic(brokers: Deployment) -> None:
+    brokers.create("t")
+    for node in brokers.nodes:
+        resources = tuple(
+            {"resource_type": kind, "resource_name": name, "configuration_keys": (key,)}
+            for kind, name, key in ((BROKER, str(node), "node.id"), (TOPIC, "t", "cleanup.policy"))
+        )
+        answer = brokers.client(node).ask(
+            ApiKey.DESCRIBE_CONFIGS,
+            4,
+            resources=resources,
+            include_synonyms=False,
+            include_documentation=False,
+        )
+        assert [[one.value for one in result.configs] for result in answer.results] == [
+            [str(node)],
+            ["delete"],
+        ]
+
+
+def test_an_idempotent_producer_continues_at_once_in_a_recreated_topic(brokers: Deployment) -> None:
+    brokers.create("t")
+    assert brokers.produce("t", batch(b"a", producer_id=7, epoch=0, sequence=0)).error_code is ErrorCode.none
+    assert delete_topic(brokers.client(), "t") is ErrorCode.none
+    brokers.create("t")
+    result = brokers.produce("t", batch(b"b", producer_id=7, epoch=0, sequence=1))
+    assert (result.error_code, result.base_offset) == (ErrorCode.none, 0)
+
+
+def test_a_new_transactional_id_may_start_from_producer_id_zero(brokers: Deployment) -> None:
+    """kafka-go leaves both fields at Go's zero value."""
+    assert init_producer(brokers, 5, 0).error_code is ErrorCode.producer_fenced
+    answer = init_producer(brokers, 0, 0)
+    assert (answer.error_code, answer.producer_epoch) == (ErrorCode.none, 0)
+    assert answer.producer_id > 0
