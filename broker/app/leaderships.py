@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from broker.controller.controller import Controller
@@ -52,6 +52,7 @@ class Leaderships:
         self._controller = controller
         self._scheduler = scheduler
         self._under_way: MetadataHandover | None = None
+        self._stop_deadline_ms: int | None = None
         self._members = members
         self._look = look
         self._said: dict[int, tuple[Any, ...]] = {}
@@ -136,29 +137,49 @@ class Leaderships:
         self._under_way = MetadataHandover(metadata, self._controller, target, self._scheduler, done)
 
     def hand_all_over(self, done: Callable[[], None]) -> None:
-        """This node stops: the ranges first, as long as it coordinates what goes on there, then the metadata. Tried
-        again for a while where nobody takes over."""
-        self._hand_on(self._scheduler.monotonic_ms() + STOP_PATIENCE_MS, done)
+        """Transfer all leaderships because this node is stopping.
+
+        The ranges go first, while this node still coordinates their transactions, and then the metadata. Failed
+        transfers are retried. `done` is called once, at the latest `STOP_PATIENCE_MS` after the first call.
+        """
+        now_ms = self._scheduler.monotonic_ms()
+        if self._stop_deadline_ms is None:
+            self._stop_deadline_ms = now_ms + STOP_PATIENCE_MS
+        finished = False
+
+        def finish() -> None:
+            nonlocal finished
+            if not finished:
+                finished = True
+                timer.cancel()
+                done()
+
+        # A transfer can wait for a commit that never comes, for example when the other nodes are stopping too.
+        timer = self._scheduler.call_later(max(0, self._stop_deadline_ms - now_ms), finish)
+        self._hand_on(self._stop_deadline_ms, finish)
 
     def _hand_on(self, until_ms: float, done: Callable[[], None]) -> None:
-        metadata = self._metadata()
-        groups = {one.number: one.range.group for one in self._hosting.here() if one.range is not None}
-        led = [number for number, group in groups.items() if _may_go(group)]
-        if not led and metadata is not None:
-            groups[METADATA_GROUP] = metadata.group
-            if _may_go(metadata.group):
-                led = [METADATA_GROUP]
-        if self._scheduler.monotonic_ms() > until_ms:
+        if self._scheduler.monotonic_ms() >= until_ms:
             done()
             return
-        if not led:
-            if any(group is not None and group.raft.role is Role.CANDIDATE for group in groups.values()):
-                # It was just asked to lead. Gone now, it would end another leadership when it comes back: by its term.
+        metadata = self._metadata()
+        groups = {one.number: one.range.group for one in self._hosting.here() if one.range is not None}
+        targets = self._transfer_targets(groups)
+        if not targets and metadata is not None:
+            groups[METADATA_GROUP] = metadata.group
+            targets = self._transfer_targets({METADATA_GROUP: metadata.group})
+        if not targets:
+            away = self._view.away()
+            others_run = any(node != self._node_id and node not in away for node in self._members())
+            if others_run and any(
+                one is not None and one.raft.role is Role.CANDIDATE for one in groups.values()
+            ):
+                # This node was just asked to lead. If it left now, its higher term would depose a leader on its return.
                 self._scheduler.call_later(LOOK_MS, self._hand_on, until_ms, done)
             else:
                 done()
             return
-        waiting = len(led)
+        waiting = len(targets)
 
         def over() -> None:
             nonlocal waiting
@@ -166,13 +187,20 @@ class Leaderships:
             if not waiting:
                 self._scheduler.call_later(LOOK_MS, self._hand_on, until_ms, done)
 
-        for number in led:
-            self.hand_over(number, None, over)
+        for number, target in targets.items():
+            self.hand_over(number, target, over)
+
+    def _transfer_targets(self, groups: Mapping[int, Group | None]) -> dict[int, int]:
+        """Choose a successor for each of these groups that this node leads, among nodes that are not down or
+        stopping."""
+        away = self._view.away()
+        return {
+            number: target
+            for number, group in groups.items()
+            if group is not None
+            and group.failure is None
+            and (target := best_target(group, away)) is not None
+        }
 
     def close(self) -> None:
         self._tells.close()
-
-
-def _may_go(group: Group | None) -> bool:
-    """Whether there is anybody else who could lead it."""
-    return group is not None and group.failure is None and best_target(group) is not None

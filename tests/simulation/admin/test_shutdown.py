@@ -20,7 +20,7 @@ def test_all_nodes_stop_when_told_at_about_the_same_time(gap_ms: int) -> None:
     for node in three.nodes:
         three.cluster.stop(node)
         three.advance(gap_ms)
-    three.cluster.run_until(lambda: not three.cluster.members, max_ms=1_000)
+    three.cluster.run_until(lambda: not three.cluster.members, max_ms=STOP_PATIENCE_MS + 100)
 
 
 def test_a_node_stops_when_the_others_die_during_its_leadership_transfers() -> None:

@@ -42,6 +42,9 @@ class View:
     def has_committed_in_term(self, partition):
         return True
 
+    def away(self):
+        return ()
+
     def led_lately(self, partition):
         return self.is_new
 
