@@ -11,13 +11,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any, Final
+from functools import partial
+from typing import Final
 from uuid import UUID
 
-import msgpack
-
 from broker.api.forwarding import Relay
-from broker.app.catch_up import CatchUpBarrier
+from broker.app.catch_up import catch_up, serve_commit_index
 from broker.app.fenced_nodes import FencedNodes
 from broker.app.leaderships import Leaderships
 from broker.app.metadata_leader import MetadataLeader
@@ -33,19 +32,21 @@ from broker.metadata.followed_settings import FollowedSettings
 from broker.metadata.leaders import Leaders
 from broker.metadata.node_marker import HARD_STATES, METADATA_FOLDER, make_dir_durable
 from broker.metadata.records import RangeRecord
+from broker.peers.membership import KnownRecoveries, NodeHeartbeat, NodeRemoved, NodeStopping, PeerAddresses
+from broker.peers.ranges import AdvanceLogStarts, AllLeaders, ReplicaDropped
 from broker.replicas.compaction import RangeCompactor
 from broker.replicas.compaction_queue import Worker
 from broker.replicas.load_reports import LoadReports
-from broker.replicas.log_starts import LogStarts, note_of
+from broker.replicas.log_starts import LogStarts
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
-from broker.replicas.raft.neighbours import NAMED_MS, Address, Links, Neighbours
+from broker.replicas.raft.neighbours import NAMED_MS, Address, Links, Neighbours, peer_endpoint
 from broker.replicas.raft.term_tasks import TermTasks
 from broker.replicas.reassignment import Moving
 from broker.replicas.record_watch import RecordWatch
 from broker.replicas.retention import RangeRetention
-from broker.replicas.seals import Sealing
+from broker.replicas.seals import SealHandler
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
 from raftish.core.config import Config
@@ -53,6 +54,8 @@ from raftish.core.membership import Membership
 from raftish.core.messages import Message, Note
 from raftish.host.host import Group, Host
 from raftish.net.datagram import Beat
+from raftish.net.envelope import PeerMessage
+from raftish.tasks import TaskScope, completion
 from storage.io.clock import Paced, Scheduler
 from storage.io.disk import Disk
 from storage.log.replicated.replica import RangeReplica
@@ -104,12 +107,13 @@ class ClusterNode:
         self._cut_off = FencedNodes(disk)
         make_dir_durable(disk, METADATA_FOLDER)
         make_dir_durable(disk, "ranges")
+        self._tasks = TaskScope()
+        self.rpc = peer_endpoint(node_id, network, scheduler, first_call_id=new_uuid().int >> 76)
         self._arrival = NodeJoin(
-            node_id,
+            self.rpc,
             list(peers),
             disk,
             lambda: new_uuid().int >> 72,
-            join=self._join,
             has_nothing=lambda: not self.metadata.replicated.applied_lsn,
             fatal=fatal,
         )
@@ -124,13 +128,13 @@ class ClusterNode:
             tick_ms=raft_config.heartbeat_ms / 4,
         )
         self._neighbours = Neighbours(
-            node_id,
+            self.rpc,
             peers,
             network,
             scheduler,
             logged=self._places_on_record,
             members=self._members,
-            words=self._words,
+            announcements=self._announcements,
         )
         self._arrival.neighbours = self._neighbours
         self._neighbours.hints = self._arrival.places
@@ -140,7 +144,7 @@ class ClusterNode:
             scheduler,
             METADATA_FOLDER,
             keys.SCHEMA,
-            send=lambda peer, note: self._neighbours.say(peer, ["metadata", list(note)]),
+            rpc=self.rpc,
             on_lead=self._lead,
             on_follow=lambda: self._leading.follow(),
             fatal=fatal,
@@ -167,14 +171,14 @@ class ClusterNode:
             on_leader=self._leader_changed,
             on_end=self._ended,
             fatal=fatal,
-            send=lambda peer, note: self._neighbours.say(peer, ["range", note]),
+            rpc=self.rpc,
         )
         self.log_starts = LogStarts(
             scheduler,
             self.topics,
             self.hosting.replica_of,
             self.hosting.front_of,
-            lambda *wish: self._wish_log_starts(*wish),
+            self._send_to_controller,
             lambda: self.transactions.outcomes.resolved_told(),
         )
         self._retention = RangeRetention(
@@ -196,16 +200,13 @@ class ClusterNode:
             default_replication_factor=config.default_replication_factor,
         )
         self.transactions = RangeTransactions(
-            node_id,
-            scheduler,
+            self.rpc,
             self.topics,
             self.view,
-            say=lambda node, words: self._neighbours.say(node, ["transactions", words]),
             metadata=lambda: self.metadata.view,
             nodes=self._members,
-            first_number=new_uuid().int >> 76,
         )
-        Sealing(scheduler, self.hosting, self.transactions.asking)
+        SealHandler(scheduler, self.hosting, self.rpc, self._tasks)
         self._looks = Paced(scheduler, LOOK_MS, self._look)
         self._compactor = RangeCompactor(
             scheduler,
@@ -222,7 +223,7 @@ class ClusterNode:
             self.hosting,
             self.view,
             self.leaders,
-            self._neighbours.say,
+            self.rpc,
             metadata=lambda: self.metadata if self._metadata_group is not None else None,
             controller=lambda: self._leading.controller,
             members=lambda: self._members() or (),
@@ -234,18 +235,17 @@ class ClusterNode:
             scheduler,
             leader_of=lambda group: self.view.of_group(group).leader,
             here=self.here,
-            say=self._neighbours.say,
+            rpc=self.rpc,
             came=self.leaderships.changed,
-            dropped=self._tell_dropped,
+            dropped=lambda group: self._send_to_controller(ReplicaDropped(group)),
             hand_over=self.leaderships.hand_over,
         )
         self._load_reports = LoadReports(
-            node_id,
+            self.rpc,
             scheduler,
             self.hosting,
             interval_ms=config.layout_check_interval_ms,
             life=new_uuid().int >> 76,
-            say=self._neighbours.say,
             controller=self.view.controller,
             loads=lambda: self.node.controller.balancer.loads if self.node.controller is not None else None,
         )
@@ -266,9 +266,9 @@ class ClusterNode:
             self._cluster_id,
             self.log_starts,
             self.transactions.admissions,
-            is_current=self._is_current,
+            is_current=lambda: self._has_caught_up,
         )
-        self._currency: CatchUpBarrier | None = None
+        self._has_caught_up = False
         self._records = RecordWatch(
             self.topics,
             self.hosting,
@@ -279,25 +279,40 @@ class ClusterNode:
         self._metadata_group: Group | None = None
         self._named_by_record_until_ms = scheduler.monotonic_ms() + NAMED_MS
         self._is_stopping = False
+        self.rpc.on(NodeRemoved, self._on_node_removed)
+        self.rpc.on(AdvanceLogStarts, self._on_advance_log_starts)
+        self.rpc.on(ReplicaDropped, self._on_replica_dropped)
 
     def start(self) -> None:
         """Raises OSError, `Fatal`."""
         self.hosting.start()
-        if self._arrival.is_done:
-            self._join()
+        self._tasks.spawn(self._join())
         self._neighbours.turn()
 
     # Coming in.
 
-    def _join(self) -> None:
-        if METADATA_GROUP not in self._hard_states:
-            self._hard_states.add(METADATA_GROUP, 0)
-        self._hard_states.when_all_durable(self._joined)
-
-    def _joined(self, error: Exception | None) -> None:
-        if error is not None:
+    async def _join(self) -> None:
+        """Take this node from its start to serving clients."""
+        await self._arrival.accepted
+        try:
+            if METADATA_GROUP not in self._hard_states:
+                self._hard_states.add(METADATA_GROUP, 0)
+            await completion(self._hard_states.when_all_durable)
+        except OSError as error:
             self._fatal(error)
             return
+        self._join_metadata_group()
+        self._on_ready()
+        # Announce the client address at once: the controller places no replicas on a node that it has not heard from.
+        self._neighbours.turn()
+
+        await catch_up(self._scheduler, self.rpc, self.metadata)
+        self._has_caught_up = True
+        self.node.now_current()
+        # Deferred, so that the watches first deliver the records that were just applied.
+        self._scheduler.call_soon(self.hosting.now_current)
+
+    def _join_metadata_group(self) -> None:
         state = self._hard_states.state(METADATA_GROUP)
         self.metadata.join(self.host, state, Membership(frozenset(self._arrival.founding.peers)))
         self._metadata_group = self.metadata.group
@@ -307,23 +322,7 @@ class ClusterNode:
         self.transactions.watch(view)
         self.log_starts.watch(view)
         view.watch(lambda _: self._arrival.note_places(self._places_on_record()), prefix=keys.NODES)
-        self._currency = CatchUpBarrier(
-            self.node_id,
-            self._scheduler,
-            leader=self.view.controller,
-            applied=lambda: self.metadata.replicated.applied_lsn,
-            committed=lambda: self.metadata.group.raft.commit,
-            confirm=self.metadata.confirm,
-            say=self._neighbours.say,
-            on_current=self._now_current,
-        )
-        self._on_ready()
-        # Where clients reach it: who is not heard is placed nothing on.
-        self._neighbours.turn()
-
-    def _now_current(self) -> None:
-        self.node.now_current()
-        self._scheduler.call_soon(self.hosting.now_current)  # behind the news of what is applied
+        serve_commit_index(self.rpc, self.metadata)
 
     # The ranges.
 
@@ -359,16 +358,14 @@ class ClusterNode:
         self.log_starts.progressed(group)
         self.topics.progressed(group, partitions)
 
-    def _wish_log_starts(self, topic: str, topic_id: bytes, offsets: dict[int, int]) -> None:
-        leader = self.view.controller()
-        if leader == self.node_id:
-            self._wished_log_starts(topic, topic_id, offsets)
-        elif leader != NOBODY:
-            self._neighbours.say(leader, note_of(topic, topic_id, offsets))
+    def _send_to_controller(self, message: PeerMessage) -> None:
+        controller = self.view.controller()
+        if controller != NOBODY:
+            self.rpc.send(controller, message)
 
-    def _wished_log_starts(self, topic: str, topic_id: bytes, offsets: dict[int, int]) -> None:
+    def _on_advance_log_starts(self, peer: int, message: AdvanceLogStarts) -> None:
         if self.node.controller is not None:
-            self.node.controller.record_log_starts(topic, topic_id, offsets)
+            self.node.controller.record_log_starts(message.topic, message.topic_id, message.offsets)
 
     def _leader_changed(self, group: int) -> None:
         self.topics.wake(group)
@@ -400,7 +397,7 @@ class ClusterNode:
             new_uuid=self._new_uuid,
             participants=self.transactions.participants(life),
             settlement=self.transactions.settlement(store, life),
-            ask_leader=self.transactions.questions(life),
+            leaders=self.transactions.leader_client(life),
             confirm=self.metadata.confirm,
             has_lease=lambda: self.metadata.group.has_lease,
         )
@@ -430,55 +427,18 @@ class ClusterNode:
     def received(self, number: int, message: Message) -> None:
         is_heard = self._cut_off.hears(message.source, self._members)
         if isinstance(message, Note):
-            note = msgpack.unpackb(message.payload, strict_map_key=False)
-            if is_heard or self._cut_off.noted(
-                message.source, note, self._neighbours, leads=self._leads_metadata()
-            ):
-                self._noted(message.source, note)
+            self.rpc.receive(
+                message.source, message.payload, None if is_heard else partial(self._screen, message.source)
+            )
         elif is_heard:
             self.host.received(number, message)
+
+    def _screen(self, peer: int, message: PeerMessage) -> bool:
+        return self._cut_off.screen(peer, message, self._neighbours, self.rpc, leads=self._leads_metadata())
 
     def received_beats(self, peer: int, beats: Sequence[Beat]) -> None:
         if self._cut_off.hears(peer, self._members):
             self.host.received_beats(peer, beats)
-
-    def _noted(self, peer: int, note: Sequence[Any]) -> None:
-        kind, *rest = note
-        if kind == "here":
-            host, port, rack, leads, serves = rest
-            self._neighbours.heard_here(peer, Broker(peer, host, port, rack), leads=leads, serves=serves)
-        elif kind == "stops":
-            self._neighbours.stopped.add(peer)
-        elif kind == "founding":
-            self._arrival.heard_founding(peer, *rest)
-        elif kind in ("new", "met", "places"):
-            self._arrival.noted(kind, peer, rest)
-        elif kind == "gone":
-            self._heard_gone(*rest)
-        elif kind == "metadata" and self._metadata_group is not None:
-            self.metadata.heard(peer, rest[0])
-        elif kind == "current?" and self._currency is not None:
-            self._currency.asked(peer)
-        elif kind == "current" and self._currency is not None:
-            self._currency.heard(*rest)
-        elif kind == "leads":
-            self.leaderships.heard(peer, rest[0])
-        elif kind == "led":
-            self.leaderships.heard_some(peer, *rest)
-        elif kind == "transactions":
-            self.transactions.heard(peer, rest[0])
-        elif kind == "range":
-            self.hosting.heard(peer, rest[0])
-        elif kind == "log starts":
-            self._wished_log_starts(*rest)
-        elif kind in ("loads", "loads?"):
-            self._load_reports.heard(peer, [kind, *rest])
-        elif kind == "hand over":
-            self.leaderships.hand_over(*rest)
-        elif kind == "dropped":
-            self._heard_dropped(peer, *rest)
-        elif kind in ("member?", "no member"):
-            self.moving.noted(kind, peer, rest)
 
     def _members(self) -> Collection[int] | None:
         group = self._metadata_group
@@ -496,32 +456,31 @@ class ClusterNode:
             if record.value["peer"]
         }
 
-    def _words(self) -> list[list[Any]]:
-        """What this node says of itself, again and again."""
+    def _announcements(self) -> list[PeerMessage]:
+        """Return the messages that this node sends to all peers in this heartbeat interval."""
         self._turns += 1
-        words = self._arrival.words(again=self._turns % LEADS_AGAIN_TURNS == 1 or self._is_alone())
+        messages = self._arrival.announcements(
+            repeat_bootstrap=self._turns % LEADS_AGAIN_TURNS == 1 or self._is_alone()
+        )
         recoveries = self.metadata.view.get(keys.RECOVERIES)
         if recoveries is not None:
-            words.append(["of", recoveries.value])
+            messages.append(KnownRecoveries(tuple(recoveries.value)))
         host, port = self.advertised
         if port and not self._arrival.is_coming:
-            serves = self._is_current() and self.hosting.has_opened_all and not self._is_stopping
-            words.append(
-                ["here", host, port, self._config.broker_rack or None, self._leads_metadata(), serves]
+            serving = self._has_caught_up and self.hosting.has_opened_all and not self._is_stopping
+            messages.append(
+                NodeHeartbeat(host, port, self._config.broker_rack or None, self._leads_metadata(), serving)
             )
         if self._is_stopping:
-            words.append(["stops"])
+            messages.append(NodeStopping())
         if self._turns % LEADS_AGAIN_TURNS == 0:
-            words.append(self.leaderships.words())
+            messages.append(AllLeaders(self.view.known_leaders()))
             if self._leads_metadata():
-                words.append(["places", self._neighbours.places(self._members() or ())])
+                messages.append(PeerAddresses(self._neighbours.places(self._members() or ())))
         if self._metadata_group is not None:
             # What is applied by now is told in a later turn: no record may be missed because its news is under way.
             self._scheduler.call_soon(self.hosting.viewed, self.metadata.replicated.applied_lsn)
-        return words
-
-    def _is_current(self) -> bool:
-        return self._currency is not None and self._currency.is_current
+        return messages
 
     def _is_alone(self) -> bool:
         """Nobody may have heard yet that this cluster has begun."""
@@ -530,16 +489,9 @@ class ClusterNode:
     def _leads_metadata(self) -> bool:
         return self._metadata_group is not None and self._metadata_group.raft.is_leader
 
-    def _tell_dropped(self, group: int) -> None:
-        controller = self.view.controller()
-        if controller == self.node_id:
-            self._heard_dropped(self.node_id, group)
-        elif controller != NOBODY:
-            self._neighbours.say(controller, ["dropped", group])
-
-    def _heard_dropped(self, peer: int, group: int) -> None:
+    def _on_replica_dropped(self, peer: int, message: ReplicaDropped) -> None:
         if self.node.controller is not None:
-            self.node.controller.placement.moves.dropped(group, peer)
+            self.node.controller.placement.moves.dropped(message.group, peer)
 
     # For those who serve clients.
 
@@ -574,10 +526,9 @@ class ClusterNode:
 
     # The end.
 
-    def _heard_gone(self, index: int) -> None:
-        """The metadata's leader says that this node is no member, as of that entry."""
+    def _on_node_removed(self, peer: int, message: NodeRemoved) -> None:
         group = self._metadata_group
-        if self._is_stopping or group is None or index <= group.raft.memberships.index:
+        if self._is_stopping or group is None or message.index <= group.raft.memberships.index:
             return
         self._is_stopping = True
         self.leaderships.close()
@@ -589,7 +540,11 @@ class ClusterNode:
         self._neighbours.turn()
         for group in self.host.groups.values():
             group.raft.may_stand = False
-        self.leaderships.hand_all_over(done)
+        self._tasks.spawn(self._hand_all_over(done))
+
+    async def _hand_all_over(self, done: Callable[[], None]) -> None:
+        await self.leaderships.hand_all_over()
+        done()
 
     def stop(self, done: Callable[[], None]) -> None:
         """Leaders are handed over; then all is flushed."""
@@ -609,8 +564,7 @@ class ClusterNode:
         self._neighbours.close()
         self.moving.close()
         self._looks.close()
-        if self._currency is not None:
-            self._currency.close()
+        self._tasks.close()
         self.host.close()
         self.hosting.close()
         self.metadata.close()

@@ -14,14 +14,17 @@ metadata (`keys.RECOVERIES`), and nodes of which that is so say it.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Collection
+from typing import Final
 
 import msgpack
+import msgspec
 
-from broker.metadata.cluster_view import Broker
 from broker.metadata.fatal import Fatal
+from broker.peers.membership import BootstrapState, JoinIntent, KnownRecoveries, NodeHeartbeat, NodeRemoved
 from broker.replicas.raft.neighbours import Neighbours
+from raftish.net.envelope import PeerMessage
+from raftish.net.rpc import RpcEndpoint
 from storage.io.disk import Disk
 
 log = logging.getLogger("sealog")
@@ -53,19 +56,29 @@ class FencedNodes:
             return True
         return node not in self.nodes and (node in (members() or ()) or node in self._heard_of)
 
-    def noted(self, node: int, note: Sequence[Any], neighbours: Neighbours, *, leads: bool) -> bool:
-        """A note of one that is not heard. Whether it counts all the same. `leads`: this node leads the metadata, and
-        knows all members."""
-        kind, *rest = note
-        if node not in self.nodes and kind in ("new", "founding"):
-            return True  # it is to come, or wishes to
-        if node not in self.nodes and kind == "of" and self._recoveries & set(rest[0]):
+    def screen(
+        self, node: int, message: PeerMessage, neighbours: Neighbours, rpc: RpcEndpoint, *, leads: bool
+    ) -> bool:
+        """Inspect a message from a node that `hears` rejects, and return whether to dispatch it anyway.
+
+        Args:
+            leads: This node leads the metadata group, so it knows all members.
+        """
+        is_fenced = node in self.nodes
+        if not is_fenced and isinstance(message, JoinIntent | BootstrapState):
+            return True
+        if (
+            not is_fenced
+            and isinstance(message, KnownRecoveries)
+            and self._recoveries & set(message.recovery_ids)
+        ):
             self._heard_of.add(node)
-        elif kind == "here" and (leads or node in self.nodes):
-            host, port, rack, *_ = rest
-            neighbours.heard_here(node, Broker(node, host, port, rack), leads=False, serves=False)
+        elif isinstance(message, NodeHeartbeat) and (leads or is_fenced):
+            neighbours.on_heartbeat(
+                node, msgspec.structs.replace(message, leads_metadata=False, serving=False)
+            )
             neighbours.strangers.add(node)
-            neighbours.say(node, ["gone", FOR_EVER])
+            rpc.send(node, NodeRemoved(FOR_EVER))
         return False
 
 

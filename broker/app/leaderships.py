@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+import contextlib
+from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
 from typing import Any, Final
 
 from broker.controller.controller import Controller
 from broker.controller.leadership_transfer import MetadataHandover, Stage
 from broker.metadata.leaders import Leaders
+from broker.peers.ranges import AllLeaders, LeaderChanges, TransferLeadership
 from broker.replicas.leadership_transfer import hand_range_over
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
@@ -15,6 +18,8 @@ from broker.replicas.raft.transfer_target import LOOK_MS, best_target
 from broker.replicas.view import RangesView
 from raftish.core.raft import Role
 from raftish.host.host import Group
+from raftish.net.rpc import RpcEndpoint
+from raftish.tasks import TimedOut, completion, gather, sleep, timeout
 from storage.io.clock import Paced, Scheduler
 
 STOP_PATIENCE_MS: Final = 5_000
@@ -36,7 +41,7 @@ class Leaderships:
         hosting: ReplicaManager,
         view: RangesView,
         leaders: Leaders,
-        say: Callable[[int, list[Any]], None],
+        rpc: RpcEndpoint,
         *,
         metadata: Callable[[], MetadataGroup | None],
         controller: Callable[[], Controller | None],
@@ -47,7 +52,7 @@ class Leaderships:
         self._hosting = hosting
         self._view = view
         self._leaders = leaders
-        self._say = say
+        self._rpc = rpc
         self._metadata = metadata
         self._controller = controller
         self._scheduler = scheduler
@@ -59,10 +64,9 @@ class Leaderships:
         """What was told last of a group that this node led then."""
         self._changed: set[int] = set()
         self._tells = Paced(scheduler, TELL_MS, self._tell)
-
-    def words(self) -> list[Any]:
-        """All of it."""
-        return ["leads", self._view.words()]
+        rpc.on(AllLeaders, self._on_all_leaders)
+        rpc.on(LeaderChanges, self._on_leader_changes)
+        rpc.on(TransferLeadership, lambda peer, message: self.hand_over(message.group, message.target))
 
     def changed(self, groups: Iterable[int]) -> None:
         """This node may have begun or ended to lead them, or their members are others. That is told soon; all that
@@ -71,7 +75,7 @@ class Leaderships:
         self._tells.wake()
 
     def _tell(self) -> None:
-        words, ended = [], []
+        leaders, ended = {}, []
         for group in sorted(self._changed):
             hosted = self._hosting.hosted.get(group)
             if hosted is None or not self._hosting.leads(hosted):
@@ -83,32 +87,29 @@ class Leaderships:
             said = hosted.led_since_monotonic_ms, *state
             if self._said.get(group) != said:
                 self._said[group] = said
-                words.append(led.words(group))
+                leaders[group] = led
         self._changed.clear()
-        if words or ended:
+        if leaders or ended:
             for node in self._members():
                 if node != self._node_id:
-                    self._say(node, ["led", words, ended])
+                    self._rpc.send(node, LeaderChanges(leaders, tuple(ended)))
 
     def forget(self, group: int) -> None:
         """It is no more."""
         self._said.pop(group, None)
         self._leaders.forget(group)
 
-    def heard(self, peer: int, words: Iterable[Sequence[Any]]) -> None:
-        if self._leaders.said(peer, words):
+    def _on_all_leaders(self, peer: int, message: AllLeaders) -> None:
+        if self._leaders.apply_all(peer, message.leaders):
             self._look()
 
-    def heard_some(self, peer: int, words: Iterable[Sequence[Any]], ended: Iterable[int]) -> None:
-        if self._leaders.said_of_some(peer, words, ended):
+    def _on_leader_changes(self, peer: int, message: LeaderChanges) -> None:
+        if self._leaders.apply_changes(peer, message.leaders, message.resigned):
             self._look()
 
     def ask_to_hand_over(self, leader: int, group: int, target: int) -> None:
         """The leader of a group, wherever it is, shall let that node lead."""
-        if leader == self._node_id:
-            self.hand_over(group, target)
-        else:
-            self._say(leader, ["hand over", group, target])
+        self._rpc.send(leader, TransferLeadership(group, target))
 
     def hand_over(self, number: int, target: int | None, done: Callable[[], None] = lambda: None) -> None:
         """By this node, if it leads; to the voter that has most where none is named. `done` when that is over, whoever
@@ -136,59 +137,42 @@ class Leaderships:
             return
         self._under_way = MetadataHandover(metadata, self._controller, target, self._scheduler, done)
 
-    def hand_all_over(self, done: Callable[[], None]) -> None:
+    async def hand_all_over(self) -> None:
         """Transfer all leaderships because this node is stopping.
 
         The ranges go first, while this node still coordinates their transactions, and then the metadata. Failed
-        transfers are retried. `done` is called once, at the latest `STOP_PATIENCE_MS` after the first call.
+        transfers are retried. Returns at the latest `STOP_PATIENCE_MS` after the first call.
         """
         now_ms = self._scheduler.monotonic_ms()
         if self._stop_deadline_ms is None:
             self._stop_deadline_ms = now_ms + STOP_PATIENCE_MS
-        finished = False
+        if now_ms < self._stop_deadline_ms:
+            # A transfer can wait for a commit that never comes, for example when the other nodes are stopping too.
+            with contextlib.suppress(TimedOut):
+                await timeout(
+                    self._scheduler, self._stop_deadline_ms - now_ms, self._transfer_until_none_is_led()
+                )
 
-        def finish() -> None:
-            nonlocal finished
-            if not finished:
-                finished = True
-                timer.cancel()
-                done()
+    async def _transfer_until_none_is_led(self) -> None:
+        while True:
+            metadata = self._metadata()
+            groups = {one.number: one.range.group for one in self._hosting.here() if one.range is not None}
+            targets = self._transfer_targets(groups)
+            if not targets and metadata is not None:
+                groups[METADATA_GROUP] = metadata.group
+                targets = self._transfer_targets({METADATA_GROUP: metadata.group})
+            if not targets and not self._awaits_election(groups.values()):
+                return
+            await gather(
+                completion(partial(self.hand_over, number, target)) for number, target in targets.items()
+            )
+            await sleep(self._scheduler, LOOK_MS)
 
-        # A transfer can wait for a commit that never comes, for example when the other nodes are stopping too.
-        timer = self._scheduler.call_later(max(0, self._stop_deadline_ms - now_ms), finish)
-        self._hand_on(self._stop_deadline_ms, finish)
-
-    def _hand_on(self, until_ms: float, done: Callable[[], None]) -> None:
-        if self._scheduler.monotonic_ms() >= until_ms:
-            done()
-            return
-        metadata = self._metadata()
-        groups = {one.number: one.range.group for one in self._hosting.here() if one.range is not None}
-        targets = self._transfer_targets(groups)
-        if not targets and metadata is not None:
-            groups[METADATA_GROUP] = metadata.group
-            targets = self._transfer_targets({METADATA_GROUP: metadata.group})
-        if not targets:
-            away = self._view.away()
-            others_run = any(node != self._node_id and node not in away for node in self._members())
-            if others_run and any(
-                one is not None and one.raft.role is Role.CANDIDATE for one in groups.values()
-            ):
-                # This node was just asked to lead. If it left now, its higher term would depose a leader on its return.
-                self._scheduler.call_later(LOOK_MS, self._hand_on, until_ms, done)
-            else:
-                done()
-            return
-        waiting = len(targets)
-
-        def over() -> None:
-            nonlocal waiting
-            waiting -= 1
-            if not waiting:
-                self._scheduler.call_later(LOOK_MS, self._hand_on, until_ms, done)
-
-        for number, target in targets.items():
-            self.hand_over(number, target, over)
+    def _awaits_election(self, groups: Iterable[Group | None]) -> bool:
+        """Return whether this node is a candidate. If it left now, its term would depose a leader on its return."""
+        away = self._view.away()
+        others_run = any(node != self._node_id and node not in away for node in self._members())
+        return others_run and any(one is not None and one.raft.role is Role.CANDIDATE for one in groups)
 
     def _transfer_targets(self, groups: Mapping[int, Group | None]) -> dict[int, int]:
         """Choose a successor for each of these groups that this node leads, among nodes that are not down or

@@ -13,14 +13,18 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
 import msgpack
 
 from broker.controller.bootstrap import ClusterBootstrap, FolderLost
 from broker.metadata.fatal import Fatal
 from broker.metadata.node_marker import REMOVED_LINE, note_removed
+from broker.peers.membership import BootstrapState, JoinIntent, JoinOffer, PeerAddresses
 from broker.replicas.raft.neighbours import Neighbours
+from raftish.net.envelope import PeerMessage
+from raftish.net.rpc import RpcEndpoint
+from raftish.tasks import Future
 from storage.io.disk import Disk
 
 log = logging.getLogger("sealog")
@@ -39,12 +43,11 @@ class NodeJoin:
 
     def __init__(
         self,
-        node_id: int,
+        rpc: RpcEndpoint,
         told: Sequence[int],
         disk: Disk,
         new_number: Callable[[], int],
         *,
-        join: Callable[[], None],
         has_nothing: Callable[[], bool],
         fatal: Callable[[Exception], None],
     ) -> None:
@@ -53,13 +56,20 @@ class NodeJoin:
         self.heard: dict[int, int] = {}
         """By node: the number that one said which has nothing yet."""
         self._disk = disk
-        self._join = join
         self._has_nothing = has_nothing
         self._fatal = fatal
-        self.founding = self._read_founding(node_id, told, new_number)
+        self.founding = self._read_founding(rpc.node_id, told, new_number)
         places = self._read(PLACES)
         self.places: dict[int, str] = msgpack.unpackb(places, strict_map_key=False) if places else {}
         """HOST:PORT by node."""
+        self.accepted: Future[None] = Future()
+        """Completes once this node is durably a founder of the cluster or has been accepted by it."""
+        if self.is_done:
+            self.accepted.set_result(None)
+        rpc.on(BootstrapState, self._on_bootstrap_state)
+        rpc.on(JoinIntent, self._on_join_intent)
+        rpc.on(JoinOffer, self._on_join_offer)
+        rpc.on(PeerAddresses, self._on_peer_addresses)
 
     def _read_founding(
         self, node_id: int, told: Sequence[int], new_number: Callable[[], int]
@@ -112,50 +122,39 @@ class NodeJoin:
         """To a cluster that is there, and it has nothing of it yet; or it is not known yet whether there is one."""
         return self._has_nothing() and not (self.is_done and self.founding.founded)
 
-    def words(self, *, again: bool) -> list[list[Any]]:
-        """`again`: nodes may not have heard of how this cluster began."""
-        words: list[list[Any]] = []
-        if again or not self.is_done:
-            words.append(["founding", *self.founding.words()])
+    def announcements(self, *, repeat_bootstrap: bool) -> list[PeerMessage]:
+        """Return the messages to send to all peers now.
+
+        Args:
+            repeat_bootstrap: Send `BootstrapState` even if this node has joined, since a peer may have missed it.
+        """
+        messages: list[PeerMessage] = []
+        if repeat_bootstrap or not self.is_done:
+            messages.append(self.founding.state())
         if self.is_coming:
-            words.append(["new", self.founding.numbers[self.founding.node_id]])
-        return words
+            messages.append(JoinIntent(self.founding.numbers[self.founding.node_id]))
+        return messages
 
-    def heard_founding(self, peer: int, peers: Sequence[int], numbers: Mapping[int, int]) -> None:
-        self._take(lambda: self.founding.heard(peer, peers, numbers))
+    def _on_bootstrap_state(self, peer: int, state: BootstrapState) -> None:
+        self._take(lambda: self.founding.heard(peer, state.founders, state.directory_ids))
 
-    def noted(self, kind: str, peer: int, words: Sequence[Any]) -> None:
-        if kind == "new":
-            self._heard_new(peer, *words)
-        elif kind == "places":
-            self._heard_places(peer, *words)
-        else:
-            self._heard_met(peer, *words)
-
-    def _heard_new(self, peer: int, number: int) -> None:
-        self.heard[peer] = number
+    def _on_join_intent(self, peer: int, intent: JoinIntent) -> None:
+        self.heard[peer] = intent.directory_id
         self.neighbours.heard_empty(peer)
 
-    def _heard_met(
-        self,
-        peer: int,
-        peers: Sequence[int],
-        numbers: Mapping[int, int],
-        number: int | None,
-        places: Mapping[int, str],
-    ) -> None:
-        """`number`: of this node; None: it is not on record yet."""
+    def _on_join_offer(self, peer: int, offer: JoinOffer) -> None:
         if self._has_nothing():
-            self.neighbours.also |= places
-            self.note_places(places)
-        if number is not None:
-            self._take(lambda: self.founding.met(peer, peers, numbers, number))
+            self.neighbours.also |= offer.addresses
+            self.note_places(offer.addresses)
+        recorded = offer.recorded_directory_id
+        if recorded is not None:
+            self._take(lambda: self.founding.met(peer, offer.founders, offer.directory_ids, recorded))
 
-    def _heard_places(self, peer: int, places: Mapping[int, str]) -> None:
-        """Of the metadata's leader. It may have come while this node was away, which must answer it to hear of that."""
-        self.note_places(places)
-        if peer in places:
-            self.neighbours.also[peer] = places[peer]
+    def _on_peer_addresses(self, peer: int, message: PeerAddresses) -> None:
+        self.note_places(message.addresses)
+        # The controller may have joined while this node was down. This node must be able to answer it to catch up.
+        if peer in message.addresses:
+            self.neighbours.also[peer] = message.addresses[peer]
 
     def end(self) -> None:
         """This node was removed from its cluster."""
@@ -166,12 +165,11 @@ class NodeJoin:
         self._fatal(Fatal(REMOVED_LINE))
 
     def _take(self, hear: Callable[[], bool]) -> None:
-        was_done = self.is_done
         try:
             if hear():
                 self._keep(FOUNDING, self.founding.packed())
-                if self.is_done and not was_done:
-                    self._join()
+                if self.is_done:
+                    self.accepted.set_result(None)
         except OSError as error:
             self._fatal(error)
         except FolderLost as error:

@@ -8,23 +8,26 @@ participants  the ranges, for the coordinator, which is the metadata's leader (`
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from broker.controller.controller import Controller
 from broker.metadata.cluster_view import NOBODY
-from broker.replicas.raft.asking import Answer, Asking, AskLeader, Told, Words
+from broker.peers.transactions import AbortRequest, TransactionDecided, VerifyWriteRequest
+from broker.replicas.leader_client import LeaderClient
 from broker.replicas.topics import RangeTopics
 from broker.replicas.transactions.outcomes import Outcomes
 from broker.replicas.transactions.participants import Participants
 from broker.replicas.transactions.resolution import ClusterResolution, Reports
 from broker.replicas.transactions.verification import WriteVerifier
 from broker.replicas.view import RangesView
+from raftish.net.rpc import Respond, RpcEndpoint
 from storage.io.clock import Scheduler
 from storage.segment.layout import TransactionalBatch
 from txn import keys
 from txn.participant.partition import Partition
 from txn.store import Event, MetaStore
+
+Q = TypeVar("Q")
 
 
 class RangeTransactions:
@@ -32,28 +35,27 @@ class RangeTransactions:
 
     def __init__(
         self,
-        node_id: int,
-        scheduler: Scheduler,
+        rpc: RpcEndpoint,
         topics: RangeTopics,
         view: RangesView,
         *,
-        say: Callable[[int, Words], None],
         metadata: Callable[[], MetaStore],
         nodes: Callable[[], Any],
-        first_number: int,
     ) -> None:
-        self._node_id = node_id
+        self._rpc = rpc
         self._topics = topics
         self._view = view
-        self._say = say
         self._nodes = nodes
         self.controller: Controller | None = None
-        self.asking = Asking(node_id, scheduler, say, first_number)
         self.outcomes = Outcomes(metadata, lambda key: self.admissions.settled(key))
-        self.admissions = WriteVerifier(topics, view, self.asking, self.outcomes, self._coordinator)
-        self._reports = Reports(topics, view, self.outcomes, self.asking)
-        self.asking.serve("admit", self._by_the_controller(Controller.admit))
-        self.asking.serve("abort", self._by_the_controller(Controller.abort_by_administrator))
+        self.admissions = WriteVerifier(topics, view, rpc, self.outcomes, self._coordinator)
+        self._reports = Reports(topics, view, self.outcomes, rpc)
+        rpc.serve(VerifyWriteRequest, self._by_the_controller(Controller.admit))
+        rpc.serve(AbortRequest, self._by_the_controller(Controller.abort_by_administrator))
+        rpc.on(
+            TransactionDecided,
+            lambda peer, message: self.outcomes.decide(message.key, aborted=message.aborted),
+        )
         topics.on_served = self.outcomes.serve
         topics.on_absent = self.outcomes.forget
         topics.on_dropped = self._dropped
@@ -83,20 +85,9 @@ class RangeTransactions:
             if batch.partition in partitions and partitions[batch.partition].log is replica:
                 self.outcomes.committed(partitions[batch.partition], batch)
 
-    def heard(self, peer: int, words: Words) -> None:
-        if words[0] == "decided":
-            *key, aborted = words[1:]
-            self.outcomes.decide((key[0], key[1], key[2]), aborted=aborted)
-        else:
-            self.asking.heard(peer, words)
-
-    def _tell(self, words: Words) -> None:
-        """All nodes, this one too."""
+    def _broadcast(self, message: TransactionDecided) -> None:
         for node in self._nodes() or ():
-            if node == self._node_id:
-                self.heard(node, words)
-            else:
-                self._say(node, words)
+            self._rpc.send(node, message)
 
     def _dropped(self, partition: Partition) -> None:
         self.outcomes.forget(partition)
@@ -106,38 +97,28 @@ class RangeTransactions:
     # The coordinator.
 
     def _by_the_controller(
-        self, handle: Callable[[Controller, Words, Answer], None]
-    ) -> Callable[[Words, Answer], None]:
-        def ask(words: Words, answer: Answer) -> None:
+        self, handle: Callable[[Controller, Q, Respond[Any]], None]
+    ) -> Callable[[int, Q, Respond[Any]], None]:
+        def serve(peer: int, request: Q, respond: Respond[Any]) -> None:
             if self.controller is None:
-                answer(None)
+                respond(None)
             else:
-                handle(self.controller, words, answer)
+                handle(self.controller, request, respond)
 
-        return ask
+        return serve
 
-    def _ask_leader(
-        self, scheduler: Scheduler, kind: str, group: int, words: Callable[[], Words], told: Told
-    ) -> Callable[[], None]:
-        return self.asking.ask(
-            kind,
-            words,
-            told,
-            where=partial(self._view.leader_of, group),
-            alive=lambda: group in self._topics.ranges,
-            scheduler=scheduler,
+    def leader_client(self, scheduler: Scheduler) -> LeaderClient:
+        """Return a client whose calls end with the controller term of `scheduler`."""
+        return LeaderClient(
+            self._rpc, scheduler, self._view.leader_of, lambda group: group in self._topics.ranges
         )
-
-    def questions(self, scheduler: Scheduler) -> AskLeader:
-        """To leaders of ranges, from a controller that ends with that scheduler."""
-        return partial(self._ask_leader, scheduler)
 
     def participants(self, scheduler: Scheduler) -> Participants:
         """For a coordinator that ends with that scheduler."""
-        return Participants(self._topics, self.questions(scheduler), self._tell)
+        return Participants(self._topics, self.leader_client(scheduler), self._broadcast)
 
     def settlement(self, store: MetaStore, scheduler: Scheduler) -> ClusterResolution:
-        return ClusterResolution(store, scheduler, self._topics, self.questions(scheduler))
+        return ClusterResolution(store, scheduler, self._topics, self.leader_client(scheduler))
 
     def lead(self, controller: Controller) -> None:
         self.controller = controller
@@ -145,4 +126,4 @@ class RangeTransactions:
     def follow(self, scheduler: Scheduler) -> None:
         """The coordinator of that scheduler is over."""
         self.controller = None
-        self.asking.end_all(scheduler)
+        self._rpc.cancel_calls(scheduler)

@@ -13,9 +13,10 @@ Guarantee: nobody has a vote whose folder is not the one it began with. Pure.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Any
 
 import msgpack
+
+from broker.peers.membership import BootstrapState
 
 
 class FolderLost(Exception):
@@ -47,9 +48,8 @@ class ClusterBootstrap:
         """Whether this node is one of the first."""
         return self.node_id in self.peers
 
-    def words(self) -> list[Any]:
-        """What this node says of itself to nodes that may not have heard it."""
-        return [list(self.peers), self.numbers]
+    def state(self) -> BootstrapState:
+        return BootstrapState(self.peers, self.numbers)
 
     def heard(self, source: int, peers: Collection[int], numbers: Mapping[int, int]) -> bool:
         """What `words` gave at another node. Whether something new is known; who founds has it durable first.

@@ -25,15 +25,26 @@ from broker.metadata.followed_settings import record_of
 from broker.metadata.node_registry import NodeRegistry, views
 from broker.metadata.placement import NodeView
 from broker.metadata.records import RangeRecord
+from broker.peers.transactions import (
+    AbortRequest,
+    Ack,
+    LedPartition,
+    RangeRetired,
+    Refused,
+    VerifyWriteRequest,
+    WriteVerified,
+)
 from broker.replicas import log_starts
-from broker.replicas.raft.asking import Answer, AskLeader, Words
+from broker.replicas.leader_client import LeaderClient
+from broker.replicas.raft.term_tasks import TermTasks
 from broker.replicas.topics import RangeTopics
 from broker.replicas.transactions import outcome_records
 from broker.replicas.transactions.coordinator_transfer import CoordinatorTransfer
 from broker.replicas.transactions.participants import Participants
 from broker.replicas.transactions.resolution import ClusterResolution
 from broker.replicas.view import RangesView
-from storage.io.clock import Periodic, Scheduler
+from raftish.net.rpc import Respond
+from storage.io.clock import Periodic
 from txn import keys
 from txn.coordinator.commit_protocol import CommitProtocol
 from txn.coordinator.coordinator import Coordinator, TxnConfig
@@ -59,7 +70,7 @@ class Controller(StoreServices):
         self,
         store: MetaStore,
         term: int,
-        scheduler: Scheduler,
+        scheduler: TermTasks,
         settings: BrokerSettings,
         topics: RangeTopics,
         view: RangesView,
@@ -70,7 +81,7 @@ class Controller(StoreServices):
         new_uuid: Callable[[], UUID],
         participants: Participants,
         settlement: ClusterResolution,
-        ask_leader: AskLeader,
+        leaders: LeaderClient,
         confirm: Callable[[Callable[[Exception | None], None]], None],
         has_lease: Callable[[], bool],
     ) -> None:
@@ -116,7 +127,7 @@ class Controller(StoreServices):
             led=view.said_of,
             new_group=self.changes.new_group,
             is_needed=self._is_needed,
-            ask=ask_leader,
+            leaders=leaders,
             merging=merging,
             max_ranges=settings.current.limits.ranges_per_topic,
         )
@@ -262,42 +273,43 @@ class Controller(StoreServices):
         if not group.busy:
             group.go_on()
 
-    def admit(self, words: Words, answer: Answer) -> None:
-        """A range's leader asks: [name, producer id, epoch, implicit, [group, topic, partition, lineage]...] ->
-        ["ok", txn_seq, whether it is a durable transaction], or ["no", error code, message], or ["moved"]: others have
-        succeeded one of these ranges. `lineage` as of `broker.replicas.raft.lineage`; its own term is the last.
+    def admit(
+        self, request: VerifyWriteRequest, respond: Respond[WriteVerified | Refused | RangeRetired]
+    ) -> None:
+        """Serve `VerifyWriteRequest`.
 
-        No is said only by who leads the metadata for certain: whoever does may know of a newer epoch.
+        A refusal is sent only after this node has confirmed its leadership, since a newer controller may know a newer
+        producer epoch.
         """
-        name, producer_id, epoch, implicit, places = words
+        name, implicit, places = request.transactional_id, request.implicit, request.partitions
         if not self.is_active_leader:
-            answer(None)
+            respond(None)
             return
         if not all(self._takes_writes(group) for group, *_ in places):
-            answer(["moved"])
+            respond(RangeRetired())
             return
-        if self.coordinator.open.in_line(name, lambda: self.admit(words, answer)):
+        if self.coordinator.open.in_line(name, lambda: self.admit(request, respond)):
             return  # what its predecessor left of it is being ended
         try:
-            transaction = self._admit(name, producer_id, epoch, places, implicit=implicit)
+            transaction = self._admit(name, request.producer_id, request.epoch, places, implicit=implicit)
         except (KafkaError, StoreFailed) as failure:
             refusal = failure if isinstance(failure, KafkaError) else unavailable(failure)
 
             def confirmed(error: Exception | None) -> None:
-                answer(["no", int(refusal.code), refusal.message] if error is None else None)
+                respond(Refused(refusal.code, refusal.message) if error is None else None)
 
             self._confirm(confirmed)
             return
-        yes = ["ok", transaction.txn_seq, transaction.durable]
+        yes = WriteVerified(transaction.txn_seq, transaction.durable)
         if implicit and transaction.untraced:
-            answer(yes)
+            respond(yes)
             return
         self.coordinator.admission.when_traced(
-            transaction.durable, lambda error: answer(yes if error is None else None)
+            transaction.durable, lambda error: respond(yes if error is None else None)
         )
 
     def _admit(
-        self, name: str, producer_id: int, epoch: int, places: Words, *, implicit: bool
+        self, name: str, producer_id: int, epoch: int, places: Sequence[LedPartition], *, implicit: bool
     ) -> Transaction:
         """Raises KafkaError as `Verification.admit_write`; TRANSACTION_ABORTABLE where what it wrote to a partition
         before may be lost, as that has another leader now; NOT_LEADER_OR_FOLLOWER where who asks is the leader no
@@ -345,16 +357,16 @@ class Controller(StoreServices):
             for place in transaction.terms
         )
 
-    def abort_by_administrator(self, words: Words, answer: Answer) -> None:
-        """A range's leader asks: [producer id] -> ["ok"] or ["no", error code, message]."""
+    def abort_by_administrator(self, request: AbortRequest, respond: Respond[Ack | Refused]) -> None:
+        """Serve `AbortRequest`."""
         if not self.is_active_leader:
-            answer(None)
+            respond(None)
             return
 
         def ended(error: KafkaError | None) -> None:
-            answer(["ok"] if error is None else ["no", int(error.code), error.message])
+            respond(Ack() if error is None else Refused(error.code, error.message))
 
-        self.coordinator.open.abort_by_administrator(words[0], ended)
+        self.coordinator.open.abort_by_administrator(request.producer_id, ended)
 
     def record_log_starts(self, name: str, topic_id: bytes, offsets: Mapping[int, int]) -> None:
         """A leader wishes for them (`log_starts`)."""

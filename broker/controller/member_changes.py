@@ -26,10 +26,12 @@ from broker.metadata.cluster_view import Broker
 from broker.metadata.moves import may_hold
 from broker.metadata.node_registry import NodeRecord, NodeRegistry, Standing
 from broker.metadata.records import RangeRecord
+from broker.peers.membership import JoinOffer, NodeRemoved
 from broker.replicas.raft.neighbours import Neighbours
 from raftish.core.membership import Change, ChangeRefused, Membership, Step
 from raftish.core.raft import NotLeader, NotNow
 from raftish.host.host import Done, Group, GroupFailed
+from raftish.net.rpc import RpcEndpoint
 from storage.io.clock import Periodic, Scheduler
 from txn import keys
 from txn.store import MetaStore, MetaStoreError
@@ -102,6 +104,7 @@ class Surroundings(Protocol):
     """The member that leads."""
 
     node_id: int
+    rpc: RpcEndpoint
 
     def here(self) -> Collection[int]: ...
 
@@ -179,7 +182,7 @@ class MemberChanges:
                 self._meet(node, records[node], membership)
             elif standing is Standing.REMOVED and node in here and address:
                 also[node] = address
-                self._neighbours.say(node, ["gone", self._group.raft.commit])
+                self._member.rpc.send(node, NodeRemoved(self._group.raft.commit))
         self._neighbours.also = also
 
     def _is_empty(self, node: int) -> bool:
@@ -199,8 +202,9 @@ class MemberChanges:
     def _meet(self, node: int, record: NodeRecord, membership: Membership) -> None:
         """So that it says who it is, and hears whom the cluster takes it for."""
         number = int(record.folder) if record.folder else None
-        words = self._arrival.founding.words()
-        self._neighbours.say(node, ["met", *words, number, self._neighbours.places(membership)])
+        bootstrap = self._arrival.founding
+        offer = JoinOffer(bootstrap.peers, bootstrap.numbers, number, self._neighbours.places(membership))
+        self._member.rpc.send(node, offer)
 
     # One step.
 

@@ -9,10 +9,10 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from broker.metadata.leaders import LeaderStatus
 from broker.metadata.moves import dropped, forgotten, ordered, settled
 from broker.metadata.placement import Move
 from broker.metadata.records import RangeRecord
+from broker.peers.ranges import LeaderStatus
 from broker.replicas.topics import RangeTopics
 from storage.io.clock import Periodic, Scheduler
 from txn import keys

@@ -12,24 +12,26 @@ records, so a successor goes on.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final
 
 from broker.controller.merges import NotNow
 from broker.controller.merging import Merging
 from broker.metadata import succession
-from broker.metadata.leaders import LeaderStatus
 from broker.metadata.records import RangeRecord
-from broker.replicas.raft.asking import AskLeader
+from broker.peers.ranges import LeaderStatus
+from broker.replicas.leader_client import LeaderClient
+from broker.replicas.raft.term_tasks import TermTasks
 from broker.replicas.seals import Seals
 from broker.replicas.single.layout_controller import Arranged
 from broker.replicas.single.topics import storage_error
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
-from storage.io.clock import Periodic, Scheduler
+from raftish.tasks import Signal
+from storage.io.clock import Periodic
 from storage.segment.segment_file import Segment
 from txn import keys
-from txn.store import ABSENT, Delete, MetaStore, MetaStoreError, Op, Put, StoreFailed
+from txn.store import ABSENT, Delete, MetaStore, MetaStoreError, Op, Put
 from wire.errors import ErrorCode, KafkaError
 
 log = logging.getLogger("sealog")
@@ -40,23 +42,6 @@ PATIENCE_MS: Final = 30_000
 
 Done = Callable[[Arranged | KafkaError], None]
 Parents = dict[int, RangeRecord]
-Step = tuple[Parents, list[succession.Span]]
-"""What is to change now: these ranges, and what shall come of them; nothing where they are as they shall be."""
-
-
-@dataclass(slots=True, eq=False)
-class _Asked:
-    """`next_step` gives what is to change now: the parents, and the spans of their children; nothing where the ranges
-    are as they shall be; None where that cannot be said, or done, before something else has ended."""
-
-    topic: ReplicatedTopic
-    next_step: Callable[[_Asked], Step | None]
-    done: Done
-    deadline_ms: int
-    changed: bool = False
-    has_begun: bool = False
-    """A split: what contradicts it was given up. A merge: the ranges come together."""
-    waits_for: str = ""
 
 
 class RangeReshapes:
@@ -67,12 +52,12 @@ class RangeReshapes:
         self,
         store: MetaStore,
         topics: RangeTopics,
-        scheduler: Scheduler,
+        scheduler: TermTasks,
         *,
         led: Callable[[int], LeaderStatus | None],
         new_group: Callable[[], int],
         is_needed: Callable[[int], bool],
-        ask: AskLeader,
+        leaders: LeaderClient,
         merging: Merging,
         max_ranges: int,
     ) -> None:
@@ -84,8 +69,8 @@ class RangeReshapes:
         self._is_needed = is_needed
         self._max_ranges = max_ranges
         self._merging = merging
-        self._seals = Seals(topics, scheduler, ask, self.spans)
-        self._asked: list[_Asked] = []
+        self._seals = Seals(topics, scheduler, leaders, self.spans)
+        self._next_pass = Signal()
         self._is_looking = False
         self._periodic = Periodic(scheduler, LOOK_MS, self.look)
 
@@ -95,17 +80,19 @@ class RangeReshapes:
         """Let a range begin at each of these partitions. A merge that is under way and says otherwise is given up.
         Errors: INVALID_PARTITIONS outside the topic, POLICY_VIOLATION at the limit of ranges,
         UNKNOWN_TOPIC_OR_PARTITION (deleted meanwhile), REQUEST_TIMED_OUT (it goes on)."""
-        self._ask(topic, lambda asked: self._next_split(asked, at), done)
+        self._scheduler.spawn(_respond(topic, partial(self._split, topic, at), done))
+        self.look()
 
     def merge(self, topic: ReplicatedTopic, first: int, last: int, done: Done) -> None:
         """Make one range of those that hold partitions first..last; both must be ends of ranges. Where they are on
         different nodes their replicas are moved first. Errors as `split`, and INVALID_REPLICA_ASSIGNMENT where that
         cannot be, or was given up."""
-        self._ask(topic, lambda asked: self._next_merge(asked, first, last), done)
+        self._scheduler.spawn(_respond(topic, partial(self._merge, topic, first, last), done))
+        self.look()
 
     def seal(self, topic: ReplicatedTopic, partition: int, done: Done) -> None:
         """Seal the active segment of the range of this partition (`broker.replicas.seals`)."""
-        self._seals.seal(topic, partition, done)
+        self._scheduler.spawn(_respond(topic, partial(self._seals.seal, topic, partition), done))
 
     def spans(self, topic: ReplicatedTopic) -> tuple[succession.Span, ...]:
         """Its ranges, in order."""
@@ -135,16 +122,6 @@ class RangeReshapes:
                 found[one.segment_id] = one, log.parents_of(one)
         return found
 
-    def _ask(
-        self,
-        topic: ReplicatedTopic,
-        next_step: Callable[[_Asked], Step | None],
-        done: Done,
-    ) -> None:
-        deadline_ms = self._scheduler.monotonic_ms() + PATIENCE_MS
-        self._asked.append(_Asked(topic, next_step, done, deadline_ms))
-        self.look()
-
     def _ranges(self, topic: ReplicatedTopic) -> Parents:
         """Those that have its partitions now, in order, by the newest records."""
         found: Parents = {}
@@ -164,45 +141,69 @@ class RangeReshapes:
         if merge is not None and not merge.given_up and within:
             self._merging.give_up(topic.name, merge, f"a split at {within[0]} was asked for")
 
-    def _next_split(self, asked: _Asked, at: Sequence[int]) -> Step | None:
-        topic = asked.topic
+    async def _split(self, topic: ReplicatedTopic, at: Sequence[int]) -> Arranged:
+        deadline_ms = self._scheduler.monotonic_ms() + PATIENCE_MS
+        await self._wait(topic, deadline_ms)
         count = len(topic.partitions)
         if not all(0 <= partition < count for partition in at):
             raise KafkaError(
                 ErrorCode.invalid_partitions, f"topic {topic.name!r} has partitions 0 to {count - 1}"
             )
-        if not asked.has_begun:
-            self._contradict(topic, at)
-            asked.has_begun = True
-        ranges = self._ranges(topic)
-        touched = {
-            group: record
-            for group, record in ranges.items()
-            if any(record.first < partition <= record.last for partition in at)
-        }
-        if not touched:
-            return {}, []
-        for group, record in touched.items():
-            if succession.is_at_rest(record):
-                spans = succession.cut(record.first, record.last, at)
-                if len(ranges) - 1 + len(spans) > self._max_ranges:
-                    raise KafkaError(
-                        ErrorCode.policy_violation, f"a topic has at most {self._max_ranges} ranges"
-                    )
-                return {group: record}, spans
-        return None
+        self._contradict(topic, at)
+        changed = False
+        while True:
+            ranges = self._ranges(topic)
+            to_split = [
+                group
+                for group, record in ranges.items()
+                if any(record.first < partition <= record.last for partition in at)
+            ]
+            if not to_split:
+                return Arranged(self.spans(topic), changed)
+            group = next((group for group in to_split if succession.is_at_rest(ranges[group])), None)
+            if group is None:
+                await self._wait(topic, deadline_ms)
+                continue
+            spans = succession.cut(ranges[group].first, ranges[group].last, at)
+            if len(ranges) - 1 + len(spans) > self._max_ranges:
+                raise KafkaError(ErrorCode.policy_violation, f"a topic has at most {self._max_ranges} ranges")
+            self._wish({group: ranges[group]}, spans)
+            changed = True
 
-    def _next_merge(self, asked: _Asked, first: int, last: int) -> Step | None:
-        topic = asked.topic
-        merge = self._merging.of(topic.name)
-        is_this = merge is not None and (merge.first, merge.last) == (first, last)
-        if merge is not None and not merge.given_up:
-            asked.has_begun |= is_this
-            return None
-        if merge is not None and is_this and asked.has_begun:
-            raise KafkaError(
-                ErrorCode.invalid_replica_assignment, f"the merge was given up: {merge.given_up}"
-            )
+    async def _merge(self, topic: ReplicatedTopic, first: int, last: int) -> Arranged:
+        deadline_ms = self._scheduler.monotonic_ms() + PATIENCE_MS
+        changed = has_begun = False
+        obstacle = ""
+        while True:
+            await self._wait(topic, deadline_ms, obstacle)
+            merge = self._merging.of(topic.name)
+            is_this = merge is not None and (merge.first, merge.last) == (first, last)
+            if merge is not None and not merge.given_up:
+                has_begun |= is_this
+                continue
+            if merge is not None and is_this and has_begun:
+                raise KafkaError(
+                    ErrorCode.invalid_replica_assignment, f"the merge was given up: {merge.given_up}"
+                )
+            parents = self._parents_at_rest(topic, first, last)
+            if parents is None:
+                continue
+            if len(parents) == 1:
+                return Arranged(self.spans(topic), changed)
+            if succession.same_members(list(parents.values())):
+                self._wish(parents, [(first, last)])
+                changed = True
+            elif all(
+                len(one.replicas) <= one.factor for one in parents.values()
+            ):  # surplus replicas go first
+                try:
+                    self._merging.begin(topic.name, topic.id.bytes, first, last, parents)
+                    changed = has_begun = True
+                except NotNow as reason:
+                    obstacle = str(reason)
+
+    def _parents_at_rest(self, topic: ReplicatedTopic, first: int, last: int) -> Parents | None:
+        """Return the ranges of partitions `first` to `last`, or None while one of them is being changed."""
         ranges = self._ranges(topic)
         if not ranges:
             return None  # the topic is being deleted
@@ -218,18 +219,23 @@ class RangeReshapes:
                 ErrorCode.invalid_partitions,
                 f"partitions {first}..{last} of {topic.name!r} are not whole ranges; there are {there}",
             )
-        if len(records) == 1:
-            return {}, []
-        if succession.same_members(records):
-            return parents, [(first, last)]
-        if any(len(one.replicas) > one.factor for one in records):
-            return None  # what is one too many goes first
-        try:
-            self._merging.begin(topic.name, topic.id.bytes, first, last, parents)
-            asked.has_begun = asked.changed = True
-        except NotNow as reason:
-            asked.waits_for = str(reason)
-        return None
+        return parents
+
+    async def _wait(self, topic: ReplicatedTopic, deadline_ms: int, obstacle: str = "") -> None:
+        """Wait for the next reconciliation pass, in which the store accepts writes.
+
+        Raises:
+            KafkaError: The deadline has passed, or the topic was deleted.
+        """
+        if self._scheduler.monotonic_ms() > deadline_ms:
+            progress = self._merging.progress(topic.name) or obstacle
+            raise KafkaError(
+                ErrorCode.request_timed_out,
+                progress or f"the ranges of {topic.name!r} are being changed still",
+            )
+        await self._next_pass.wait()
+        if self._topics.get(topic.name) is not topic:
+            raise KafkaError(ErrorCode.unknown_topic_or_partition, f"topic {topic.name!r} was deleted")
 
     # Looking.
 
@@ -239,8 +245,7 @@ class RangeReshapes:
             return
         self._is_looking = True
         try:
-            for asked in list(self._asked):
-                self._go_on(asked)
+            self._next_pass.notify()
             for topic, merge, parents in self._merging.look():
                 log.info("%s: the ranges of %d-%d have come together", topic, merge.first, merge.last)
                 self._wish(parents, [(merge.first, merge.last)])
@@ -250,34 +255,6 @@ class RangeReshapes:
             log.info("ranges are not changed now: %s", error)
         finally:
             self._is_looking = False
-
-    def _go_on(self, asked: _Asked) -> None:
-        topic = asked.topic
-        try:
-            if self._topics.get(topic.name) is not topic:
-                raise KafkaError(ErrorCode.unknown_topic_or_partition, f"topic {topic.name!r} was deleted")
-            while True:
-                step = asked.next_step(asked)
-                if step is None or not step[0]:
-                    break
-                self._wish(*step)
-                asked.changed = True
-            if step is not None:
-                self._over(asked, Arranged(self.spans(topic), asked.changed))
-            elif self._scheduler.monotonic_ms() > asked.deadline_ms:
-                how_far = self._merging.progress(topic.name) or asked.waits_for
-                raise KafkaError(
-                    ErrorCode.request_timed_out,
-                    how_far or f"the ranges of {topic.name!r} are being changed still",
-                )
-        except StoreFailed as failure:
-            self._over(asked, storage_error(f"topic {topic.name!r}", failure))
-        except KafkaError as refused:
-            self._over(asked, refused)
-
-    def _over(self, asked: _Asked, result: Arranged | KafkaError) -> None:
-        self._asked.remove(asked)
-        asked.done(result)
 
     def _wish(self, parents: Parents, spans: Sequence[succession.Span]) -> None:
         """Raises MetaStoreError."""
@@ -326,3 +303,14 @@ class RangeReshapes:
 
     def close(self) -> None:
         self._periodic.close()
+
+
+async def _respond(topic: ReplicatedTopic, change: Callable[[], Awaitable[Arranged]], done: Done) -> None:
+    result: Arranged | KafkaError
+    try:
+        result = await change()
+    except MetaStoreError as failure:
+        result = storage_error(f"topic {topic.name!r}", failure)
+    except KafkaError as refused:
+        result = refused
+    done(result)

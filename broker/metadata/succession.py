@@ -14,8 +14,8 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import Final
 
-from broker.metadata.leaders import LeaderStatus
 from broker.metadata.records import RangeRecord
+from broker.peers.ranges import LeaderStatus
 
 Span = tuple[int, int]
 """(first, last) partition."""

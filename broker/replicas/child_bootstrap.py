@@ -1,28 +1,27 @@
-"""This node's replicas of ranges that take over the partitions of others: a split, or a merge.
+"""Creates this node's replicas of the child ranges of a split or merge.
 
-    WAITING -> MAKING -> made         from this node's replicas of the parents, when they have ended here, all durable
-            -> FETCHING -> made       from another member's replica, where they are not here, or not any more
+A child is built from the local replicas of its parents once their logs have ended and are durable. If a parent is
+not on this node, the inherited segments are copied from another replica of the child instead.
 
-Guarantee: what is made holds all that the parents had, as `storage.log.replicated.replica_child` has it: a range
-that began without could give its node's vote to a log that lacks what was acknowledged. Until then the group takes
-no part here.
+The child joins its Raft group only when it holds everything that its parents held. Otherwise it could vote for a
+log that lacks acknowledged records.
 """
 
 from __future__ import annotations
 
-import errno
 import logging
-from collections.abc import Callable, Sequence
-from enum import Enum
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from broker.metadata.records import RangeRecord, directory, first_segment
-from broker.replicas.raft.notes import FetchFailed, Send
-from broker.replicas.raft.range_fetch import AncestorFetch
+from broker.peers.transfer import FetchFailed
+from broker.replicas.raft.range_fetch import SegmentFetch
+from raftish.net.rpc import RpcEndpoint
+from raftish.tasks import Signal, TaskScope, completion
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
-from storage.log.replicated.ancestry import AncestorsAside, Parent
+from storage.log.replicated.ancestry import AncestorsAside, Ancestry, Parent
 from storage.log.replicated.replica_child import NewRange, complete_child, make_child
 from storage.segment.layout import LogConfig
 
@@ -31,19 +30,18 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("sealog")
 
-
 RETRY_MS: Final = 500
 
-
-class Step(Enum):
-    WAITING = "waiting for its parents"
-    MAKING = "being made"
-    FETCHING = "being fetched"
+Origin = TypeVar("Origin")
 
 
 class ChildBootstrap:
-    """`hosted_of(group)`: what is here; `made(hosted, error)` when its folder is whole; `send` takes notes to other
-    nodes that `broker.replicas.raft.range_fetch` answers."""
+    """Runs one task per child replica.
+
+    Args:
+        hosted_of: Returns this node's replica of a Raft group, if it has one.
+        created: Called when a child's directory is complete, or with the disk error that prevented it.
+    """
 
     def __init__(
         self,
@@ -52,66 +50,86 @@ class ChildBootstrap:
         scheduler: Scheduler,
         hosted_of: Callable[[int], Hosted | None],
         log_config: Callable[[RangeRecord], LogConfig],
-        made: Callable[[Hosted, OSError | None], None],
-        send: Send,
+        created: Callable[[Hosted, OSError | None], None],
+        rpc: RpcEndpoint,
     ) -> None:
         self._node_id = node_id
         self._disk = disk
         self._scheduler = scheduler
         self._hosted_of = hosted_of
         self._log_config = log_config
-        self._made = made
-        self._send = send
-        self._fetches: dict[int, AncestorFetch] = {}
+        self._created = created
+        self._rpc = rpc
+        self._tasks: dict[Hosted, TaskScope] = {}
+        self._writing: set[Hosted] = set()
+        """Children whose directory is being completed. That step cannot be cancelled."""
+        self._parents_changed = Signal()
+        self._is_check_due = False
         self._attempts = 0
-        self._steps: dict[Hosted, Step] = {}
-        self._is_look_due = False
 
-    def begin(self, hosted: Hosted) -> None:
-        self._steps[hosted] = Step.WAITING
-        self.look_soon()
+    def begin(self, child: Hosted) -> None:
+        scope = self._tasks[child] = TaskScope()
+        scope.spawn(self._run(child))
+        self.check_soon()
 
-    def is_waiting(self, hosted: Hosted) -> bool:
-        """Whether nothing of it is here that counts, and nothing under way that could not be left."""
-        return self._steps.get(hosted) in (Step.WAITING, Step.FETCHING)
+    def is_waiting(self, child: Hosted) -> bool:
+        """Return whether `child` is being bootstrapped and can still be cancelled with `forget`."""
+        return child in self._tasks and child not in self._writing
 
-    def forget(self, hosted: Hosted) -> None:
-        self._steps.pop(hosted, None)
-        fetch = self._fetches.pop(hosted.number, None)
-        if fetch is not None:
-            fetch.close()
+    def forget(self, child: Hosted) -> None:
+        self._writing.discard(child)
+        scope = self._tasks.pop(child, None)
+        if scope is not None:
+            scope.close()
 
     def close(self) -> None:
-        self._steps.clear()
-        for fetch in self._fetches.values():
-            fetch.close()
-        self._fetches.clear()
+        for child in list(self._tasks):
+            self.forget(child)
 
-    def look_soon(self) -> None:
-        """A parent may have come to its end here."""
-        if self._steps and not self._is_look_due:
-            self._is_look_due = True
-            self._scheduler.call_soon(self._look)
+    def check_soon(self) -> None:
+        """Wake the waiting children, because the log of a parent may have ended."""
+        if self._tasks and not self._is_check_due:
+            self._is_check_due = True
+            self._scheduler.call_soon(self._check)
 
-    def _look(self) -> None:
-        self._is_look_due = False
-        for hosted in [one for one, step in self._steps.items() if step is Step.WAITING]:
-            if not all(map(self._is_expected, hosted.record.parents)):
-                self._fetch(hosted)
-                continue
-            parents = self._parents(hosted.record)
-            if parents is not None:
-                self._make(hosted, parents)
+    def _check(self) -> None:
+        self._is_check_due = False
+        self._parents_changed.notify()
 
-    def _is_expected(self, group: int) -> bool:
-        """Whether this node's replica of a parent comes to its end, should it not have."""
-        hosted = self._hosted_of(group)
-        if hosted is None:
+    async def _run(self, child: Hosted) -> None:
+        error = None
+        try:
+            await self._create(child)
+        except OSError as failure:
+            error = failure
+        del self._tasks[child]
+        self._writing.discard(child)
+        self._created(child, error)
+
+    async def _create(self, child: Hosted) -> None:
+        while True:
+            await self._parents_changed.wait()
+            if all(map(self._is_local, child.record.parents)):
+                parents = self._ended_parents(child.record)
+                if parents is not None:
+                    await self._write(child, make_child, parents)
+                    return
+            else:
+                ancestry = await self._fetch_ancestors(child)
+                if ancestry is not None:
+                    await self._write(child, complete_child, ancestry)
+                    return
+                self._scheduler.call_later(RETRY_MS, self.check_soon)
+
+    def _is_local(self, group: int) -> bool:
+        """Return whether this node has a working replica of a parent, or is opening one."""
+        parent = self._hosted_of(group)
+        if parent is None:
             return False
-        return hosted.replica.state == "OPEN" if hosted.replica is not None else hosted.is_coming_up
+        return parent.replica.state == "OPEN" if parent.replica is not None else parent.is_coming_up
 
-    def _parents(self, record: RangeRecord) -> list[Parent] | None:
-        """None: not all are here and at their end."""
+    def _ended_parents(self, record: RangeRecord) -> list[Parent] | None:
+        """Return the parents, or None unless all of them are open on this node and have ended."""
         found: list[Parent] = []
         for group in record.parents:
             hosted = self._hosted_of(group)
@@ -122,73 +140,32 @@ class ChildBootstrap:
             found.append(parent)
         return found
 
-    def _make(self, hosted: Hosted, parents: list[Parent]) -> None:
-        self._steps[hosted] = Step.MAKING
-        make_child(
-            self._disk,
-            new_range(hosted.number, hosted.record),
-            parents,
-            self._log_config(hosted.record),
-            partial(self._over, hosted),
-        )
-
-    # From another node.
-
-    def is_fetching(self, group: int) -> bool:
-        return group in self._fetches
-
-    def heard(self, peer: int, note: Sequence[Any]) -> None:
-        self._fetches[note[1]].heard(peer, note)
-
-    def _fetch(self, hosted: Hosted) -> None:
-        """From one member after the other: any that has a replica will do."""
-        others = [node for node in hosted.record.replicas if node != self._node_id]
+    async def _fetch_ancestors(self, child: Hosted) -> Ancestry | None:
+        """Copy the inherited segments from the next of the child's other replicas. Return None if that failed."""
+        others = [node for node in child.record.replicas if node != self._node_id]
         if not others:
-            self._scheduler.call_later(RETRY_MS, self.look_soon)
-            return
-        self._steps[hosted] = Step.FETCHING
+            return None
         self._attempts += 1
+        source = others[self._attempts % len(others)]
+        staging = AncestorsAside(self._disk, directory(child.number), child.record.id)
         try:
-            aside = AncestorsAside(self._disk, directory(hosted.number), hosted.record.id)
-        except OSError as error:
-            self._over(hosted, error)
-            return
-        self._fetches[hosted.number] = AncestorFetch(
-            hosted.number,
-            aside,
-            self._disk,
-            self._scheduler,
-            self._send,
-            others[self._attempts % len(others)],
-            partial(self._fetched, hosted, aside),
-        )
+            await SegmentFetch(
+                child.number, staging, self._disk, self._scheduler, self._rpc, source
+            ).fetch_ancestors()
+        except FetchFailed as error:
+            log.info("cannot create the replica of range group %d yet: %s", child.number, error)
+            return None
+        return staging.ancestry
 
-    def _fetched(self, hosted: Hosted, aside: AncestorsAside, error: Exception | None) -> None:
-        self._fetches.pop(hosted.number, None)
-        if hosted not in self._steps:
-            return
-        if isinstance(error, FetchFailed):
-            log.info("range group %d is not here yet: %s", hosted.number, error)
-            self._steps[hosted] = Step.WAITING
-            self._scheduler.call_later(RETRY_MS, self.look_soon)
-            return
-        self._steps[hosted] = Step.MAKING
-        try:
-            if error is not None:
-                raise error if isinstance(error, OSError) else OSError(errno.EIO, str(error))
-            complete_child(
-                self._disk,
-                new_range(hosted.number, hosted.record),
-                aside.ancestry,
-                self._log_config(hosted.record),
-                partial(self._over, hosted),
-            )
-        except OSError as failure:
-            self._over(hosted, failure)
-
-    def _over(self, hosted: Hosted, error: OSError | None) -> None:
-        if self._steps.pop(hosted, None) is not None:
-            self._made(hosted, error)
+    async def _write(
+        self,
+        child: Hosted,
+        write: Callable[[Disk, NewRange, Origin, LogConfig, Callable[[OSError | None], None]], None],
+        origin: Origin,
+    ) -> None:
+        self._writing.add(child)
+        identity, config = new_range(child.number, child.record), self._log_config(child.record)
+        await completion(partial(write, self._disk, identity, origin, config))
 
 
 def new_range(group: int, record: RangeRecord) -> NewRange:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable
 
 from broker.metadata.cluster_view import NOBODY
+from broker.peers.ranges import LoadReport, ResendLoads
 from broker.replicas.loads import Loads, Measuring
 from broker.replicas.manager import ReplicaManager
+from raftish.net.rpc import RpcEndpoint
 from storage.io.clock import Periodic, Scheduler
 
 
@@ -17,24 +18,24 @@ class LoadReports:
 
     def __init__(
         self,
-        node_id: int,
+        rpc: RpcEndpoint,
         scheduler: Scheduler,
         hosting: ReplicaManager,
         *,
         interval_ms: int,
         life: int,
-        say: Callable[[int, Sequence[Any]], None],
         controller: Callable[[], int],
         loads: Callable[[], Loads | None],
     ) -> None:
-        self._node_id = node_id
         self._scheduler = scheduler
         self._hosting = hosting
-        self._say = say
+        self._rpc = rpc
         self._controller = controller
         self._loads = loads
         self._measuring = Measuring(life, interval_ms)
         self._turns = Periodic(scheduler, interval_ms, self._turn)
+        rpc.on(LoadReport, self._on_report)
+        rpc.on(ResendLoads, self._on_resend)
 
     def close(self) -> None:
         self._turns.close()
@@ -46,25 +47,14 @@ class LoadReports:
 
     def _tell(self) -> None:
         controller = self._controller()
-        if controller == NOBODY:
-            return
-        note = self._measuring.note(controller)
-        if controller == self._node_id:
-            self.heard(controller, note)
-        else:
-            self._say(controller, note)
+        if controller != NOBODY:
+            self._rpc.send(controller, self._measuring.report(controller))
 
-    def heard(self, peer: int, note: Sequence[Any]) -> None:
-        """A note of either kind, of another node or of this one."""
-        kind, *words = note
-        if kind == "loads?":
-            self._measuring.tell_all()
-            self._tell()
-            return
+    def _on_resend(self, peer: int, message: ResendLoads) -> None:
+        self._measuring.tell_all()
+        self._tell()
+
+    def _on_report(self, peer: int, report: LoadReport) -> None:
         loads = self._loads()
-        if loads is None or loads.heard(peer, words):
-            return
-        if peer == self._node_id:
-            self._scheduler.call_soon(self.heard, peer, ["loads?"])
-        else:
-            self._say(peer, ["loads?"])
+        if loads is not None and not loads.apply(peer, report):
+            self._rpc.send(peer, ResendLoads())

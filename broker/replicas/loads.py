@@ -10,11 +10,12 @@ not know at all: who is silent, or has not told everything since this controller
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 from broker.metadata.layout_policy import Policy
+from broker.peers.ranges import Load, LoadReport
 from storage.log.replicated.replica import RangeReplica
 
 POLICY: Final = Policy()
@@ -30,33 +31,17 @@ SMALL_BYTES: Final = 1 << 20
 SILENT_INTERVALS: Final = 3
 """Whoever has told nothing for so many of its intervals may be gone."""
 
-Sizes = tuple[tuple[int, int], ...]
-"""(partition, bytes of it in the active segment)."""
 
-
-@dataclass(frozen=True, slots=True)
-class Load:
-    """Of one range: bytes appended per second, how long a flush takes, and the size of its log. `sizes` only where it
-    is busy, since they say where it would be split."""
-
-    bytes_per_s: int = 0
-    flush_ms: float = 0.0
-    log_bytes: int = 0
-    sizes: Sizes = ()
-
-    def words(self, group: int) -> list[Any]:
-        return [group, self.bytes_per_s, self.flush_ms, self.log_bytes, [list(one) for one in self.sizes]]
-
-    def is_news(self, said: Load) -> bool:
-        if self.bytes_per_s >= POLICY.busy_bytes_per_s:
-            return True
-        rate = abs(self.bytes_per_s - said.bytes_per_s)
-        if rate > max(NEWS * said.bytes_per_s, NEWS_BYTES_PER_S):
-            return True
-        if (self.bytes_per_s == 0) != (said.bytes_per_s == 0):
-            return True
-        small, large = sorted((max(self.log_bytes, SMALL_BYTES), max(said.log_bytes, SMALL_BYTES)))
-        return large >= 2 * small
+def is_news(load: Load, said: Load) -> bool:
+    if load.bytes_per_s >= POLICY.busy_bytes_per_s:
+        return True
+    rate = abs(load.bytes_per_s - said.bytes_per_s)
+    if rate > max(NEWS * said.bytes_per_s, NEWS_BYTES_PER_S):
+        return True
+    if (load.bytes_per_s == 0) != (said.bytes_per_s == 0):
+        return True
+    small, large = sorted((max(load.log_bytes, SMALL_BYTES), max(said.log_bytes, SMALL_BYTES)))
+    return large >= 2 * small
 
 
 @dataclass(slots=True)
@@ -102,19 +87,19 @@ class Measuring:
                 one.bytes_per_s *= 1 - SMOOTHING
             self._measured[group] = one
 
-    def note(self, controller: int) -> list[Any]:
+    def report(self, controller: int) -> LoadReport:
         """For whoever is the controller. Another one than the last hears all of it."""
         is_all = controller != self._told
         self._told = controller
         self._number += 1
-        entries = []
+        loads = {}
         for group, one in self._measured.items():
             load = self._load(one)
-            if is_all or one.said is None or load.is_news(one.said):
+            if is_all or one.said is None or is_news(load, one.said):
                 one.said = load
-                entries.append(load.words(group))
+                loads[group] = load
         ended, self._ended = sorted(self._ended), set()
-        return ["loads", self._life, self._number, self._interval_ms, is_all, entries, ended]
+        return LoadReport(self._life, self._number, self._interval_ms, is_all, loads, tuple(ended))
 
     def tell_all(self) -> None:
         """Somebody has missed something."""
@@ -124,7 +109,7 @@ class Measuring:
     def _load(one: _Measured) -> Load:
         if one.bytes_per_s < NOTHING_BYTES_PER_S:
             one.bytes_per_s = 0.0
-        sizes: Sizes = ()
+        sizes: tuple[tuple[int, int], ...] = ()
         if one.bytes_per_s >= POLICY.busy_bytes_per_s:
             indexes = one.replica.active.indexes.items()
             sizes = tuple((partition, index.size_bytes) for partition, index in indexes if index.size_bytes)
@@ -156,28 +141,26 @@ class Loads:
         self.busy: set[int] = set()
         """Groups that carry as much as to be split, perhaps, by what some node said last."""
 
-    def heard(self, node: int, words: Sequence[Any]) -> bool:
+    def apply(self, node: int, report: LoadReport) -> bool:
         """False: something of it was missed; all of it must be told."""
-        life, number, interval_ms, is_all, entries, ended = words
         told = self._told.get(node)
-        if told is None or told.life != life or is_all:
-            if not is_all:
-                return False
-            told = self._told[node] = _Told(life, number, 0, told.loads if told is not None else {})
-            named = {group for group, *_ in entries}
-            self._drop(told, [group for group in told.loads if group not in named])
-        elif number <= told.number:
-            return True  # an older one, late
-        elif number != told.number + 1:
+        if report.is_full:
+            loads = told.loads if told is not None else {}
+            told = self._told[node] = _Told(report.incarnation, report.sequence, 0, loads)
+            self._drop(told, [group for group in loads if group not in report.loads])
+        elif told is None or told.life != report.incarnation:
             return False
-        told.number = number
-        told.silent_after_ms = self._monotonic_ms() + SILENT_INTERVALS * interval_ms
-        for group, rate, flush_ms, log_bytes, sizes in entries:
-            load = Load(rate, flush_ms, log_bytes, tuple((partition, size) for partition, size in sizes))
+        elif report.sequence <= told.number:
+            return True  # a late duplicate
+        elif report.sequence != told.number + 1:
+            return False
+        told.number = report.sequence
+        told.silent_after_ms = self._monotonic_ms() + SILENT_INTERVALS * report.interval_ms
+        for group, load in report.loads.items():
             _, since_ms = told.loads.get(group, (load, self._now_ms()))
             told.loads[group] = load, since_ms
-            (self.busy.add if rate >= POLICY.busy_bytes_per_s else self.busy.discard)(group)
-        self._drop(told, ended)
+            (self.busy.add if load.bytes_per_s >= POLICY.busy_bytes_per_s else self.busy.discard)(group)
+        self._drop(told, report.resigned)
         return True
 
     def _drop(self, told: _Told, groups: Iterable[int]) -> None:

@@ -14,9 +14,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 from uuid import UUID
 
+from broker.peers.ranges import AdvanceLogStarts
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from storage.io.clock import Scheduler, Timer
 from storage.log.replicated.log_start import ReplicaFront
@@ -54,7 +55,7 @@ class LogStarts:
         topics: RangeTopics,
         replica_of: Callable[[int], RangeReplica | None],
         front_of: Callable[[int], ReplicaFront | None],
-        ask: Callable[[str, bytes, dict[int, int]], None],
+        ask: Callable[[AdvanceLogStarts], None],
         on_moved: Callable[[], None],
     ) -> None:
         self._on_moved = on_moved
@@ -161,7 +162,7 @@ class LogStarts:
                 wish, KafkaError(ErrorCode.request_timed_out, f"the log starts of {wish.topic} did not move")
             )
         else:
-            self._ask(wish.topic, wish.topic_id.bytes, left)
+            self._ask(AdvanceLogStarts(wish.topic, wish.topic_id.bytes, left))
             wish.timer = self._scheduler.call_later(ASK_AGAIN_MS, self._look, wish)
 
     def _over(self, wish: _Wish, error: KafkaError | None) -> None:
@@ -198,7 +199,3 @@ def record(
         log.info("the log starts of %s are not recorded now: %s", name, error)
         return None
     return starts
-
-
-def note_of(topic: str, topic_id: bytes, offsets: Mapping[int, int]) -> list[Any]:
-    return ["log starts", topic, topic_id, dict(offsets)]

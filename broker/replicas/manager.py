@@ -11,22 +11,22 @@ range is opened per turn of the loop. A replica of a group whose record names ot
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from enum import Enum
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from broker.metadata.fatal import Fatal
 from broker.metadata.records import FIRST_GROUP, RangeRecord, directory, first_segment
 from broker.replicas.child_bootstrap import ChildBootstrap
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.min_insync import ReplicaWaiters
-from broker.replicas.raft.notes import Send
 from broker.replicas.raft.range_group import RangeGroup
 from broker.replicas.snapshot_installs import Restorable, Restores
 from raftish.core.entries import HardState
 from raftish.core.messages import SnapshotRequest
 from raftish.host.host import Done, Host
+from raftish.net.rpc import RpcEndpoint
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
 from storage.log.replicated.ancestry import is_whole
@@ -122,10 +122,9 @@ class ReplicaManager:
         on_leader: Callable[[int], None],
         on_end: Callable[[int], None],
         fatal: Callable[[Exception], None],
-        send: Send,
+        rpc: RpcEndpoint,
     ) -> None:
-        """`send`: notes between the nodes' hostings, which `restores` hears."""
-        self.restores = Restores(disk, scheduler, self.replica_of, send)
+        self.restores = Restores(disk, scheduler, self.replica_of, rpc)
         self.hosted: dict[int, Hosted] = {}
         self.handed_over: set[int] = set()
         """Those that other nodes are about to lead: they take nothing meanwhile."""
@@ -142,7 +141,7 @@ class ReplicaManager:
         self._on_transactional = on_transactional
         self._on_leader = on_leader
         self._on_end = on_end
-        self._births = ChildBootstrap(node_id, disk, scheduler, self.hosted.get, log_config, self._born, send)
+        self._births = ChildBootstrap(node_id, disk, scheduler, self.hosted.get, log_config, self._born, rpc)
         self._fatal = fatal
         self._wanted: dict[int, RangeRecord] = {}
         self._queue: list[int] = []
@@ -177,14 +176,6 @@ class ReplicaManager:
     def front_of(self, group: int) -> ReplicaFront | None:
         hosted = self.hosted.get(group)
         return hosted.front if hosted is not None else None
-
-    def heard(self, peer: int, note: Sequence[Any]) -> None:
-        """What another node's `send` brings."""
-        _, group, *_ = note
-        if self._births.is_fetching(group) and not note[0].endswith("?"):
-            self._births.heard(peer, note)
-        else:
-            self.restores.heard(peer, note)
 
     # What the records say.
 
@@ -435,7 +426,7 @@ class ReplicaManager:
             may_stand=self._may_stand(hosted),
         )
         self._on_open(group)
-        self._births.look_soon()
+        self._births.check_soon()
         if is_new and hosted.record.replicas[0] == self._node_id:
             for delay_ms in STAND_AGAIN_MS:
                 self._scheduler.call_later(delay_ms, self._stand, hosted)
@@ -456,7 +447,7 @@ class ReplicaManager:
             self._care_for_files(hosted, replica)
             replica.reconfigure(self._log_config(hosted.record))
             self._on_open(hosted.number)
-            self._births.look_soon()
+            self._births.check_soon()
 
         def failed(error: OSError) -> None:
             log.error("%s cannot be replaced: %s", directory(hosted.number), error)
@@ -506,7 +497,7 @@ class ReplicaManager:
             publish,
             on_progress=lambda partitions: self._on_progress(hosted.number, partitions),
             on_failed=failed,
-            on_sealed=lambda segment_id, ends: self._births.look_soon(),
+            on_sealed=lambda segment_id, ends: self._births.check_soon(),
             on_rolled=lambda event: self._scheduler.call_soon(self._rolled, hosted),
             on_transactional=lambda batches: self._on_transactional(hosted.number, batches),
         )

@@ -12,16 +12,18 @@ still count there. The group alone may be behind the record: its leader may be a
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Collection
+from typing import Final
 
 from broker.controller.member_changes import has_majority
 from broker.metadata.cluster_view import NOBODY
 from broker.metadata.moves import is_done, next_change
+from broker.peers.ranges import MembershipQuery, NotAMember
 from broker.replicas.manager import Hosted, ReplicaManager, Stage
 from raftish.core.membership import Change, ChangeRefused, Step
 from raftish.core.raft import NotLeader, NotNow
 from raftish.host.host import GroupFailed
+from raftish.net.rpc import RpcEndpoint
 from storage.io.clock import Periodic, Scheduler
 
 log = logging.getLogger("sealog")
@@ -43,7 +45,7 @@ class Moving:
         *,
         leader_of: Callable[[int], int],
         here: Callable[[], Collection[int]],
-        say: Callable[[int, Sequence[Any]], None],
+        rpc: RpcEndpoint,
         came: Callable[[list[int]], None],
         dropped: Callable[[int], None],
         hand_over: Callable[[int, int], None],
@@ -52,7 +54,7 @@ class Moving:
         self._hosting = hosting
         self._leader_of = leader_of
         self._here = here
-        self._say = say
+        self._rpc = rpc
         self._came = came
         self._dropped = dropped
         self._hand_range_over = hand_over
@@ -60,6 +62,8 @@ class Moving:
         self._due: set[int] = set()
         """Groups that may have something left to do. All others are at rest, and cost nothing."""
         self._periodic = Periodic(scheduler, LOOK_MS, self.look)
+        rpc.on(MembershipQuery, self._on_membership_query)
+        rpc.on(NotAMember, self._on_not_a_member)
 
     def close(self) -> None:
         self._periodic.close()
@@ -158,16 +162,8 @@ class Moving:
         if able:
             self._hand_range_over(hosted.number, max(able)[1])
 
-    def noted(self, kind: str, peer: int, words: Sequence[Any]) -> None:
-        """A note of another node's `say`."""
-        if kind == "member?":
-            self._asked(peer, *words)
-        else:
-            self._told_out(*words)
-
-    def _asked(self, peer: int, number: int) -> None:
-        """That node's record does not name it any more: is it a member?"""
-        hosted = self._hosting.hosted.get(number)
+    def _on_membership_query(self, peer: int, query: MembershipQuery) -> None:
+        hosted = self._hosting.hosted.get(query.group)
         if hosted is None or hosted.stage is not Stage.HERE or hosted.range is None:
             return
         group = hosted.range.group
@@ -175,7 +171,7 @@ class Moving:
             return
         raft = group.raft
         if raft.memberships.index <= raft.commit and peer not in raft.membership:
-            self._say(peer, ["no member", number, raft.term])
+            self._rpc.send(peer, NotAMember(query.group, raft.term))
 
     # Where the record names others.
 
@@ -188,10 +184,10 @@ class Moving:
             return
         leader = self._leader_of(hosted.number)
         if leader not in (NOBODY, self._node_id):
-            self._say(leader, ["member?", hosted.number])
+            self._rpc.send(leader, MembershipQuery(hosted.number))
 
-    def _told_out(self, number: int, term: int) -> None:
-        """A leader of that term says that this node is no member."""
+    def _on_not_a_member(self, peer: int, message: NotAMember) -> None:
+        number, term = message.group, message.term
         hosted = self._hosting.hosted.get(number)
         if hosted is None or hosted.stage is not Stage.HERE or self._node_id in hosted.record.holders:
             return

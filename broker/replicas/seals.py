@@ -1,145 +1,109 @@
-"""`sealog seal` where ranges have groups of their own: a range's leader rolls its tail, for all replicas.
+"""`sealog seal` in a cluster: the leader of a range rolls its active segment on all replicas.
 
-    controller          "seal" [group, -1]             the range's leader
-                <-      ["tail", segment], or ["empty"]
-                        "seal" [group, segment]        rolls, unless that segment is full already
-                <-      ["sealed"], when it has its footer; ["again"]: its log does not reach that segment
-
-The segment is named, so that a question that comes twice, or to the next leader, seals nothing more. A roll is an
-entry, so what is sealed is committed, and every replica seals it at the same place as soon as it has it.
+The controller first asks the leader which segment is active, then asks it to seal that segment. Because the second
+request names the segment, a retry seals nothing more, even at a new leader. A roll is a Raft entry, so every
+replica seals the
+segment at the same position.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Final
 
 from broker.metadata.succession import Span
+from broker.peers.ranges import SealRequest, SealResponse, SealStatus
+from broker.replicas.leader_client import LeaderClient
 from broker.replicas.manager import Hosted, ReplicaManager
-from broker.replicas.raft.asking import Answer, Asking, AskLeader, Words
 from broker.replicas.single.layout_controller import Arranged
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
-from storage.io.clock import Scheduler, Timer
+from raftish.net.rpc import Respond, RpcEndpoint
+from raftish.tasks import TaskScope, TimedOut, sleep, timeout
+from storage.io.clock import Scheduler
 from wire.errors import ErrorCode, KafkaError
 
-ANY: Final = -1
-LOOK_MS: Final = 10
-PATIENCE_MS: Final = 30_000
-"""So long whoever asked is kept waiting."""
+POLL_MS: Final = 10
+TIMEOUT_MS: Final = 30_000
 
 
-class Sealing:
-    """The leader's side."""
+class SealHandler:
+    """Serves `SealRequest` at the leader of a range."""
 
-    def __init__(self, scheduler: Scheduler, hosting: ReplicaManager, asking: Asking) -> None:
+    def __init__(
+        self, scheduler: Scheduler, hosting: ReplicaManager, rpc: RpcEndpoint, tasks: TaskScope
+    ) -> None:
         self._scheduler = scheduler
         self._hosting = hosting
-        asking.serve("seal", self._asked)
+        rpc.serve(SealRequest, lambda peer, request, respond: tasks.spawn(self._serve(request, respond)))
 
-    def _asked(self, words: Words, answer: Answer) -> None:
-        group, segment_id = words
-        hosted = self._hosting.hosted.get(group)
-        if hosted is None:
-            answer(None)
-        else:
-            self._seal(hosted, segment_id, answer)
+    async def _serve(self, request: SealRequest, respond: Respond[SealResponse]) -> None:
+        hosted = self._hosting.hosted.get(request.group)
+        respond(await self._seal(hosted, request.segment_id) if hosted is not None else None)
 
-    def _seal(self, hosted: Hosted, segment_id: int, answer: Answer) -> None:
-        if hosted.range is None or not self._hosting.leads(hosted) or not hosted.range.knows_its_end:
-            answer(None)
-            return
-        replica = hosted.range.replica
-        if replica.is_retiring:
-            # What is asked of its successors is asked anew, once there are any.
-            answer(["again"] if hosted.record.retired else None)
-            return
-        if segment_id == ANY:
-            answer(["tail", replica.active.segment_id] if replica.tail_has_data else ["empty"])
-            return
-        if segment_id > replica.active.segment_id:
-            answer(["again"])
-            return
-        segment = next((one for one in replica.segments if one.segment_id == segment_id), None)
-        if segment is None or segment.state == "SEALED":
-            answer(["sealed"])  # retention may have taken it meanwhile
-            return
-        if segment is replica.active:
-            replica.roll()
-        self._scheduler.call_later(LOOK_MS, self._seal, hosted, segment_id, answer)
-
-
-class _Asked:
-    def __init__(
-        self, topic: ReplicatedTopic, partition: int, done: Callable[[Arranged | KafkaError], None]
-    ) -> None:
-        self.topic = topic
-        self.partition = partition
-        self.done = done
-        self.timer: Timer | None = None
-        self.is_over = False
-        self.end: Callable[[], None] = lambda: None
-        """Ends the question that is under way."""
+    async def _seal(self, hosted: Hosted, segment_id: int | None) -> SealResponse | None:
+        """Return None if this node cannot answer now, so that the controller retries."""
+        while hosted.range is not None and self._hosting.leads(hosted) and hosted.range.knows_its_end:
+            replica = hosted.range.replica
+            if replica.is_retiring:
+                # The controller must turn to the children of the split or merge, once they exist.
+                return SealResponse(SealStatus.RESTART) if hosted.record.retired else None
+            if segment_id is None:
+                if not replica.tail_has_data:
+                    return SealResponse(SealStatus.EMPTY)
+                return SealResponse(SealStatus.ACTIVE, replica.active.segment_id)
+            if segment_id > replica.active.segment_id:
+                return SealResponse(SealStatus.RESTART)
+            segment = next((one for one in replica.segments if one.segment_id == segment_id), None)
+            if segment is None or segment.state == "SEALED":  # retention may have deleted it already
+                return SealResponse(SealStatus.SEALED)
+            if segment is replica.active:
+                replica.roll()
+            await sleep(self._scheduler, POLL_MS)
+        return None
 
 
 class Seals:
-    """The controller's side. It ends with the leadership (`scheduler` does)."""
+    """The controller's side. `spans` returns the partition spans of a topic's ranges, for the result."""
 
     def __init__(
         self,
         topics: RangeTopics,
         scheduler: Scheduler,
-        ask: AskLeader,
+        leaders: LeaderClient,
         spans: Callable[[ReplicatedTopic], tuple[Span, ...]],
     ) -> None:
         self._topics = topics
         self._scheduler = scheduler
-        self._ask = ask
+        self._leaders = leaders
         self._spans = spans
 
-    def seal(
-        self, topic: ReplicatedTopic, partition: int, done: Callable[[Arranged | KafkaError], None]
-    ) -> None:
-        """Seal the active segment of the range of this partition, and go on in a new one: `done` when it has its footer
-        at the range's leader. An empty one is left as it is. Errors: UNKNOWN_TOPIC_OR_PARTITION, REQUEST_TIMED_OUT
-        (the leader may seal it still)."""
+    async def seal(self, topic: ReplicatedTopic, partition: int) -> Arranged:
+        """Seal the active segment of the range that holds `partition`, unless that segment is empty.
+
+        Returns once the segment has its footer at the range's leader.
+
+        Raises:
+            KafkaError: UNKNOWN_TOPIC_OR_PARTITION, or REQUEST_TIMED_OUT. After a timeout the leader may still seal it.
+        """
+        self._topics.partition(topic, partition)
         try:
-            self._topics.partition(topic, partition)
-        except KafkaError as refused:
-            done(refused)
-            return
-        asked = _Asked(topic, partition, done)
-        asked.timer = self._scheduler.call_later(PATIENCE_MS, self._time_out, asked)
-        self._next(asked, ANY)
+            changed = await timeout(self._scheduler, TIMEOUT_MS, self._seal(topic, partition))
+        except TimedOut:
+            message = (
+                f"no leader sealed the active segment of {topic.name}-{partition} within {TIMEOUT_MS} ms"
+            )
+            raise KafkaError(ErrorCode.request_timed_out, message) from None
+        return Arranged(self._spans(topic), changed)
 
-    def _next(self, asked: _Asked, segment_id: int) -> None:
-        if self._topics.get(asked.topic.name) is not asked.topic:
-            message = f"topic {asked.topic.name!r} was deleted"
-            self._over(asked, KafkaError(ErrorCode.unknown_topic_or_partition, message))
-            return
-        group = asked.topic.group_of(asked.partition)
-        asked.end = self._ask("seal", group, lambda: [group, segment_id], partial(self._told, asked, group))
-
-    def _told(self, asked: _Asked, group: int, words: Words | None) -> None:
-        if asked.is_over:
-            return
-        if words is None or words[0] == "again":
-            self._next(asked, ANY)
-        elif words[0] == "tail":
-            # One that was split or merged since is sealed by that.
-            self._next(asked, words[1] if asked.topic.group_of(asked.partition) == group else ANY)
-        else:
-            self._over(asked, Arranged(self._spans(asked.topic), words[0] == "sealed"))
-
-    def _time_out(self, asked: _Asked) -> None:
-        asked.end()
-        message = f"no leader has sealed {asked.topic.name}-{asked.partition} yet"
-        self._over(asked, KafkaError(ErrorCode.request_timed_out, message))
-
-    def _over(self, asked: _Asked, result: Arranged | KafkaError) -> None:
-        if asked.is_over:
-            return
-        asked.is_over = True
-        if asked.timer is not None:
-            asked.timer.cancel()
-        asked.done(result)
+    async def _seal(self, topic: ReplicatedTopic, partition: int) -> bool:
+        segment_id = None
+        while self._topics.get(topic.name) is topic:
+            group = topic.group_of(partition)
+            response = await self._leaders.call(group, SealRequest(group, segment_id))
+            if response is not None and response.status in (SealStatus.SEALED, SealStatus.EMPTY):
+                return response.status is SealStatus.SEALED
+            # A split or merge in the meantime has sealed the old range's segment. Start again with the new range.
+            segment_id = (
+                response.segment_id if response is not None and topic.group_of(partition) == group else None
+            )
+        raise KafkaError(ErrorCode.unknown_topic_or_partition, f"topic {topic.name!r} was deleted")

@@ -1,23 +1,20 @@
-"""Replicas of this node whose logs are being replaced by a leader's segments, and the notes that carry those.
-
-    WAITING -> under way -> over        at most `AT_ONCE` at a time: a node that was away for long has many
-
-Both sides of `broker.replicas.raft.range_fetch`, for all ranges.
-"""
+"""Queues and runs the snapshot installations of this node's range replicas, and serves segments to other nodes."""
 
 from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
-from broker.replicas.raft.notes import Send
+from broker.peers.transfer import FetchFailed
 from broker.replicas.raft.range_fetch import SegmentSource
 from broker.replicas.raft.range_group import RangeGroup
 from broker.replicas.raft.range_restore import RangeRestore
 from raftish.core.messages import SnapshotRequest
 from raftish.host.host import Done
+from raftish.net.rpc import RpcEndpoint
+from raftish.tasks import TaskScope
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
 from storage.log.replicated.log_start import ReplicaFront
@@ -25,62 +22,62 @@ from storage.log.replicated.replica import RangeReplica
 
 log = logging.getLogger("sealog")
 
-AT_ONCE: Final = 4
+MAX_CONCURRENT: Final = 4
+"""A node that was down for long may need a snapshot for most of its ranges."""
 
 
 class Restorable(NamedTuple):
-    """A range's replica as it is here. `reopen` opens it anew; `opened` is told of it; `failed` when there is none."""
+    """A replica that needs a snapshot."""
 
     number: int
+    """The id of its Raft group."""
     range: RangeGroup
     front: ReplicaFront
     reopen: Callable[[], RangeReplica]
+    """Opens the replica again from its directory."""
     opened: Callable[[RangeReplica], None]
+    """Called with the replica that replaces it."""
     failed: Callable[[OSError], None]
+    """Called if the local disk fails."""
 
 
 class Restores:
+    """Runs at most `MAX_CONCURRENT` installations at a time, in the order of their requests."""
+
     def __init__(
         self,
         disk: Disk,
         scheduler: Scheduler,
         replica_of: Callable[[int], RangeReplica | None],
-        send: Send,
+        rpc: RpcEndpoint,
     ) -> None:
         self._disk = disk
         self._scheduler = scheduler
-        self._send = send
-        self._source = SegmentSource(replica_of, send, scheduler.monotonic_ms)
+        self._rpc = rpc
+        self._source = SegmentSource(replica_of, rpc, scheduler.monotonic_ms)
         self._waiting: deque[tuple[Restorable, SnapshotRequest, Done]] = deque()
-        self._running: dict[int, RangeRestore] = {}
+        self._running: dict[int, TaskScope] = {}
 
-    def begin(self, one: Restorable, request: SnapshotRequest, done: Done) -> None:
-        """As `raftish.host.host.LogMachine.restore`."""
-        self._waiting.append((one, request, done))
-        self._scheduler.call_soon(self._next)
+    def begin(self, target: Restorable, request: SnapshotRequest, done: Done) -> None:
+        """Queue an installation. `request` and `done` are those of `LogMachine.restore`."""
+        self._waiting.append((target, request, done))
+        self._scheduler.call_soon(self._start_next)
 
     def is_replacing(self, group: int) -> bool:
-        """Whether its log here is about to be replaced."""
-        return group in self._running or any(one.number == group for one, _, _ in self._waiting)
+        """Return whether an installation for this range is queued or running."""
+        return group in self._running or any(target.number == group for target, _, _ in self._waiting)
 
     def is_served(self, group: int) -> bool:
-        """Whether another node is fetching its segments from here."""
-        return self._source.is_asked(group, self._scheduler.monotonic_ms())
-
-    def heard(self, peer: int, note: Sequence[Any]) -> None:
-        kind, group, *_ = note
-        if kind.endswith("?"):
-            self._source.heard(peer, note)
-        elif group in self._running:
-            self._running[group].heard(peer, note)
+        """Return whether another node is copying this range's segments from this node."""
+        return self._source.is_serving(group)
 
     def forget(self, group: int) -> None:
-        """It is no part of this node any more, or its storage has failed."""
+        """Cancel the installation of a replica that was removed or whose storage failed."""
         self._waiting = deque(one for one in self._waiting if one[0].number != group)
-        running = self._running.pop(group, None)
+        running = self._running.get(group)
         if running is not None:
             running.close()
-            self._scheduler.call_soon(self._next)
+            self._release(group)
 
     def close(self) -> None:
         self._waiting.clear()
@@ -88,43 +85,42 @@ class Restores:
             running.close()
         self._running.clear()
 
-    def _next(self) -> None:
-        while self._waiting and len(self._running) < AT_ONCE:
-            self._start(*self._waiting.popleft())
+    def _start_next(self) -> None:
+        while self._waiting and len(self._running) < MAX_CONCURRENT:
+            target, request, done = self._waiting.popleft()
+            scope = self._running[target.number] = TaskScope()
+            scope.spawn(self._install(target, request, done))
 
-    def _start(self, one: Restorable, request: SnapshotRequest, done: Done) -> None:
-        number = one.number
-        log.warning("range group %d needs what its leader has no more: it fetches segments", number)
+    def _release(self, group: int) -> None:
+        self._running.pop(group, None)
+        self._scheduler.call_soon(self._start_next)
 
-        def over() -> None:
-            self._running.pop(number, None)
-            self._scheduler.call_soon(self._next)
-
-        def replaced(replica: RangeReplica) -> None:
-            one.range.replaced(replica)
-            one.opened(replica)
-
-        def ended(error: Exception | None) -> None:
-            over()
-            done(error)
-
-        def failed(error: OSError) -> None:
-            over()
-            one.failed(error)
-
+    async def _install(self, target: Restorable, request: SnapshotRequest, done: Done) -> None:
+        group = target.number
+        log.warning(
+            "range group %d is behind its leader's log start; fetching segments from node %d",
+            group,
+            request.source,
+        )
+        restore = RangeRestore(
+            group,
+            target.range.replica,
+            target.front,
+            self._disk,
+            self._scheduler,
+            self._rpc,
+            reopen=target.reopen,
+        )
         try:
-            self._running[number] = RangeRestore(
-                number,
-                one.range.replica,
-                one.front,
-                self._disk,
-                self._scheduler,
-                self._send,
-                request,
-                reopen=one.reopen,
-                replaced=replaced,
-                done=ended,
-                failed=failed,
-            )
+            replica = await restore.run(request)
+        except FetchFailed as error:
+            self._release(group)
+            done(error)
         except OSError as error:
-            failed(error)
+            self._release(group)
+            target.failed(error)
+        else:
+            target.range.replaced(replica)
+            target.opened(replica)
+            self._release(group)
+            done(None)

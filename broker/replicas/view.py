@@ -20,8 +20,9 @@ from broker.metadata.cluster_view import (
     ReplicaWait,
     range_name,
 )
-from broker.metadata.leaders import Leaders, LeaderStatus
+from broker.metadata.leaders import Leaders
 from broker.metadata.read_replica import Replica
+from broker.peers.ranges import LeaderStatus
 from broker.replicas.manager import Hosted, ReplicaManager, Stage
 from broker.replicas.raft.min_insync import ReplicaWaiters, required_above_majority, too_few
 from broker.replicas.topics import RangeTopics
@@ -234,20 +235,20 @@ class RangesView:
         leader = self.of_group(group).leader
         return leader if leader != NOBODY else None
 
-    def words(self) -> list[list[object]]:
+    def known_leaders(self) -> dict[int, LeaderStatus]:
         """What this node knows of who leads what."""
-        found = []
+        found = {}
         for group in self._topics.ranges:
             hosted = self._hosting.hosted.get(group)
             if hosted is not None and hosted.range is not None and hosted.range.leads:
-                found.append(self.led(hosted).words(group))
+                found[group] = self.led(hosted)
                 continue
             known = self.of_group(group)
             if known.leader != NOBODY:
                 led = self._leaders.get(group)
                 if led is None or (led.leader, led.term) != (known.leader, known.epoch):
                     led = LeaderStatus(known.leader, known.epoch, known.replicas, known.in_sync, 0)
-                found.append(led.words(group))
+                found[group] = led
         return found
 
     def said_of(self, group: int) -> LeaderStatus | None:

@@ -15,11 +15,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from enum import Enum
-from typing import Any, Final
+from functools import partial
+from typing import Final
 
 from broker.metadata.fatal import Fatal
-from broker.replicas.raft.metadata_fetch import DEFAULT_PART_BYTES, SnapshotFetch, SnapshotSource
-from broker.replicas.raft.notes import FetchFailed, Send
+from broker.peers.transfer import CHUNK_BYTES, FetchFailed
+from broker.replicas.raft.metadata_fetch import SnapshotSource, fetch_snapshot
 from broker.replicas.raft.raft_log import CorruptRaftLog, FileLog, LogLimits
 from raftish.core import membership
 from raftish.core.entries import Entry, HardState, Kind
@@ -27,6 +28,8 @@ from raftish.core.membership import Membership
 from raftish.core.messages import SnapshotRequest
 from raftish.core.raft import NotLeader, NotNow
 from raftish.host.host import Done, Group, GroupFailed, Host, Lost
+from raftish.net.rpc import RpcEndpoint
+from raftish.tasks import Task, TaskScope, completion
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
 from txn.store import Diverged, MetaStore, NotLeading, Op, Options, Schema, StoreFailed, TryAgain
@@ -34,7 +37,7 @@ from txn.store.loading import Image
 from txn.store.replicated import Replicated
 
 METADATA_GROUP: Final = 2
-"""The number of the group, beside that of notes (`neighbours.NOTES`)."""
+"""The number of the group, beside that of notes (`neighbours.PEER_MESSAGES`)."""
 
 
 class Role(Enum):
@@ -100,13 +103,13 @@ class MetadataGroup:
         directory: str,
         schema: Schema,
         *,
-        send: Send,
+        rpc: RpcEndpoint,
         on_lead: Callable[[MetaStore, int], None],
         on_follow: Callable[[], None],
         fatal: Callable[[Exception], None],
         options: Options | None = None,
         limits: LogLimits = LogLimits(),  # noqa: B008 - frozen
-        part_bytes: int = DEFAULT_PART_BYTES,
+        chunk_bytes: int = CHUNK_BYTES,
     ) -> None:
         """`send` takes notes to another node's `heard`, or loses them. `on_lead(store, term)`: batches are taken, until
         `on_follow()`. `fatal` hears why this node cannot go on."""
@@ -114,7 +117,8 @@ class MetadataGroup:
         self._node_id = node_id
         self._disk = disk
         self._scheduler = scheduler
-        self._send = send
+        self._rpc = rpc
+        self._tasks = TaskScope()
         self._on_lead = on_lead
         self._on_follow = on_follow
         self._fatal = fatal
@@ -129,8 +133,9 @@ class MetadataGroup:
         snapshots.when_log_durable = self.log.when_all_durable
         snapshots.published = lambda lsn: self.log.trim(lsn, limits.keep_bytes)
         snapshots.failed = self._fail
-        self._source = SnapshotSource(snapshots, scheduler, send, part_bytes=part_bytes, failed=self._fail)
-        self._fetch: SnapshotFetch | None = None
+        self._source = SnapshotSource(snapshots, scheduler, rpc, chunk_bytes=chunk_bytes, failed=self._fail)
+        self._fetches: dict[int, Task[Image]] = {}
+        """The running snapshot transfer, if any, by its source node."""
         self._leading_term = 0
         self._store: MetaStore | None = None
         self._proposer: _Proposer | None = None
@@ -201,8 +206,7 @@ class MetadataGroup:
         self._end_leadership(None)
         self._is_closed = True
         self._source.close()
-        if self._fetch is not None:
-            self._fetch.close()
+        self._tasks.close()
         self.replicated.fail(StoreFailed("this node takes no part any more"))
 
     # What the host calls.
@@ -239,8 +243,9 @@ class MetadataGroup:
         if self.group.failure is not None:
             self._fail(Fatal(f"the metadata's log has failed on this node: {self.group.failure}"))
             return
-        if self._fetch is not None and self._fetch.source != leader:
-            self._fetch.give_up(f"node {self._fetch.source} does not lead any more")
+        for source, fetch in list(self._fetches.items()):
+            if source != leader:
+                fetch.cancel(FetchFailed(f"node {source} is no longer the leader"))
         if leader != self._node_id:
             self._end_leadership(leader)
             return
@@ -252,43 +257,7 @@ class MetadataGroup:
 
     def restore(self, request: SnapshotRequest, done: Done) -> None:
         """The log restarts at what was asked for. The state may be of later: what lies between is skipped."""
-
-        def fetched(image: Image | None, error: Exception | None) -> None:
-            self._fetch = None
-            if image is None:
-                if isinstance(error, FetchFailed):
-                    self._scheduler.call_soon(done, error)
-                else:
-                    self._fail(error or Fatal("no reason"))
-                return
-            self.replicated.snapshots.take_fetched(
-                image, lambda error: self._install(image, request, done, error)
-            )
-
-        if not self._is_closed:
-            self._fetch = SnapshotFetch(
-                self.replicated.snapshots,
-                self._scheduler,
-                self._send,
-                self._disk.start_flush,
-                request.source,
-                request.index,
-                fetched,
-            )
-
-    def heard(self, peer: int, note: Sequence[Any]) -> None:
-        """What another node's `send` was given."""
-        if self._is_closed:
-            return
-        kind, *rest = note
-        if kind == "meta-snapshot?":
-            self._source.asked_snapshot(peer)
-        elif kind == "meta-part?":
-            self._source.asked_part(peer, *rest)
-        elif kind == "meta-snapshot" and self._fetch is not None:
-            self._fetch.heard_snapshot(peer, *rest)
-        elif kind == "meta-part" and self._fetch is not None:
-            self._fetch.heard_part(peer, *rest)
+        self._tasks.spawn(self._install_snapshot(request, done))
 
     # Leading.
 
@@ -343,30 +312,31 @@ class MetadataGroup:
                 f"the log begins with entry {self.log.first_index}, and the snapshot ends with {lsn}"
             )
 
-    def _install(self, image: Image, request: SnapshotRequest, done: Done, error: Exception | None) -> None:
-        """The snapshot is durable under its name."""
-
-        def log_is_quiet(error: Exception | None) -> None:
-            if self._is_closed:
-                return
-            try:
-                if error is not None:
-                    raise error
-                if image.lsn > self.replicated.applied_lsn:
-                    self.replicated.restore(image)
-                    self._take_note()
-                self.log.restart_at(request.index, request.index_term)
-            except Exception as failure:  # noqa: BLE001 - an index's function may raise anything
-                self._fail(failure)
-                return
+    async def _install_snapshot(self, request: SnapshotRequest, done: Done) -> None:
+        try:
+            image = await self._fetch_snapshot(request)
+            await completion(partial(self.replicated.snapshots.take_fetched, image))
+            await completion(self.log.when_all_durable)
+            if image.lsn > self.replicated.applied_lsn:
+                self.replicated.restore(image)
+                self._take_note()
+            self.log.restart_at(request.index, request.index_term)
+        except FetchFailed as error:
+            self._scheduler.call_soon(done, error)
+        except Exception as error:  # noqa: BLE001 - besides disk errors, a secondary index's function may raise anything
+            self._fail(error)
+        else:
             done(None)
 
-        if self._is_closed:
-            return
-        if error is not None:
-            self._fail(error)
-            return
-        self.log.when_all_durable(log_is_quiet)
+    async def _fetch_snapshot(self, request: SnapshotRequest) -> Image:
+        fetch = fetch_snapshot(
+            self.replicated.snapshots, self._disk, self._rpc, request.source, request.index
+        )
+        task = self._fetches[request.source] = Task(fetch)
+        try:
+            return await task
+        finally:
+            del self._fetches[request.source]
 
     def _fail(self, error: Exception) -> None:
         self.close()

@@ -7,19 +7,24 @@ for `SILENT_MS` counts as away.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any, Final, Protocol
-
-import msgpack
+from typing import Final, Protocol
 
 from broker.config.broker_config import parse_address
 from broker.metadata.cluster_view import Broker
+from broker.peers.membership import NodeHeartbeat, NodeStopping
+from broker.peers.protocol import CODEC
 from raftish.core.messages import Note
 from raftish.host.host import Network
+from raftish.net.envelope import PeerMessage
+from raftish.net.rpc import RpcEndpoint
 from storage.io.clock import Periodic, Scheduler
 
-NOTES: Final = 1
-"""The number under which nodes speak with each other: no group has it."""
+log = logging.getLogger("sealog")
+
+PEER_MESSAGES: Final = 1
+"""The group id in the frames of typed peer messages. No Raft group has it."""
 HERE_MS: Final = 300
 SILENT_MS: Final = 3000
 NAMED_MS: Final = 60_000
@@ -39,20 +44,29 @@ class Links(Network, Protocol):
         ...
 
 
+def peer_endpoint(node_id: int, network: Network, scheduler: Scheduler, first_call_id: int) -> RpcEndpoint:
+    """Create the node's endpoint for the messages of `broker.peers`, on the same streams as its Raft messages."""
+
+    def transmit(peer: int, payload: bytes) -> None:
+        network.send(peer, [(PEER_MESSAGES, Note(node_id, peer, 0, payload))])
+
+    return RpcEndpoint(node_id, scheduler, CODEC, transmit, first_call_id=first_call_id, report=log.warning)
+
+
 class Neighbours:
     """`told` is `--peers`; `logged` what the log says of where nodes are, HOST:PORT; `members` who belongs here, None
     where that is not known; `words` are the notes that this node says of itself."""
 
     def __init__(
         self,
-        node_id: int,
+        rpc: RpcEndpoint,
         told: Mapping[int, Address],
         network: Links,
         scheduler: Scheduler,
         *,
         logged: Callable[[], Mapping[int, str]],
         members: Callable[[], Collection[int] | None],
-        words: Callable[[], Sequence[Sequence[Any]]],
+        announcements: Callable[[], Sequence[PeerMessage]],
     ) -> None:
         self.told = dict(told)
         self.also: dict[int, str] = {}
@@ -63,17 +77,19 @@ class Neighbours:
         """Nodes that said that they stop, and not yet that they serve again: away, however lately they were heard."""
         self.hints: Mapping[int, str] = {}
         """From a log that is not applied yet: without them nobody might be found with whom to go on."""
-        self._node_id = node_id
+        self._rpc = rpc
         self._network = network
         self._scheduler = scheduler
         self._logged = logged
         self._members = members
-        self._words = words
+        self._announcements = announcements
         self._here: dict[int, tuple[Broker, int, bool]] = {}
         """Of each node: where clients reach it, when that was heard, whether it leads."""
         self._empty: dict[int, int] = {}
         """When a node said that it has nothing yet."""
         self._periodic = Periodic(scheduler, HERE_MS, self.turn)
+        rpc.on(NodeHeartbeat, self.on_heartbeat)
+        rpc.on(NodeStopping, lambda peer, _: self.stopped.add(peer))
 
     def close(self) -> None:
         self._periodic.close()
@@ -85,15 +101,10 @@ class Neighbours:
         wanted = self._spoken_with()
         found = {node: self.address(node) for node in wanted}
         self._network.set_peers({node: address for node, address in found.items() if address is not None})
-        for words in self._words():
+        for message in self._announcements():
             for node in wanted:
-                if node != self._node_id and node not in self.strangers:
-                    self.say(node, words)
-
-    def say(self, node: int, words: Sequence[Any]) -> None:
-        """Send it, or lose it."""
-        payload: bytes = msgpack.packb(words)
-        self._network.send(node, [(NOTES, Note(self._node_id, node, 0, payload))])
+                if node != self._rpc.node_id and node not in self.strangers:
+                    self._rpc.send(node, message)
 
     def _spoken_with(self) -> list[int]:
         members = self._members()
@@ -113,10 +124,11 @@ class Neighbours:
 
     # Hearing.
 
-    def heard_here(self, node: int, broker: Broker, *, leads: bool, serves: bool) -> None:
-        if serves:
+    def on_heartbeat(self, node: int, heartbeat: NodeHeartbeat) -> None:
+        if heartbeat.serving:
             self.stopped.discard(node)
-        self._here[node] = (broker, self._scheduler.monotonic_ms(), leads)
+        broker = Broker(node, heartbeat.host, heartbeat.port, heartbeat.rack)
+        self._here[node] = (broker, self._scheduler.monotonic_ms(), heartbeat.leads_metadata)
         self._empty.pop(node, None)
 
     def heard_empty(self, node: int) -> None:

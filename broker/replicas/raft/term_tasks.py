@@ -1,13 +1,14 @@
-"""The scheduler of one leadership: it can be held while the node starts in another thread, and it ends with it.
+"""The scheduler of one Raft term. When the term ends, its timers, deferred calls and coroutines end with it.
 
-Guarantee: after `end` nothing that was handed in is called any more, so a node whose leadership is over does nothing.
+This keeps a deposed leader from doing anything more.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from typing import Any
 
+from raftish.tasks import TaskScope
 from storage.io.clock import Scheduler, Timer
 
 
@@ -24,11 +25,15 @@ class _Timer:
 
 
 class TermTasks:
-    """A `storage.io.clock.Scheduler`, held until `release`. Only `release` and `end` are the loop's thread's alone."""
+    """A `Scheduler` that holds back its calls until `release` and drops them after `end`.
+
+    Another thread may schedule calls while they are held back. `release` and `end` belong to the event loop's thread.
+    """
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
         self._held: list[Callable[[], None]] | None = []
+        self._tasks = TaskScope()
         self.is_over = False
 
     def now_ms(self) -> int:
@@ -55,6 +60,10 @@ class TermTasks:
             self._arm(timer, delay_ms, callback, args)
         return timer
 
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        """Start a coroutine that `end` cancels. See `TaskScope.spawn`."""
+        self._tasks.spawn(coroutine)
+
     def _arm(
         self, timer: _Timer, delay_ms: float, callback: Callable[..., Any], args: tuple[Any, ...]
     ) -> None:
@@ -71,5 +80,6 @@ class TermTasks:
             act()
 
     def end(self) -> None:
-        # What is held stays: another thread may be adding to it.
+        # `_held` is left alone, because another thread may be appending to it.
         self.is_over = True
+        self._tasks.close()

@@ -15,9 +15,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from itertools import chain
-from typing import Any
 
 from broker.metadata.records import first_segment
+from broker.peers.transactions import WrittenSpan
 from storage.segment.layout import TransactionalBatch
 from txn import keys
 from txn.participant.partition import Partition
@@ -217,6 +217,6 @@ class Outcomes:
         return found
 
 
-def words_of(writes: WritesBySegment, index: int) -> list[list[Any]]:
-    """As notes say it: [partition, segment, first, last]."""
-    return [[index, segment_id, write.first, write.last] for segment_id, write in writes.items()]
+def spans_of(writes: WritesBySegment, index: int) -> list[WrittenSpan]:
+    """Convert the writes to partition `index` for a peer message."""
+    return [WrittenSpan(index, segment_id, write.first, write.last) for segment_id, write in writes.items()]

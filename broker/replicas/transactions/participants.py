@@ -15,14 +15,26 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
+from typing import TypeVar
 
-from broker.replicas.raft.asking import AskLeader, Told, Words
+from broker.peers.transactions import (
+    CheckWritesRequest,
+    CheckWritesResponse,
+    CloseRequest,
+    CloseResponse,
+    ForgetSequencesRequest,
+    TransactionDecided,
+    WrittenSpan,
+)
+from broker.replicas.leader_client import LeaderClient
 from broker.replicas.topics import RangeTopics
-from broker.replicas.transactions.outcomes import words_of
+from broker.replicas.transactions.outcomes import spans_of
+from raftish.net.envelope import PeerMessage, Request
 from txn import keys
 from txn.transaction import UNKNOWN_RANGE, SegmentWrite, State, Transaction, within
 from wire.errors import ErrorCode, KafkaError
 
+R = TypeVar("R", bound=PeerMessage)
 Done = Callable[[KafkaError | None], None]
 
 
@@ -50,12 +62,12 @@ class Participants:
     def __init__(
         self,
         topics: RangeTopics,
-        ask: AskLeader,
-        tell: Callable[[Words], None],
+        leaders: LeaderClient,
+        broadcast: Callable[[TransactionDecided], None],
     ) -> None:
         self._topics = topics
-        self._ask = ask
-        self._tell = tell
+        self._leaders = leaders
+        self._broadcast = broadcast
         self._standing: dict[keys.TxnKey, _Standing] = {}
         self._asked: Counter[int] = Counter()
 
@@ -63,7 +75,9 @@ class Participants:
         """Whether some question to its leader is not answered yet."""
         return self._asked[group] > 0
 
-    def _question(self, kind: str, group: int, words: Callable[[], Words], told: Told) -> Callable[[], None]:
+    def _question(
+        self, group: int, request: Callable[[], Request[R]], told: Callable[[R | None], None]
+    ) -> Callable[[], None]:
         is_over = False
 
         def over() -> None:
@@ -71,7 +85,7 @@ class Participants:
             self._asked[group] -= not is_over
             is_over = True
 
-        def answered(answer: Words | None) -> None:
+        def answered(answer: R | None) -> None:
             over()
             told(answer)
 
@@ -80,7 +94,7 @@ class Participants:
             give_up()
 
         self._asked[group] += 1
-        give_up = self._ask(kind, group, words, answered)
+        give_up = self._leaders.start_call(group, request, answered)
         return end
 
     def close(self, transaction: Transaction, done: Done, *, commit: bool) -> None:
@@ -95,10 +109,10 @@ class Participants:
         waiting = len(groups)
         is_lost = len(groups) < len(places)
 
-        def told(group: int, terms: dict[int, int], answer: Words | None) -> None:
+        def told(group: int, terms: dict[int, int], answer: CloseResponse | None) -> None:
             nonlocal waiting, is_lost
             if answer is not None:
-                lineage, written = answer
+                lineage, written = answer.lineage, answer.written
                 if any(term not in lineage for term in terms.values()) and (
                     aborts or not transaction.durable
                 ):
@@ -110,8 +124,8 @@ class Participants:
                 self._closed(transaction, done, is_lost=commit and is_lost)
 
         for group, terms in groups.items():
-            words = [*transaction.key, group, list(terms.items()), transaction.durable, aborts]
-            self._question("close", group, partial(list, words), partial(told, group, terms))
+            request = partial(CloseRequest, transaction.key, group, terms, transaction.durable, aborts)
+            self._question(group, request, partial(told, group, terms))
         if commit and not transaction.durable:
             # On the heels of the other question, so that it finds the transaction closed.
             self._begin_standing(transaction, places)
@@ -126,7 +140,9 @@ class Participants:
                 self._ask_to_forget(child, transaction.producer_id, transaction.txn_seq)
 
     def _ask_to_forget(self, group: int, producer_id: int, txn_seq: int) -> None:
-        self._ask("forget", group, lambda: [producer_id, txn_seq, group], lambda answer: None)
+        self._leaders.start_call(
+            group, lambda: ForgetSequencesRequest(producer_id, txn_seq, group), lambda _: None
+        )
 
     def _closed(self, transaction: Transaction, done: Done, *, is_lost: bool) -> None:
         if not is_lost:
@@ -162,7 +178,7 @@ class Participants:
         """Readers need not wait until the metadata tell them."""
         aborted = transaction.state is State.ABORTED
         if transaction.terms:
-            self._tell(["decided", *transaction.key, aborted])
+            self._broadcast(TransactionDecided(transaction.key, aborted))
 
     def forget_producer(self, producer_id: int, *, term: int) -> None:
         """Its sequences begin anew in every partition where it has not written under the coordinator of `term`."""
@@ -200,24 +216,24 @@ class Participants:
         return standing
 
     def _ask_standing(self, transaction: Transaction, standing: _Standing, group: int, term: int) -> None:
-        def words() -> Words:
+        def request() -> CheckWritesRequest:
             positions = [
-                word
+                span
                 for partition, writes in transaction.writes.items()
-                for word in words_of(within(writes, group), partition.index)
+                for span in spans_of(within(writes, group), partition.index)
             ]
             known = transaction.state is not State.OPEN
-            return [*transaction.key, group, term, positions if known else None]
+            return CheckWritesRequest(transaction.key, group, term, positions if known else None)
 
-        def told(answer: Words | None) -> None:
+        def told(answer: CheckWritesResponse | None) -> None:
             standing.left -= 1
-            standing.lost |= answer is not None and not answer[0]
+            standing.lost |= answer is not None and not answer.committed
             standing.tell()
 
         standing.left += 1
-        standing.ends.append(self._question("stands", group, words, told))
+        standing.ends.append(self._question(group, request, told))
 
-    def _note(self, transaction: Transaction, group: int, written: Words) -> None:
+    def _note(self, transaction: Transaction, group: int, written: list[WrittenSpan]) -> None:
         partitions = self._topics.partitions_of(group)
         for index, segment_id, first, last in written:
             partition = partitions.get(index)

@@ -12,12 +12,14 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
-from broker.replicas.raft.asking import Answer, Asking, AskLeader, Words
+from broker.peers.transactions import OutcomesRequest, OutcomesResponse, PartitionOutcomes
+from broker.replicas.leader_client import LeaderClient
 from broker.replicas.topics import RangeTopics
 from broker.replicas.transactions.outcomes import Outcomes
 from broker.replicas.view import RangesView
+from raftish.net.rpc import Respond, RpcEndpoint
 from storage.io.clock import Scheduler, Timer
 from txn import keys
 from txn.coordinator.resolution import BATCH_OPS, PASS_DELAY_MS, deletions
@@ -31,21 +33,19 @@ MOST_RANGES: Final = 1_000
 
 
 class Reports:
-    """A leader's side: answers "report": [group, [partition...]] -> [[partition, limit, is all, segments, ranges]...]
+    """Serves `OutcomesRequest` at the leader of a range.
 
-    `limit`: what is below is on record from then on, for each segment by itself, [segment, limit in it]: a replica that
-    is behind may not have the last one. `is all`: nothing is above.
-    Ranges are [segment, first, last, producer id], of which the first may lie in an earlier segment.
+    The limit is reported per segment, because a replica that is behind may not have the last segment yet.
     """
 
-    def __init__(self, topics: RangeTopics, view: RangesView, outcomes: Outcomes, asking: Asking) -> None:
+    def __init__(self, topics: RangeTopics, view: RangesView, outcomes: Outcomes, rpc: RpcEndpoint) -> None:
         self._topics = topics
         self._view = view
         self._outcomes = outcomes
-        asking.serve("report", self._report)
+        rpc.serve(OutcomesRequest, self._report)
 
-    def _report(self, words: Words, answer: Answer) -> None:
-        group, indexes = words
+    def _report(self, peer: int, request: OutcomesRequest, respond: Respond[OutcomesResponse]) -> None:
+        group, indexes = request.group, request.partitions
         partitions = self._topics.partitions_of(group)
         wanted = [partitions[index] for index in indexes if index in partitions]
         replica = self._topics.replica_of(group)
@@ -53,11 +53,11 @@ class Reports:
             one.log is replica and self._view.leads(one) and self._view.group_knows_end(group)
             for one in wanted
         ):
-            answer(None)
+            respond(None)
             return
-        answer([self._of(partition) for partition in wanted])
+        respond(OutcomesResponse([self._of(partition) for partition in wanted]))
 
-    def _of(self, partition: Partition) -> list[Any]:
+    def _of(self, partition: Partition) -> PartitionOutcomes:
         limit = partition.last_stable_offset
         is_all = limit == partition.end_offset
         resolved = min(self._outcomes.resolved(partition), limit)
@@ -71,15 +71,15 @@ class Reports:
         # By its true first offset in every segment, with which nobody else's begins: another aborted transaction may
         # have begun where the segment does, and both would be one record.
         ranges = [
-            [segment_id, first, min(last, end - 1, limit - 1), producer_id]
+            (segment_id, first, min(last, end - 1, limit - 1), producer_id)
             for first, last, producer_id in aborted
             for segment_id, _, end in partition.segments_within(first, min(last, limit - 1))
         ]
         segments = [
-            [segment_id, min(end, limit)]
+            (segment_id, min(end, limit))
             for segment_id, _, end in partition.segments_within(resolved, limit - 1)
         ]
-        return [partition.index, limit, is_all, segments, ranges]
+        return PartitionOutcomes(partition.index, limit, is_all, segments, ranges)
 
 
 @dataclass(slots=True, eq=False)
@@ -95,11 +95,13 @@ class _Finished:
 class ClusterResolution:
     """The coordinator's side; in place of a `txn.coordinator.resolution.Resolution`."""
 
-    def __init__(self, store: MetaStore, scheduler: Scheduler, topics: RangeTopics, ask: AskLeader) -> None:
+    def __init__(
+        self, store: MetaStore, scheduler: Scheduler, topics: RangeTopics, leaders: LeaderClient
+    ) -> None:
         self._store = store
         self._scheduler = scheduler
         self._topics = topics
-        self._ask = ask
+        self._leaders = leaders
         self._waiting: Backlog[_Finished] = Backlog()
         """By the last offset that each wrote."""
         self._settled: list[_Finished] = []
@@ -155,22 +157,20 @@ class ClusterResolution:
         for group, indexes in wanted.items():
             if group not in self._asked:
                 self._asked.add(group)
-                words = [group, sorted(indexes)]
-                self._ask(
-                    "report", group, partial(list, words), partial(self._told, group, self._finished_count)
-                )
+                request = partial(OutcomesRequest, group, sorted(indexes))
+                self._leaders.start_call(group, request, partial(self._told, group, self._finished_count))
         self._wake()
 
-    def _told(self, group: int, asked_after: int, reports: Words | None) -> None:
+    def _told(self, group: int, asked_after: int, response: OutcomesResponse | None) -> None:
         self._asked.discard(group)
-        if reports is None:
+        if response is None:
             return
         partitions = self._topics.partitions_of(group)
         aborted: list[Op] = []
         moved: list[Op] = []
         limits: dict[Partition, tuple[int, bool]] = {}
         segments: dict[int, dict[int, int]] = {}
-        for index, limit, is_all, resolved, ranges in reports:
+        for index, limit, is_all, resolved, ranges in response.partitions:
             partition = partitions.get(index)
             if partition is None:
                 continue

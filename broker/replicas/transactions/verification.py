@@ -14,15 +14,30 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Protocol
 
 from broker.api.data.produce import IMPLICIT_ADD_VERSION, TOPIC_ID_VERSION
 from broker.net.call import Call
-from broker.replicas.raft.asking import Answer, Asking, Words
+from broker.peers.transactions import (
+    AbortRequest,
+    Ack,
+    CheckWritesRequest,
+    CheckWritesResponse,
+    CloseRequest,
+    CloseResponse,
+    ForgetSequencesRequest,
+    LedPartition,
+    RangeRetired,
+    Refused,
+    VerifyWriteRequest,
+    WriteVerified,
+)
 from broker.replicas.topics import RangeTopics
-from broker.replicas.transactions.outcomes import Outcomes, words_of
+from broker.replicas.transactions.outcomes import Outcomes, spans_of
 from broker.replicas.transactions.positions import committed_of, forget_sequences, stands_at
 from broker.replicas.view import RangesView
+from raftish.net.rpc import Respond, RpcEndpoint
 from storage.log.replicated.replica import RangeReplica
 from storage.log.sequencing import SequencedRange
 from txn import keys
@@ -99,13 +114,13 @@ class WriteVerifier:
         self,
         topics: RangeTopics,
         view: RangesView,
-        asking: Asking,
+        rpc: RpcEndpoint,
         outcomes: Outcomes,
         coordinator: Callable[[], int | None],
     ) -> None:
         self._topics = topics
         self._view = view
-        self._asking = asking
+        self._rpc = rpc
         self._outcomes = outcomes
         self._coordinator = coordinator
         self._open: dict[Producer, Admitted] = {}
@@ -113,9 +128,9 @@ class WriteVerifier:
         self._refused: dict[Producer, KafkaError] = {}
         """Of the request that is being worked on."""
         self._closed: dict[keys.TxnKey, Closed] = {}
-        asking.serve("close", self._close)
-        asking.serve("stands", self._stands)
-        asking.serve("forget", self._forget)
+        rpc.serve(CloseRequest, self._close)
+        rpc.serve(CheckWritesRequest, self._stands)
+        rpc.serve(ForgetSequencesRequest, self._forget)
 
     @property
     def admission(self) -> WriteVerifier:
@@ -128,12 +143,11 @@ class WriteVerifier:
     def abort_by_administrator(self, producer_id: int, reply: Callable[[KafkaError | None], None]) -> None:
         """As `OpenTransactions.abort_by_administrator`, by the coordinator."""
 
-        def told(answer: Words | None) -> None:
-            assert answer is not None
-            word, *rest = answer
-            reply(KafkaError(ErrorCode(rest[0]), rest[1]) if word == "no" else None)
+        def done(response: Ack | Refused | None) -> None:
+            assert response is not None
+            reply(KafkaError(response.code, response.message) if isinstance(response, Refused) else None)
 
-        self._asking.ask("abort", lambda: [producer_id], told, where=self._coordinator)
+        self._rpc.start_call(lambda: AbortRequest(producer_id), done, target=self._coordinator)
 
     # Writing.
 
@@ -233,28 +247,27 @@ class WriteVerifier:
             lambda error: told(producer, error),
             lambda: told(producer, None, moved=True),
         )
-        places = [[group, *at, list(self._view.lineage(group))] for at, (group, _) in wanted.items()]
-        words = [name, *producer, implicit, places]
+        partitions = tuple(
+            LedPartition(group, *at, self._view.lineage(group)) for at, (group, _) in wanted.items()
+        )
+        request = VerifyWriteRequest(name, *producer, implicit, partitions)
         self._waiting.append(asked)
-        asked.cancel = self._asking.ask(
-            "admit", lambda: words, lambda answer: self._told(asked, answer), where=self._coordinator
+        asked.cancel = self._rpc.start_call(
+            lambda: request, partial(self._told, asked), target=self._coordinator
         )
 
-    def _told(self, asked: _Asked, answer: Words | None) -> None:
+    def _told(self, asked: _Asked, response: WriteVerified | Refused | RangeRetired | None) -> None:
         if asked not in self._waiting:
             return  # closed meanwhile
         self._waiting.remove(asked)
-        assert answer is not None
-        word, *rest = answer
-        if word == "moved":
+        assert response is not None
+        if isinstance(response, RangeRetired):
             asked.moved()
             return
-        if word == "no":
-            code, message = rest
-            asked.done(KafkaError(ErrorCode(code), message))
+        if isinstance(response, Refused):
+            asked.done(KafkaError(response.code, response.message))
             return
-        seq, durable = rest
-        key = (*asked.producer, seq)
+        key = (*asked.producer, response.txn_seq)
         if key in asked.ended:
             asked.done(_not_now("its transaction was closed while the coordinator was asked"))
             return
@@ -263,7 +276,7 @@ class WriteVerifier:
             asked.done(_not_now("a coordinator that is one no more has answered"))
             return
         if admitted is None or admitted.key != key:
-            admitted = self._open[asked.producer] = Admitted(key, durable=durable)
+            admitted = self._open[asked.producer] = Admitted(key, durable=response.durable)
         admitted.partitions |= asked.wanted
         asked.done(None)
 
@@ -316,29 +329,28 @@ class WriteVerifier:
         replica = self._topics.replica_of(group)
         return (replica, found) if replica is not None and replica.leads and found else None
 
-    def _close(self, words: Words, answer: Answer) -> None:
-        """[producer id, epoch, txn_seq, group, [[partition, term that it was let in under]...], whether it is a
-        durable transaction, whether it aborts] -> [lineage, writes]
+    def _close(self, peer: int, request: CloseRequest, respond: Respond[CloseResponse]) -> None:
+        """Serve `CloseRequest`.
 
         What the transaction wrote under a term that is not in the lineage may be lost. If it is durable, that is only
         what was never answered, so the answer is what is committed of it, when all that this leader took is. An abort
         waits for that, too, beside its own record: its producer may count on from the sequences that it used.
         """
-        producer_id, epoch, txn_seq, group, expected, durable, aborts = words
-        terms = dict(expected)
+        key, group, terms = request.key, request.group, request.terms
+        durable, aborts = request.durable, request.aborts
         led = self._led(group, terms)
         if led is None:
-            answer(None)
+            respond(None)
             return
-        key = producer_id, epoch, txn_seq
+        producer_id, _, txn_seq = key
         log, partitions = led
         term, lineage = log.term, self._view.lineage(group)
         is_all_own = not durable and set(terms.values()) == {term} == set(lineage)
         if max(terms.values()) > term or (not is_all_own and not self._view.group_knows_end(group)):
-            answer(None)
+            respond(None)
             return
         if UNKNOWN_TERM in terms.values() and not self._view.has_lease(group):
-            answer(None)  # a later leader may have let it in
+            respond(None)  # a later leader may have let it in
             return
         closed = self._closed.get(key)
         # A repeat comes late: who waits may be the same producer's next transaction, under the same epoch.
@@ -351,26 +363,21 @@ class WriteVerifier:
 
         def say(error: Exception | None = None) -> None:
             if error is not None:
-                answer(None)
+                respond(None)
                 return
             # What an earlier leader took is committed by now.
             before = {} if is_all_own else committed_of(key, self._outcomes, log, partitions)
             if before is None:
-                answer(None)
+                respond(None)
                 return
-            answer(
-                [
-                    list(lineage),
-                    [
-                        word
-                        for partition in partitions
-                        for word in words_of(
-                            within(joined(before.get(partition, {}), own.get(partition, {})), group),
-                            partition.index,
-                        )
-                    ],
-                ]
-            )
+            written = [
+                span
+                for partition in partitions
+                for span in spans_of(
+                    within(joined(before.get(partition, {}), own.get(partition, {})), group), partition.index
+                )
+            ]
+            respond(CloseResponse(lineage, written))
 
         if durable or aborts:
             log.when_all_committed(say)
@@ -428,32 +435,30 @@ class WriteVerifier:
                 del self._open[key[:2]]
         return closed.writes
 
-    def _stands(self, words: Words, answer: Answer) -> None:
-        """[producer id, epoch, txn_seq, group, term, positions or None] -> [whether it is committed]"""
-        producer_id, epoch, txn_seq, group, term, positions = words
+    def _stands(self, peer: int, request: CheckWritesRequest, respond: Respond[CheckWritesResponse]) -> None:
+        key, group, term, positions = request.key, request.group, request.term, request.written
         partitions = self._topics.partitions_of(group)
         led = self._led(group, partitions)
         if led is None:
-            answer(None)
+            respond(None)
             return
-        key = producer_id, epoch, txn_seq
         log, _ = led
         closed = self._closed.get(key)
         if closed is not None and closed.terms.get(group) == log.term and term in self._view.lineage(group):
             lsn = closed.lsns.get(log, 0)
-            log.when_durable(lsn, lambda error: answer([True] if error is None else None))
+            log.when_durable(lsn, lambda error: respond(CheckWritesResponse(True) if error is None else None))
             return
         if positions is None:
-            answer(None)
+            respond(None)
             return
         if not self._view.group_knows_end(group):
-            answer(None)
+            respond(None)
             return
         verdicts = [stands_at(log, partitions[index], key, term, last) for index, _, _, last in positions]
         if False in verdicts:
-            answer([False])
+            respond(CheckWritesResponse(False))
         else:
-            answer([True] if None not in verdicts else None)
+            respond(CheckWritesResponse(True) if None not in verdicts else None)
 
     def settled(self, key: keys.TxnKey) -> None:
         """Its header is gone: nobody asks for it any more. It is open here still where another leader closed it."""
@@ -472,16 +477,16 @@ class WriteVerifier:
             if keys.term_of(key[2]) < term and not self._outcomes.has_header(key):
                 del self._closed[key]
 
-    def _forget(self, words: Words, answer: Answer) -> None:
-        """[producer id, txn_seq, group]: `forget_sequences`, everywhere, once this node knows the end of that range."""
-        producer_id, txn_seq, group = words
+    def _forget(self, peer: int, request: ForgetSequencesRequest, respond: Respond[Ack]) -> None:
+        """Apply `forget_sequences` to all partitions, once this leader has committed in its term."""
+        producer_id, txn_seq, group = request.producer_id, request.txn_seq, request.group
         if not self._view.group_knows_end(group):
-            answer(None)
+            respond(None)
             return
         for topic in self._topics:
             for partition in topic.partitions:
                 forget_sequences(partition, producer_id, txn_seq)
-        answer([True])
+        respond(Ack())
 
 
 def _not_now(message: str) -> KafkaError:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import pytest
 
 from broker.metadata.records import directory
+from broker.peers.transfer import ListSegmentsRequest
 from broker.replicas.compaction import needed_from
 from tests.simulation.cluster.harness.sim_compaction import (
     SETTINGS,
@@ -188,7 +189,7 @@ def test_segments_that_are_being_fetched_are_left_alone():
     before = rewritten(cluster, leader)
     write(writer, 40)
     for _ in range(6):
-        member.hosting.restores.heard(other, ["segments?", 17])
+        cluster.members[other].rpc.call(leader, ListSegmentsRequest(17))
         cluster.advance(700)
     assert member.hosting.restores.is_served(17)
     assert rewritten(cluster, leader) == before

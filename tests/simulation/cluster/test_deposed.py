@@ -5,12 +5,13 @@ from __future__ import annotations
 import contextlib
 from unittest.mock import patch
 
-import msgpack
 import pytest
 
+from broker.peers.transactions import CloseRequest, OutcomesRequest
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from raftish.core.leader import Leadership
-from raftish.core.messages import AppendRequest, AppendResponse, Note, TimeoutNow, VoteRequest
+from raftish.core.messages import AppendRequest, AppendResponse, TimeoutNow, VoteRequest
+from raftish.net.envelope import Request
 from tests.simulation.cluster.harness.sim_link import nothing_is_lost
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.simulation.cluster.harness.sim_transactors import (
@@ -21,6 +22,7 @@ from tests.simulation.cluster.harness.sim_transactors import (
     judge,
     led_elsewhere,
 )
+from tests.support.peer_messages import peer_message
 from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -139,10 +141,7 @@ class Scene:
 
 
 def is_question(message):
-    if not isinstance(message, Note):
-        return False
-    kind, *rest = msgpack.unpackb(message.payload, strict_map_key=False)
-    return kind == "transactions" and rest[0][0] == "ask"
+    return isinstance(peer_message(message), Request)
 
 
 @pytest.mark.parametrize("protocol", [1, 2])
@@ -264,12 +263,11 @@ def test_a_deposed_coordinator_reports_what_it_could_not_record_itself():
     scene.lose_appends(scene.controller, METADATA_GROUP)
     cluster.run_until(lambda: not headers(cluster))
     with scene.unaware(scene.controller, METADATA_GROUP) as successor:
-        old, reports = cluster.members[scene.controller], []
+        old = cluster.members[scene.controller]
         group = old.topics.get("t").group_of(scene.beside)
-        asking = cluster.members[successor].transactions.asking
-        asking.ask("report", lambda: [group, [scene.beside]], reports.extend, where=lambda: old.node_id)
-        cluster.run_until(lambda: reports)
-    ((*_, aborted),) = reports
+        response = cluster.members[successor].rpc.call(old.node_id, OutcomesRequest(group, [scene.beside]))
+        cluster.run_until(lambda: response.is_done)
+    ((*_, aborted),) = response.result().partitions
     assert [(first, last) for _, first, last, _ in aborted] == [(1, 1)]
     scene.judge()
 
@@ -278,11 +276,11 @@ def test_a_deposed_leader_does_not_close_for_whoever_leads():
     """What a new coordinator asks, which does not know who let a transaction in."""
     scene = Scene()
     cluster, answers = scene.cluster, []
-    words = [7, 0, 1, scene.group, [[scene.place, -1]], False, True]
-    asking = cluster.members[scene.controller].transactions.asking
+    request = CloseRequest((7, 0, 1), scene.group, {scene.place: -1}, False, True)
+    rpc = cluster.members[scene.controller].rpc
     with scene.unaware(scene.leader, scene.group) as successor:
         for node in (scene.leader, successor):
-            asking.ask("close", lambda: words, lambda _, n=node: answers.append(n), where=lambda n=node: n)
+            rpc.call(node, request).add_done_callback(lambda _, n=node: answers.append(n))
         cluster.advance(50)
     assert answers == [successor]
 

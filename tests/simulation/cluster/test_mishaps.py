@@ -7,6 +7,7 @@ import errno
 import pytest
 
 from broker.metadata.cluster_view import NOBODY
+from broker.peers.transactions import CloseRequest
 from raftish.core.messages import AppendResponse
 from tests.simulation.actors.actor import fetch_fields
 from tests.simulation.cluster.harness.sim_link import nothing_is_lost
@@ -60,8 +61,8 @@ def test_a_late_question_about_a_lost_transaction_lets_nothing_of_the_next_one_i
     if question == "forget":
         member.node.controller.coordinator.ends.forget_producer(one.producer_id)
     else:
-        words = [one.producer_id, one.epoch, 1, scene.group, [[scene.place, 0]], False, True]
-        member.transactions.questions(cluster.scheduler)("close", scene.group, lambda: words, lambda _: None)
+        request = CloseRequest((one.producer_id, one.epoch, 1), scene.group, {scene.place: 0}, False, True)
+        member.transactions.leader_client(cluster.scheduler).call(scene.group, request)
     cluster.advance(50)
     assert one.produce(scene.place, [b"once"], sequence=0) is ErrorCode.none
     list(one.end(True))

@@ -15,13 +15,15 @@ from broker.controller import balancing
 from broker.controller.balancing import RangeBalancer
 from broker.metadata import succession
 from broker.metadata.layout_policy import Policy
+from broker.peers.ranges import Load, LoadReport
 from broker.replicas import loads
-from broker.replicas.loads import Load, Loads
+from broker.replicas.loads import Loads
 from tests.simulation.cluster.harness import sim_moves
 from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer
 from tests.simulation.cluster.harness.sim_reshapes import check_epochs, layout, spans
 from tests.simulation.cluster.harness.sim_transactors import add_up, live_through_faults
 from tests.support.campaigns import campaign_size
+from tests.support.peer_messages import peer_message
 
 SEEDS = campaign_size("SEALOG_POLICY_SEEDS", 6, soak=12)
 CHUNK = 6
@@ -219,19 +221,19 @@ def test_idle_topics_are_not_looked_at():
         return decisions(self, topic)
 
     said = Counter()
-    for member in cluster.members.values():
-        say = member._load_reports._say
 
-        def counted(peer, words, say=say):
-            said["entries"] += len(words[5])
-            said["notes"] += 1
-            say(peer, words)
+    def count_reports(node, group, frame):
+        report = peer_message(frame)
+        if isinstance(report, LoadReport):
+            said["entries"] += len(report.loads)
+            said["reports"] += 1
+        return False
 
-        member._load_reports._say = counted
+    cluster.lost = count_reports
     with mock.patch.object(RangeBalancer, "_decisions", counts):
         cluster.advance(10 * INTERVAL_MS)
     assert not looked
-    assert said["notes"] <= 22, "one for each interval, from two nodes"
+    assert 0 < said["reports"] <= 22, "one for each interval, from two nodes"
     assert not said["entries"]
 
 

@@ -219,7 +219,7 @@ def test_a_node_that_was_away_for_too_long_fetches_segments():
 
 
 def test_no_more_than_so_many_logs_are_replaced_at_once(monkeypatch):
-    monkeypatch.setattr(snapshot_installs, "AT_ONCE", 1)
+    monkeypatch.setattr(snapshot_installs, "MAX_CONCURRENT", 1)
     cluster = SimRanges(5, **SMALL)
     assert cluster.create_topic("t", 3).error_code is ErrorCode.none
     writers = [Writer(cluster, "t", partition) for partition in range(3)]

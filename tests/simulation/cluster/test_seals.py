@@ -10,6 +10,7 @@ from unittest import mock
 
 import pytest
 
+from broker.peers.ranges import SealResponse, SealStatus
 from broker.replicas import seals
 from storage.log.replicated.replica import RangeReplica
 from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer, write_more
@@ -23,6 +24,7 @@ from tests.simulation.cluster.harness.sim_transactors import (
 )
 from tests.simulation.cluster.harness.sim_transactors import check as check_transactions
 from tests.support.campaigns import campaign_size
+from tests.support.peer_messages import peer_message
 from wire.errors import ErrorCode, KafkaError
 
 SEEDS = campaign_size("SEALOG_SEAL_SEEDS", 6, soak=12)
@@ -128,22 +130,21 @@ def repeated_question():
     cluster.run_until(
         lambda: cluster.members[node].node.controller is None or hand_metadata_over(cluster, node)
     )
-    asking = cluster.members[node].transactions.asking
-    say, lost = asking._say, Counter()
+    lost = Counter()
 
-    def loses(peer, words):
-        kind = words[2][0] if words[0] == "told" and words[2] else ""
-        if kind in ("tail", "sealed") and lost[kind] < 3:
-            lost[kind] += 1
-            write_more(writers[:1], 1)  # the next segment is not empty either
-            return
-        say(peer, words)
+    def is_lost(source, group, frame):
+        response = peer_message(frame)
+        if source != node or not isinstance(response, SealResponse) or lost[response.status] == 3:
+            return False
+        lost[response.status] += 1
+        write_more(writers[:1], 1)  # the next segment is not empty either
+        return True
 
-    asking._say = loses
+    cluster.lost = is_lost
     answer = layout(cluster, "seal", "t", partition=0)
     assert answer is not None
     assert (answer.error, answer.changed) == (0, True), answer
-    assert lost == {"tail": 3, "sealed": 3}
+    assert lost == {SealStatus.ACTIVE: 3, SealStatus.SEALED: 3}
     cluster.whole()
     return len(leader_segments(cluster, 0))
 
@@ -160,16 +161,14 @@ def test_a_question_that_comes_again_seals_nothing_more():
 
 
 def test_a_leader_that_takes_the_question_for_a_new_one_is_found():
-    asked = seals.Sealing._asked
+    seal = seals.SealHandler._seal
 
-    def mutant(self, words, answer):
-        group, segment_id = words
-        hosted = self._hosting.hosted.get(group)
-        if segment_id != seals.ANY and hosted is not None and hosted.replica is not None:
+    def mutant(self, hosted, segment_id):
+        if segment_id is not None and hosted.replica is not None:
             segment_id = hosted.replica.active.segment_id
-        asked(self, [group, segment_id], answer)
+        return seal(self, hosted, segment_id)
 
-    with mock.patch.object(seals.Sealing, "_asked", mutant):
+    with mock.patch.object(seals.SealHandler, "_seal", mutant):
         assert repeated_question() > 2
 
 
@@ -215,27 +214,30 @@ def test_the_next_leader_seals_what_the_one_before_did_not(seed):
 
 
 def test_an_answer_before_it_is_sealed_is_found():
-    seal = seals.Sealing._seal
+    seal = seals.SealHandler._seal
 
-    def mutant(self, hosted, segment_id, answer):
-        if segment_id != seals.ANY and hosted.replica is not None and hosted.replica.leads:
+    async def mutant(self, hosted, segment_id):
+        if segment_id is not None and hosted.replica is not None and hosted.replica.leads:
             hosted.replica.roll()
-            answer(["sealed"])
-        else:
-            seal(self, hosted, segment_id, answer)
+            return SealResponse(SealStatus.SEALED)
+        return await seal(self, hosted, segment_id)
 
-    with mock.patch.object(seals.Sealing, "_seal", mutant):
+    with mock.patch.object(seals.SealHandler, "_seal", mutant):
         cluster, _ = world(51)
         assert layout(cluster, "seal", "t", partition=1).changed
         leader = replicas(cluster, 1)[leader_of(cluster, 1)]
         assert [state for _, state in states(leader)] != ["SEALED", "WRITABLE"]
 
 
+async def never_answers(self, hosted, segment_id):
+    return None
+
+
 def test_a_leader_that_does_not_answer():
     answers = []
     with (
-        mock.patch.object(seals, "PATIENCE_MS", 3000),
-        mock.patch.object(seals.Sealing, "_asked", lambda self, words, answer: answer(None)),
+        mock.patch.object(seals, "TIMEOUT_MS", 3000),
+        mock.patch.object(seals.SealHandler, "_seal", never_answers),
     ):
         cluster, _ = world(55)
         controller = cluster.controller().node.controller
@@ -248,7 +250,7 @@ def test_a_leader_that_does_not_answer():
 
 def test_a_topic_that_is_deleted_meanwhile():
     answers = []
-    with mock.patch.object(seals.Sealing, "_asked", lambda self, words, answer: answer(None)):
+    with mock.patch.object(seals.SealHandler, "_seal", never_answers):
         cluster, _ = world(56)
         controller = cluster.controller().node.controller
         topic = controller.topics.get("t")

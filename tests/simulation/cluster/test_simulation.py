@@ -12,6 +12,7 @@ import pytest
 
 from broker.metadata.fatal import Fatal
 from broker.metadata.records import directory
+from broker.peers.ranges import LeaderChanges
 from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer
 from tests.support.campaigns import campaign_size
 from tests.support.sim_disk import SimDisk
@@ -374,7 +375,7 @@ def test_who_comes_to_lead_many_ranges_at_once_tells_of_them_together():
     cluster.create_topic("first", 1)
     with ExitStack() as stack:
         says = [
-            stack.enter_context(patch.object(member.leaderships, "_say", wraps=member.leaderships._say))
+            stack.enter_context(patch.object(member.rpc, "send", wraps=member.rpc.send))
             for member in cluster.members.values()
         ]
         topics = tuple(
@@ -390,7 +391,8 @@ def test_who_comes_to_lead_many_ranges_at_once_tells_of_them_together():
             validate_only=False,
         )
         assert {one.error_code for one in answer.topics} == {ErrorCode.none}
-        told = [call.args[1][1] for say in says for call in say.call_args_list if call.args[1][0] == "led"]
+        sent = [call.args[1] for say in says for call in say.call_args_list]
+    told = [message.leaders for message in sent if isinstance(message, LeaderChanges)]
     assert sum(len(words) for words in told) >= 2 * 3 * 60
     assert len(told) < 60
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import pytest
 
+from broker.peers.transactions import CloseRequest, VerifyWriteRequest
 from tests.simulation.cluster.harness import sim_moves
 from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, Writer, write_more
 from tests.simulation.cluster.harness.sim_reshapes import Reshaper, check_epochs, layout, spans
@@ -91,9 +92,9 @@ def test_a_write_that_waits_for_the_coordinators_word_goes_on_in_the_successor()
     cluster.create_topic("t", 3)
     transactor = Transactor(cluster, "x", "t", [0, 1, 2], 2)
     transactor.run(True)
-    served = cluster.controller().transactions.asking._served
-    admit, heard = served["admit"], []
-    served["admit"] = lambda words, answer: heard.append(answer(None))
+    served = cluster.controller().rpc.handlers
+    admit, heard = served[VerifyWriteRequest], []
+    served[VerifyWriteRequest] = lambda peer, request, respond: heard.append(respond(None))
     node = cluster.leader("t", 0)[0]
     client = cluster.client(node)
     number = client.send(
@@ -108,7 +109,7 @@ def test_a_write_that_waits_for_the_coordinators_word_goes_on_in_the_successor()
     assert layout(cluster, "merge", "t", first=0, last=2).changed
     settled(cluster, 1)
     assert number not in client.answers
-    served["admit"] = admit
+    served[VerifyWriteRequest] = admit
     cluster.run_until(lambda: number in client.answers, max_ms=3000)
     code = client.answers[number].responses[0].partition_responses[0].error_code
     leads = cluster.leader("t", 0)[0] == node
@@ -248,19 +249,19 @@ def test_a_close_that_comes_again_ends_no_write_of_the_next_transaction():
     admissions = cluster.members[node].transactions.admissions
     closes = []
     close = admissions._close
-    admissions._asking._served["close"] = lambda words, answer: (closes.append(words), close(words, answer))
+    admissions._rpc.handlers[CloseRequest] = lambda *call: (closes.append(call[:2]), close(*call))
     transactor.run(True)
     assert closes
-    served = cluster.controller().transactions.asking._served
-    admit = served["admit"]
+    served = cluster.controller().rpc.handlers
+    admit = served[VerifyWriteRequest]
 
-    def late(words, answer):
-        close(closes[-1], lambda _: None)
-        admit(words, answer)
+    def late(*call):
+        close(*closes[-1], lambda _: None)
+        admit(*call)
 
     list(transactor.add([0]))
     wrote = {0: [b"next"]}
-    served["admit"] = late
+    served[VerifyWriteRequest] = late
     list(transactor.write(0, wrote[0]))
     list(transactor.end(True))
     transactor.committed.append(wrote)

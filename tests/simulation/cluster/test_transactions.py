@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections import Counter
 
-import msgpack
 import pytest
 
+from broker.peers.transactions import CheckWritesResponse, CloseResponse
 from broker.replicas.raft.metadata_group import METADATA_GROUP
-from raftish.core.messages import AppendRequest, Note
+from raftish.core.messages import AppendRequest
 from tests.simulation.cluster.harness.sim_link import nothing_is_lost
 from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges
 from tests.simulation.cluster.harness.sim_transactors import (
@@ -39,6 +39,7 @@ from tests.simulation.cluster.mutants.txn_mutants import (
     stands_before_it_is_committed,
 )
 from tests.support.campaigns import campaign_size
+from tests.support.peer_messages import peer_message
 from txn import keys
 from wire.admin import multi_producer as messages
 from wire.apis import ApiKey
@@ -245,10 +246,9 @@ def with_answers_of_participants_lost():
     controller, lost = cluster.controller().node_id, Counter()
 
     def is_lost(node, number, message):
-        if node == controller or not isinstance(message, Note):
+        if node == controller or peer_message(message) is None:
             return False
-        kind, *rest = msgpack.unpackb(message.payload, strict_map_key=False)
-        is_answer = kind == "transactions" and rest[0][0] == "told"
+        is_answer = isinstance(peer_message(message), CloseResponse | CheckWritesResponse)
         lost[node] += is_answer
         return is_answer and lost[node] <= 2
 

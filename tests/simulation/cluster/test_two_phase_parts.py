@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from broker.peers.transactions import CloseRequest, VerifyWriteRequest, WriteVerified
 from broker.replicas.topics import AbsentRange
 from broker.replicas.transactions.participants import Participants
 from broker.replicas.transactions.positions import stands_at
@@ -203,11 +204,13 @@ def test_the_word_of_before_lets_nobody_in_after_a_close():
     close = cluster.members[leader].transactions.admissions._close
     held = controller.node.controller.coordinator.get("y").open
     group = controller.topics.get("t").group_of(0)
-    words, answers = [*held.key, group, [(0, term)], True, False], []
-    close(words, answers.append)
-    served = controller.transactions.asking._served
-    admit, kept_back = served["admit"], []
-    served["admit"] = lambda words, answer: admit(words, lambda told: kept_back.append((answer, told)))
+    request, answers = CloseRequest(held.key, group, {0: term}, True, False), []
+    close(controller.node_id, request, answers.append)
+    served = controller.rpc.handlers
+    admit, kept_back = served[VerifyWriteRequest], []
+    served[VerifyWriteRequest] = lambda peer, verify, answer: admit(
+        peer, verify, lambda told: kept_back.append((answer, told))
+    )
     client = cluster.client(leader)
     number = client.send(
         ApiKey.PRODUCE,
@@ -234,16 +237,16 @@ def test_the_word_of_before_lets_nobody_in_after_a_close():
         ),
     )
     cluster.run_until(lambda: kept_back)
-    close(words, answers.append)
+    close(controller.node_id, request, answers.append)
     answer, told = kept_back[0]
-    assert told == ["ok", held.txn_seq, True]
+    assert told == WriteVerified(held.txn_seq, True)
     answer(told)
     cluster.run_until(lambda: number in client.answers)
     code = client.answers[number].responses[0].partition_responses[0].error_code
     assert code is ErrorCode.not_leader_or_follower, "ask again"
     cluster.run_until(lambda: len(answers) == 2)
     # What was written before is said again.
-    assert [written[0][2:] for _, written in answers] == [[0, 0]] * 2
+    assert [one.written[0][2:] for one in answers] == [(0, 0)] * 2
 
 
 def test_a_batch_ahead_of_its_turn_is_waited_for_after_a_leaders_death():

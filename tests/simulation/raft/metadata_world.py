@@ -5,8 +5,6 @@ from __future__ import annotations
 import contextlib
 import random
 
-import msgpack
-
 from broker.metadata.node_marker import make_dir_durable
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
@@ -16,6 +14,7 @@ from raftish.core.membership import Change, ChangeRefused, Membership, Step
 from raftish.core.raft import NotLeader, NotNow
 from raftish.host.host import GroupFailed, Host
 from tests.simulation.raft.metadata_checker import Checker, Watcher, index_key, require
+from tests.support.peer_messages import endpoint
 from tests.support.sim_disk import SimDisk
 from tests.support.sim_loop import SimScheduler
 from txn.store import (
@@ -107,19 +106,20 @@ class Node:
         if METADATA_GROUP not in hard_states:
             hard_states.add(METADATA_GROUP, 0)
         self.host = Host(name, RAFT, process, hard_states, self, world.rng.random, tick_ms=10)
+        self.rpc = endpoint(name, process, self._transmit)
         self.meta = MetadataGroup(
             name,
             disk,
             process,
             FIRST,
             SCHEMA,
-            send=self._send_note,
+            rpc=self.rpc,
             on_lead=lambda store, term: None,
             on_follow=lambda: None,
             fatal=self._fatal,
             options=OPTIONS,
             limits=LIMITS,
-            part_bytes=200,
+            chunk_bytes=200,
         )
         self.spy()
         self.meta.join(self.host, hard_states.state(METADATA_GROUP), world.first)
@@ -179,9 +179,8 @@ class Node:
     def send_beats(self, peer, beats):
         self.world.carry(self.name, peer, lambda node: node.host.received_beats(self.name, beats))
 
-    def _send_note(self, peer, note):
-        packed = msgpack.packb(note)
-        self.world.carry(self.name, peer, lambda node: node.meta.heard(self.name, msgpack.unpackb(packed)))
+    def _transmit(self, peer, payload):
+        self.world.carry(self.name, peer, lambda node: node.rpc.receive(self.name, payload))
 
 
 class World:

@@ -178,9 +178,9 @@ MUTANTS = [
         (
             (
                 SegmentFetch,
-                "_heard_piece",
-                "self._disk.start_flush(self._file, self._flushed)",
-                "self._scheduler.call_soon(self._flushed, None)",
+                "_copy",
+                "completion(partial(self._disk.start_flush, file))",
+                "next_iteration(self._scheduler)",
             ),
         ),
         60,
@@ -191,9 +191,9 @@ MUTANTS = [
         (
             (
                 RangeRestore,
-                "_quiet",
-                "self._aside.name(self._named)",
-                "self._aside.name(lambda _: 0); self._named(None)",
+                "_switch_to",
+                "await completion(staging.name)",
+                "staging.name(lambda _: 0)",
             ),
         ),
         4,
@@ -225,7 +225,7 @@ MUTANTS = [
                 ReplicaFront,
                 "_removed",
                 "self._disk.start_flush_dir(self._replica.directory, self._flushed)",
-                "self._scheduler.call_soon(self._flushed, None)",
+                "next_iteration(self._scheduler)",
             ),
         ),
         60,

@@ -6,13 +6,13 @@ from __future__ import annotations
 
 from functools import partial
 
-import msgpack
-
+from broker.peers.transfer import FetchFailed
 from broker.replicas.raft.range_fetch import SegmentSource
 from broker.replicas.raft.range_group import RangeGroup
 from broker.replicas.raft.range_restore import RangeRestore, Step
 from raftish.core.entries import Entry
 from raftish.core.messages import Note
+from raftish.tasks import TaskScope
 from storage.log.replicated.install_snapshot import is_taking_over
 from storage.log.replicated.log_start import ReplicaFront
 from storage.recovery.check import check_directory
@@ -21,8 +21,9 @@ from storage.segment.payloads import Batch, decode
 from storage.segment.producers import ProducerBudget, ProducerStates
 from tests.simulation.raft.checker import require
 from tests.simulation.raft.range_world import FOLDER, GROUP, PARTITIONS, World, states
+from tests.support.peer_messages import endpoint
 
-PIECE_BYTES = 900
+CHUNK_BYTES = 900
 AWAY_MS = 450
 
 
@@ -64,13 +65,11 @@ class RetentionWorld(World):
     def range_group(self, node, replica):
         node.front = ReplicaFront(node.disk, node.clock, replica)
         node.restore = None
-        send = partial(self._say, node.name)
-        node.source = SegmentSource(
-            lambda group: node.replica, send, node.clock.monotonic_ms, piece_bytes=PIECE_BYTES
-        )
-        return RangeGroup(node.name, replica, partial(self._restore, node, send))
+        node.rpc = endpoint(node.name, node.clock, partial(self._transmit, node.name))
+        SegmentSource(lambda group: node.replica, node.rpc, node.clock.monotonic_ms, chunk_bytes=CHUNK_BYTES)
+        return RangeGroup(node.name, replica, partial(self._restore, node))
 
-    def _restore(self, node, send, request, done):
+    def _restore(self, node, request, done):
         self.counts["begun"] += 1
         if self.faulty and self.rng.random() < 0.5:
             victim = self.nodes[request.source] if self.rng.random() < 0.2 else node
@@ -90,8 +89,14 @@ class RetentionWorld(World):
             self.checker.restored(node.name)
             self.checker.commit(node.name, replica.commit_index, node.raft.term, leads=False)
 
-        def failed(error):
-            raise AssertionError(f"{node.name} cannot restore: {error}")
+        async def install():
+            try:
+                replica = await node.restore.run(request)
+            except FetchFailed as error:
+                done(error)
+            else:
+                replaced(replica)
+                done(None)
 
         node.restore = RangeRestore(
             GROUP,
@@ -99,19 +104,16 @@ class RetentionWorld(World):
             node.front,
             node.disk,
             node.clock,
-            send,
-            request,
+            node.rpc,
             reopen=lambda: self.open(node, node.clock)[0],
-            replaced=replaced,
-            done=done,
-            failed=failed,
         )
+        TaskScope().spawn(install())
         self._look_on(node, node.restore)
 
     def _look_on(self, node, restore):
         """The moments in which the files change hands are short."""
         if self.faulty and restore.step is not Step.OVER and node.restore is restore:
-            if restore.step is Step.NAMING and self.rng.random() < 0.2:
+            if restore.step is Step.SWITCHING and self.rng.random() < 0.2:
                 self._cut_shortly(node, "all")
             self.later(1, self._look_on, node, restore)
 
@@ -174,21 +176,17 @@ class RetentionWorld(World):
 
     # Links.
 
-    def _say(self, source, target, words):
-        self.send(source, target, Note(source, target, 0, msgpack.packb(words)))
+    def _transmit(self, source, target, payload):
+        self.send(source, target, Note(source, target, 0, payload))
 
     def _deliver(self, node, message):
-        if not isinstance(message, Note):
+        if isinstance(message, Note):
+            node.rpc.receive(message.source, message.payload)
+        else:
             super()._deliver(node, message)
-            return
-        words = msgpack.unpackb(message.payload)
-        if words[0].endswith("?"):
-            node.source.heard(message.source, words)
-        elif node.restore is not None:
-            node.restore.heard(message.source, words)
 
     def check_against_files(self, node):
-        is_moving = node.restore is not None and node.restore.step is Step.NAMING
+        is_moving = node.restore is not None and node.restore.step is Step.SWITCHING
         if node.front.is_idle and not is_moving:
             super().check_against_files(node)
 

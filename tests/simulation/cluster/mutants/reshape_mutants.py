@@ -6,6 +6,7 @@ from unittest.mock import PropertyMock, patch
 
 from broker.controller.controller import Controller
 from broker.metadata import succession
+from broker.peers.transactions import PartitionOutcomes
 from broker.replicas.transactions.participants import Participants
 from broker.replicas.transactions.resolution import Reports
 from storage.log.replicated import ancestry
@@ -65,7 +66,7 @@ def resolves_in_the_last_segment_alone():
 
     def mutant(self, partition):
         index, limit, is_all, segments, ranges = of(self, partition)
-        return [index, limit, is_all, segments[-1:], ranges]
+        return PartitionOutcomes(index, limit, is_all, segments[-1:], ranges)
 
     return patch.object(Reports, "_of", mutant)
 

@@ -8,6 +8,7 @@ from unittest.mock import patch
 from broker.app.metadata_leader import MetadataLeader
 from broker.controller.controller import Controller
 from broker.controller.leadership_transfer import MetadataHandover
+from broker.peers.transactions import CheckWritesResponse, PartitionOutcomes
 from broker.replicas.leadership_transfer import RangeHandover
 from broker.replicas.raft import lineage
 from broker.replicas.transactions.coordinator_transfer import HANDED_OVER, CoordinatorTransfer
@@ -25,7 +26,9 @@ from txn.transaction import State, Transaction
 
 def stands_before_it_is_committed():
     """T1: a leader says yes as soon as it is asked."""
-    return patch.object(WriteVerifier, "_stands", lambda self, words, answer: answer([True]))
+    return patch.object(
+        WriteVerifier, "_stands", lambda self, peer, request, respond: respond(CheckWritesResponse(True))
+    )
 
 
 def takes_writes_after_the_end():
@@ -127,7 +130,7 @@ def forgets_what_was_aborted_at_a_start():
 def resolves_without_the_aborted_ranges():
     """T8: reports name none."""
     of = Reports._of
-    return patch.object(Reports, "_of", lambda self, partition: [*of(self, partition)[:4], []])
+    return patch.object(Reports, "_of", lambda self, partition: of(self, partition)._replace(aborted=[]))
 
 
 def collects_headers_at_once():
@@ -150,7 +153,7 @@ def resolves_at_the_high_watermark():
         index, _, is_all, _, ranges = of(self, partition)
         end = partition.high_watermark
         segments = [[segment_id, min(last, end)] for segment_id, _, last in partition.segments_within(0, end)]
-        return [index, end, is_all, segments, ranges]
+        return PartitionOutcomes(index, end, is_all, segments, ranges)
 
     return patch.object(Reports, "_of", mutant)
 

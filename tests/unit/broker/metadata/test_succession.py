@@ -5,13 +5,14 @@ from __future__ import annotations
 from dataclasses import replace
 
 import msgpack
+import msgspec
 import pytest
 
 from broker.metadata import succession
-from broker.metadata.leaders import LeaderStatus
 from broker.metadata.moves import ordered
 from broker.metadata.placement import AddReplica, RemoveReplica
 from broker.metadata.records import RangeRecord
+from broker.peers.ranges import LeaderStatus
 
 PARENT = RangeRecord("t", b"i" * 16, 0, 5, (1, 2, 3), 7)
 LED = LeaderStatus(2, 4, (1, 2, 3), (1, 2), 0, is_retired=True, before=(16,))
@@ -50,9 +51,9 @@ def test_a_range_has_ended_when_its_leader_says_so_of_the_members_on_record():
     wished = succession.wished(PARENT, CHILDREN)
     assert succession.has_ended(wished, LED)
     assert not succession.has_ended(wished, None)
-    assert not succession.has_ended(wished, replace(LED, is_retired=False))
-    assert not succession.has_ended(wished, replace(LED, voters=(1, 2)))
-    assert not succession.has_ended(wished, replace(LED, learners=(4,)))
+    assert not succession.has_ended(wished, msgspec.structs.replace(LED, is_retired=False))
+    assert not succession.has_ended(wished, msgspec.structs.replace(LED, voters=(1, 2)))
+    assert not succession.has_ended(wished, msgspec.structs.replace(LED, learners=(4,)))
 
 
 def test_a_split_gives_each_part_to_a_range_that_begins_where_the_parent_ended():
@@ -70,7 +71,7 @@ def test_a_split_gives_each_part_to_a_range_that_begins_where_the_parent_ended()
 def test_a_merge_has_all_parents_and_as_many_replicas_as_they_should_have():
     left = replace(PARENT, last=2, becomes=((30, 0, 5),), began=(1, 2), wanted=0)
     right = replace(PARENT, first=3, becomes=((30, 0, 5),))
-    leds = {18: LED, 17: replace(LED, leader=3, term=9, before=(5, 17))}
+    leds = {18: LED, 17: msgspec.structs.replace(LED, leader=3, term=9, before=(5, 17))}
     _, children = succession.succeeded({18: right, 17: left}, leds, 50)
     assert list(children) == [30]
     merged = children[30]
@@ -85,11 +86,13 @@ def test_a_merge_has_all_parents_and_as_many_replicas_as_they_should_have():
 def test_a_parent_is_not_needed_when_every_member_of_every_successor_has_its_replica():
     retired, children = succession.succeeded({16: succession.wished(PARENT, CHILDREN)}, {16: LED}, 50)
     ranges = {**retired, **children}
-    there = replace(LED, is_here=True)
+    there = msgspec.structs.replace(LED, is_here=True)
     assert succession.is_over(retired[16], ranges, {20: there, 21: there})
     assert not succession.is_over(retired[16], ranges, {20: there, 21: LED})
     assert not succession.is_over(retired[16], ranges, {20: there, 21: None})
-    assert not succession.is_over(retired[16], ranges, {20: there, 21: replace(there, voters=(1, 2))})
+    assert not succession.is_over(
+        retired[16], ranges, {20: there, 21: msgspec.structs.replace(there, voters=(1, 2))}
+    )
     # One that was succeeded itself, and is gone, was whole.
     del ranges[21]
     assert succession.is_over(retired[16], ranges, {20: there, 21: None})

@@ -10,8 +10,9 @@ import pytest
 from broker.controller.balancing import held_back
 from broker.metadata.layout_policy import Policy, RangeLoad, decide
 from broker.metadata.records import RangeRecord
+from broker.peers.ranges import Load, LoadReport
 from broker.replicas import loads
-from broker.replicas.loads import Load, Loads, Measuring
+from broker.replicas.loads import Loads, Measuring
 
 MB = 1_000_000
 INTERVAL_MS = 1000
@@ -53,14 +54,14 @@ class Pair:
         self.lost = False
 
     def turn(self):
-        """The note's entries."""
+        """Return the groups in the next report."""
         self.now_ms += INTERVAL_MS
         self.node.measure(self.led, self.now_ms)
-        note = self.node.note(0)
-        if not self.lost and not self.controller.heard(1, note[1:]):
+        report = self.node.report(0)
+        if not self.lost and not self.controller.apply(1, report):
             self.node.tell_all()
-            assert self.controller.heard(1, self.node.note(0)[1:])
-        return note[5]
+            assert self.controller.apply(1, self.node.report(0))
+        return list(report.loads)
 
     def rate(self, group):
         found = self.controller.of(group, 1)
@@ -155,12 +156,12 @@ def test_another_controller_and_another_life_begin_anew():
 
 def test_a_note_of_a_life_that_is_not_known_counts_only_if_it_has_all():
     controller = Loads(lambda: 0, lambda: 0)
-    assert not controller.heard(1, [7, 5, INTERVAL_MS, False, [Load(1).words(1)], []])
+    assert not controller.apply(1, LoadReport(7, 5, INTERVAL_MS, False, {1: Load(1)}, ()))
     assert controller.of(1, 1) is None
-    assert controller.heard(1, [7, 6, INTERVAL_MS, True, [Load(1).words(1)], []])
-    assert controller.heard(1, [7, 6, INTERVAL_MS, False, [Load(9).words(1)], []]), "it was heard already"
+    assert controller.apply(1, LoadReport(7, 6, INTERVAL_MS, True, {1: Load(1)}, ()))
+    assert controller.apply(1, LoadReport(7, 6, INTERVAL_MS, False, {1: Load(9)}, ())), "it was heard already"
     assert controller.of(1, 1)[0] == Load(1)
-    assert not controller.heard(1, [7, 8, INTERVAL_MS, False, [], []])
+    assert not controller.apply(1, LoadReport(7, 8, INTERVAL_MS, False, {}, ()))
 
 
 AT_REST = RangeRecord("t", b"", 0, 2, (0, 1, 2), 0)

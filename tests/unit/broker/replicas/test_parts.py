@@ -9,6 +9,7 @@ from broker.metadata.assignment import assign, replication_factor, split_evenly
 from broker.metadata.leaders import Leaders
 from broker.metadata.placement import NodeView
 from broker.metadata.records import RangeRecord
+from broker.peers.ranges import LeaderStatus
 from wire.errors import ErrorCode, KafkaError
 
 PEERS = (1, 2, 3)
@@ -19,7 +20,8 @@ def founding(node, number):
 
 
 def tell(source, target):
-    return target.heard(source.node_id, *source.words())
+    state = source.state()
+    return target.heard(source.node_id, state.founders, state.directory_ids)
 
 
 def test_a_cluster_is_founded_when_all_its_nodes_have_met():
@@ -62,25 +64,25 @@ def test_nodes_that_were_told_of_other_peers_are_no_part_of_it():
     assert one.numbers == {1: 10}
 
 
-def words(group, leader, term, since_ms=0):
-    return [group, leader, term, [1, 2, 3], [1, 2], since_ms, [], 0, False, True, False, []]
+def status(leader, term, since_ms=0):
+    return LeaderStatus(leader, term, (1, 2, 3), (1, 2), since_ms)
 
 
 def test_the_latest_term_says_who_leads():
     leaders = Leaders()
-    assert leaders.said(1, [words(16, 1, 3), words(17, 1, 1)]) == {16, 17}
-    assert leaders.said(1, [words(16, 1, 3), words(17, 1, 1)]) == set()
-    assert leaders.said(2, [words(16, 2, 4)]) == {16}
-    assert leaders.said(1, [words(16, 1, 3), words(17, 1, 1)]) == set(), (
+    assert leaders.apply_all(1, {16: status(1, 3), 17: status(1, 1)}) == {16, 17}
+    assert leaders.apply_all(1, {16: status(1, 3), 17: status(1, 1)}) == set()
+    assert leaders.apply_all(2, {16: status(2, 4)}) == {16}
+    assert leaders.apply_all(1, {16: status(1, 3), 17: status(1, 1)}) == set(), (
         "who does not know yet changes nothing"
     )
     assert (leaders.get(16).leader, leaders.get(16).term) == (2, 4)
-    assert leaders.said(1, []) == {17}
+    assert leaders.apply_all(1, {}) == {17}
     assert leaders.get(17) is None
     # Of others a node may know more, and never takes anything back.
-    assert leaders.said(3, [words(17, 2, 5), words(16, 2, 4)]) == {17}
-    assert leaders.said(3, []) == set()
-    assert leaders.said(2, [words(17, 2, 5, since_ms=7), words(16, 2, 4)]) == {17}
+    assert leaders.apply_all(3, {17: status(2, 5), 16: status(2, 4)}) == {17}
+    assert leaders.apply_all(3, {}) == set()
+    assert leaders.apply_all(2, {17: status(2, 5, since_ms=7), 16: status(2, 4)}) == {17}
     assert leaders.get(17).since_ms == 7
     leaders.forget(17)
     assert leaders.get(17) is None
@@ -88,12 +90,12 @@ def test_the_latest_term_says_who_leads():
 
 def test_what_is_told_of_some_takes_nothing_from_the_others():
     leaders = Leaders()
-    leaders.said(1, [words(16, 1, 3), words(17, 1, 1)])
-    assert leaders.said_of_some(1, [words(18, 1, 1)], []) == {18}
-    assert leaders.said_of_some(1, [], [16, 19]) == {16}
+    leaders.apply_all(1, {16: status(1, 3), 17: status(1, 1)})
+    assert leaders.apply_changes(1, {18: status(1, 1)}, []) == {18}
+    assert leaders.apply_changes(1, {}, [16, 19]) == {16}
     assert leaders.get(16) is None
-    assert leaders.said_of_some(2, [words(17, 2, 2)], []) == {17}
-    assert leaders.said_of_some(1, [], [17]) == set(), "another one leads it meanwhile"
+    assert leaders.apply_changes(2, {17: status(2, 2)}, []) == {17}
+    assert leaders.apply_changes(1, {}, [17]) == set(), "another one leads it meanwhile"
     assert [leaders.get(group).leader for group in (17, 18)] == [2, 1]
 
 

@@ -1,12 +1,11 @@
-"""Parts of transactions over ranges by themselves: questions between nodes, and what a settlement may forget."""
+"""Transaction resolution and write tracking in a cluster, each part in isolation."""
 
 from __future__ import annotations
 
 from types import SimpleNamespace
 from unittest.mock import Mock
 
-from broker.replicas.raft.asking import LONGEST_RETRY_MS, RETRY_MS, Asking
-from broker.replicas.raft.term_tasks import TermTasks
+from broker.peers.transactions import OutcomesResponse, PartitionOutcomes
 from broker.replicas.transactions.resolution import ClusterResolution, Reports
 from broker.replicas.transactions.verification import Admitted, WriteVerifier
 from tests.support.sim_loop import SimScheduler
@@ -14,81 +13,6 @@ from txn.coordinator.resolution import PASS_DELAY_MS
 from txn.participant.buffer import PartitionTransactions
 from txn.store import Delete
 from txn.transaction import SegmentWrite, State, Transaction
-
-
-class Nodes:
-    """Two of them; `lose` says of a note whether it is lost."""
-
-    def __init__(self, lose=lambda words: False):
-        self.scheduler = SimScheduler()
-        self.lose = lose
-        self.sent = []
-        self.asking = {
-            node: Asking(
-                node, self.scheduler, lambda to, words, node=node: self._say(node, to, words), 100 * node
-            )
-            for node in (1, 2)
-        }
-
-    def _say(self, source, target, words):
-        self.sent.append(words[0])
-        if not self.lose(words):
-            self.scheduler.call_later(1, self.asking[target].heard, source, words)
-
-
-def test_a_question_is_asked_until_it_is_answered():
-    lost = [True, True, False, True]
-    nodes = Nodes(lambda words: lost.pop(0) if lost else False)
-    asked, told = [], []
-
-    def answer(words, done):
-        asked.append(words)
-        done([len(asked)])
-
-    nodes.asking[2].serve("count", answer)
-    nodes.asking[1].ask("count", lambda: ["x"], told.append, where=lambda: 2)
-    nodes.scheduler.advance(10_000)
-    # Two questions and an answer got lost; nobody asks on when one has come.
-    assert told == [[2]]
-    assert asked == [["x"]] * 2
-    assert nodes.sent == ["ask", "ask", "ask", "told", "ask", "told"]
-
-
-def test_a_question_follows_who_can_answer_and_waits_where_nobody_can():
-    nodes = Nodes()
-    at, told = [None], []
-    nodes.asking[1].serve("who", lambda words, done: done([1]))
-    nodes.asking[2].serve("who", lambda words, done: done(None))
-    nodes.asking[1].ask("who", list, told.append, where=lambda: at[0])
-    nodes.scheduler.advance(5_000)
-    at[0] = 2  # says "not now"
-    nodes.scheduler.advance(5_000)
-    assert not told
-    at[0] = 1  # this node itself
-    nodes.scheduler.advance(LONGEST_RETRY_MS + 1)
-    assert told == [[1]]
-    assert "told" not in nodes.sent
-
-
-def test_who_is_still_to_answer_is_not_asked_twice_and_old_questions_end():
-    nodes = Nodes()
-    waiting, told = [], []
-    nodes.asking[2].serve("wait", lambda words, done: waiting.append(done))
-    life, alive = TermTasks(nodes.scheduler), [True]
-    life.release()
-    nodes.asking[1].ask("wait", list, told.append, where=lambda: 2, alive=lambda: alive[0])
-    nodes.asking[1].ask("wait", list, told.append, where=lambda: 2, scheduler=life)
-    nodes.asking[1].ask("wait", list, told.append, where=lambda: 2)()
-    nodes.scheduler.advance(20 * RETRY_MS)
-    assert len(waiting) == 3
-    nodes.asking[1].end_all(life)
-    waiting[1](["too late"])
-    waiting[2](["nobody waits"])
-    nodes.scheduler.advance(10)
-    assert not told
-    alive[0] = False
-    nodes.scheduler.advance(LONGEST_RETRY_MS + 1)
-    assert told == [None]
 
 
 class Place:
@@ -118,7 +42,7 @@ def test_a_report_from_before_an_abort_says_nothing_of_what_it_wrote():
     topics = SimpleNamespace(ranges={}, group_of=lambda _: 7, partitions_of=lambda _: {0: partition})
     asked = []
     settlement = ClusterResolution(
-        store, scheduler, topics, lambda kind, group, words, told: asked.append(told)
+        store, scheduler, topics, SimpleNamespace(start_call=lambda group, request, done: asked.append(done))
     )
 
     def aborted(seq, first, last):
@@ -129,11 +53,11 @@ def test_a_report_from_before_an_abort_says_nothing_of_what_it_wrote():
     aborted(1, 0, 4)
     scheduler.advance(PASS_DELAY_MS)
     aborted(2, 5, 9)
-    asked.pop()([[0, 5, True, [[70, 5]], [[70, 0, 4, 1]]]])
+    asked.pop()(OutcomesResponse([PartitionOutcomes(0, 5, True, [(70, 5)], [(70, 0, 4, 1)])]))
     assert len(store.deleted) == 1
     scheduler.advance(PASS_DELAY_MS)
     # Asked after its end: what is above the limit can never come.
-    asked.pop()([[0, 5, True, [], []]])
+    asked.pop()(OutcomesResponse([PartitionOutcomes(0, 5, True, [], [])]))
     assert len(store.deleted) == 2
     scheduler.advance(PASS_DELAY_MS)
     assert not asked
@@ -157,9 +81,9 @@ def test_a_report_tells_two_aborted_transactions_apart_where_a_segment_begins():
     reports = Reports(SimpleNamespace(), SimpleNamespace(), outcomes, SimpleNamespace(serve=lambda *_: None))
     index, limit, is_all, segments, ranges = reports._of(partition)
     assert (index, limit, is_all) == (0, 9, True)
-    assert sorted(ranges) == [[70, 2, 4, 1], [71, 2, 7, 1], [71, 5, 5, 4]]
+    assert sorted(ranges) == [(70, 2, 4, 1), (71, 2, 7, 1), (71, 5, 5, 4)]
     # Each segment says so by itself: a replica that is behind may have the first one alone.
-    assert segments == [[70, 5], [71, 9]]
+    assert segments == [(70, 5), (71, 9)]
 
 
 def test_a_batch_that_a_full_group_did_not_take_is_where_its_repeat_went():

@@ -1,275 +1,265 @@
-"""Fetching a range's sealed segments from another node, over notes that may be lost, doubled or late."""
+"""Copying a range's sealed segments from another node, over a link that loses, repeats and delays messages."""
 
 from __future__ import annotations
 
+import errno
 from collections import deque
 from typing import Any
 
 import pytest
 
-from broker.replicas.raft.notes import FetchFailed
-from broker.replicas.raft.patient_question import ASK_AGAIN_MS, MAX_ASKED
+from broker.peers.protocol import CODEC
+from broker.peers.transfer import TRANSFER_RETRY, Chunk, FetchFailed, SegmentChunkRequest
 from broker.replicas.raft.range_fetch import SegmentFetch, SegmentSource
-from broker.replicas.raft.range_restore import PAUSE_MS, RangeRestore, Step
+from broker.replicas.raft.range_restore import BACKOFF_MS, RangeRestore, Step
 from raftish.core.membership import Membership
 from raftish.core.messages import SnapshotRequest
+from raftish.tasks import Task
 from storage.log.replicated.log_start import ReplicaFront
+from tests.support.peer_messages import endpoint
 from tests.unit.storage.replica_chains import PER_SEGMENT, Chain, aside_of
 from tests.unit.storage.replica_model import open_one
 
 GROUP = 16
 SOURCE, BEHIND = 1, 2
 LAST = 4 * PER_SEGMENT
+CHUNK_BYTES = 700
+GIVE_UP_MS = TRANSFER_RETRY.max_ms * TRANSFER_RETRY.max_attempts
+SNAPSHOT = SnapshotRequest(SOURCE, BEHIND, 1, 5, 1, Membership(frozenset({SOURCE, BEHIND})))
 
 
-class Fetching:
-    """One fetch; `answers` and `questions` are on their way until `deliver`."""
+class Transfer:
+    """Two nodes. Payloads wait in `requests` and `responses` until `deliver`."""
 
-    def __init__(self, *, least_index: int = 5, piece_bytes: int = 700, tail: int = 2) -> None:
-        self.theirs = Chain(4, tail=tail)
-        self.mine = Chain(0)
-        self.questions: deque[Any] = deque()
-        self.answers: deque[Any] = deque()
-        self.told: list[Any] = []
-        self.asked = 0
-        self.source = SegmentSource(
+    def __init__(self, own_segments: int = 0) -> None:
+        self.theirs = Chain(4, tail=2)
+        self.mine = Chain(own_segments)
+        self.requests: deque[bytes] = deque()
+        self.responses: deque[bytes] = deque()
+        self.sent: list[Any] = []
+        self.server = endpoint(
+            SOURCE, self.theirs.scheduler, lambda peer, payload: self.responses.append(payload)
+        )
+        self.client = endpoint(BEHIND, self.mine.scheduler, self._transmit)
+        SegmentSource(
             lambda group: self.theirs.replica if group == GROUP else None,
-            lambda peer, note: self.answers.append(note),
+            self.server,
             self.theirs.scheduler.monotonic_ms,
-            piece_bytes=piece_bytes,
-        )
-        self.aside = aside_of(self.mine.disk)
-        self.fetch = SegmentFetch(
-            GROUP,
-            self.aside,
-            self.mine.disk,
-            self.mine.scheduler,
-            self._ask,
-            SOURCE,
-            least_index,
-            self.told.append,
+            chunk_bytes=CHUNK_BYTES,
         )
 
-    def _ask(self, peer: int, note: Any) -> None:
+    def _transmit(self, peer: int, payload: bytes) -> None:
         assert peer == SOURCE
-        self.asked += 1
-        self.questions.append(note)
+        self.sent.append(CODEC.decode(payload).message)
+        self.requests.append(payload)
+
+    def fetch(self, min_index: int = 5) -> Transfer:
+        mine = self.mine
+        self.staging = aside_of(mine.disk)
+        fetch = SegmentFetch(GROUP, self.staging, mine.disk, mine.scheduler, self.client, SOURCE)
+        self.task = Task(fetch.fetch_log(min_index))
+        return self
+
+    def restore(self, front: ReplicaFront, reopen: Any) -> RangeRestore:
+        mine = self.mine
+        restore = RangeRestore(
+            GROUP, mine.replica, front, mine.disk, mine.scheduler, self.client, reopen=reopen
+        )
+        self.task = Task(restore.run(SNAPSHOT))
+        return restore
+
+    def serve(self) -> None:
+        while self.requests:
+            self.server.receive(BEHIND, self.requests.popleft())
 
     def deliver(self) -> None:
-        """Everything that is on its way."""
-        while self.questions:
-            self.source.heard(BEHIND, self.questions.popleft())
-        while self.answers:
-            self.fetch.heard(SOURCE, self.answers.popleft())
+        self.serve()
+        while self.responses:
+            self.client.receive(SOURCE, self.responses.popleft())
         self.mine.scheduler.advance(5)
 
-    def run(self) -> Any:
+    def deliver_until(self, condition: Any) -> None:
         for _ in range(500):
+            if condition():
+                return
             self.deliver()
-            if self.told:
-                return self.told[0]
-        raise AssertionError("it does not end")
+        raise AssertionError("the condition never came true")
+
+    def until_within(self, segment_id: int, generation: int = 0) -> None:
+        """Deliver until the first chunk of that file has arrived."""
+        self.deliver_until(
+            lambda: self.sent[-1] == SegmentChunkRequest(GROUP, segment_id, generation, CHUNK_BYTES)
+        )
+
+    def run(self) -> Any:
+        self.deliver_until(lambda: self.task.is_done)
+        return self.task.result()
+
+    def leaves_no_file_open(self) -> bool:
+        return not self.mine.disk.open_files - {segment.file() for segment in self.mine.replica.segments}
 
 
-def test_all_sealed_segments_come_by_pieces() -> None:
-    fetching = Fetching()
-    assert fetching.run() is None
-    assert fetching.aside.chain == [(n, 0) for n in (1, 2, 3, 4)]
-    assert fetching.aside.last_index == LAST
-    for segment in fetching.theirs.replica.segments[:-1]:
-        path = fetching.aside.path((segment.segment_id, 0))
-        whole = segment.file().pread(segment.file_size, 0)
-        assert fetching.mine.disk.durable_content(path) == whole
-    size = sum(segment.file_size for segment in fetching.theirs.replica.segments[:-1])
-    assert fetching.asked >= size // 700, "no piece is larger than it may be"
-    assert not fetching.mine.disk.open_files - {
-        segment.file() for segment in fetching.mine.replica.segments
-    }, "no file of it stays open"
+def test_all_sealed_segments_are_copied_in_chunks() -> None:
+    transfer = Transfer().fetch()
+    transfer.run()
+    assert transfer.staging.chain == [(n, 0) for n in (1, 2, 3, 4)]
+    assert transfer.staging.last_index == LAST
+    sealed = transfer.theirs.replica.segments[:-1]
+    for segment in sealed:
+        path = transfer.staging.path((segment.segment_id, 0))
+        assert transfer.mine.disk.durable_content(path) == segment.file().pread(segment.file_size, 0)
+    assert len(transfer.sent) >= sum(segment.file_size for segment in sealed) // CHUNK_BYTES
+    assert transfer.leaves_no_file_open()
 
 
-def test_what_is_lost_or_comes_twice_or_from_elsewhere_changes_nothing() -> None:
-    fetching = Fetching()
-    number = 0
-    while not fetching.told:
-        number += 1
-        if number % 3 == 0 and fetching.answers:
-            fetching.answers.popleft()
-            fetching.mine.scheduler.advance(ASK_AGAIN_MS + 1)
-        for note in list(fetching.answers):
-            fetching.fetch.heard(SOURCE + 5, note)
-            fetching.answers.append(note)
-        fetching.deliver()
-    assert fetching.told == [None]
-    assert fetching.aside.last_index == LAST
+def test_lost_repeated_and_late_responses_change_nothing() -> None:
+    transfer = Transfer().fetch()
+    earlier: list[bytes] = []
+    for number in range(500):
+        transfer.serve()
+        if number % 3 == 0 and transfer.responses:
+            earlier.append(transfer.responses.popleft())
+            transfer.mine.scheduler.advance(TRANSFER_RETRY.max_ms + 1)
+        transfer.responses.extend([*earlier[-3:-1], *transfer.responses])
+        transfer.deliver()
+    transfer.task.result()
+    assert len(earlier) > 3
+    assert transfer.staging.last_index == LAST
 
 
-def test_a_node_that_is_silent_is_asked_so_often_and_no_more() -> None:
-    fetching = Fetching()
-    fetching.mine.scheduler.advance(ASK_AGAIN_MS * (MAX_ASKED + 1))
-    assert fetching.asked == MAX_ASKED
-    assert isinstance(fetching.told[0], FetchFailed)
-    fetching.deliver()
-    assert len(fetching.told) == 1
+def test_a_silent_source_fails_the_fetch_after_the_last_attempt() -> None:
+    transfer = Transfer().fetch()
+    transfer.mine.scheduler.advance(2 * GIVE_UP_MS)
+    assert len(transfer.sent) == TRANSFER_RETRY.max_attempts
+    with pytest.raises(FetchFailed, match="did not answer"):
+        transfer.run()
 
 
-def test_what_retention_takes_meanwhile_takes_nothing_from_the_rest() -> None:
-    fetching = Fetching()
-    while fetching.aside.chain != [(1, 0)] or fetching.fetch._position < 700:
-        fetching.deliver()
-    replica = fetching.theirs.replica
+def test_a_cancelled_fetch_closes_its_file_and_stops_asking() -> None:
+    transfer = Transfer().fetch()
+    transfer.until_within(1)
+    assert not transfer.leaves_no_file_open()
+    transfer.task.cancel()
+    sent = len(transfer.sent)
+    transfer.deliver()
+    transfer.mine.scheduler.advance(GIVE_UP_MS)
+    assert transfer.leaves_no_file_open()
+    assert len(transfer.sent) == sent
+
+
+def test_the_fetch_goes_on_when_retention_deletes_segments_at_the_source() -> None:
+    transfer = Transfer().fetch()
+    transfer.until_within(2)
+    replica = transfer.theirs.replica
     for partition, end in replica.segments[1].end_offsets().items():
         replica.partition(partition).advance_log_start(end)
-    assert ReplicaFront(fetching.theirs.disk, fetching.theirs.scheduler, replica).drop() == [1, 2]
-    fetching.theirs.scheduler.advance(50)
-    assert fetching.run() is None
-    assert fetching.aside.chain == [(3, 0), (4, 0)]
-    assert [name for name in fetching.mine.disk.list("r") if name.endswith(".seg.tmp")] == [
-        fetching.aside.path((3, 0)).split("/")[1],
-        fetching.aside.path((4, 0)).split("/")[1],
+    assert ReplicaFront(transfer.theirs.disk, transfer.theirs.scheduler, replica).drop() == [1, 2]
+    transfer.theirs.scheduler.advance(50)
+    transfer.run()
+    assert transfer.staging.chain == [(3, 0), (4, 0)]
+    assert [name for name in transfer.mine.disk.list("r") if name.endswith(".seg.tmp")] == [
+        transfer.staging.path((3, 0)).split("/")[1],
+        transfer.staging.path((4, 0)).split("/")[1],
     ]
 
 
-def test_segments_that_do_not_go_far_enough_are_of_no_use() -> None:
-    fetching = Fetching(least_index=LAST + 1)
-    assert "is needed" in str(fetching.run())
-    fetching = Fetching(least_index=LAST)
-    assert fetching.run() is None
+def test_the_segments_must_reach_the_requested_index() -> None:
+    with pytest.raises(FetchFailed, match="is needed"):
+        Transfer().fetch(min_index=LAST + 1).run()
+    Transfer().fetch(min_index=LAST).run()
 
 
-def test_a_node_without_sealed_segments_is_of_no_use() -> None:
-    fetching = Fetching()
-    fetching.theirs = Chain(0)
-    assert "no sealed segments" in str(fetching.run())
+def test_a_source_without_sealed_segments_fails_the_fetch() -> None:
+    transfer = Transfer().fetch()
+    transfer.theirs = Chain(0)
+    with pytest.raises(FetchFailed, match="no sealed segments"):
+        transfer.run()
 
 
-@pytest.mark.parametrize("error", ["write", "flush"])
-def test_an_error_of_the_own_disk_is_told_as_such(error: str) -> None:
-    fetching = Fetching()
-    fetching.mine.disk.fail(error, ".seg.tmp", after=1)
-    told = fetching.run()
-    assert isinstance(told, OSError)
+@pytest.mark.parametrize("operation", ["write", "flush"])
+def test_a_local_disk_error_is_raised_as_such(operation: str) -> None:
+    transfer = Transfer().fetch()
+    transfer.mine.disk.fail(operation, ".seg.tmp", after=1)
+    with pytest.raises(OSError):
+        transfer.run()
 
 
-def test_a_full_disk_is_no_end() -> None:
-    fetching = Fetching()
-    fetching.mine.disk.fail("write", ".seg.tmp", error=28)
-    assert isinstance(fetching.run(), FetchFailed)
+def test_a_full_disk_fails_only_the_fetch() -> None:
+    transfer = Transfer().fetch()
+    transfer.mine.disk.fail("write", ".seg.tmp", error=errno.ENOSPC)
+    with pytest.raises(FetchFailed):
+        transfer.run()
 
 
-def test_a_restore_that_failed_leaves_nothing_and_is_not_begun_again_at_once() -> None:
-    fetching = Fetching()
-    fetching.fetch.close()
-    mine = fetching.mine
+def test_a_failed_restore_leaves_no_files_and_backs_off() -> None:
+    transfer = Transfer()
+    mine = transfer.mine
     before = mine.disk.list("r")
-    restore = RangeRestore(
-        GROUP,
-        mine.replica,
-        ReplicaFront(mine.disk, mine.scheduler, mine.replica),
-        mine.disk,
-        mine.scheduler,
-        fetching._ask,
-        SnapshotRequest(SOURCE, BEHIND, 1, 5, 1, Membership(frozenset({SOURCE, BEHIND}))),
-        reopen=lambda: pytest.fail("it is not replaced"),
-        replaced=lambda replica: pytest.fail("it is not replaced"),
-        done=fetching.told.append,
-        failed=lambda error: pytest.fail(str(error)),
-    )
-    fetching.fetch = restore  # type: ignore[assignment]  # it hears the same
-    while restore._fetch._position < 700:
-        fetching.deliver()
+    front = ReplicaFront(mine.disk, mine.scheduler, mine.replica)
+    restore = transfer.restore(front, lambda: pytest.fail("the replica must not be replaced"))
+    transfer.until_within(1)
     assert len(mine.disk.list("r")) == len(before) + 1
-    fetching.questions.clear()
-    mine.scheduler.advance(ASK_AGAIN_MS * (MAX_ASKED + 1) - 50)
+    mine.scheduler.advance(GIVE_UP_MS + BACKOFF_MS - 50)
     assert restore.step is Step.OVER
     assert mine.disk.list("r") == before
-    assert not fetching.told
-    mine.scheduler.advance(PAUSE_MS + 100)
-    assert len(fetching.told) == 1
-    assert isinstance(fetching.told[0], FetchFailed)
+    assert not transfer.task.is_done
+    mine.scheduler.advance(100)
+    with pytest.raises(FetchFailed):
+        transfer.task.result()
 
 
-def test_a_piece_that_was_changed_on_the_way_fails_the_fetch() -> None:
-    fetching = Fetching()
-    fetching.deliver()
-    fetching.source.heard(BEHIND, fetching.questions.popleft())
-    *place, data = fetching.answers.pop()
-    changed = data[:200] + bytes([data[200] ^ 4]) + data[201:]
-    fetching.answers.append([*place, changed])
-    told = fetching.run()
-    assert isinstance(told, FetchFailed)
-    assert "is no segment of this range" in str(told)
+def test_a_chunk_that_was_damaged_on_the_way_fails_the_fetch() -> None:
+    transfer = Transfer().fetch()
+    transfer.deliver()
+    transfer.serve()
+    _, call_id, chunk = CODEC.decode(transfer.responses.pop())
+    damaged = chunk.data[:200] + bytes([chunk.data[200] ^ 4]) + chunk.data[201:]
+    transfer.responses.append(CODEC.encode(Chunk(damaged), call_id))
+    with pytest.raises(FetchFailed, match="sent an invalid segment"):
+        transfer.run()
 
 
-def test_no_file_of_the_old_log_is_removed_any_more_when_the_files_change_hands() -> None:
-    fetching = Fetching()
-    fetching.fetch.close()
-    mine = fetching.mine = Chain(3)
+def test_retention_deletes_no_file_of_the_old_log_during_the_switch() -> None:
+    transfer = Transfer(own_segments=3)
+    mine = transfer.mine
     for partition, end in mine.replica.segments[1].end_offsets().items():
         mine.replica.partition(partition).advance_log_start(end)
     front = ReplicaFront(mine.disk, mine.scheduler, mine.replica)
-    replaced: list[Any] = []
-    restore = RangeRestore(
-        GROUP,
-        mine.replica,
-        front,
-        mine.disk,
-        mine.scheduler,
-        fetching._ask,
-        SnapshotRequest(SOURCE, BEHIND, 1, 5, 1, Membership(frozenset({SOURCE, BEHIND}))),
-        reopen=lambda: open_one(mine.disk, mine.scheduler),
-        replaced=replaced.append,
-        done=fetching.told.append,
-        failed=lambda error: pytest.fail(str(error)),
-    )
-    fetching.fetch = restore  # type: ignore[assignment]  # it hears the same
+    transfer.restore(front, lambda: open_one(mine.disk, mine.scheduler))
     when_idle, dropped = front.when_idle, []
 
     def and_drop(callback: Any) -> None:
-        """Retention comes between the answer and whoever waits for it."""
+        """Retention starts between the idle notification and the task that waits for it."""
         when_idle(callback)
         dropped.append(front.drop())
 
     front.when_idle = and_drop  # type: ignore[method-assign]
-    assert fetching.run() is None
+    replica = transfer.run()
     assert dropped == [[1, 2], []]
     assert front.drop() == ()
-    assert [one.segment_id for one in replaced[0].segments] == [1, 2, 3, 4, 5]
-    assert replaced[0].last_index == LAST
+    assert [one.segment_id for one in replica.segments] == [1, 2, 3, 4, 5]
+    assert replica.last_index == LAST
     mine.scheduler.advance(100)
     assert [name for name in mine.disk.list("r") if name.endswith(".seg")] == [
         f"{number:020d}.seg" for number in range(1, 6)
     ]
 
 
-def test_what_compaction_writes_anew_meanwhile_is_fetched_anew() -> None:
-    fetching = Fetching()
-    segments = fetching.theirs.replica.segments
-
-    def written_anew(*numbers: int) -> None:
-        """As far as a fetch can see."""
-        for segment in segments:
-            if segment.segment_id in numbers:
-                segment.generation = 1
-
-    while fetching.aside.chain != [(1, 0), (2, 0)] or fetching.fetch._position < 700:
-        fetching.deliver()
-    written_anew(4)
-    while len(fetching.aside.chain) < 3:
-        fetching.deliver()
-    written_anew(2)
-    while fetching.aside.chain and not fetching.told:
-        fetching.deliver()
-    assert not fetching.told
-    assert fetching.fetch._names[0][:2] == (1, 0), "from the begin on: the second one is another file now"
-
-
-def test_what_compaction_writes_anew_before_it_has_come_costs_nothing() -> None:
-    fetching = Fetching()
-    segments = fetching.theirs.replica.segments
-    while fetching.aside.chain != [(1, 0), (2, 0)] or fetching.fetch._position < 700:
-        fetching.deliver()
+def test_the_fetch_starts_over_when_compaction_rewrites_a_copied_segment() -> None:
+    transfer = Transfer().fetch()
+    segments = transfer.theirs.replica.segments
+    transfer.until_within(3)
     segments[3].generation = 1
-    while fetching.fetch._names[0][:2] in ((3, 0), (4, 0)):
-        fetching.deliver()
-    assert fetching.aside.chain == [(1, 0), (2, 0), (3, 0)]
-    assert fetching.fetch._names[0][:2] == (4, 1)
+    transfer.deliver_until(lambda: len(transfer.staging.chain) == 3)
+    segments[1].generation = 1
+    transfer.deliver_until(lambda: not transfer.staging.chain)
+    assert transfer.sent[-1] == SegmentChunkRequest(GROUP, 1, 0, 0)
+
+
+def test_the_fetch_keeps_its_copies_when_compaction_rewrites_a_later_segment() -> None:
+    transfer = Transfer().fetch()
+    transfer.until_within(3)
+    transfer.theirs.replica.segments[3].generation = 1
+    transfer.until_within(4, generation=1)
+    assert transfer.staging.chain == [(1, 0), (2, 0), (3, 0)]
+    assert transfer.sent.count(SegmentChunkRequest(GROUP, 1, 0, 0)) == 1

@@ -1,0 +1,43 @@
+"""The list of all messages between nodes."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from broker.peers import membership, ranges, transactions, transfer
+from raftish.net.envelope import MessageCodec
+
+CODEC: Final = MessageCodec(
+    [
+        membership.NodeHeartbeat,
+        membership.NodeStopping,
+        membership.BootstrapState,
+        membership.JoinIntent,
+        membership.JoinOffer,
+        membership.PeerAddresses,
+        membership.NodeRemoved,
+        membership.KnownRecoveries,
+        membership.CommitIndexRequest,
+        ranges.AllLeaders,
+        ranges.LeaderChanges,
+        ranges.TransferLeadership,
+        ranges.MembershipQuery,
+        ranges.NotAMember,
+        ranges.ReplicaDropped,
+        ranges.AdvanceLogStarts,
+        ranges.LoadReport,
+        ranges.ResendLoads,
+        ranges.SealRequest,
+        transfer.OpenSnapshotRequest,
+        transfer.SnapshotChunkRequest,
+        transfer.ListSegmentsRequest,
+        transfer.SegmentChunkRequest,
+        transactions.VerifyWriteRequest,
+        transactions.AbortRequest,
+        transactions.CloseRequest,
+        transactions.CheckWritesRequest,
+        transactions.ForgetSequencesRequest,
+        transactions.OutcomesRequest,
+        transactions.TransactionDecided,
+    ]
+)

@@ -1,0 +1,69 @@
+"""Messages that copy a metadata snapshot or sealed segments to a replica that is behind. Tags 40 to 59."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from broker.peers.fields import NonNegative
+from raftish.net.envelope import PeerMessage, Request
+from raftish.net.rpc import Retry
+
+CHUNK_BYTES: Final = 1 << 20
+TRANSFER_RETRY: Final = Retry(first_ms=1000, max_ms=1000, max_attempts=3)
+
+
+class FetchFailed(Exception):
+    """A transfer failed without changing the local replica. It can be tried again."""
+
+
+class Chunk(PeerMessage, frozen=True, tag=40):
+    data: bytes | None
+    """Up to `CHUNK_BYTES` from the requested position; None if the source no longer has the file."""
+
+
+class SnapshotInfo(PeerMessage, frozen=True, tag=42):
+    lsn: NonNegative
+    """The index of the last entry in the snapshot; 0 if the source has no snapshot."""
+    size: NonNegative
+
+
+class OpenSnapshotRequest(Request[SnapshotInfo], frozen=True, tag=41):
+    """A follower to the metadata leader: open your newest snapshot for me."""
+
+
+class SnapshotChunkRequest(Request[Chunk], frozen=True, tag=43):
+    """Read from the snapshot that `OpenSnapshotRequest` opened."""
+
+    lsn: NonNegative
+    position: NonNegative
+
+
+class SegmentFile(NamedTuple):
+    segment_id: NonNegative
+    generation: NonNegative
+    """Compaction raises it each time it rewrites the segment."""
+    size: NonNegative
+
+
+class SegmentList(PeerMessage, frozen=True, tag=45):
+    files: tuple[SegmentFile, ...]
+    """In log order."""
+    ancestry: bytes | None
+    """The packed `Ancestry` of a range that came from a split or merge."""
+
+
+class ListSegmentsRequest(Request[SegmentList], frozen=True, tag=44):
+    """To any replica of a range: list your sealed segments."""
+
+    group: int
+    ancestors_only: bool = False
+    """List only the segments that the range inherited from its parents."""
+
+
+class SegmentChunkRequest(Request[Chunk], frozen=True, tag=46):
+    """Read from a sealed segment file."""
+
+    group: int
+    segment_id: NonNegative
+    generation: NonNegative
+    position: NonNegative

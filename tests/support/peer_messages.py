@@ -1,0 +1,28 @@
+"""Helpers for tests that send, inspect or drop the typed messages between nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import count
+
+from broker.peers.protocol import CODEC
+from raftish.core.messages import Message, Note
+from raftish.net.envelope import PeerMessage
+from raftish.net.rpc import RpcEndpoint
+from raftish.tasks import Scheduler
+
+_FIRST_CALL_IDS = count(0, 1 << 32)
+
+
+def endpoint(node: int, scheduler: Scheduler, transmit: Callable[[int, bytes], None]) -> RpcEndpoint:
+    """Return an endpoint for one process of `node`. It fails the test if it has to reject a message."""
+
+    def rejected(line: str) -> None:
+        raise AssertionError(line)
+
+    return RpcEndpoint(node, scheduler, CODEC, transmit, first_call_id=next(_FIRST_CALL_IDS), report=rejected)
+
+
+def peer_message(frame: Message) -> PeerMessage | None:
+    """Return the typed message in a frame on a simulated link, or None for a Raft message."""
+    return CODEC.decode(frame.payload).message if isinstance(frame, Note) else None
