@@ -7,7 +7,7 @@ import errno
 import pytest
 
 from broker.metadata.cluster_view import NOBODY
-from broker.peers.transactions import CloseRequest
+from broker.peers.transactions import CloseRequest, OutcomesResponse, PartitionOutcomes
 from raftish.core.messages import AppendResponse
 from tests.simulation.actors.actor import fetch_fields
 from tests.simulation.cluster.harness.sim_link import nothing_is_lost
@@ -136,8 +136,10 @@ def test_a_report_of_a_leader_that_knows_less_takes_nothing_from_an_aborted_rang
     controller = scene.cluster.controller().node.controller
     segment = scene.replica(scene.leader).active.segment_id
     for limit in (20, 14):
-        report = [scene.place, limit, False, [[segment, limit]], [[segment, 11, limit - 1, 7]]]
-        controller._settlement._told(scene.group, 0, [report])
+        report = PartitionOutcomes(
+            scene.place, limit, False, [(segment, limit)], [(segment, 11, limit - 1, 7)]
+        )
+        controller._settlement._told(scene.group, 0, OutcomesResponse([report]))
     assert controller.store.get(keys.resolved(segment)).value == {scene.place: 20}
     assert list(controller.store.get(keys.aborted(segment, scene.place, 11)).value) == [19, 7]
 

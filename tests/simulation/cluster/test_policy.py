@@ -137,7 +137,7 @@ def while_reports_are_lost(ms=12_000):
         split_bytes_per_s=1e12,
         split_flush_bytes_per_s=1e12,
     )
-    with mock.patch.object(Loads, "heard", return_value=True), mock.patch.object(loads, "POLICY", quiet):
+    with mock.patch.object(Loads, "apply", return_value=True), mock.patch.object(loads, "POLICY", quiet):
         write_for(cluster, writers, ms)
     return cluster, writers
 

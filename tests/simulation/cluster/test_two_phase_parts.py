@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from broker.peers.transactions import CloseRequest, VerifyWriteRequest, WriteVerified
+from broker.peers.transactions import CloseRequest, CloseResponse, VerifyWriteRequest, WriteVerified
 from broker.replicas.topics import AbsentRange
 from broker.replicas.transactions.participants import Participants
 from broker.replicas.transactions.positions import stands_at
@@ -128,13 +128,13 @@ def test_a_member_goes_on_as_long_as_its_group_is_undecided(attempt, goes_on):
 
 
 class Asked:
-    """A coordinator's questions: kinds and words, and what to tell each."""
+    """A `LeaderClient` that records each request with its callback."""
 
     def __init__(self):
         self.questions = []
 
-    def __call__(self, kind, group, words, told):
-        self.questions.append((kind, words(), told))
+    def start_call(self, group, request, done):
+        self.questions.append((request(), done))
         return lambda: None
 
 
@@ -142,7 +142,7 @@ def participants(asked):
     topics = SimpleNamespace(
         ranges={20: SimpleNamespace(lost=False, retired=False)}, partitions_of=lambda group: {}
     )
-    return Participants(topics, asked, lambda words: None)
+    return Participants(topics, asked, lambda message: None)
 
 
 def test_a_commit_over_another_leader_is_not_refused_and_asks_once():
@@ -150,9 +150,9 @@ def test_a_commit_over_another_leader_is_not_refused_and_asks_once():
     one = transaction(terms={(20, "t", 0): 4})
     coordinator = participants(asked)
     coordinator.close(one, ended.append, commit=True)
-    ((kind, words, told),) = asked.questions
-    assert (kind, words) == ("close", [*one.key, 20, [(0, 4)], True, False])
-    told([[9], []])
+    ((request, done),) = asked.questions
+    assert request == CloseRequest(one.key, 20, {0: 4}, True, False)
+    done(CloseResponse((9,), []))
     assert ended == [None]
     coordinator.when_standing(one, ended.append)
     assert ended == [None, None]
@@ -163,7 +163,7 @@ def test_who_wrote_before_may_go_on_from_anywhere_after_an_abort_alone():
         asked = Asked()
         one = transaction(terms={(20, "t", 0): 4}, state=state)
         participants(asked).close(one, lambda error: None, commit=False)
-        assert asked.questions[0][1][-2:] == [True, aborts]
+        assert asked.questions[0][0] == CloseRequest(one.key, 20, {0: 4}, True, aborts)
 
 
 def test_leaders_hear_of_an_abort_when_it_is_on_record():

@@ -124,6 +124,7 @@ class SimRanges:
             fatal=lambda error: self._failed(node, error),
             raft_config=RAFT,
         )
+        member.rpc._report = self.fatal.append  # a node must understand all that its peers send
         member.advertised = (f"sim-{node}", 9092)
         member.start()
 

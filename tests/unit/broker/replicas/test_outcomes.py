@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 from broker.metadata.records import first_segment
-from broker.replicas.transactions.outcomes import RECOVERED_TERM, Outcomes, words_of
+from broker.replicas.transactions.outcomes import RECOVERED_TERM, Outcomes, spans_of
 from broker.replicas.transactions.resolution import Reports
 from txn import keys
 from txn.participant.buffer import PartitionTransactions
@@ -146,8 +146,8 @@ def test_where_an_aborted_transaction_wrote_is_known_until_its_header_is_gone():
     view.put(keys.txn(after), {"state": State.ABORTED.value})
     outcomes.committed(place, batch(14, 15, after))
     for _ in range(2):
-        assert words_of(outcomes.writes(before)[place], 0) == [[0, FIRST, 2, 3], [0, FIRST + 1, 12, 13]]
-        assert words_of(outcomes.writes(after)[place], 0) == [[0, FIRST + 1, 14, 15]]
+        assert spans_of(outcomes.writes(before)[place], 0) == [(0, FIRST, 2, 3), (0, FIRST + 1, 12, 13)]
+        assert spans_of(outcomes.writes(after)[place], 0) == [(0, FIRST + 1, 14, 15)]
         outcomes.decide(before, aborted=True)
         outcomes.look()
     for key in (before, after):
@@ -172,7 +172,7 @@ def test_transactions_that_end_in_the_same_segments_are_aborted_each_under_its_o
         outcomes.decide(key, aborted=True)
     nobody = SimpleNamespace(serve=lambda kind, handle: None)
     _, limit, is_all, resolved, ranges = Reports(None, None, outcomes, nobody)._of(place)
-    assert (limit, is_all, resolved) == (20, True, [[FIRST, 10], [FIRST + 1, 20]])
+    assert (limit, is_all, resolved) == (20, True, [(FIRST, 10), (FIRST + 1, 20)])
     named = {keys.aborted(segment, 0, first): [last, producer] for segment, first, last, producer in ranges}
     assert len(named) == len(ranges) == 4
     for key, value in named.items():
