@@ -10,7 +10,7 @@ import socket
 import struct
 import time
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import MISSING, fields, is_dataclass
 from functools import cache
 from io import BytesIO
@@ -187,8 +187,16 @@ class RawKafka:
 
     # Shorthands for what nearly every raw test does.
 
-    def create_topic(self, topic: str, partitions: int = 1) -> None:
-        request = {"name": topic, "num_partitions": partitions, "replication_factor": 1}
+    def create_topic(self, topic: str, partitions: int = 1, *, replicas: Sequence[int] = ()) -> None:
+        """Create a topic with the default replication factor, or with these replicas for each partition."""
+        request = {
+            "name": topic,
+            "num_partitions": -1 if replicas else partitions,
+            "replication_factor": -1,
+            "assignments": [
+                {"partition_index": index, "broker_ids": replicas} for index in range(partitions) if replicas
+            ],
+        }
         response = self.call("create_topics", 5, topics=[request], timeout=15_000)
         assert response.topics[0].error_code is ErrorCode.none, response
         # Apache Kafka's leaders come up some time after that answer.

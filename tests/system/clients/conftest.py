@@ -1,6 +1,9 @@
 """The broker, the clients and the topics of the behaviour tests.
 
-By default one sealog process serves the whole session. `SEALOG_TEST_BOOTSTRAP=host:port` uses a running
+Every test that uses `broker` runs twice: on a single broker and on three nodes. Both are started once per test process.
+On three nodes, most combinations of client and scenario are marked `soak`; see `_runs_by_default`.
+
+`SEALOG_TEST_BOOTSTRAP=host:port` uses a running
 broker instead, Apache Kafka unless `SEALOG_TEST_BROKER=sealog` says otherwise: the same scenarios must hold
 there, which is what proves the scenarios themselves. Where sealog differs on purpose, a test says
 `sealog_only(reason)`.
@@ -17,6 +20,8 @@ import pytest
 from tests.support.broker_process import BrokerProcess
 from tests.support.left_out import leave_out
 from tests.support.raw_kafka import RawKafka
+from tests.support.shared_cluster import ENTRY_NODE, SharedCluster
+from tests.system.clients.adapters.adapter_confluent import Confluent
 from tests.system.clients.adapters.client_adapters import CLIENTS
 from tests.system.clients.adapters.driver_process import running
 from tests.system.clients.fixtures import Broker, Opened
@@ -25,8 +30,52 @@ _run = f"{os.getpid():x}{int(time.time()) & 0xFFFFFF:x}"
 _numbers = itertools.count(1)
 
 
+ONE_NODE, THREE_NODES = "one-node", "three-nodes"
+EVERY_CLIENT_ON_THREE_NODES = "test_exactly_once_loop_with_redo"
+"""The scenario that uses most of a client: groups, transactions, offsets, and partitions with different leaders."""
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    for item in items:
+        params = item.callspec.params if hasattr(item, "callspec") else {}
+        if params.get("broker") == THREE_NODES and not _runs_by_default(item, params):
+            item.add_marker(pytest.mark.soak)
+
+
+def _runs_by_default(item: pytest.Item, params: dict[str, object]) -> bool:
+    """On three nodes: the raw protocol tests, all scenarios with librdkafka, and one scenario with every client."""
+    if item.path.parent.name == "protocol" or item.path.name == "test_client_admin.py":
+        return True
+    if item.name.startswith(EVERY_CLIENT_ON_THREE_NODES) and params.get("crash") == "abort":
+        return True
+    return params.get("clients") is Confluent
+
+
+@pytest.fixture(params=[ONE_NODE] if "SEALOG_TEST_BOOTSTRAP" in os.environ else [ONE_NODE, THREE_NODES])
+def broker(request: pytest.FixtureRequest) -> Iterator[Broker]:
+    if request.param == ONE_NODE:
+        yield request.getfixturevalue("single_broker")
+        return
+    cluster: Broker = request.getfixturevalue("three_nodes")
+    yield cluster
+    # Idle ranges send heartbeats, which would slow down the later tests.
+    with cluster.connect() as raw:
+        names = [topic.name for topic in raw.call("metadata", 9, topics=None).topics]
+        raw.call("delete_topics", 5, topic_names=names, timeout=15_000)
+
+
 @pytest.fixture(scope="session")
-def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Broker]:
+def three_nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Broker]:
+    with SharedCluster(tmp_path_factory.mktemp("cluster"), "min_insync_replicas = 2") as cluster:
+        if cluster.leader() == ENTRY_NODE:
+            cluster.restart()
+        bootstrap, *others = cluster.address.split(",")
+        yield Broker(bootstrap, True, None, tuple(others))
+
+
+@pytest.fixture(scope="session")
+def single_broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Broker]:
     if bootstrap := os.environ.get("SEALOG_TEST_BOOTSTRAP"):
         is_sealog = os.environ.get("SEALOG_TEST_BROKER", "kafka") == "sealog"
         yield Broker(bootstrap, is_sealog, None)
@@ -67,7 +116,7 @@ def unique() -> Callable[[str], str]:
 
 @pytest.fixture
 def raw(broker: Broker) -> Iterator[RawKafka]:
-    with RawKafka(broker.bootstrap) as connection:
+    with broker.connect() as connection:
         yield connection
 
 

@@ -31,7 +31,9 @@ class FeatureRun:
     # -- where tests run
 
     def pytest_deselected(self, items: list[pytest.Item]) -> None:
-        self._deselected = self._deselected or any(item.get_closest_marker("feature") for item in items)
+        self._deselected = self._deselected or any(
+            item.get_closest_marker("feature") and not item.get_closest_marker("soak") for item in items
+        )
 
     @pytest.hookimpl(trylast=True)
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -4,6 +4,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.support.routing_kafka import RoutingKafka
 from tests.system.clients.adapters.adapter_base import Client, Consumer, Producer
 
 
@@ -12,6 +13,12 @@ class Broker(NamedTuple):
     is_sealog: bool
     pid: int | None
     """Process id, when the process is ours to look into."""
+    other_nodes: tuple[str, ...] = ()
+    """The addresses of the rest of a cluster. Real clients find them through `bootstrap`."""
+
+    def connect(self, *, timeout_s: float = 30.0) -> RoutingKafka:
+        """Open a raw client that reaches leaders and coordinators on any node."""
+        return RoutingKafka(",".join((self.bootstrap, *self.other_nodes)), timeout_s=timeout_s)
 
     def rss_bytes(self) -> int | None:
         if self.pid is None:

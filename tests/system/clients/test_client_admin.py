@@ -68,8 +68,9 @@ def test_librdkafka(
     assert group not in {one.group_id for one in admin.list_consumer_groups().result().valid}
 
     cluster = admin.describe_cluster().result()
-    assert [node.id for node in cluster.nodes] == [1]
-    assert cluster.controller.id == 1
+    ids = sorted(node.id for node in cluster.nodes)
+    assert ids == ([0, 1, 2] if broker.other_nodes else [1])
+    assert cluster.controller.id in ids
 
 
 def test_kafka_python(

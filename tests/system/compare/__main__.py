@@ -36,7 +36,8 @@ CLIENT_SETTINGS = {
 @click.option("--clients", is_flag=True, help="Run the client tests against Apache Kafka instead.")
 @click.argument("rest", nargs=-1)
 def main(wanted: str, clients: bool, rest: tuple[str, ...]) -> None:
-    """Send the same requests to Apache Kafka 4.3.1 and to sealog, and report in what the answers differ.
+    """Send the same requests to Apache Kafka 4.3.1 and to sealog (one node and three), and report in what the
+    answers differ.
 
     Exits with 1 where a difference is not among those that are there on purpose. Needs java and mvn.
 
@@ -54,7 +55,7 @@ def _cases(folder: Path, wanted: str) -> int:
         raise click.UsageError(f"no case has {wanted!r} in its name")
     console = Console(stderr=True)
     report = Report()
-    console.print("starting Apache Kafka and sealog, twice each ...")
+    console.print("starting Apache Kafka, one sealog broker and a cluster of three ...")
     with Servers(folder) as servers:
         for case in track(cases, f"{len(cases)} cases", console=console):
             try:

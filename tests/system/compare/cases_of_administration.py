@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from tests.support.raw_batches import batch
 from tests.system.compare.cases import case, served
 from tests.system.compare.cases_of_data import NO_TOPIC, UNKNOWN_TOPIC
 from tests.system.compare.cases_of_groups import commit
@@ -39,6 +40,7 @@ def metadata(side: Side, version: int) -> None:
     ask([""])
     ask(["a" * 250])
     ask(["not/a topic"])
+    ask(["with space"], allow_auto_topic_creation=True)
     ask([topic, topic])
     ask([topic], include_topic_authorized_operations=True, include_cluster_authorized_operations=True)
     ask([none], allow_auto_topic_creation=True)
@@ -94,6 +96,7 @@ def described_topics(side: Side, version: int) -> None:
     ask([topic, topic])
     ask([topic, side.name("none")])
     ask([""])
+    ask(["with space"])
     ask([topic, other], limit=2)
     ask([topic, other], limit=2, cursor=(topic, 2))
     ask([topic, other], cursor=(other, 1))
@@ -113,7 +116,9 @@ def created_topics(side: Side, version: int) -> None:
         side.call(
             "create_topics",
             version,
-            topics=[{"num_partitions": 1, "replication_factor": 1} | topic for topic in topics],
+            topics=[
+                {"num_partitions": 1, "replication_factor": len(side.replicas)} | topic for topic in topics
+            ],
             timeout=15_000,
             validate_only=validate_only,
         )
@@ -130,7 +135,7 @@ def created_topics(side: Side, version: int) -> None:
             {"num_partitions": -2},
             {"replication_factor": 0},
             {"replication_factor": -1},
-            {"replication_factor": 3},
+            {"replication_factor": len(side.replicas) + 2},
             {"configs": [{"name": "nonsense", "value": "1"}]},
             {"configs": [{"name": "retention.ms", "value": "soon"}]},
             {"configs": [{"name": "retention.ms", "value": None}]},
@@ -138,14 +143,19 @@ def created_topics(side: Side, version: int) -> None:
             {"configs": [{"name": "cleanup.policy", "value": "compact,delete"}]},
             {"configs": [{"name": "cleanup.policy", "value": "burn"}]},
             {"configs": [{"name": "max.message.bytes", "value": "-1"}]},
-            {"assignments": [{"partition_index": 0, "broker_ids": [1]}]},
             {
-                "assignments": [{"partition_index": 0, "broker_ids": [1]}],
+                "assignments": [{"partition_index": 0, "broker_ids": [1, 1]}],
+                "num_partitions": -1,
+                "replication_factor": -1,
+            },
+            {"assignments": [{"partition_index": 0, "broker_ids": side.replicas}]},
+            {
+                "assignments": [{"partition_index": 0, "broker_ids": side.replicas}],
                 "num_partitions": -1,
                 "replication_factor": -1,
             },
             {
-                "assignments": [{"partition_index": 1, "broker_ids": [1]}],
+                "assignments": [{"partition_index": 1, "broker_ids": side.replicas}],
                 "num_partitions": -1,
                 "replication_factor": -1,
             },
@@ -174,8 +184,31 @@ def created_topics(side: Side, version: int) -> None:
 @case(served("create_topics"))
 def created_topics_in_appearance(side: Side, version: int) -> None:
     for _ in range(2):
-        topic = {"name": side.name("topic"), "num_partitions": 2, "replication_factor": 1}
+        topic = {"name": side.name("topic"), "num_partitions": 2, "replication_factor": len(side.replicas)}
         side.call("create_topics", version, topics=[topic], timeout=15_000, validate_only=True)
+
+
+@case([12])
+def longest_topic_name(side: Side, version: int) -> None:
+    topic = side.topic("x" * (249 - len(side.name(""))))
+    side.produce(topic, {0: batch([b"a"])}, version=version)
+
+
+@case([12])
+def min_insync_replicas_above_the_replication_factor(side: Side, version: int) -> None:
+    topic = side.topic(**{"min.insync.replicas": "5"})
+    side.produce(topic, {0: batch([b"a"])}, version=version)
+
+
+@case([12])
+def idempotent_producer_in_a_recreated_topic(side: Side, version: int) -> None:
+    topic = side.topic()
+    pid = side.init_producer(None).producer_id
+    side.produce(topic, {0: batch([b"a"], pid=pid, epoch=0, sequence=0)}, version=version)
+    side.call("delete_topics", 5, topic_names=[topic], timeout=15_000)
+    side.until(lambda answer: answer.topics[0].error_code != 0, "metadata", 9, topics=[{"name": topic}])
+    side.topic()
+    side.produce(topic, {0: batch([b"b"], pid=pid, epoch=0, sequence=1)}, version=version)
 
 
 @case(served("delete_topics"))
@@ -257,11 +290,11 @@ def created_partitions(side: Side, version: int) -> None:
     grow(("", 3, None))
     for count in (1, 2, 0, -1):
         grow((topic, count, None))
-    grow((topic, 3, [[1], [1]]))
+    grow((topic, 3, [side.replicas] * 2))
     grow((topic, 3, [[9]]))
     grow((topic, 3, [[]]))
     grow((topic, 3, None), validate_only=True)
-    grow((topic, 3, [[1]]))
+    grow((topic, 3, [side.replicas]))
     grow((topic, 5, None), (topic, 6, None))
     grow((topic, 4, None), (side.name("none"), 4, None))
 

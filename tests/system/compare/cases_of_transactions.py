@@ -97,6 +97,19 @@ def init_with_the_identity_of_a_forgotten_id(side: Side, version: int) -> None:
 
 
 @case([3, 4, 5])
+def init_of_a_new_id_with_zero_values(side: Side, version: int) -> None:
+    """kafka-go's default."""
+    side.call(
+        "init_producer_id",
+        version,
+        transactional_id=side.name("txn"),
+        transaction_timeout=60_000,
+        producer_id=0,
+        producer_epoch=0,
+    )
+
+
+@case([3, 4, 5])
 def init_with_an_identity(side: Side, version: int) -> None:
     name = side.name("txn")
     init(side, version, None, 12345, 3)

@@ -38,10 +38,12 @@ class Found(NamedTuple):
     path: str
     kafka: Plain
     sealog: Plain
+    on_cluster: bool = False
 
     def __str__(self) -> str:
+        name = "sealog on three nodes" if self.on_cluster else "sealog"
         where = f"step {self.step}, {self.api} v{self.version} {self.path}"
-        return f"{where}: Apache Kafka {self.kafka!r}, sealog {self.sealog!r}"
+        return f"{where}: Apache Kafka {self.kafka!r}, {name} {self.sealog!r}"
 
 
 def differing(kafka: Side, sealog: Side) -> Iterator[Found]:

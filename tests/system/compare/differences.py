@@ -276,13 +276,6 @@ _METADATA = (
 
 _TOPICS = (
     Difference(
-        reason="settings of replication and of tiered storage do not exist",
-        api="create_topics",
-        field="topics.configs",
-        kafka=ANY,
-        sealog=MISSING,
-    ),
-    Difference(
         reason="a topic that is not created has no id",
         api="create_topics",
         field="topics.topic_id",

@@ -55,6 +55,13 @@ class Normaliser:
             "topic_id": lambda value, _: self._topic_id(value) if value not in (None, NO_ID) else None,
             "member_id": self._a_member_id,
             "leader": self._a_member_id,  # of a classic group
+            # Kafka has one broker here, and sealog one or three. Counts and ids are compared relative to all brokers.
+            **dict.fromkeys(("replica_nodes", "isr_nodes", "broker_ids"), self._broker_ids),
+            **dict.fromkeys(("controller_id", "node_id"), self._a_broker_id),
+            "replication_factor": lambda value, _: (
+                f"<all {value - len(side.replicas):+}>" if value > 0 else value
+            ),
+            "brokers": self._brokers,
             # Addresses, folders and sizes on the disk are of this run.
             "port": lambda value, _: "<port>" if value > 0 else value,
             "cluster_id": lambda value, _: value and "<cluster id>",
@@ -146,6 +153,24 @@ class Normaliser:
 
     def _a_producer_id(self, value: int, _: Place) -> Plain:
         return value if value < 0 else self._producer(value)
+
+    def _broker_ids(self, value: list[int], _: Place) -> Plain:
+        return "<all brokers>" if sorted(value) == sorted(self._side.replicas) else value
+
+    def _a_broker_id(self, value: int, _: Place) -> Plain:
+        return "<a broker>" if value in self._side.replicas else value
+
+    def _brokers(self, value: list[dict[str, Plain]], _: Place) -> Plain:
+        """A list that has each broker once, with its own port, becomes the fields that are left."""
+        ports = [int(address.rpartition(":")[2]) for address in self._side.bootstrap.split(",")]
+        listed = [(each.get("node_id", each.get("broker_id")), each["port"]) for each in value]
+        if sorted(listed) != sorted(zip(self._side.replicas, ports, strict=True)):
+            return value
+        rest = [
+            {name: one for name, one in each.items() if name not in ("node_id", "broker_id", "port")}
+            for each in value
+        ]
+        return rest[:1] if all(each == rest[0] for each in rest) else rest
 
     def _a_member_id(self, value: str, _: Place) -> Plain:
         return self._member(value) if value else value

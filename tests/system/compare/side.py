@@ -1,4 +1,4 @@
-"""One of the two servers as a case sees it: a raw connection that writes down what was asked and answered.
+"""One of the servers as a case sees it: a raw connection that writes down what was asked and answered.
 
 A case is a function that talks to one server. It runs on both, and the two transcripts are compared. It names things
 with `name`, so requests are the same bytes on both sides but for what a server itself gave out (ids of producers,
@@ -17,8 +17,10 @@ from kio.schema.index import schema_name_map
 from kio.static.constants import EntityType
 
 from tests.support.raw_batches import CONTROL, batch, parse
-from tests.support.raw_kafka import ConnectionClosed, RawKafka, make
+from tests.support.raw_kafka import ConnectionClosed, make
 from tests.support.raw_transactions import RawTransactions
+from tests.support.routing_kafka import RoutingKafka
+from tests.support.shared_cluster import ENTRY_NODE, REPLICAS
 from tests.system.compare.plain import Plain, field_names, nested, plain
 
 HANG_S = 30.0
@@ -87,7 +89,7 @@ class Step:
         return f"{self.api} v{self.version}"
 
 
-class Side(RawKafka):
+class Side(RoutingKafka):
     """`call` writes a step down; everything under `quiet` is sent unwritten, to set a scene or to wait."""
 
     def __init__(self, server: str, bootstrap: str, case: str, *, log: "Side | None" = None) -> None:
@@ -102,16 +104,21 @@ class Side(RawKafka):
         self.ends: dict[tuple[str, int], int] = {} if log is None else log.ends
         """The offset behind the last record of the case per partition, as the answers to Produce told it."""
         self._others: list[Side] = []
-        self._quiet: RawKafka | None = None
+        self._quiet: RoutingKafka | None = None
 
     @property
     def is_kafka(self) -> bool:
         return self.server == "kafka"
 
     @property
-    def quiet(self) -> RawKafka:
+    def replicas(self) -> list[int]:
+        """All broker ids, as an assignment that makes broker 1 the leader."""
+        return list(REPLICAS) if self.is_cluster else [ENTRY_NODE]
+
+    @property
+    def quiet(self) -> RoutingKafka:
         if self._quiet is None:
-            self._quiet = RawKafka(self.bootstrap, client_id="quiet", timeout_s=HANG_S)
+            self._quiet = RoutingKafka(self.bootstrap, client_id="quiet", timeout_s=HANG_S)
         return self._quiet
 
     def name(self, word: str) -> str:
@@ -183,14 +190,20 @@ class Side(RawKafka):
 
     # -- scenes
 
-    def topic(self, word: str = "topic", partitions: int = 1, **configs: str) -> str:
+    def topic(
+        self, word: str = "topic", partitions: int = 1, *, replicated: bool = True, **configs: str
+    ) -> str:
         """Create a topic of this case and wait until it can be written to; its id is in `topics`."""
         name = self.name(word)
         configs = OLD_RECORDS | configs
         request = {
             "name": name,
-            "num_partitions": partitions,
-            "replication_factor": 1,
+            "num_partitions": -1,
+            "replication_factor": -1,
+            "assignments": [
+                {"partition_index": index, "broker_ids": self.replicas if replicated else [ENTRY_NODE]}
+                for index in range(partitions)
+            ],
             "configs": [{"name": key, "value": value} for key, value in configs.items()],
         }
         response = self.quiet.call("create_topics", 7, topics=[request], timeout=15_000)

@@ -1,6 +1,7 @@
 """sealog's answers beside Apache Kafka's: equal, or different on purpose.
 
-One test: two servers are started for it, and what it says of the whole needs every case. `./run compare -k` runs some.
+Each case runs on one sealog broker and on three. It is one test, because what it says of the whole needs every
+case. `./run compare -k` runs some.
 """
 
 import pytest
@@ -10,10 +11,11 @@ from tests.system.compare import all_cases  # noqa: F401  (it registers them)
 from tests.system.compare.cases import CASES, served, some
 from tests.system.compare.differences import DIFFERENCES, on_purpose
 from tests.system.compare.report import Report
-from tests.system.compare.servers import Servers
+from tests.system.compare.servers import KAFKA, Servers
 from wire.apis import APIS
 
 
+@pytest.mark.xdist_group("compare")
 @pytest.mark.timeout(1_800)
 def test_answers_are_alike_or_different_on_purpose(servers: Servers) -> None:
     report = Report()
@@ -28,7 +30,7 @@ def test_answers_are_alike_or_different_on_purpose(servers: Servers) -> None:
     assert [each for each in DIFFERENCES if each not in met] == [], "differences that no case meets"
 
     # Every API in the lowest, the middle and the highest version that both serve: as Apache Kafka announces them.
-    with RawKafka(servers.kafka.address) as kafka:
+    with RawKafka(servers.address(KAFKA)) as kafka:
         answer = kafka.call("api_versions", 3, client_software_name="compare", client_software_version="1")
     served_there = {each.api_key: each.max_version for each in answer.api_keys}
     asked = {each for outcome in report.outcomes for each in outcome.asked}

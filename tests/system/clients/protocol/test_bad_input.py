@@ -29,6 +29,12 @@ BOMB_MIB = 256
 
 
 @pytest.fixture(scope="module")
+def broker(single_broker: Broker) -> Broker:
+    """These tests watch the sockets and the memory of one process."""
+    return single_broker
+
+
+@pytest.fixture(scope="module")
 def first_rss(broker: Broker) -> int | None:
     return broker.rss_bytes()
 

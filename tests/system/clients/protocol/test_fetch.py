@@ -198,7 +198,7 @@ def test_an_empty_answer_is_held_for_the_whole_wait(
     """Also while the high watermark moves: a read_committed reader waits for the last stable offset."""
     name = topic()
     assert producer.produce(name, [b"open"]).error_code is ErrorCode.none
-    with RawKafka(broker.bootstrap) as reader, ThreadPoolExecutor(1) as pool:
+    with broker.connect() as reader, ThreadPoolExecutor(1) as pool:
         started = time.monotonic()
         waiting = pool.submit(reader.fetch, name, 0, 0, max_wait_ms=600)
         time.sleep(0.2)
@@ -218,7 +218,7 @@ def test_the_end_of_a_transaction_wakes_waiting_readers(
     name = topic(partitions=2)
     for partition in (0, 1):
         assert producer.produce(name, [b"x"], partition=partition).error_code is ErrorCode.none
-    readers = [RawKafka(broker.bootstrap, timeout_s=30) for _ in range(10)]
+    readers = [broker.connect() for _ in range(10)]
     with ThreadPoolExecutor(len(readers)) as pool:
         waiting = [
             pool.submit(reader.fetch, name, number % 2, 0, max_wait_ms=120_000)
@@ -241,7 +241,7 @@ def test_the_end_of_a_transaction_wakes_waiting_readers(
 def test_a_plain_record_wakes_waiting_readers(broker: Broker, raw: RawKafka, topic: TopicFactory) -> None:
     name = topic()
     for committed in (True, False):
-        with RawKafka(broker.bootstrap, timeout_s=30) as reader, ThreadPoolExecutor(1) as pool:
+        with broker.connect() as reader, ThreadPoolExecutor(1) as pool:
             end = raw.list_offset(name, 0, -1)
             waiting = pool.submit(reader.fetch, name, 0, end, committed=committed, max_wait_ms=120_000)
             time.sleep(0.2)

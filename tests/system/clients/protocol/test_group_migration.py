@@ -72,13 +72,13 @@ class Classic:
 
     def __init__(
         self,
-        bootstrap: str,
+        raw: RawKafka,
         group_id: str,
         *topics: str,
         instance: str | None = None,
         protocols: Sequence[str] = ("range",),
     ) -> None:
-        self.raw = RawKafka(bootstrap)
+        self.raw = raw
         self.group = group_id
         self.topics = topics
         self.instance = instance
@@ -174,7 +174,7 @@ def classic(broker: Any, group: str) -> Any:
     opened: list[Classic] = []
 
     def make(*topics: str, **fields: Any) -> Classic:
-        opened.append(Classic(broker.bootstrap, group, *topics, **fields))
+        opened.append(Classic(broker.connect(), group, *topics, **fields))
         return opened[-1]
 
     yield make
