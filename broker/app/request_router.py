@@ -149,14 +149,14 @@ class RequestRouter:
 
         return handle
 
-    def _list(self, handler: Handler, answer_empty: Callable[[Call, ErrorCode], None]) -> Handler:
+    def _list(self, handler: Handler, answer_empty: Callable[[Call, Any, ErrorCode], None]) -> Handler:
         """Clients send ListGroups and ListTransactions to every broker and concatenate, so only the coordinator
         lists."""
 
         def elsewhere(node: Any, call: Call, request: Any) -> None:
             # While no other node coordinates, the client must retry: it would take empty lists for the whole truth.
             loading = self.cluster.controller() in (NOBODY, self.cluster.node_id)
-            answer_empty(call, ErrorCode.coordinator_load_in_progress if loading else ErrorCode.none)
+            answer_empty(call, request, ErrorCode.coordinator_load_in_progress if loading else ErrorCode.none)
 
         return self._at_the_leader(handler, elsewhere)
 

@@ -281,7 +281,9 @@ _PARSERS: Mapping[type, ValueType[object]] = {
     int: value_types.int64(),
     float: value_types.ratio(),
     str: ValueType(ConfigType.STRING, "a string", str),
-    list: ValueType(ConfigType.LIST, "a list", lambda text: list(value_types.split_list(text))),
+    list: ValueType(
+        ConfigType.LIST, "a list", lambda text: list(dict.fromkeys(value_types.split_list(text)))
+    ),
 }
 """By the type of a field's default. `BrokerConfig` checks the range of the parsed value."""
 

@@ -82,10 +82,10 @@ def format_value(value: object) -> str:
 
 
 def split_list(text: str) -> tuple[str, ...]:
-    """Split a comma-separated value. Items are trimmed, and only the first of equal items is kept."""
+    """Split a comma-separated value. Items are trimmed."""
     if not text.strip(_JAVA_WHITESPACE):
         return ()
-    return tuple(dict.fromkeys(item.strip(_JAVA_WHITESPACE) for item in text.split(",")))
+    return tuple(item.strip(_JAVA_WHITESPACE) for item in text.split(","))
 
 
 def boolean() -> ValueType[bool]:
@@ -130,10 +130,10 @@ def one_of(*choices: str) -> ValueType[str]:
 
 
 def list_of(*choices: str) -> ValueType[tuple[str, ...]]:
-    """A comma-separated list of the given strings, possibly empty."""
+    """A comma-separated list of the given strings, possibly empty. Repeated items are dropped."""
 
     def convert(text: str) -> tuple[str, ...] | None:
-        items = split_list(text)
+        items = tuple(dict.fromkeys(split_list(text)))
         return items if all(item in choices for item in items) else None
 
     return ValueType(ConfigType.LIST, f"a comma-separated list of {', '.join(choices)}", convert)

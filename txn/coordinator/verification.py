@@ -124,6 +124,11 @@ class Verification:
         transaction.partitions.add(partition)
 
     @staticmethod
+    def is_writing(partition: Partition, producer_id: int, epoch: int) -> bool:
+        """Whether the producer has an open transaction that wrote to the partition."""
+        return partition.transactions.is_writing(producer_id)
+
+    @staticmethod
     def wrote(
         transaction: Transaction, partition: Partition, segment_id: int, first: int, last: int, lsn: int
     ) -> None:

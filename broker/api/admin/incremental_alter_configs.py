@@ -43,4 +43,4 @@ def _changed(resource: Resource, wanted: Any) -> dict[str, str | None]:
 
 
 def _parts(value: str | None) -> list[str]:
-    return [part for part in split_list(value or "") if part]
+    return [part for part in dict.fromkeys(split_list(value or "")) if part]

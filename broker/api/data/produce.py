@@ -181,7 +181,7 @@ def _append(
             if wait is not None:
                 state.replica_waits[log] = wait
         if not header.attributes & TRANSACTIONAL_BIT:
-            if partition.transactions.is_writing(header.producer_id):
+            if node.coordinator.admission.is_writing(partition, header.producer_id, header.producer_epoch):
                 return ProducePartitionResult(
                     part.index,
                     ErrorCode.invalid_txn_state,

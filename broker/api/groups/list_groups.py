@@ -30,6 +30,6 @@ def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
     )
 
 
-def answer_empty(call: Call, code: ErrorCode) -> None:
+def answer_empty(call: Call, request: Any, code: ErrorCode) -> None:
     """Answer on a node that coordinates no consumer group."""
     call.answer(error_code=code, groups=())

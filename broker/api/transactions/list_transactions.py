@@ -22,7 +22,7 @@ def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
         if getattr(request, "transactional_id_pattern", None):
             pattern = compile_pattern(request.transactional_id_pattern)
     except KafkaError as refused:
-        answer_empty(call, refused.code)
+        call.answer(error_code=refused.code, unknown_state_filters=(), transaction_states=())
         return
     now_ms = node.scheduler.now_ms()
     found = []
@@ -51,6 +51,7 @@ def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
     )
 
 
-def answer_empty(call: Call, code: ErrorCode) -> None:
-    """Answer with no transactions: on a node that coordinates none, or for an invalid request."""
-    call.answer(error_code=code, unknown_state_filters=(), transaction_states=())
+def answer_empty(call: Call, request: Any, code: ErrorCode) -> None:
+    """Answer on a node that coordinates no transactions."""
+    unknown = tuple(sorted(set(request.state_filters) - KNOWN))
+    call.answer(error_code=code, unknown_state_filters=unknown, transaction_states=())

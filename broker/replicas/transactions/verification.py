@@ -303,6 +303,14 @@ class WriteVerifier:
         if not self._is_in(transaction.key[:2], self._topics.partition(self._topics.get(topic), index)):
             raise _not_now("it does not lead the partition as it did")
 
+    def is_writing(self, partition: Partition, producer_id: int, epoch: int) -> bool:
+        """Whether the producer has an open transaction that wrote to the partition."""
+        if partition.transactions.is_writing(producer_id):
+            return True
+        # The partition learns of a batch when Raft commits it, which can be after the batch was acknowledged.
+        admitted = self._open.get((producer_id, epoch))
+        return admitted is not None and partition in admitted.writes
+
     @staticmethod
     def wrote(
         transaction: Admitted, partition: Partition, segment_id: int, first: int, last: int, lsn: int

@@ -100,3 +100,13 @@ def test_a_new_transactional_id_may_start_from_producer_id_zero(brokers: Deploym
     answer = init_producer(brokers, 0, 0)
     assert (answer.error_code, answer.producer_epoch) == (ErrorCode.none, 0)
     assert answer.producer_id > 0
+
+
+def test_a_plain_batch_is_refused_right_after_a_transactional_one(brokers: Deployment) -> None:
+    """On a cluster, the transactional batch is acknowledged before Raft commits it."""
+    brokers.create("t", assignment=[sorted(brokers.nodes, key=lambda node: node != brokers.controller)])
+    producer = Producer(brokers.client(), "txn")
+    producer.init()
+    assert producer.send("t", {0: [b"a"]}) == {0: ErrorCode.none}
+    plain = batch(b"b", producer_id=producer.producer_id, epoch=producer.epoch, sequence=1)
+    assert brokers.produce("t", plain).error_code is ErrorCode.invalid_txn_state

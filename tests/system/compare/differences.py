@@ -266,11 +266,11 @@ _METADATA = (
         for field in ("brokers", "cluster_id", "controller_id", "error_code", "topics")
     ),
     Difference(
-        reason="a topic without a name is unknown, not a fault of the server",
+        reason="an empty topic name is invalid, not a fault of the server",
         api="describe_topic_partitions",
         field="topics.error_code",
         kafka="unknown_server_error",
-        sealog="unknown_topic_or_partition",
+        sealog="invalid_topic_exception",
     ),
 )
 
