@@ -122,7 +122,7 @@ def through_compaction(folder):
         brokers.launch(away)
         brokers.leader()
         wait_until(
-            lambda: "replaced by the leader's segments" in brokers.log(away), "it was to fetch segments"
+            lambda: "installed the leader's segments" in brokers.log(away), "it was to fetch segments"
         )
         # It leads with what it has.
         for node in others[:1]:

@@ -109,7 +109,7 @@ def through_retention(folder):
         brokers.launch(away)
         brokers.leader()
         wait_until(
-            lambda: brokers.log(away).count("replaced by the leader's segments") == PARTITIONS,
+            lambda: brokers.log(away).count("installed the leader's segments") == PARTITIONS,
             "no log was replaced",
         )
         assert not had & segments(brokers, away)
