@@ -1,6 +1,6 @@
 """A node of a cluster whose ranges have groups of their own, without its sockets: docs/raft.md, section 8.
 
-    ALONE -> JOINED        it takes part once all nodes of a new cluster have met (`founding`)
+    ALONE -> JOINED        it takes part once all nodes of a new cluster have met (`bootstrap`)
 
 Disk, scheduler, network and randomness are handed in. `on_ready` when it takes part; `fatal` when this process has to
 end. One host drives all groups; notes between nodes carry who leads what, snapshots of the metadata, and requests to
@@ -26,11 +26,11 @@ from broker.app.transaction_services import RangeTransactions
 from broker.config.broker_config import BrokerConfig
 from broker.controller.controller import Controller
 from broker.controller.member_changes import MemberChanges
-from broker.metadata.cluster_view import NOBODY, Broker
+from broker.metadata.cluster_view import NO_NODE, Broker
 from broker.metadata.fatal import Fatal
 from broker.metadata.followed_settings import FollowedSettings
 from broker.metadata.leaders import Leaders
-from broker.metadata.node_marker import HARD_STATES, METADATA_FOLDER, make_dir_durable
+from broker.metadata.node_marker import HARD_STATES, METADATA_DIRECTORY, make_dir_durable
 from broker.metadata.records import RangeRecord
 from broker.peers.membership import KnownRecoveries, NodeHeartbeat, NodeRemoved, NodeStopping, PeerAddresses
 from broker.peers.ranges import AdvanceLogStarts, AllLeaders, ReplicaDropped
@@ -41,9 +41,9 @@ from broker.replicas.log_starts import LogStarts
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
-from broker.replicas.raft.neighbours import NAMED_MS, Address, Links, Neighbours, peer_endpoint
+from broker.replicas.raft.peer_directory import ADVERTISE_MS, Address, Links, PeerDirectory, peer_endpoint
 from broker.replicas.raft.term_tasks import TermTasks
-from broker.replicas.reassignment import Moving
+from broker.replicas.reassignment import ReplicaReassigner
 from broker.replicas.record_watch import RecordWatch
 from broker.replicas.retention import RangeRetention
 from broker.replicas.seals import SealHandler
@@ -51,7 +51,7 @@ from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
 from raftish.core.config import Config
 from raftish.core.membership import Membership
-from raftish.core.messages import Message, Note
+from raftish.core.messages import Message, PeerPayload
 from raftish.host.host import Group, Host
 from raftish.net.datagram import Beat
 from raftish.net.envelope import PeerMessage
@@ -64,9 +64,9 @@ from txn.store import MetaStore, Options
 
 log = logging.getLogger("sealog")
 
-LOOK_MS: Final = 10
+RECONCILE_MS: Final = 10
 """How often the controller looks, at most, whether topics that it makes have come to be."""
-LEADS_AGAIN_TURNS: Final = 10
+FULL_ANNOUNCEMENT_TICKS: Final = 10
 """Who leads what is said when it changes, and in every so many of the turns in which a node says where it is."""
 
 
@@ -103,13 +103,13 @@ class ClusterNode:
         self._on_controller = on_controller
         self._fatal = fatal
         self._disk = disk
-        self._told = dict(peers)
-        self._cut_off = FencedNodes(disk)
-        make_dir_durable(disk, METADATA_FOLDER)
+        self._configured_peers = dict(peers)
+        self._fenced_nodes = FencedNodes(disk)
+        make_dir_durable(disk, METADATA_DIRECTORY)
         make_dir_durable(disk, "ranges")
         self._tasks = TaskScope()
         self.rpc = peer_endpoint(node_id, network, scheduler, first_call_id=new_uuid().int >> 76)
-        self._arrival = NodeJoin(
+        self._node_join = NodeJoin(
             self.rpc,
             list(peers),
             disk,
@@ -127,26 +127,26 @@ class ClusterNode:
             jitter,
             tick_ms=raft_config.heartbeat_ms / 4,
         )
-        self._neighbours = Neighbours(
+        self._peer_directory = PeerDirectory(
             self.rpc,
             peers,
             network,
             scheduler,
-            logged=self._places_on_record,
+            recorded=self._recorded_addresses,
             members=self._members,
             announcements=self._announcements,
         )
-        self._arrival.neighbours = self._neighbours
-        self._neighbours.hints = self._arrival.places
+        self._node_join.peer_directory = self._peer_directory
+        self._peer_directory.hints = self._node_join.addresses
         self.metadata = MetadataGroup(
             node_id,
             disk,
             scheduler,
-            METADATA_FOLDER,
+            METADATA_DIRECTORY,
             keys.SCHEMA,
             rpc=self.rpc,
             on_lead=self._lead,
-            on_follow=lambda: self._leading.follow(),
+            on_follow=lambda: self._metadata_leader.follow(),
             fatal=fatal,
             options=Options(snapshot_log_bytes=config.snapshot_log_bytes, written_is_durable=True),
         )
@@ -155,36 +155,36 @@ class ClusterNode:
                 "what this node promised is gone, though it took part: its folder must not be used any more"
             )
         self.leaders = Leaders()
-        self._turns = 0
+        self._ticks = 0
         self.topics = RangeTopics(config, self._replica_of)
-        self.hosting = ReplicaManager(
+        self.replica_manager = ReplicaManager(
             node_id,
             disk,
             scheduler,
             self.host,
             self._hard_states,
             log_config=self.topics.log_config,
-            on_open=self._opened,
+            on_open=self._on_replica_opened,
             on_gone=self.topics.gone,
-            on_progress=self._progressed,
+            on_progress=self._on_progress,
             on_transactional=lambda group, batches: self.transactions.committed(group, batches),
             on_leader=self._leader_changed,
-            on_end=self._ended,
+            on_end=self._on_range_retired,
             fatal=fatal,
             rpc=self.rpc,
         )
         self.log_starts = LogStarts(
             scheduler,
             self.topics,
-            self.hosting.replica_of,
-            self.hosting.front_of,
+            self.replica_manager.replica_of,
+            self.replica_manager.front_of,
             self._send_to_controller,
             lambda: self.transactions.outcomes.resolved_told(),
         )
         self._retention = RangeRetention(
             scheduler,
             self.topics,
-            self.hosting,
+            self.replica_manager,
             self.log_starts,
             interval_ms=config.retention_check_interval_ms,
         )
@@ -192,10 +192,10 @@ class ClusterNode:
             node_id,
             scheduler,
             self.topics,
-            self.hosting,
+            self.replica_manager,
             self.leaders,
             named=self.brokers,
-            here=self.here,
+            live_nodes=self.live_nodes,
             metadata=lambda: self._metadata_group,
             default_replication_factor=config.default_replication_factor,
         )
@@ -206,12 +206,12 @@ class ClusterNode:
             metadata=lambda: self.metadata.view,
             nodes=self._members,
         )
-        SealHandler(scheduler, self.hosting, self.rpc, self._tasks)
-        self._looks = Paced(scheduler, LOOK_MS, self._look)
+        SealHandler(scheduler, self.replica_manager, self.rpc, self._tasks)
+        self._reconciles = Paced(scheduler, RECONCILE_MS, self._reconcile)
         self._compactor = RangeCompactor(
             scheduler,
             self.topics,
-            self.hosting,
+            self.replica_manager,
             compaction_worker,
             self.transactions.outcomes.resolved,
             interval_ms=config.compaction_interval_ms,
@@ -220,42 +220,42 @@ class ClusterNode:
         self.leaderships = Leaderships(
             node_id,
             scheduler,
-            self.hosting,
+            self.replica_manager,
             self.view,
             self.leaders,
             self.rpc,
             metadata=lambda: self.metadata if self._metadata_group is not None else None,
-            controller=lambda: self._leading.controller,
+            controller=lambda: self._metadata_leader.controller,
             members=lambda: self._members() or (),
-            look=self._looks.wake,
+            on_change=self._reconciles.wake,
         )
-        self.moving = Moving(
+        self.reassigner = ReplicaReassigner(
             node_id,
-            self.hosting,
+            self.replica_manager,
             scheduler,
             leader_of=lambda group: self.view.of_group(group).leader,
-            here=self.here,
+            live_nodes=self.live_nodes,
             rpc=self.rpc,
-            came=self.leaderships.changed,
+            reached_target=self.leaderships.changed,
             dropped=lambda group: self._send_to_controller(ReplicaDropped(group)),
-            hand_over=self.leaderships.hand_over,
+            transfer_leadership=self.leaderships.transfer_leadership,
         )
         self._load_reports = LoadReports(
             self.rpc,
             scheduler,
-            self.hosting,
+            self.replica_manager,
             interval_ms=config.layout_check_interval_ms,
-            life=new_uuid().int >> 76,
+            incarnation=new_uuid().int >> 76,
             controller=self.view.controller,
             loads=lambda: self.node.controller.balancer.loads if self.node.controller is not None else None,
         )
         self._settings = FollowedSettings(config, self._reconfigured)
-        self._leading = MetadataLeader(
+        self._metadata_leader = MetadataLeader(
             scheduler,
             knows_all=self.topics.knows_all,
-            make=self._take_over,
+            make=self._create_controller,
             serve=self._serve,
-            end=self._serve_no_more,
+            end=self._stop_serving,
         )
         self.node = RequestRouter(
             self._settings.settings,
@@ -266,18 +266,18 @@ class ClusterNode:
             self._cluster_id,
             self.log_starts,
             self.transactions.admissions,
-            is_current=lambda: self._has_caught_up,
+            has_caught_up=lambda: self._has_caught_up,
         )
         self._has_caught_up = False
         self._records = RecordWatch(
             self.topics,
-            self.hosting,
-            self.moving,
-            on_gone=self._range_is_gone,
-            on_settled=self._looks.wake,
+            self.replica_manager,
+            self.reassigner,
+            on_gone=self._on_range_deleted,
+            on_settled=self._reconciles.wake,
         )
         self._metadata_group: Group | None = None
-        self._named_by_record_until_ms = scheduler.monotonic_ms() + NAMED_MS
+        self._use_recorded_brokers_until_ms = scheduler.monotonic_ms() + ADVERTISE_MS
         self._is_stopping = False
         self.rpc.on(NodeRemoved, self._on_node_removed)
         self.rpc.on(AdvanceLogStarts, self._on_advance_log_starts)
@@ -285,15 +285,15 @@ class ClusterNode:
 
     def start(self) -> None:
         """Raises OSError, `Fatal`."""
-        self.hosting.start()
+        self.replica_manager.start()
         self._tasks.spawn(self._join())
-        self._neighbours.turn()
+        self._peer_directory.tick()
 
     # Coming in.
 
     async def _join(self) -> None:
         """Take this node from its start to serving clients."""
-        await self._arrival.accepted
+        await self._node_join.accepted
         try:
             if METADATA_GROUP not in self._hard_states:
                 self._hard_states.add(METADATA_GROUP, 0)
@@ -304,24 +304,26 @@ class ClusterNode:
         self._join_metadata_group()
         self._on_ready()
         # Announce the client address at once: the controller places no replicas on a node that it has not heard from.
-        self._neighbours.turn()
+        self._peer_directory.tick()
 
         await catch_up(self._scheduler, self.rpc, self.metadata)
         self._has_caught_up = True
-        self.node.now_current()
+        self.node.on_caught_up()
         # Deferred, so that the watches first deliver the records that were just applied.
-        self._scheduler.call_soon(self.hosting.now_current)
+        self._scheduler.call_soon(self.replica_manager.on_caught_up)
 
     def _join_metadata_group(self) -> None:
         state = self._hard_states.state(METADATA_GROUP)
-        self.metadata.join(self.host, state, Membership(frozenset(self._arrival.founding.peers)))
+        self.metadata.join(self.host, state, Membership(frozenset(self._node_join.bootstrap.founders)))
         self._metadata_group = self.metadata.group
         view = self.metadata.view
         self._settings.watch(view)
         self._records.watch(view)
         self.transactions.watch(view)
         self.log_starts.watch(view)
-        view.watch(lambda _: self._arrival.note_places(self._places_on_record()), prefix=keys.NODES)
+        view.watch(
+            lambda _: self._node_join.remember_addresses(self._recorded_addresses()), prefix=keys.NODES
+        )
         serve_commit_index(self.rpc, self.metadata)
 
     # The ranges.
@@ -331,36 +333,36 @@ class ClusterNode:
         if self.node.controller is not None:
             self.node.controller.reconfigure()
 
-    def _range_is_gone(self, group: int, record: RangeRecord | None) -> None:
+    def _on_range_deleted(self, group: int, record: RangeRecord | None) -> None:
         self.leaderships.forget(group)
         if self.node.controller is not None:
             self.node.controller.forget_range(group, record)
 
-    def _look(self) -> None:
+    def _reconcile(self) -> None:
         if self.node.controller is not None:
-            self.node.controller.topics.look()
-            self.node.controller.layouts.look()
+            self.node.controller.topics.reconcile()
+            self.node.controller.layouts.reconcile()
 
     def _replica_of(self, group: int) -> RangeReplica | None:
-        return self.hosting.replica_of(group)
+        return self.replica_manager.replica_of(group)
 
-    def _opened(self, group: int) -> None:
+    def _on_replica_opened(self, group: int) -> None:
         self.topics.opened(group)
         self.log_starts.opened(group)
-        self.moving.touch(group)
+        self.reassigner.touch(group)
 
-    def _ended(self, group: int) -> None:
+    def _on_range_retired(self, group: int) -> None:
         """Its leader tells the controller of it."""
         self.leaderships.changed([group])
-        self._looks.wake()
+        self._reconciles.wake()
 
-    def _progressed(self, group: int, partitions: Iterable[int]) -> None:
+    def _on_progress(self, group: int, partitions: Iterable[int]) -> None:
         self.log_starts.progressed(group)
         self.topics.progressed(group, partitions)
 
     def _send_to_controller(self, message: PeerMessage) -> None:
         controller = self.view.controller()
-        if controller != NOBODY:
+        if controller != NO_NODE:
             self.rpc.send(controller, message)
 
     def _on_advance_log_starts(self, peer: int, message: AdvanceLogStarts) -> None:
@@ -369,9 +371,9 @@ class ClusterNode:
 
     def _leader_changed(self, group: int) -> None:
         self.topics.wake(group)
-        self.moving.touch(group)
+        self.reassigner.touch(group)
         self.leaderships.changed([group])
-        self._looks.wake()
+        self._reconciles.wake()
 
     def _cluster_id(self) -> str:
         record = self.metadata.view.get(keys.NODE)
@@ -381,63 +383,69 @@ class ClusterNode:
 
     def _lead(self, store: MetaStore, term: int) -> None:
         if not self._is_stopping:
-            self._leading.lead(store, term)
+            self._metadata_leader.lead(store, term)
 
-    def _take_over(self, store: MetaStore, term: int, life: TermTasks) -> Controller:
+    def _create_controller(self, store: MetaStore, term: int, term_tasks: TermTasks) -> Controller:
         return Controller(
             store,
             term,
-            life,
+            term_tasks,
             self._settings.settings,
             self.topics,
             self.view,
             members=self._voters,
             peer_address=self._peer_address,
-            hand_over=self.leaderships.ask_to_hand_over,
+            transfer_leadership=self.leaderships.request_transfer,
             new_uuid=self._new_uuid,
-            participants=self.transactions.participants(life),
-            settlement=self.transactions.settlement(store, life),
-            leaders=self.transactions.leader_client(life),
+            participants=self.transactions.participants(term_tasks),
+            settlement=self.transactions.settlement(store, term_tasks),
+            leaders=self.transactions.leader_client(term_tasks),
             confirm=self.metadata.confirm,
             has_lease=lambda: self.metadata.group.has_lease,
         )
 
-    def _serve(self, controller: Controller, life: TermTasks) -> None:
+    def _serve(self, controller: Controller, term_tasks: TermTasks) -> None:
         self.transactions.lead(controller)
         self.node.serve_as(controller)
         assert self._metadata_group is not None
         registry, store = controller.registry, controller.store
-        MemberChanges(self, self._metadata_group, self._neighbours, registry, life, store, self._arrival)
+        MemberChanges(
+            self, self._metadata_group, self._peer_directory, registry, term_tasks, store, self._node_join
+        )
         self._on_controller(controller.term)
 
-    def _serve_no_more(self, life: TermTasks) -> None:
+    def _stop_serving(self, term_tasks: TermTasks) -> None:
         self.node.serve_as(None)
-        self.transactions.follow(life)
-        self._neighbours.also = {}
+        self.transactions.follow(term_tasks)
+        self._peer_directory.extra_addresses = {}
 
-    def hand_over(self, target: int) -> None:
+    def transfer_leadership(self, target: int) -> None:
         """The metadata: it leads it no more."""
-        self.leaderships.hand_over(METADATA_GROUP, target)
+        self.leaderships.transfer_leadership(METADATA_GROUP, target)
 
     def _peer_address(self, node: int) -> str:
-        return self._neighbours.places([node]).get(node, "")
+        return self._peer_directory.addresses_of([node]).get(node, "")
 
     # What the network brings.
 
     def received(self, number: int, message: Message) -> None:
-        is_heard = self._cut_off.hears(message.source, self._members)
-        if isinstance(message, Note):
+        is_accepted = self._fenced_nodes.accepts(message.source, self._members)
+        if isinstance(message, PeerPayload):
             self.rpc.receive(
-                message.source, message.payload, None if is_heard else partial(self._screen, message.source)
+                message.source,
+                message.payload,
+                None if is_accepted else partial(self._screen, message.source),
             )
-        elif is_heard:
+        elif is_accepted:
             self.host.received(number, message)
 
     def _screen(self, peer: int, message: PeerMessage) -> bool:
-        return self._cut_off.screen(peer, message, self._neighbours, self.rpc, leads=self._leads_metadata())
+        return self._fenced_nodes.screen(
+            peer, message, self._peer_directory, self.rpc, leads=self._leads_metadata()
+        )
 
     def received_beats(self, peer: int, beats: Sequence[Beat]) -> None:
-        if self._cut_off.hears(peer, self._members):
+        if self._fenced_nodes.accepts(peer, self._members):
             self.host.received_beats(peer, beats)
 
     def _members(self) -> Collection[int] | None:
@@ -448,7 +456,7 @@ class ClusterNode:
         group = self._metadata_group
         return group.raft.membership.voters if group is not None else ()
 
-    def _places_on_record(self) -> dict[int, str]:
+    def _recorded_addresses(self) -> dict[int, str]:
         """Where nodes are reached, as the metadata says."""
         return {
             keys.parse_cluster_node(key): record.value["peer"]
@@ -458,31 +466,33 @@ class ClusterNode:
 
     def _announcements(self) -> list[PeerMessage]:
         """Return the messages that this node sends to all peers in this heartbeat interval."""
-        self._turns += 1
-        messages = self._arrival.announcements(
-            repeat_bootstrap=self._turns % LEADS_AGAIN_TURNS == 1 or self._is_alone()
+        self._ticks += 1
+        messages = self._node_join.announcements(
+            repeat_bootstrap=self._ticks % FULL_ANNOUNCEMENT_TICKS == 1 or self._has_no_controller()
         )
         recoveries = self.metadata.view.get(keys.RECOVERIES)
         if recoveries is not None:
             messages.append(KnownRecoveries(tuple(recoveries.value)))
         host, port = self.advertised
-        if port and not self._arrival.is_coming:
-            serving = self._has_caught_up and self.hosting.has_opened_all and not self._is_stopping
+        if port and not self._node_join.is_joining:
+            serving = self._has_caught_up and self.replica_manager.has_opened_all and not self._is_stopping
             messages.append(
                 NodeHeartbeat(host, port, self._config.broker_rack or None, self._leads_metadata(), serving)
             )
         if self._is_stopping:
             messages.append(NodeStopping())
-        if self._turns % LEADS_AGAIN_TURNS == 0:
+        if self._ticks % FULL_ANNOUNCEMENT_TICKS == 0:
             messages.append(AllLeaders(self.view.known_leaders()))
             if self._leads_metadata():
-                messages.append(PeerAddresses(self._neighbours.places(self._members() or ())))
+                messages.append(PeerAddresses(self._peer_directory.addresses_of(self._members() or ())))
         if self._metadata_group is not None:
             # What is applied by now is told in a later turn: no record may be missed because its news is under way.
-            self._scheduler.call_soon(self.hosting.viewed, self.metadata.replicated.applied_lsn)
+            self._scheduler.call_soon(
+                self.replica_manager.on_metadata_applied, self.metadata.replicated.applied_lsn
+            )
         return messages
 
-    def _is_alone(self) -> bool:
+    def _has_no_controller(self) -> bool:
         """Nobody may have heard yet that this cluster has begun."""
         return self._metadata_group is None or self._metadata_group.leader is None
 
@@ -495,21 +505,25 @@ class ClusterNode:
 
     # For those who serve clients.
 
-    def here(self) -> set[int]:
+    def live_nodes(self) -> set[int]:
         """Those that were heard lately and have not stopped, and this one."""
-        return {self.node_id, *self._neighbours.here()} - self._neighbours.stopped
+        return {self.node_id, *self._peer_directory.recently_seen()} - self._peer_directory.stopped
 
     def brokers(self) -> list[Broker]:
         """The members that are named to clients, and this one. Whom a node that has just started did not hear yet is
         where the records have it."""
-        members = self._members() or self._told
-        named = {node: broker for node, broker in self._neighbours.here(NAMED_MS).items() if node in members}
-        if self._scheduler.monotonic_ms() < self._named_by_record_until_ms:
-            named = {**self._on_record(members), **named}
+        members = self._members() or self._configured_peers
+        named = {
+            node: broker
+            for node, broker in self._peer_directory.recently_seen(ADVERTISE_MS).items()
+            if node in members
+        }
+        if self._scheduler.monotonic_ms() < self._use_recorded_brokers_until_ms:
+            named = {**self._recorded_brokers(members), **named}
         named[self.node_id] = Broker(self.node_id, *self.advertised, self._config.broker_rack or None)
         return [named[node] for node in sorted(named)]
 
-    def _on_record(self, members: Iterable[int]) -> dict[int, Broker]:
+    def _recorded_brokers(self, members: Iterable[int]) -> dict[int, Broker]:
         found = {}
         for node in members:
             record = self.metadata.view.get(keys.cluster_node(node))
@@ -521,7 +535,7 @@ class ClusterNode:
     def leader_address(self) -> tuple[str, int] | None:
         """Where clients reach the metadata's leader; None where it is not known, or this node."""
         leader = self.view.controller()
-        found = self._neighbours.broker(leader) if leader != self.node_id else None
+        found = self._peer_directory.broker(leader) if leader != self.node_id else None
         return (found.host, found.port) if found is not None else None
 
     # The end.
@@ -532,18 +546,18 @@ class ClusterNode:
             return
         self._is_stopping = True
         self.leaderships.close()
-        self._arrival.end()
+        self._node_join.on_removed()
 
-    def hand_all_over(self, done: Callable[[], None]) -> None:
+    def transfer_all_leaderships(self, done: Callable[[], None]) -> None:
         """Other nodes lead: nobody waits for an election, transactions go on. This one leads nothing again."""
         self._is_stopping = True
-        self._neighbours.turn()
+        self._peer_directory.tick()
         for group in self.host.groups.values():
             group.raft.may_stand = False
-        self._tasks.spawn(self._hand_all_over(done))
+        self._tasks.spawn(self._transfer_all_leaderships(done))
 
-    async def _hand_all_over(self, done: Callable[[], None]) -> None:
-        await self.leaderships.hand_all_over()
+    async def _transfer_all_leaderships(self, done: Callable[[], None]) -> None:
+        await self.leaderships.transfer_all_leaderships()
         done()
 
     def stop(self, done: Callable[[], None]) -> None:
@@ -551,21 +565,21 @@ class ClusterNode:
 
         def over() -> None:
             self.leaderships.close()
-            self._leading.follow()
+            self._metadata_leader.follow()
             self._close(done)
 
-        self.hand_all_over(over)
+        self.transfer_all_leaderships(over)
 
     def _close(self, done: Callable[[], None]) -> None:
         self._retention.close()
         self._compactor.close()
         self._load_reports.close()
         self.log_starts.close()
-        self._neighbours.close()
-        self.moving.close()
-        self._looks.close()
+        self._peer_directory.close()
+        self.reassigner.close()
+        self._reconciles.close()
         self._tasks.close()
         self.host.close()
-        self.hosting.close()
+        self.replica_manager.close()
         self.metadata.close()
         done()

@@ -22,7 +22,7 @@ import msgspec
 
 from broker.metadata.fatal import Fatal
 from broker.peers.membership import BootstrapState, JoinIntent, KnownRecoveries, NodeHeartbeat, NodeRemoved
-from broker.replicas.raft.neighbours import Neighbours
+from broker.replicas.raft.peer_directory import PeerDirectory
 from raftish.net.envelope import PeerMessage
 from raftish.net.rpc import RpcEndpoint
 from storage.io.disk import Disk
@@ -31,8 +31,8 @@ log = logging.getLogger("sealog")
 
 RECOVERING: Final = "RECOVERING"
 RECOVERED: Final = "RECOVERED"
-CUT_OFF: Final = "raft/cut-off"
-FOR_EVER: Final = (1 << 63) - 1
+FENCED_FILE: Final = "raft/cut-off"
+FOREVER: Final = (1 << 63) - 1
 """In "gone", in place of the entry as of which a node is no member: whatever it knows, it is out."""
 
 
@@ -44,22 +44,22 @@ class FencedNodes:
             raise Fatal(
                 "a recovery without a majority was begun here and cut short: run `sealog cluster recover-unsafe` again"
             )
-        for line in notes(disk):
+        for line in history(disk):
             log.warning("this folder was recovered without a majority: %s", line)
         self.nodes, self._recoveries = known(disk)
-        self._heard_of: set[int] = set()
+        self._recovered_nodes: set[int] = set()
         """Nodes that know of a recovery."""
 
-    def hears(self, node: int, members: Callable[[], Collection[int] | None]) -> bool:
+    def accepts(self, node: int, members: Callable[[], Collection[int] | None]) -> bool:
         """Whether what it says counts. `members`: of the metadata's group, as this node has them."""
         if not self._recoveries:
             return True
-        return node not in self.nodes and (node in (members() or ()) or node in self._heard_of)
+        return node not in self.nodes and (node in (members() or ()) or node in self._recovered_nodes)
 
     def screen(
-        self, node: int, message: PeerMessage, neighbours: Neighbours, rpc: RpcEndpoint, *, leads: bool
+        self, node: int, message: PeerMessage, peer_directory: PeerDirectory, rpc: RpcEndpoint, *, leads: bool
     ) -> bool:
-        """Inspect a message from a node that `hears` rejects, and return whether to dispatch it anyway.
+        """Inspect a message from a node that `accepts` rejects, and return whether to dispatch it anyway.
 
         Args:
             leads: This node leads the metadata group, so it knows all members.
@@ -72,25 +72,25 @@ class FencedNodes:
             and isinstance(message, KnownRecoveries)
             and self._recoveries & set(message.recovery_ids)
         ):
-            self._heard_of.add(node)
+            self._recovered_nodes.add(node)
         elif isinstance(message, NodeHeartbeat) and (leads or is_fenced):
-            neighbours.on_heartbeat(
+            peer_directory.on_heartbeat(
                 node, msgspec.structs.replace(message, leads_metadata=False, serving=False)
             )
-            neighbours.strangers.add(node)
-            rpc.send(node, NodeRemoved(FOR_EVER))
+            peer_directory.fenced.add(node)
+            rpc.send(node, NodeRemoved(FOREVER))
         return False
 
 
 def known(disk: Disk) -> tuple[frozenset[int], frozenset[int]]:
     """The nodes that are out; the numbers of the recoveries."""
-    if not disk.exists(CUT_OFF):
+    if not disk.exists(FENCED_FILE):
         return frozenset(), frozenset()
-    nodes, recoveries = msgpack.unpackb(_content(disk, CUT_OFF))
+    nodes, recoveries = msgpack.unpackb(_content(disk, FENCED_FILE))
     return frozenset(nodes), frozenset(recoveries)
 
 
-def notes(disk: Disk) -> list[str]:
+def history(disk: Disk) -> list[str]:
     """What was ever done with this folder."""
     return _content(disk, RECOVERED).decode("utf-8", "replace").splitlines() if disk.exists(RECOVERED) else []
 
@@ -102,15 +102,15 @@ def begin(disk: Disk) -> None:
     disk.flush_dir("")
 
 
-def note_cut_off(disk: Disk, nodes: Collection[int], recovery: int) -> None:
+def record_fenced_nodes(disk: Disk, nodes: Collection[int], recovery: int) -> None:
     """Durably, besides what was noted before. Raises OSError."""
     before, recoveries = known(disk)
-    _replace(disk, CUT_OFF, msgpack.packb([sorted(before.union(nodes)), sorted({*recoveries, recovery})]))
+    _replace(disk, FENCED_FILE, msgpack.packb([sorted(before.union(nodes)), sorted({*recoveries, recovery})]))
 
 
 def end(disk: Disk, line: str) -> None:
     """All is done, durably. Raises OSError."""
-    _replace(disk, RECOVERED, "".join(f"{one}\n" for one in (*notes(disk), line)).encode())
+    _replace(disk, RECOVERED, "".join(f"{one}\n" for one in (*history(disk), line)).encode())
     disk.remove(RECOVERING)
     disk.flush_dir("")
 

@@ -22,23 +22,23 @@ from raftish.net.rpc import RpcEndpoint
 from raftish.tasks import TimedOut, completion, gather, sleep, timeout
 from storage.io.clock import Paced, Scheduler
 
-STOP_PATIENCE_MS: Final = 5_000
+STOP_TIMEOUT_MS: Final = 5_000
 """How long a node that stops tries to let others lead. What it leads then is for an election, and open transactions of
 that abort."""
 
-TELL_MS: Final = 10
+ANNOUNCE_MS: Final = 10
 """Who leads hundreds of ranges that are made at once tells of many of them together."""
 
 
 class Leaderships:
     """`say(node, words)`; `metadata()`, once this node takes part in it; `controller()` where this node serves
-    as one; `members()` of the metadata's group; `look` when others lead other groups than before."""
+    as one; `members()` of the metadata's group; `on_change` when others lead other groups than before."""
 
     def __init__(
         self,
         node_id: int,
         scheduler: Scheduler,
-        hosting: ReplicaManager,
+        replica_manager: ReplicaManager,
         view: RangesView,
         leaders: Leaders,
         rpc: RpcEndpoint,
@@ -46,10 +46,10 @@ class Leaderships:
         metadata: Callable[[], MetadataGroup | None],
         controller: Callable[[], Controller | None],
         members: Callable[[], Collection[int]],
-        look: Callable[[], None],
+        on_change: Callable[[], None],
     ) -> None:
         self._node_id = node_id
-        self._hosting = hosting
+        self._replica_manager = replica_manager
         self._view = view
         self._leaders = leaders
         self._rpc = rpc
@@ -59,34 +59,36 @@ class Leaderships:
         self._under_way: MetadataHandover | None = None
         self._stop_deadline_ms: int | None = None
         self._members = members
-        self._look = look
-        self._said: dict[int, tuple[Any, ...]] = {}
+        self._on_change = on_change
+        self._announced: dict[int, tuple[Any, ...]] = {}
         """What was told last of a group that this node led then."""
         self._changed: set[int] = set()
-        self._tells = Paced(scheduler, TELL_MS, self._tell)
+        self._announcements = Paced(scheduler, ANNOUNCE_MS, self._announce)
         rpc.on(AllLeaders, self._on_all_leaders)
         rpc.on(LeaderChanges, self._on_leader_changes)
-        rpc.on(TransferLeadership, lambda peer, message: self.hand_over(message.group, message.target))
+        rpc.on(
+            TransferLeadership, lambda peer, message: self.transfer_leadership(message.group, message.target)
+        )
 
     def changed(self, groups: Iterable[int]) -> None:
         """This node may have begun or ended to lead them, or their members are others. That is told soon; all that
         is known has its turn (`words`)."""
         self._changed.update(groups)
-        self._tells.wake()
+        self._announcements.wake()
 
-    def _tell(self) -> None:
+    def _announce(self) -> None:
         leaders, ended = {}, []
         for group in sorted(self._changed):
-            hosted = self._hosting.hosted.get(group)
-            if hosted is None or not self._hosting.leads(hosted):
-                if self._said.pop(group, None) is not None:
+            hosted = self._replica_manager.hosted.get(group)
+            if hosted is None or not self._replica_manager.leads(hosted):
+                if self._announced.pop(group, None) is not None:
                     ended.append(group)
                 continue
             led = self._view.led(hosted)
-            state = led.voters, led.learners, led.step, led.is_here, led.is_retired
-            said = hosted.led_since_monotonic_ms, *state
-            if self._said.get(group) != said:
-                self._said[group] = said
+            state = led.voters, led.learners, led.step, led.all_have_replica, led.is_retired
+            summary = hosted.led_since_monotonic_ms, *state
+            if self._announced.get(group) != summary:
+                self._announced[group] = summary
                 leaders[group] = led
         self._changed.clear()
         if leaders or ended:
@@ -96,28 +98,30 @@ class Leaderships:
 
     def forget(self, group: int) -> None:
         """It is no more."""
-        self._said.pop(group, None)
+        self._announced.pop(group, None)
         self._leaders.forget(group)
 
     def _on_all_leaders(self, peer: int, message: AllLeaders) -> None:
         if self._leaders.apply_all(peer, message.leaders):
-            self._look()
+            self._on_change()
 
     def _on_leader_changes(self, peer: int, message: LeaderChanges) -> None:
         if self._leaders.apply_changes(peer, message.leaders, message.resigned):
-            self._look()
+            self._on_change()
 
-    def ask_to_hand_over(self, leader: int, group: int, target: int) -> None:
+    def request_transfer(self, leader: int, group: int, target: int) -> None:
         """The leader of a group, wherever it is, shall let that node lead."""
         self._rpc.send(leader, TransferLeadership(group, target))
 
-    def hand_over(self, number: int, target: int | None, done: Callable[[], None] = lambda: None) -> None:
+    def transfer_leadership(
+        self, number: int, target: int | None, done: Callable[[], None] = lambda: None
+    ) -> None:
         """By this node, if it leads; to the voter that has most where none is named. `done` when that is over, whoever
         leads then."""
         if number == METADATA_GROUP:
-            self._hand_metadata_over(target, done)
+            self._transfer_metadata(target, done)
             return
-        hosted, held = self._hosting.hosted.get(number), self._hosting.handed_over
+        hosted, held = self._replica_manager.hosted.get(number), self._replica_manager.handed_over
         if hosted is None or hosted.range is None or number in held:
             done()
             return
@@ -129,7 +133,7 @@ class Leaderships:
         held.add(number)
         hand_range_over(hosted.range, target, self._scheduler, over)
 
-    def _hand_metadata_over(self, target: int | None, done: Callable[[], None]) -> None:
+    def _transfer_metadata(self, target: int | None, done: Callable[[], None]) -> None:
         metadata = self._metadata()
         is_under_way = self._under_way is not None and self._under_way.stage is not Stage.OVER
         if metadata is None or not metadata.group.raft.is_leader or is_under_way:
@@ -137,15 +141,15 @@ class Leaderships:
             return
         self._under_way = MetadataHandover(metadata, self._controller, target, self._scheduler, done)
 
-    async def hand_all_over(self) -> None:
+    async def transfer_all_leaderships(self) -> None:
         """Transfer all leaderships because this node is stopping.
 
         The ranges go first, while this node still coordinates their transactions, and then the metadata. Failed
-        transfers are retried. Returns at the latest `STOP_PATIENCE_MS` after the first call.
+        transfers are retried. Returns at the latest `STOP_TIMEOUT_MS` after the first call.
         """
         now_ms = self._scheduler.monotonic_ms()
         if self._stop_deadline_ms is None:
-            self._stop_deadline_ms = now_ms + STOP_PATIENCE_MS
+            self._stop_deadline_ms = now_ms + STOP_TIMEOUT_MS
         if now_ms < self._stop_deadline_ms:
             # A transfer can wait for a commit that never comes, for example when the other nodes are stopping too.
             with contextlib.suppress(TimedOut):
@@ -156,7 +160,9 @@ class Leaderships:
     async def _transfer_until_none_is_led(self) -> None:
         while True:
             metadata = self._metadata()
-            groups = {one.number: one.range.group for one in self._hosting.here() if one.range is not None}
+            groups = {
+                one.number: one.range.group for one in self._replica_manager.active() if one.range is not None
+            }
             targets = self._transfer_targets(groups)
             if not targets and metadata is not None:
                 groups[METADATA_GROUP] = metadata.group
@@ -164,20 +170,21 @@ class Leaderships:
             if not targets and not self._awaits_election(groups.values()):
                 return
             await gather(
-                completion(partial(self.hand_over, number, target)) for number, target in targets.items()
+                completion(partial(self.transfer_leadership, number, target))
+                for number, target in targets.items()
             )
             await sleep(self._scheduler, LOOK_MS)
 
     def _awaits_election(self, groups: Iterable[Group | None]) -> bool:
         """Return whether this node is a candidate. If it left now, its term would depose a leader on its return."""
-        away = self._view.away()
+        away = self._view.down_nodes()
         others_run = any(node != self._node_id and node not in away for node in self._members())
         return others_run and any(one is not None and one.raft.role is Role.CANDIDATE for one in groups)
 
     def _transfer_targets(self, groups: Mapping[int, Group | None]) -> dict[int, int]:
         """Choose a successor for each of these groups that this node leads, among nodes that are not down or
         stopping."""
-        away = self._view.away()
+        away = self._view.down_nodes()
         return {
             number: target
             for number, group in groups.items()
@@ -187,4 +194,4 @@ class Leaderships:
         }
 
     def close(self) -> None:
-        self._tells.close()
+        self._announcements.close()

@@ -18,7 +18,7 @@ from txn.store import MetaStore, StoreFailed
 
 log = logging.getLogger("sealog")
 
-LOOK_MS: Final = 1
+POLL_MS: Final = 1
 
 
 class MetadataLeader:
@@ -38,36 +38,38 @@ class MetadataLeader:
         self._make = make
         self._serve = serve
         self._end = end
-        self._life: TermTasks | None = None
+        self._term_tasks: TermTasks | None = None
         self.controller: Controller | None = None
         """From when it has taken over on; it serves when that is durable."""
 
     def lead(self, store: MetaStore, term: int) -> None:
-        life = self._life = TermTasks(self._scheduler)
-        life.release()
-        self._lead_all(store, term, life)
+        term_tasks = self._term_tasks = TermTasks(self._scheduler)
+        term_tasks.release()
+        self._lead_all(store, term, term_tasks)
 
-    def _lead_all(self, store: MetaStore, term: int, life: TermTasks) -> None:
+    def _lead_all(self, store: MetaStore, term: int, term_tasks: TermTasks) -> None:
         """Once all topics that are on record are known here: what a transaction wrote to another one is gone."""
         if not (self._knows_all(store) and store.takes()):
-            life.call_later(LOOK_MS, self._lead_all, store, term, life)
+            term_tasks.call_later(POLL_MS, self._lead_all, store, term, term_tasks)
             return
         try:
-            controller = self._make(store, term, life)
+            controller = self._make(store, term, term_tasks)
         except StoreFailed as error:
             log.info("the metadata cannot be led: %s", error)
-            life.end()
-            self._life = None
+            term_tasks.end()
+            self._term_tasks = None
             return
         self.controller = controller
-        store.when_durable(controller.taken_over_lsn, lambda error: self._taken_over(controller, life, error))
+        store.when_durable(
+            controller.taken_over_lsn, lambda error: self._on_loaded(controller, term_tasks, error)
+        )
 
-    def _taken_over(self, controller: Controller, life: TermTasks, error: Exception | None) -> None:
-        if error is None and not life.is_over:
-            self._serve(controller, life)
+    def _on_loaded(self, controller: Controller, term_tasks: TermTasks, error: Exception | None) -> None:
+        if error is None and not term_tasks.is_over:
+            self._serve(controller, term_tasks)
 
     def follow(self) -> None:
-        if self._life is not None:
-            self._end(self._life)
-            self._life.end()
-            self._life = self.controller = None
+        if self._term_tasks is not None:
+            self._end(self._term_tasks)
+            self._term_tasks.end()
+            self._term_tasks = self.controller = None

@@ -51,7 +51,7 @@ from wire.errors import KafkaError
 
 log = logging.getLogger("sealog")
 
-METADATA_FOLDER = "metadata"
+METADATA_DIRECTORY = "metadata"
 METADATA_LINGER_MS = 500
 """What nobody waits for, as COMMITTED (T1), goes with the next commit's flush: one of its own would be under way, and
 waited for, when that comes."""
@@ -108,13 +108,13 @@ class Node(StoreServices):
         """Open and recover everything; `ready` when what was decided is durable and requests may be served.
 
         Raises:
-            ForeignFolder, CorruptLog, MetaStoreError, LostCommit: the folder cannot be served; says why.
+            ForeignDataDirectory, CorruptLog, MetaStoreError, LostCommit: the folder cannot be served; says why.
         """
         data_directory.claim(self._disk)
         self._durable_note = DurableNote(self._disk)
         self.store, report = MetaStore.open(
             self._disk,
-            METADATA_FOLDER,
+            METADATA_DIRECTORY,
             keys.SCHEMA,
             self.scheduler,
             Options(
@@ -127,7 +127,7 @@ class Node(StoreServices):
             log.warning("metadata: %s", report.torn)
         if report.created and self._disk.list("topics"):
             raise CorruptStore(
-                METADATA_FOLDER, 0, "all of its files are missing, though the folder has topics"
+                METADATA_DIRECTORY, 0, "all of its files are missing, though the folder has topics"
             )
         self._restore_settings()
         record = self.store.get(keys.NODE)

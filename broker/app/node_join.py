@@ -1,4 +1,4 @@
-"""How a node comes into a cluster of ranges: with the first ones (`founding`), or added to nodes that are there.
+"""How a node comes into a cluster of ranges: with the first ones (`bootstrap`), or added to nodes that are there.
 
     newcomer                          leader of the metadata
                                 <-    met  ..., without a number of the newcomer's: where all are reached
@@ -17,11 +17,11 @@ from typing import Final
 
 import msgpack
 
-from broker.controller.bootstrap import ClusterBootstrap, FolderLost
+from broker.controller.bootstrap import ClusterBootstrap, DataDirectoryLost
 from broker.metadata.fatal import Fatal
-from broker.metadata.node_marker import REMOVED_LINE, note_removed
+from broker.metadata.node_marker import REMOVED_LINE, mark_removed
 from broker.peers.membership import BootstrapState, JoinIntent, JoinOffer, PeerAddresses
-from broker.replicas.raft.neighbours import Neighbours
+from broker.replicas.raft.peer_directory import PeerDirectory
 from raftish.net.envelope import PeerMessage
 from raftish.net.rpc import RpcEndpoint
 from raftish.tasks import Future
@@ -29,9 +29,9 @@ from storage.io.disk import Disk
 
 log = logging.getLogger("sealog")
 
-FOLDER: Final = "raft"
-FOUNDING: Final = "raft/founding"
-PLACES: Final = "raft/places"
+DIRECTORY: Final = "raft"
+BOOTSTRAP_FILE: Final = "raft/founding"
+ADDRESSES_FILE: Final = "raft/places"
 """Where nodes are reached, as the records said last: a start that was told of too few nodes hears of no record before
 it has found others."""
 
@@ -44,23 +44,23 @@ class NodeJoin:
     def __init__(
         self,
         rpc: RpcEndpoint,
-        told: Sequence[int],
+        configured: Sequence[int],
         disk: Disk,
-        new_number: Callable[[], int],
+        new_directory_id: Callable[[], int],
         *,
         has_nothing: Callable[[], bool],
         fatal: Callable[[Exception], None],
     ) -> None:
-        self.neighbours: Neighbours
+        self.peer_directory: PeerDirectory
         """Set before anything is heard."""
-        self.heard: dict[int, int] = {}
+        self.announced_ids: dict[int, int] = {}
         """By node: the number that one said which has nothing yet."""
         self._disk = disk
         self._has_nothing = has_nothing
         self._fatal = fatal
-        self.founding = self._read_founding(rpc.node_id, told, new_number)
-        places = self._read(PLACES)
-        self.places: dict[int, str] = msgpack.unpackb(places, strict_map_key=False) if places else {}
+        self.bootstrap = self._read_bootstrap(rpc.node_id, configured, new_directory_id)
+        addresses = self._read(ADDRESSES_FILE)
+        self.addresses: dict[int, str] = msgpack.unpackb(addresses, strict_map_key=False) if addresses else {}
         """HOST:PORT by node."""
         self.accepted: Future[None] = Future()
         """Completes once this node is durably a founder of the cluster or has been accepted by it."""
@@ -71,16 +71,16 @@ class NodeJoin:
         rpc.on(JoinOffer, self._on_join_offer)
         rpc.on(PeerAddresses, self._on_peer_addresses)
 
-    def _read_founding(
-        self, node_id: int, told: Sequence[int], new_number: Callable[[], int]
+    def _read_bootstrap(
+        self, node_id: int, configured: Sequence[int], new_directory_id: Callable[[], int]
     ) -> ClusterBootstrap:
         """What this folder knows of how it came into its cluster."""
-        data = self._read(FOUNDING)
+        data = self._read(BOOTSTRAP_FILE)
         if data is not None:
             return ClusterBootstrap.unpacked(node_id, data)
-        founding = ClusterBootstrap(node_id, told, {node_id: new_number()})
-        self._keep(FOUNDING, founding.packed())
-        return founding
+        bootstrap = ClusterBootstrap(node_id, configured, {node_id: new_directory_id()})
+        self._write(BOOTSTRAP_FILE, bootstrap.packed())
+        return bootstrap
 
     def _read(self, path: str) -> bytes | None:
         if not self._disk.exists(path):
@@ -91,7 +91,7 @@ class NodeJoin:
         finally:
             file.close()
 
-    def _keep(self, path: str, data: bytes) -> None:
+    def _write(self, path: str, data: bytes) -> None:
         """In place of what was there. Blocks until it is durable."""
         new = path + ".new"
         if self._disk.exists(new):
@@ -101,26 +101,26 @@ class NodeJoin:
         file.flush()
         file.close()
         self._disk.rename(new, path)
-        self._disk.flush_dir(FOLDER)
+        self._disk.flush_dir(DIRECTORY)
 
-    def note_places(self, places: Mapping[int, str]) -> None:
+    def remember_addresses(self, addresses: Mapping[int, str]) -> None:
         """Nodes are reached there."""
-        if self.places.items() >= places.items():
+        if self.addresses.items() >= addresses.items():
             return
-        self.places |= places
+        self.addresses |= addresses
         try:
-            self._keep(PLACES, msgpack.packb(self.places))
+            self._write(ADDRESSES_FILE, msgpack.packb(self.addresses))
         except OSError as error:
             self._fatal(error)
 
     @property
     def is_done(self) -> bool:
-        return self.founding.is_done
+        return self.bootstrap.is_done
 
     @property
-    def is_coming(self) -> bool:
+    def is_joining(self) -> bool:
         """To a cluster that is there, and it has nothing of it yet; or it is not known yet whether there is one."""
-        return self._has_nothing() and not (self.is_done and self.founding.founded)
+        return self._has_nothing() and not (self.is_done and self.bootstrap.is_founder)
 
     def announcements(self, *, repeat_bootstrap: bool) -> list[PeerMessage]:
         """Return the messages to send to all peers now.
@@ -130,47 +130,49 @@ class NodeJoin:
         """
         messages: list[PeerMessage] = []
         if repeat_bootstrap or not self.is_done:
-            messages.append(self.founding.state())
-        if self.is_coming:
-            messages.append(JoinIntent(self.founding.numbers[self.founding.node_id]))
+            messages.append(self.bootstrap.state())
+        if self.is_joining:
+            messages.append(JoinIntent(self.bootstrap.directory_ids[self.bootstrap.node_id]))
         return messages
 
     def _on_bootstrap_state(self, peer: int, state: BootstrapState) -> None:
-        self._take(lambda: self.founding.heard(peer, state.founders, state.directory_ids))
+        self._update(lambda: self.bootstrap.apply_state(peer, state.founders, state.directory_ids))
 
     def _on_join_intent(self, peer: int, intent: JoinIntent) -> None:
-        self.heard[peer] = intent.directory_id
-        self.neighbours.heard_empty(peer)
+        self.announced_ids[peer] = intent.directory_id
+        self.peer_directory.mark_empty(peer)
 
     def _on_join_offer(self, peer: int, offer: JoinOffer) -> None:
         if self._has_nothing():
-            self.neighbours.also |= offer.addresses
-            self.note_places(offer.addresses)
+            self.peer_directory.extra_addresses |= offer.addresses
+            self.remember_addresses(offer.addresses)
         recorded = offer.recorded_directory_id
         if recorded is not None:
-            self._take(lambda: self.founding.met(peer, offer.founders, offer.directory_ids, recorded))
+            self._update(
+                lambda: self.bootstrap.apply_offer(peer, offer.founders, offer.directory_ids, recorded)
+            )
 
     def _on_peer_addresses(self, peer: int, message: PeerAddresses) -> None:
-        self.note_places(message.addresses)
+        self.remember_addresses(message.addresses)
         # The controller may have joined while this node was down. This node must be able to answer it to catch up.
         if peer in message.addresses:
-            self.neighbours.also[peer] = message.addresses[peer]
+            self.peer_directory.extra_addresses[peer] = message.addresses[peer]
 
-    def end(self) -> None:
+    def on_removed(self) -> None:
         """This node was removed from its cluster."""
         try:
-            note_removed(self._disk)
+            mark_removed(self._disk)
         except OSError as error:
             log.warning("that this node was removed could not be noted: %s", error)
         self._fatal(Fatal(REMOVED_LINE))
 
-    def _take(self, hear: Callable[[], bool]) -> None:
+    def _update(self, apply: Callable[[], bool]) -> None:
         try:
-            if hear():
-                self._keep(FOUNDING, self.founding.packed())
+            if apply():
+                self._write(BOOTSTRAP_FILE, self.bootstrap.packed())
                 if self.is_done:
                     self.accepted.set_result(None)
         except OSError as error:
             self._fatal(error)
-        except FolderLost as error:
+        except DataDirectoryLost as error:
             self._fatal(Fatal(str(error)))

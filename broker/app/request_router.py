@@ -28,7 +28,7 @@ from broker.api.transactions import list_transactions
 from broker.config.broker_config import BrokerConfig
 from broker.config.broker_settings import BrokerSettings
 from broker.controller.controller import Controller
-from broker.metadata.cluster_view import NOBODY
+from broker.metadata.cluster_view import NO_NODE
 from broker.net.call import Call
 from broker.net.read_ahead import Budget
 from broker.replicas.log_starts import LogStarts
@@ -60,7 +60,7 @@ OF_DATA: Final = frozenset(
     {ApiKey.PRODUCE, ApiKey.FETCH, ApiKey.LIST_OFFSETS, ApiKey.OFFSET_FOR_LEADER_EPOCH, ApiKey.DELETE_RECORDS}
 )
 LOOK_AGAIN_MS: Final = 5
-MOST_HELD_MS: Final = 10_000
+MAX_HELD_MS: Final = 10_000
 """A write waits no longer for the ranges that succeed the one it is for."""
 
 
@@ -78,7 +78,7 @@ class RequestRouter:
         cluster_id: Callable[[], str],
         log_starts: LogStarts,
         admissions: WriteVerifier,
-        is_current: Callable[[], bool],
+        has_caught_up: Callable[[], bool],
     ) -> None:
         self.settings = settings
         self.scheduler = scheduler
@@ -90,7 +90,7 @@ class RequestRouter:
         self.read_ahead_budget = Budget(self.config.limits.read_ahead_bytes)
         self.controller: Controller | None = None
         self._relay = relay
-        self._is_current = is_current
+        self._has_caught_up = has_caught_up
         self._cluster_id = cluster_id
         self._most_asked = 1000
         self._asked: list[Call] = []
@@ -100,7 +100,7 @@ class RequestRouter:
         }
         self.handlers: dict[int, Handler] = {
             **{key: h if key in HERE else self._at_the_leader(h) for key, h in HANDLERS.items()},
-            **{key: self._when_current(handler) for key, handler in self._of_data.items()},
+            **{key: self._when_caught_up(handler) for key, handler in self._of_data.items()},
             ApiKey.API_VERSIONS: self._api_versions,
             ApiKey.METADATA: self._metadata,
             ApiKey.FIND_COORDINATOR: self._find_coordinator,
@@ -155,7 +155,7 @@ class RequestRouter:
 
         def elsewhere(node: Any, call: Call, request: Any) -> None:
             # While no other node coordinates, the client must retry: it would take empty lists for the whole truth.
-            loading = self.cluster.controller() in (NOBODY, self.cluster.node_id)
+            loading = self.cluster.controller() in (NO_NODE, self.cluster.node_id)
             answer_empty(call, request, ErrorCode.coordinator_load_in_progress if loading else ErrorCode.none)
 
         return self._at_the_leader(handler, elsewhere)
@@ -168,19 +168,19 @@ class RequestRouter:
 
     # A start.
 
-    def now_current(self) -> None:
+    def on_caught_up(self) -> None:
         """What it does not know is not there: connections that it has, too, wait no more."""
         self.handlers.update(self._of_data)
 
-    def _when_current(self, handler: Handler) -> Handler:
+    def _when_caught_up(self, handler: Handler) -> Handler:
         """The connection waits: it would hear that a topic is not there which this node has not heard of yet."""
 
         def handle(node: Any, call: Call, request: Any) -> None:
             call.hold()
-            wait(self.scheduler.monotonic_ms() + MOST_HELD_MS, node, call, request)
+            wait(self.scheduler.monotonic_ms() + MAX_HELD_MS, node, call, request)
 
         def wait(deadline_ms: int, node: Any, call: Call, request: Any) -> None:
-            if self._is_current() or self.scheduler.monotonic_ms() > deadline_ms:
+            if self._has_caught_up() or self.scheduler.monotonic_ms() > deadline_ms:
                 call.release(lambda: handler(node, call, request))
             else:
                 self.scheduler.call_later(LOOK_AGAIN_MS, wait, deadline_ms, node, call, request)
@@ -192,7 +192,7 @@ class RequestRouter:
     def _is_cut_off(self, call: Call) -> bool:
         """Where no leader of the metadata is known, others may know better who leads what: a client that has a
         connection to this node alone would ask it again and again, so it is cut off, and not greeted."""
-        if self.controller is not None or self.cluster.controller() != NOBODY:
+        if self.controller is not None or self.cluster.controller() != NO_NODE:
             return False
         call.disconnect("no leader of the metadata is known")
         return True
@@ -205,7 +205,7 @@ class RequestRouter:
         """A topic that is not known here may be new, or shall be made."""
         if self._is_cut_off(call):
             return
-        knows = self._is_current() and all(self._knows(one) for one in request.topics or ())
+        knows = self._has_caught_up() and all(self._knows(one) for one in request.topics or ())
         if self.controller is None and knows:
             metadata.describe(self, call, request)
         else:
@@ -240,7 +240,7 @@ class RequestRouter:
             call.hold()
             self.scheduler.call_later(AGAIN_MS, call.release, lambda: self._produce(node, call, request))
             return
-        self._start_write(call, request, self.scheduler.monotonic_ms() + MOST_HELD_MS)
+        self._start_write(call, request, self.scheduler.monotonic_ms() + MAX_HELD_MS)
 
     # The steps are methods: closures that name each other would keep the records until the garbage collector comes.
 

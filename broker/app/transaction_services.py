@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from broker.controller.controller import Controller
-from broker.metadata.cluster_view import NOBODY
+from broker.metadata.cluster_view import NO_NODE
 from broker.peers.transactions import AbortRequest, TransactionDecided, VerifyWriteRequest
 from broker.replicas.leader_client import LeaderClient
 from broker.replicas.topics import RangeTopics
@@ -62,7 +62,7 @@ class RangeTransactions:
 
     def _coordinator(self) -> int | None:
         node = self._view.controller()
-        return node if node != NOBODY else None
+        return node if node != NO_NODE else None
 
     # What is heard.
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from broker.cli.client import ClusterClient
 from broker.metadata.cluster_view import METADATA
-from broker.metadata.node_registry import Standing
+from broker.metadata.node_registry import NodeState
 from wire.admin.cluster import Response
 from wire.errors import KafkaError
 
@@ -28,7 +28,7 @@ def coming_in(node: int, seen: Response) -> Stage:
     for one in seen.ranges:
         if node in one.replicas:
             # It votes before it is noted as up; until then no other node can come in.
-            is_done = record.state != Standing.JOINING
+            is_done = record.state != NodeState.JOINING
             return Stage(f"node {node} takes part: the cluster has {_count(len(one.replicas))}", is_done)
         if node in one.learners:
             return Stage(f"node {node} gets what the others have, {one.lag.get(node, 0):,} entries are left")

@@ -122,14 +122,14 @@ def serve(
 def _found_in_the_folder() -> tuple[type[Exception], ...]:
     """What says that a folder is not one to serve from. Half of it is a cluster's: a broker alone imports none of that
     to be up."""
-    from broker.metadata.data_directory import ForeignFolder
+    from broker.metadata.data_directory import ForeignDataDirectory
     from broker.metadata.fatal import Fatal
     from broker.replicas.raft.raft_log import CorruptRaftLog
     from storage.segment.format import CorruptLog
     from txn.coordinator.recovery import LostCommit
     from txn.store import MetaStoreError
 
-    return ForeignFolder, CorruptLog, CorruptRaftLog, Fatal, MetaStoreError, LostCommit
+    return ForeignDataDirectory, CorruptLog, CorruptRaftLog, Fatal, MetaStoreError, LostCommit
 
 
 @main.command()

@@ -16,8 +16,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from broker.controller.split_merge import RangeReshapes
-from broker.metadata.cluster_view import NOBODY
+from broker.controller.split_merge import SplitMergeController
+from broker.metadata.cluster_view import NO_NODE
 from broker.metadata.layout_policy import Decision, RangeLoad, decide
 from broker.metadata.records import RangeRecord
 from broker.replicas import loads
@@ -53,7 +53,7 @@ class RangeBalancer:
     def __init__(
         self,
         topics: RangeTopics,
-        reshapes: RangeReshapes,
+        layouts: SplitMergeController,
         scheduler: Scheduler,
         *,
         leader_of: Callable[[int], int],
@@ -63,10 +63,10 @@ class RangeBalancer:
         automatic: bool,
     ) -> None:
         self._topics = topics
-        self._reshapes = reshapes
+        self._layouts = layouts
         self._scheduler = scheduler
         self._leader_of = leader_of
-        self._away = away
+        self._down_nodes = away
         self._nodes = nodes
         self._automatic = automatic
         self.loads = loads.Loads(scheduler.now_ms, scheduler.monotonic_ms)
@@ -75,7 +75,7 @@ class RangeBalancer:
         """Topics that could not be changed, and until when they are left alone, by the monotonic clock."""
         self._advised: dict[str, set[Advised]] = {}
         """What the log says already."""
-        self._periodic = Periodic(scheduler, interval_ms, self.look)
+        self._periodic = Periodic(scheduler, interval_ms, self.reconcile)
 
     def advice(self, topic: ReplicatedTopic) -> list[Decision]:
         """What the policy would do now, and why; and what it waits for."""
@@ -86,19 +86,19 @@ class RangeBalancer:
         ]
 
     def _held_back(self) -> str:
-        topic = self._reshapes.merge_under_way()
+        topic = self._layouts.merge_under_way()
         if topic:
             return f"ranges of {topic} come together"
-        return held_back(self._topics.ranges.values(), self._away())
+        return held_back(self._topics.ranges.values(), self._down_nodes())
 
     def size_of(self, group: int) -> int | None:
         """Of its log, in bytes, as its leader told it about; None where it has not."""
         leader = self._leader_of(group)
-        told = self.loads.of(group, leader) if leader != NOBODY else None
+        told = self.loads.of(group, leader) if leader != NO_NODE else None
         return told[0].log_bytes if told is not None else None
 
     def _decisions(self, topic: ReplicatedTopic) -> list[Decision]:
-        carried = self._carried(topic)
+        carried = self._range_load(topic)
         if carried is None:
             return [Decision("none", 0, len(topic.partitions) - 1, UNKNOWN)]
         # A merge would undo an explicit replica assignment.
@@ -106,11 +106,11 @@ class RangeBalancer:
         policy = replace(loads.POLICY, min_ranges=len(carried) if assigned else self._nodes())
         return decide(carried, policy, self._scheduler.now_ms())
 
-    def _carried(self, topic: ReplicatedTopic) -> list[RangeLoad] | None:
+    def _range_load(self, topic: ReplicatedTopic) -> list[RangeLoad] | None:
         found = []
         for group, _ in topic.groups:
             record, leader = self._topics.ranges.get(group), self._leader_of(group)
-            told = self.loads.of(group, leader) if leader != NOBODY else None
+            told = self.loads.of(group, leader) if leader != NO_NODE else None
             if record is None or told is None:
                 return None
             load, since_ms = told
@@ -127,20 +127,20 @@ class RangeBalancer:
             )
         return found
 
-    def look(self) -> None:
-        topics = self._worth_a_look()
+    def reconcile(self) -> None:
+        topics = self._candidates()
         self._advised = {name: said for name, said in self._advised.items() if name in topics}
         may_act = bool(topics) and self._automatic and not self._is_changing and not self._held_back()
         now_ms = self._scheduler.monotonic_ms()
         self._not_before_ms = {name: at_ms for name, at_ms in self._not_before_ms.items() if at_ms > now_ms}
         for name, topic in topics.items():
             changes = [one for one in self._decisions(topic) if one.action != "none"]
-            self._say_once(topic, changes)
+            self._log_advice(topic, changes)
             if may_act and changes and name not in self._not_before_ms:
                 self._act(topic, changes[0])
                 may_act = False
 
-    def _worth_a_look(self) -> dict[str, ReplicatedTopic]:
+    def _candidates(self) -> dict[str, ReplicatedTopic]:
         found: dict[str, ReplicatedTopic] = {}
         least = self._nodes()
         busy = {self._topics.ranges[group].topic for group in self.loads.busy if group in self._topics.ranges}
@@ -149,7 +149,7 @@ class RangeBalancer:
                 found[topic.name] = topic
         return found
 
-    def _say_once(self, topic: ReplicatedTopic, changes: list[Decision]) -> None:
+    def _log_advice(self, topic: ReplicatedTopic, changes: list[Decision]) -> None:
         if self._automatic:
             return
         advised: set[Advised] = {(one.action, one.first, one.last, one.at) for one in changes}
@@ -172,9 +172,9 @@ class RangeBalancer:
         self._is_changing = True
         done = partial(self._changed, topic.name)
         if change.action == "split":
-            self._reshapes.split(topic, [change.at], done)
+            self._layouts.split(topic, [change.at], done)
         else:
-            self._reshapes.merge(topic, change.first, change.last, done)
+            self._layouts.merge(topic, change.first, change.last, done)
 
     def _changed(self, name: str, result: Arranged | KafkaError) -> None:
         self._is_changing = False

@@ -19,7 +19,7 @@ import msgpack
 from broker.peers.membership import BootstrapState
 
 
-class FolderLost(Exception):
+class DataDirectoryLost(Exception):
     """The cluster knows this node, with another folder."""
 
 
@@ -30,63 +30,69 @@ LOST = (
 
 
 class ClusterBootstrap:
-    """`peers` are the nodes of `--peers`, this one too; of a node that came later those that founded the cluster.
-    `numbers` of them, as far as they are known, and of this one."""
+    """`founders` are the nodes of `--peers`, this one too; of a node that came later those that founded the cluster.
+    `directory_ids` of them, as far as they are known, and of this one."""
 
-    def __init__(self, node_id: int, peers: Collection[int], numbers: Mapping[int, int]) -> None:
-        assert node_id in numbers
+    def __init__(self, node_id: int, founders: Collection[int], directory_ids: Mapping[int, int]) -> None:
+        assert node_id in directory_ids
         self.node_id = node_id
-        self.peers = tuple(sorted(peers))
-        self.numbers = dict(numbers)
+        self.founders = tuple(sorted(founders))
+        self.directory_ids = dict(directory_ids)
 
     @property
     def is_done(self) -> bool:
-        return set(self.numbers) >= set(self.peers)
+        return set(self.directory_ids) >= set(self.founders)
 
     @property
-    def founded(self) -> bool:
+    def is_founder(self) -> bool:
         """Whether this node is one of the first."""
-        return self.node_id in self.peers
+        return self.node_id in self.founders
 
     def state(self) -> BootstrapState:
-        return BootstrapState(self.peers, self.numbers)
+        return BootstrapState(self.founders, self.directory_ids)
 
-    def heard(self, source: int, peers: Collection[int], numbers: Mapping[int, int]) -> bool:
+    def apply_state(self, source: int, founders: Collection[int], directory_ids: Mapping[int, int]) -> bool:
         """What `words` gave at another node. Whether something new is known; who founds has it durable first.
 
-        Raises FolderLost.
+        Raises DataDirectoryLost.
         """
-        own = numbers.get(self.node_id)
-        if own is not None and own != self.numbers[self.node_id]:
-            raise FolderLost(f"node {source} knows node {self.node_id} with another folder: {LOST}")
-        if tuple(sorted(peers)) != self.peers or source not in numbers or source not in self.peers:
+        own = directory_ids.get(self.node_id)
+        if own is not None and own != self.directory_ids[self.node_id]:
+            raise DataDirectoryLost(f"node {source} knows node {self.node_id} with another folder: {LOST}")
+        if (
+            tuple(sorted(founders)) != self.founders
+            or source not in directory_ids
+            or source not in self.founders
+        ):
             return False
-        if self.numbers.get(source) == numbers[source]:
+        if self.directory_ids.get(source) == directory_ids[source]:
             return False
         if self.is_done:
             return False  # that node will hear of its own loss
-        self.numbers[source] = numbers[source]
+        self.directory_ids[source] = directory_ids[source]
         return True
 
-    def met(self, source: int, peers: Collection[int], numbers: Mapping[int, int], number: int) -> bool:
-        """The cluster that these founded takes this node in, and knows it by `number`. Whether that is news.
+    def apply_offer(
+        self, source: int, founders: Collection[int], directory_ids: Mapping[int, int], directory_id: int
+    ) -> bool:
+        """The cluster that these founded takes this node in, and knows it by `directory_id`. Whether that is news.
 
-        Raises FolderLost.
+        Raises DataDirectoryLost.
         """
-        if number != self.numbers[self.node_id]:
-            raise FolderLost(f"node {source} knows node {self.node_id} with another folder: {LOST}")
-        if self.is_done or self.node_id in peers:
+        if directory_id != self.directory_ids[self.node_id]:
+            raise DataDirectoryLost(f"node {source} knows node {self.node_id} with another folder: {LOST}")
+        if self.is_done or self.node_id in founders:
             return False
-        self.peers = tuple(sorted(peers))
-        self.numbers = {**numbers, self.node_id: number}
+        self.founders = tuple(sorted(founders))
+        self.directory_ids = {**directory_ids, self.node_id: directory_id}
         return True
 
     def packed(self) -> bytes:
-        packed: bytes = msgpack.packb([list(self.peers), self.numbers])
+        packed: bytes = msgpack.packb([list(self.founders), self.directory_ids])
         return packed
 
     @classmethod
     def unpacked(cls, node_id: int, data: bytes) -> ClusterBootstrap:
         """Raises ValueError."""
-        peers, numbers = msgpack.unpackb(data, strict_map_key=False)
-        return cls(node_id, peers, numbers)
+        founders, directory_ids = msgpack.unpackb(data, strict_map_key=False)
+        return cls(node_id, founders, directory_ids)

@@ -17,8 +17,8 @@ from broker.controller.balancing import RangeBalancer
 from broker.controller.merging import Merging
 from broker.controller.range_placement import RangePlacement
 from broker.controller.services import StoreServices
-from broker.controller.split_merge import RangeReshapes
-from broker.controller.topic_changes import LedTopics
+from broker.controller.split_merge import SplitMergeController
+from broker.controller.topic_changes import ControllerTopics
 from broker.metadata import succession
 from broker.metadata.cluster_view import Broker
 from broker.metadata.followed_settings import record_of
@@ -77,7 +77,7 @@ class Controller(StoreServices):
         *,
         members: Callable[[], Collection[int]],
         peer_address: Callable[[int], str],
-        hand_over: Callable[[int, int, int], None],
+        transfer_leadership: Callable[[int, int, int], None],
         new_uuid: Callable[[], UUID],
         participants: Participants,
         settlement: ClusterResolution,
@@ -93,7 +93,9 @@ class Controller(StoreServices):
         self.store = store
         self.term = term
         self.cluster = view
-        self.topics = self.changes = LedTopics(store, scheduler, topics, view, self.node_views, new_uuid)
+        self.topics = self.changes = ControllerTopics(
+            store, scheduler, topics, view, self.node_views, new_uuid
+        )
         self._ranges = topics
         self._members = members
         self._peer_address = peer_address
@@ -110,7 +112,7 @@ class Controller(StoreServices):
         self.registry = NodeRegistry(store, scheduler.now_ms)
         self._nodes = Periodic(scheduler, NODES_MS, self.register_nodes)
         self.register_nodes()
-        self.placement = RangePlacement(self.registry, topics, view, scheduler, hand_over, store)
+        self.placement = RangePlacement(self.registry, topics, view, scheduler, transfer_leadership, store)
         merging = Merging(
             store,
             topics,
@@ -120,11 +122,11 @@ class Controller(StoreServices):
             size_of=lambda group: self.balancer.size_of(group),
         )
         self.placement.held = merging.groups
-        self.layouts = RangeReshapes(
+        self.layouts = SplitMergeController(
             store,
             topics,
             scheduler,
-            led=view.said_of,
+            led=view.leader_status,
             new_group=self.changes.new_group,
             is_needed=self._is_needed,
             leaders=leaders,
@@ -136,7 +138,7 @@ class Controller(StoreServices):
             self.layouts,
             scheduler,
             leader_of=lambda group: view.of_group(group).leader,
-            away=view.away,
+            away=view.down_nodes,
             nodes=lambda: len(members()),
             interval_ms=settings.current.layout_check_interval_ms,
             automatic=settings.current.layout_automatic,
@@ -408,7 +410,7 @@ class Controller(StoreServices):
 
     def node_views(self) -> Sequence[NodeView]:
         """As placement sees them."""
-        return views(self.registry.all(), self.cluster.away())
+        return views(self.registry.all(), self.cluster.down_nodes())
 
     # Settings.
 

@@ -24,10 +24,10 @@ from typing import Final, NamedTuple, Protocol
 from broker.app.node_join import NodeJoin
 from broker.metadata.cluster_view import Broker
 from broker.metadata.moves import may_hold
-from broker.metadata.node_registry import NodeRecord, NodeRegistry, Standing
+from broker.metadata.node_registry import NodeRecord, NodeRegistry, NodeState
 from broker.metadata.records import RangeRecord
 from broker.peers.membership import JoinOffer, NodeRemoved
-from broker.replicas.raft.neighbours import Neighbours
+from broker.replicas.raft.peer_directory import PeerDirectory
 from raftish.core.membership import Change, ChangeRefused, Membership, Step
 from raftish.core.raft import NotLeader, NotNow
 from raftish.host.host import Done, Group, GroupFailed
@@ -39,21 +39,21 @@ from wire.errors import KafkaError
 
 log = logging.getLogger("sealog")
 
-LOOK_MS: Final = 200
+RECONCILE_MS: Final = 200
 
 
-class Do(Enum):
+class Action(Enum):
     ADD = "add a learner"
     PROMOTE = "promote"
     STARTED = "note that it takes part"
-    HAND_OVER = "hand over"
+    TRANSFER_LEADERSHIP = "hand over"
     REMOVE = "remove"
     LEAVES = "note that it leaves"
     EMPTIED = "note that it is out"
 
 
-class Next(NamedTuple):
-    do: Do
+class NextAction(NamedTuple):
+    action: Action
     node: int
 
 
@@ -61,56 +61,56 @@ def next_step(
     records: Mapping[int, NodeRecord],
     membership: Membership,
     leader: int,
-    here: Collection[int],
+    live_nodes: Collection[int],
     empty: Callable[[int], bool],
     holds: Callable[[int], bool] = lambda node: False,
-) -> Next | None:
-    """None: nothing can be done, or is to be. `here`: nodes that were heard lately, this one too; `holds`: whether a
-    node has something that is to be moved away before it goes."""
+) -> NextAction | None:
+    """None: nothing can be done, or is to be. `live_nodes`: nodes that were heard lately, this one too; `holds`:
+    whether a node has something that is to be moved away before it goes."""
     for node, record in sorted(records.items()):
-        match record.standing:
-            case Standing.JOINING:
+        match record.node_state:
+            case NodeState.JOINING:
                 if node in membership.voters:
-                    return Next(Do.STARTED, node)
+                    return NextAction(Action.STARTED, node)
                 if node in membership.learners:
-                    if has_majority(membership.voters | {node}, here):
-                        return Next(Do.PROMOTE, node)
+                    if has_majority(membership.voters | {node}, live_nodes):
+                        return NextAction(Action.PROMOTE, node)
                 elif empty(node):
-                    return Next(Do.ADD, node)
-            case Standing.LEAVING:
+                    return NextAction(Action.ADD, node)
+            case NodeState.LEAVING:
                 if node not in membership:
-                    return Next(Do.EMPTIED, node)
+                    return NextAction(Action.EMPTIED, node)
                 if holds(node):
                     continue
                 if node == leader:
-                    return Next(Do.HAND_OVER, node)
-                if has_majority(membership.voters - {node}, here):
-                    return Next(Do.REMOVE, node)
-            case Standing.UP | Standing.DRAINING:
+                    return NextAction(Action.TRANSFER_LEADERSHIP, node)
+                if has_majority(membership.voters - {node}, live_nodes):
+                    return NextAction(Action.REMOVE, node)
+            case NodeState.UP | NodeState.DRAINING:
                 if node not in membership:
                     # A recovery without a majority (`recover-unsafe`) left it out.
-                    return Next(Do.LEAVES, node)
-            case Standing.REMOVED:
+                    return NextAction(Action.LEAVES, node)
+            case NodeState.REMOVED:
                 if node in membership.learners:
-                    return Next(Do.REMOVE, node)
+                    return NextAction(Action.REMOVE, node)
     return None
 
 
-def has_majority(voters: Collection[int], here: Collection[int]) -> bool:
-    return 2 * len(set(voters).intersection(here)) > len(voters)
+def has_majority(voters: Collection[int], live_nodes: Collection[int]) -> bool:
+    return 2 * len(set(voters).intersection(live_nodes)) > len(voters)
 
 
-class Surroundings(Protocol):
+class ControllerNode(Protocol):
     """The member that leads."""
 
     node_id: int
     rpc: RpcEndpoint
 
-    def here(self) -> Collection[int]: ...
+    def live_nodes(self) -> Collection[int]: ...
 
     def brokers(self) -> Sequence[Broker]: ...
 
-    def hand_over(self, target: int) -> None: ...
+    def transfer_leadership(self, target: int) -> None: ...
 
 
 class MemberChanges:
@@ -118,115 +118,120 @@ class MemberChanges:
 
     def __init__(
         self,
-        member: Surroundings,
+        member: ControllerNode,
         group: Group,
-        neighbours: Neighbours,
+        peer_directory: PeerDirectory,
         registry: NodeRegistry,
         scheduler: Scheduler,
         store: MetaStore,
-        arrival: NodeJoin,
+        node_join: NodeJoin,
     ) -> None:
         self._store = store
-        self._arrival = arrival
+        self._node_join = node_join
         self._member = member
         self._group = group
-        self._neighbours = neighbours
+        self._peer_directory = peer_directory
         self._registry = registry
         self._is_changing = False
-        self._periodic = Periodic(scheduler, LOOK_MS, self.look)
+        self._periodic = Periodic(scheduler, RECONCILE_MS, self.reconcile)
 
-    def look(self) -> None:
+    def reconcile(self) -> None:
         try:
-            self._note()
-            self._look()
+            self._record_directory_ids()
+            self._change_membership()
         except MetaStoreError as error:
             log.info("nodes are not noted: %s", error)
         except (NotLeader, NotNow, ChangeRefused, GroupFailed, KafkaError) as error:
             log.info("members are not changed now: %s", error)
 
-    def _note(self) -> None:
+    def _record_directory_ids(self) -> None:
         """By which number each is known. Where nodes are is noted by the controller."""
         for node, record in self._registry.all().items():
-            number = self._arrival.heard.get(node)
-            if number is None or not self._neighbours.is_empty(node):
+            directory_id = self._node_join.announced_ids.get(node)
+            if directory_id is None or not self._peer_directory.is_empty(node):
                 continue
-            if not record.folder and record.standing is Standing.JOINING:
-                self._registry.change(node, "arrive", folder=str(number))
+            if not record.folder and record.node_state is NodeState.JOINING:
+                self._registry.change(node, "arrive", folder=str(directory_id))
             elif record.folder:
                 # As long as it says that it has nothing, a member or not; one with another number hears that, too.
-                self._meet(node, record, self._group.raft.membership)
+                self._offer_join(node, record, self._group.raft.membership)
 
-    def _look(self) -> None:
+    def _change_membership(self) -> None:
         raft = self._group.raft
         records, membership = self._registry.all(), raft.membership
-        here = self._member.here()
-        self._speak_with(records, membership, here)
+        live_nodes = self._member.live_nodes()
+        self._contact_non_members(records, membership, live_nodes)
         if self._is_changing or raft.memberships.index > raft.commit:
             return
-        step = next_step(records, membership, self._member.node_id, here, self._is_empty, self._holds)
+        step = next_step(records, membership, self._member.node_id, live_nodes, self._is_empty, self._holds)
         if step is not None:
-            self._do(step, records)
+            self._execute(step, records)
 
-    def _speak_with(
-        self, records: Mapping[int, NodeRecord], membership: Membership, here: Collection[int]
+    def _contact_non_members(
+        self, records: Mapping[int, NodeRecord], membership: Membership, live_nodes: Collection[int]
     ) -> None:
         """Also with nodes that are to come, and with those that do not know yet that they are out."""
-        also: dict[int, str] = {}
-        for node in {*records, *here}.difference(membership):
+        extra_addresses: dict[int, str] = {}
+        for node in {*records, *live_nodes}.difference(membership):
             record = records.get(node)
-            standing = record.standing if record is not None else None
+            node_state = record.node_state if record is not None else None
             peer = record.peer if record is not None else ""
-            address = peer or self._neighbours.places([node]).get(node)
-            if standing is Standing.JOINING:
-                also[node] = peer
-                self._meet(node, records[node], membership)
-            elif standing is Standing.REMOVED and node in here and address:
-                also[node] = address
+            address = peer or self._peer_directory.addresses_of([node]).get(node)
+            if node_state is NodeState.JOINING:
+                extra_addresses[node] = peer
+                self._offer_join(node, records[node], membership)
+            elif node_state is NodeState.REMOVED and node in live_nodes and address:
+                extra_addresses[node] = address
                 self._member.rpc.send(node, NodeRemoved(self._group.raft.commit))
-        self._neighbours.also = also
+        self._peer_directory.extra_addresses = extra_addresses
 
     def _is_empty(self, node: int) -> bool:
         record = self._registry.all().get(node)
-        said = str(self._arrival.heard.get(node))
-        return record is not None and record.folder == said and self._neighbours.is_empty(node)
+        announced = str(self._node_join.announced_ids.get(node))
+        return record is not None and record.folder == announced and self._peer_directory.is_empty(node)
 
     def _holds(self, node: int) -> bool:
         """One that is there has told, too, that it has dropped what it had: nobody else could (`moves.forgotten`)."""
         records = [RangeRecord.of(one.value) for _, one in self._store.scan(keys.RANGES)]
-        is_here = node in self._member.here()
+        is_live = node in self._member.live_nodes()
         return any(
-            may_hold(one, node) or (is_here and node in one.left and node not in one.dropped)
+            may_hold(one, node) or (is_live and node in one.left and node not in one.dropped)
             for one in records
         )
 
-    def _meet(self, node: int, record: NodeRecord, membership: Membership) -> None:
+    def _offer_join(self, node: int, record: NodeRecord, membership: Membership) -> None:
         """So that it says who it is, and hears whom the cluster takes it for."""
-        number = int(record.folder) if record.folder else None
-        bootstrap = self._arrival.founding
-        offer = JoinOffer(bootstrap.peers, bootstrap.numbers, number, self._neighbours.places(membership))
+        directory_id = int(record.folder) if record.folder else None
+        bootstrap = self._node_join.bootstrap
+        offer = JoinOffer(
+            bootstrap.founders,
+            bootstrap.directory_ids,
+            directory_id,
+            self._peer_directory.addresses_of(membership),
+        )
         self._member.rpc.send(node, offer)
 
     # One step.
 
-    def _do(self, step: Next, records: Mapping[int, NodeRecord]) -> None:
+    def _execute(self, step: NextAction, records: Mapping[int, NodeRecord]) -> None:
         node = step.node
-        match step.do:
-            case Do.ADD:
+        match step.action:
+            case Action.ADD:
                 log.warning("node %d comes in", node)
                 self._change(Change(Step.ADD_LEARNER, node))
-            case Do.PROMOTE:
+            case Action.PROMOTE:
                 self._change(Change(Step.PROMOTE, node))
                 log.warning("node %d has caught up and becomes a voter", node)
-            case Do.REMOVE:
+            case Action.REMOVE:
                 self._change(Change(Step.REMOVE, node))
                 log.warning("node %d is removed", node)
-            case Do.HAND_OVER:
-                self._hand_over(records)
-            case Do.STARTED:
+            case Action.TRANSFER_LEADERSHIP:
+                self._transfer_leadership(records)
+            case Action.STARTED:
                 self._registry.change(node, "start")
-            case Do.LEAVES:
+            case Action.LEAVES:
                 self._registry.change(node, "remove")
-            case Do.EMPTIED:
+            case Action.EMPTIED:
                 self._registry.change(node, "emptied")
 
     def _change(self, change: Change) -> None:
@@ -239,17 +244,17 @@ class MemberChanges:
         if error is not None:
             log.info("members were not changed: %r", error)
 
-    def _hand_over(self, records: Mapping[int, NodeRecord]) -> None:
+    def _transfer_leadership(self, records: Mapping[int, NodeRecord]) -> None:
         """To the voter that has most, of those that are there and stay."""
-        leadership, here = self._group.raft.leadership, self._neighbours.here()
+        leadership, live_nodes = self._group.raft.leadership, self._peer_directory.recently_seen()
         if leadership is None:
             return
         able = [
             (progress.match, node)
             for node, progress in leadership.progress.items()
             if node in self._group.raft.membership.voters
-            and node in here
-            and (node not in records or records[node].standing is not Standing.LEAVING)
+            and node in live_nodes
+            and (node not in records or records[node].node_state is not NodeState.LEAVING)
         ]
         if able:
-            self._member.hand_over(max(able)[1])
+            self._member.transfer_leadership(max(able)[1])

@@ -23,11 +23,11 @@ from wire.errors import ErrorCode, KafkaError
 
 log = logging.getLogger("sealog")
 
-AWAY_PATIENCE_MS: Final = 30_000
+NODE_DOWN_TIMEOUT_MS: Final = 30_000
 """A node that is away for longer is gone, as far as a merge goes. One that is started anew is back sooner."""
-STEP_PATIENCE_MS: Final = 3_600_000
+STEP_TIMEOUT_MS: Final = 3_600_000
 """So long no replica of a merge may have come or gone: what keeps one from coming, a full disk say, may last."""
-MOST_MOVES: Final = 4
+MAX_MOVES: Final = 4
 """Ranges on the move at a time, in the whole cluster; as `broker.controller.range_placement.REPLICA_MOVES`."""
 
 
@@ -50,7 +50,7 @@ class Merging:
         self._order = order
         self._nodes = nodes
         self._size_of = size_of
-        self._away_since_ms: dict[int, int] = {}
+        self._down_since_ms: dict[int, int] = {}
         self._steps: dict[str, tuple[object, int]] = {}
         """By topic: how its ranges were, and since when; by the monotonic clock, as the above."""
 
@@ -123,12 +123,12 @@ class Merging:
 
     # Going on.
 
-    def look(self) -> list[tuple[str, MergeRecord, dict[int, RangeRecord]]]:
+    def reconcile(self) -> list[tuple[str, MergeRecord, dict[int, RangeRecord]]]:
         """Order what comes next. Those whose ranges have come together: they can be merged. Raises MetaStoreError."""
         ready = []
         under_way = list(self.under_way())
         if not under_way:
-            self._away_since_ms.clear()
+            self._down_since_ms.clear()
             self._steps.clear()
             return []
         views = self._nodes()
@@ -147,7 +147,7 @@ class Merging:
                 ready.append((topic, merge, parents))
             else:
                 moving = sum(bool(one.target) for one in self._topics.ranges.values())
-                for group, move in merges.next_moves(merge, parents, up, MOST_MOVES - moving):
+                for group, move in merges.next_moves(merge, parents, up, MAX_MOVES - moving):
                     log.info("%s", move)
                     self._order(group, move)
         return ready
@@ -156,10 +156,10 @@ class Merging:
         """As the nodes are, but that one that is away for a moment counts as up."""
         now_ms = self._scheduler.monotonic_ms()
         away = {node.id for node in views if node.state == "away"}
-        self._away_since_ms = {node: self._away_since_ms.get(node, now_ms) for node in away}
+        self._down_since_ms = {node: self._down_since_ms.get(node, now_ms) for node in away}
         return {
             node.id: "up"
-            if node.id in away and now_ms - self._away_since_ms[node.id] < AWAY_PATIENCE_MS
+            if node.id in away and now_ms - self._down_since_ms[node.id] < NODE_DOWN_TIMEOUT_MS
             else node.state
             for node in views
         }
@@ -173,6 +173,6 @@ class Merging:
         step = tuple((group, one.replicas, one.target) for group, one in parents.items())
         before, since_ms = self._steps.get(topic, (None, now_ms))
         self._steps[topic] = step, since_ms if step == before else now_ms
-        if step == before and now_ms - since_ms >= STEP_PATIENCE_MS:
+        if step == before and now_ms - since_ms >= STEP_TIMEOUT_MS:
             return "no replica has come or gone for too long"
         return merges.unfit(merge.nodes, states)

@@ -28,7 +28,7 @@ what clients want; a few at a time keep several leaders busy, as the ranges of o
 
 
 class RangePlacement:
-    """`hand_over(leader, group, target)`: that leader shall let the target lead, or it is lost."""
+    """`transfer_leadership(leader, group, target)`: that leader shall let the target lead, or it is lost."""
 
     def __init__(
         self,
@@ -36,16 +36,16 @@ class RangePlacement:
         topics: RangeTopics,
         view: RangesView,
         scheduler: Scheduler,
-        hand_over: Callable[[int, int, int], None],
+        transfer_leadership: Callable[[int, int, int], None],
         store: MetaStore,
     ) -> None:
         self._registry = registry
         self._topics = topics
         self._view = view
-        self._hand_over = hand_over
+        self._transfer_leadership = transfer_leadership
         self.held: Callable[[], Collection[int]] = tuple
         """Ranges whose replicas are somebody else's to move."""
-        self.moves = ReplicaMoves(store, topics, scheduler, view.said_of)
+        self.moves = ReplicaMoves(store, topics, scheduler, view.leader_status)
         self._driver = PlacementDriver(self, scheduler, self._policy)
 
     def close(self) -> None:
@@ -61,8 +61,8 @@ class RangePlacement:
     def nodes(self) -> Mapping[int, NodeRecord]:
         return self._registry.all()
 
-    def away(self) -> Collection[int]:
-        return self._view.away()
+    def down_nodes(self) -> Collection[int]:
+        return self._view.down_nodes()
 
     def ranges(self) -> Sequence[RangeView]:
         records = self._topics.ranges
@@ -82,7 +82,7 @@ class RangePlacement:
     def order(self, move: Move) -> None:
         if move.range == METADATA:
             assert isinstance(move, MoveLeader), "all nodes are members of it"
-            self._hand_over(move.source, METADATA_GROUP, move.target)
+            self._transfer_leadership(move.source, METADATA_GROUP, move.target)
             return
         for group, record in self._topics.ranges.items():
             if self._name(record) != move.range:
@@ -90,7 +90,7 @@ class RangePlacement:
             if not isinstance(move, MoveLeader):
                 self.moves.order(group, move)
             else:
-                self._hand_over(move.source, group, move.target)
+                self._transfer_leadership(move.source, group, move.target)
 
     def emptied(self, node: int) -> None:
         """Noted where members of the metadata's group are changed (`member_changes`)."""

@@ -20,7 +20,7 @@ from txn.store import MetaStore, MetaStoreError, Put
 
 log = logging.getLogger("sealog")
 
-LOOK_MS: Final = 200
+RECONCILE_MS: Final = 200
 
 
 class ReplicaMoves:
@@ -36,12 +36,12 @@ class ReplicaMoves:
         self._store = store
         self._topics = topics
         self._led = led
-        self._periodic = Periodic(scheduler, LOOK_MS, self.look)
+        self._periodic = Periodic(scheduler, RECONCILE_MS, self.reconcile)
 
     def order(self, group: int, move: Move) -> None:
         self._change(group, lambda record: ordered(record, move))
 
-    def look(self) -> None:
+    def reconcile(self) -> None:
         for group, record in list(self._topics.ranges.items()):
             led = self._led(group) if record.target or record.left else None
             if led is not None:
@@ -49,7 +49,7 @@ class ReplicaMoves:
 
     def _settle(self, group: int, led: LeaderStatus) -> None:
         self._change(group, lambda record: settled(record, led.step, led.voters))
-        self._change(group, lambda record: forgotten(record, led.step, is_whole=led.is_whole))
+        self._change(group, lambda record: forgotten(record, led.step, is_whole=led.all_have_membership))
 
     def dropped(self, group: int, node: int) -> None:
         """Nothing of it is left on that node."""

@@ -36,15 +36,15 @@ from wire.errors import ErrorCode, KafkaError
 
 log = logging.getLogger("sealog")
 
-LOOK_MS: Final = 200
-PATIENCE_MS: Final = 30_000
+RECONCILE_MS: Final = 200
+TIMEOUT_MS: Final = 30_000
 """So long whoever asked is kept waiting. What was begun goes on all the same."""
 
 Done = Callable[[Arranged | KafkaError], None]
 Parents = dict[int, RangeRecord]
 
 
-class RangeReshapes:
+class SplitMergeController:
     """`led(group)`: what its leader says of it; `new_group()` a number for one more; `is_needed(group)`: whether some
     transaction has to ask its leader something still; `ask`: questions to leaders."""
 
@@ -71,8 +71,8 @@ class RangeReshapes:
         self._merging = merging
         self._seals = Seals(topics, scheduler, leaders, self.spans)
         self._next_pass = Signal()
-        self._is_looking = False
-        self._periodic = Periodic(scheduler, LOOK_MS, self.look)
+        self._is_reconciling = False
+        self._periodic = Periodic(scheduler, RECONCILE_MS, self.reconcile)
 
     # Asking.
 
@@ -81,14 +81,14 @@ class RangeReshapes:
         Errors: INVALID_PARTITIONS outside the topic, POLICY_VIOLATION at the limit of ranges,
         UNKNOWN_TOPIC_OR_PARTITION (deleted meanwhile), REQUEST_TIMED_OUT (it goes on)."""
         self._scheduler.spawn(_respond(topic, partial(self._split, topic, at), done))
-        self.look()
+        self.reconcile()
 
     def merge(self, topic: ReplicatedTopic, first: int, last: int, done: Done) -> None:
         """Make one range of those that hold partitions first..last; both must be ends of ranges. Where they are on
         different nodes their replicas are moved first. Errors as `split`, and INVALID_REPLICA_ASSIGNMENT where that
         cannot be, or was given up."""
         self._scheduler.spawn(_respond(topic, partial(self._merge, topic, first, last), done))
-        self.look()
+        self.reconcile()
 
     def seal(self, topic: ReplicatedTopic, partition: int, done: Done) -> None:
         """Seal the active segment of the range of this partition (`broker.replicas.seals`)."""
@@ -135,21 +135,21 @@ class RangeReshapes:
         found = self._store.get(keys.replicated_range(group))
         return RangeRecord.of(found.value) if found is not None else None
 
-    def _contradict(self, topic: ReplicatedTopic, at: Sequence[int]) -> None:
+    def _cancel_conflicting_merge(self, topic: ReplicatedTopic, at: Sequence[int]) -> None:
         merge = self._merging.of(topic.name)
         within = [one for one in at if merge is not None and merge.first < one <= merge.last]
         if merge is not None and not merge.given_up and within:
             self._merging.give_up(topic.name, merge, f"a split at {within[0]} was asked for")
 
     async def _split(self, topic: ReplicatedTopic, at: Sequence[int]) -> Arranged:
-        deadline_ms = self._scheduler.monotonic_ms() + PATIENCE_MS
+        deadline_ms = self._scheduler.monotonic_ms() + TIMEOUT_MS
         await self._wait(topic, deadline_ms)
         count = len(topic.partitions)
         if not all(0 <= partition < count for partition in at):
             raise KafkaError(
                 ErrorCode.invalid_partitions, f"topic {topic.name!r} has partitions 0 to {count - 1}"
             )
-        self._contradict(topic, at)
+        self._cancel_conflicting_merge(topic, at)
         changed = False
         while True:
             ranges = self._ranges(topic)
@@ -167,11 +167,11 @@ class RangeReshapes:
             spans = succession.cut(ranges[group].first, ranges[group].last, at)
             if len(ranges) - 1 + len(spans) > self._max_ranges:
                 raise KafkaError(ErrorCode.policy_violation, f"a topic has at most {self._max_ranges} ranges")
-            self._wish({group: ranges[group]}, spans)
+            self._record_request({group: ranges[group]}, spans)
             changed = True
 
     async def _merge(self, topic: ReplicatedTopic, first: int, last: int) -> Arranged:
-        deadline_ms = self._scheduler.monotonic_ms() + PATIENCE_MS
+        deadline_ms = self._scheduler.monotonic_ms() + TIMEOUT_MS
         changed = has_begun = False
         obstacle = ""
         while True:
@@ -191,7 +191,7 @@ class RangeReshapes:
             if len(parents) == 1:
                 return Arranged(self.spans(topic), changed)
             if succession.same_members(list(parents.values())):
-                self._wish(parents, [(first, last)])
+                self._record_request(parents, [(first, last)])
                 changed = True
             elif all(
                 len(one.replicas) <= one.factor for one in parents.values()
@@ -239,24 +239,24 @@ class RangeReshapes:
 
     # Looking.
 
-    def look(self) -> None:
+    def reconcile(self) -> None:
         """Records, or what leaders say, may be others now."""
-        if self._is_looking or not self._store.takes():
+        if self._is_reconciling or not self._store.takes():
             return
-        self._is_looking = True
+        self._is_reconciling = True
         try:
             self._next_pass.notify()
-            for topic, merge, parents in self._merging.look():
+            for topic, merge, parents in self._merging.reconcile():
                 log.info("%s: the ranges of %d-%d have come together", topic, merge.first, merge.last)
-                self._wish(parents, [(merge.first, merge.last)])
-            self._succeed()
-            self._forget()
+                self._record_request(parents, [(merge.first, merge.last)])
+            self._create_children()
+            self._delete_parents()
         except MetaStoreError as error:
             log.info("ranges are not changed now: %s", error)
         finally:
-            self._is_looking = False
+            self._is_reconciling = False
 
-    def _wish(self, parents: Parents, spans: Sequence[succession.Span]) -> None:
+    def _record_request(self, parents: Parents, spans: Sequence[succession.Span]) -> None:
         """Raises MetaStoreError."""
         children = [(self._new_group(), first, last) for first, last in spans]
         ops: list[Op] = []
@@ -264,11 +264,11 @@ class RangeReshapes:
             key = keys.replicated_range(group)
             found = self._store.get(key)
             assert found is not None
-            changed = succession.wished(RangeRecord.of(found.value), children)
+            changed = succession.requested(RangeRecord.of(found.value), children)
             ops.append(Put(key, changed.value(), found.version))
         self._store.apply([*ops, *self._merging.done_ops(changed.topic)])
 
-    def _succeed(self) -> None:
+    def _create_children(self) -> None:
         """Where all parents of a change have ended, the children begin."""
         changes: dict[tuple[tuple[int, int, int], ...], Parents] = {}
         for group, told in self._topics.ranges.items():
@@ -292,7 +292,7 @@ class RangeReshapes:
                 )
                 log.info("ranges %s are succeeded by %s", sorted(retired), sorted(children))
 
-    def _forget(self) -> None:
+    def _delete_parents(self) -> None:
         """Parents that nobody needs any more."""
         for group, record in list(self._topics.ranges.items()):
             if not record.retired or self._record(group) is None:

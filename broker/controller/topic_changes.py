@@ -13,7 +13,7 @@ from uuid import UUID
 
 from broker.config import topic_names, topic_settings
 from broker.metadata.assignment import Assignment, assign, assigned_ranges, split_evenly
-from broker.metadata.cluster_view import NOBODY
+from broker.metadata.cluster_view import NO_NODE
 from broker.metadata.placement import NodeView
 from broker.metadata.records import FIRST_GROUP, RangeRecord
 from broker.replicas.single.topics import storage_error
@@ -40,7 +40,7 @@ class _Creating:
     timed_out: bool = False
 
 
-class LedTopics:
+class ControllerTopics:
     """The topics of the cluster on the node that changes them. It ends with its leadership (`scheduler` does)."""
 
     def __init__(
@@ -146,7 +146,7 @@ class LedTopics:
                 return
             creating.durable = True
             creating.timer = self._scheduler.call_later(LEADERS_MS, self._time_out, name, creating)
-            self.look()
+            self.reconcile()
 
         self._store.when_durable(lsn, durable)
 
@@ -177,7 +177,7 @@ class LedTopics:
         nodes = self._nodes()
         spans = split_evenly(first, count, len(nodes))
         leaders = {group: self._view.of_group(group).leader for group in self._topics.ranges}
-        known = {group: leader for group, leader in leaders.items() if leader != NOBODY}
+        known = {group: leader for group, leader in leaders.items() if leader != NO_NODE}
         ranges = self._topics.ranges | self._uncommitted_ranges()
         replicas = assign(nodes, ranges, known, spans, self._view.replication_factor(factor))
         return list(zip(spans, replicas, strict=True))
@@ -197,9 +197,9 @@ class LedTopics:
 
     def _time_out(self, name: str, creating: _Creating) -> None:
         creating.timed_out = True
-        self.look()
+        self.reconcile()
 
-    def look(self) -> None:
+    def reconcile(self) -> None:
         """A topic may have appeared, or a leader."""
         for name, creating in list(self._creating.items()):
             topic = self._topics.get_by_id(creating.topic_id) if creating.durable else None
@@ -208,7 +208,7 @@ class LedTopics:
                     # Deleted meanwhile, as far as can be known.
                     self._created(name, KafkaError(ErrorCode.unknown_topic_or_partition))
             elif creating.timed_out or all(
-                self._view.of_group(group).leader != NOBODY for group, _ in topic.groups
+                self._view.of_group(group).leader != NO_NODE for group, _ in topic.groups
             ):
                 self._created(name, topic)
 

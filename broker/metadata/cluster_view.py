@@ -14,7 +14,7 @@ from broker.metadata.read_replica import Replica
 from txn.participant.partition import Partition
 from wire.errors import KafkaError
 
-NOBODY = -1
+NO_NODE = -1
 """In place of a node's number: none is known."""
 
 METADATA = "metadata"
@@ -71,7 +71,7 @@ class RangeStatus:
     def for_placement(self) -> RangeView:
         """A replica of which nothing is known counts as current: a transfer to it would wait, or be given up."""
         current = frozenset(node for node in self.replicas if self.lag.get(node, 0) <= CURRENT_LAG)
-        leader = self.leader if self.leader != NOBODY else None
+        leader = self.leader if self.leader != NO_NODE else None
         return RangeView(
             self.name,
             self.replicas,
@@ -147,7 +147,7 @@ class ClusterView(Protocol):
         """Everything that is replicated, the metadata too."""
         ...
 
-    def away(self) -> Collection[int]:
+    def down_nodes(self) -> Collection[int]:
         """The nodes that do not answer this one."""
         ...
 

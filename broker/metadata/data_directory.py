@@ -8,7 +8,7 @@ FORMAT_VERSION = 1
 MARKER = "SEALOG"
 
 
-class ForeignFolder(Exception):
+class ForeignDataDirectory(Exception):
     """The data folder is not ours, or of a format version that this program does not know."""
 
 
@@ -16,7 +16,7 @@ def claim(disk: Disk) -> None:
     """Check the marker; write it into an empty folder.
 
     Raises:
-        ForeignFolder: the folder holds something else, or another format version.
+        ForeignDataDirectory: the folder holds something else, or another format version.
     """
     if disk.exists(MARKER):
         file = disk.open_readonly(MARKER)
@@ -25,14 +25,14 @@ def claim(disk: Disk) -> None:
         finally:
             file.close()
         if text != f"sealog format {FORMAT_VERSION}":
-            raise ForeignFolder(
+            raise ForeignDataDirectory(
                 f"its marker says {text!r}; this program reads format {FORMAT_VERSION}. "
                 "Use the program that wrote it, or another folder"
             )
         return
     strangers = [name for name in disk.list("") if name not in (MARKER + ".new", "lock")]
     if strangers:
-        raise ForeignFolder(
+        raise ForeignDataDirectory(
             f"it holds {strangers[0]!r} and {len(strangers) - 1} more, but no sealog marker: name an empty folder"
         )
     if disk.exists(MARKER + ".new"):

@@ -36,9 +36,9 @@ class FollowedSettings:
 
     def watch(self, view: MetaStore) -> None:
         self._view = view
-        view.watch(self._told, prefix=keys.BROKER_CONFIGS)
+        view.watch(self._on_change, prefix=keys.BROKER_CONFIGS)
 
-    def _told(self, _: list[Event]) -> None:
+    def _on_change(self, _: list[Event]) -> None:
         assert self._view is not None
         before = self.settings.current
         # What was set goes first: one level is not checked against what the other was.

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from broker.metadata.data_directory import ForeignFolder
+from broker.metadata.data_directory import ForeignDataDirectory
 from storage.io.disk import Disk
 from storage.segment.files import ancestors
 
 MARKER = "CLUSTER"
 REMOVED = "REMOVED"
-METADATA_FOLDER = "raft/metadata"
+METADATA_DIRECTORY = "raft/metadata"
 HARD_STATES = "raft/hard-states"
 FORMAT_VERSION = 1
 REMOVED_LINE = "this node was removed from its cluster: it serves no more, and its folder is of no use"
@@ -20,7 +20,8 @@ def claim(disk: Disk, node_id: int) -> None:
     """Check the marker; write it into an empty folder.
 
     Raises:
-        ForeignFolder: the folder is of a broker alone, of another node, of another format, or holds something else.
+        ForeignDataDirectory: the folder is of a broker alone, of another node, of another format, or holds
+        something else.
     """
     line = f"sealog {KIND} format {FORMAT_VERSION} node {node_id}"
     if disk.exists(MARKER):
@@ -30,9 +31,9 @@ def claim(disk: Disk, node_id: int) -> None:
         finally:
             file.close()
         if text != line:
-            raise ForeignFolder(f"its marker says {text!r}, not {line!r}")
+            raise ForeignDataDirectory(f"its marker says {text!r}, not {line!r}")
         if disk.exists(REMOVED):
-            raise ForeignFolder(
+            raise ForeignDataDirectory(
                 f"node {node_id} was removed from its cluster while it had this folder; to come back it needs an empty "
                 f"one, and `sealog cluster add` under another number"
             )
@@ -40,7 +41,7 @@ def claim(disk: Disk, node_id: int) -> None:
     new = MARKER + ".new"
     strangers = [name for name in disk.list("") if name not in (new, "lock")]
     if strangers:
-        raise ForeignFolder(
+        raise ForeignDataDirectory(
             f"it holds {strangers[0]!r} and {len(strangers) - 1} more: a cluster begins with empty folders"
         )
     if disk.exists(new):
@@ -55,7 +56,7 @@ def claim(disk: Disk, node_id: int) -> None:
     disk.flush_dir("")
 
 
-def note_removed(disk: Disk) -> None:
+def mark_removed(disk: Disk) -> None:
     """Blocks until it is durable that the folder's node is out: no start takes the folder any more. Raises OSError."""
     if not disk.exists(REMOVED):
         disk.open(REMOVED, create=True).close()

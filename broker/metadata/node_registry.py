@@ -22,7 +22,7 @@ from txn.store import ABSENT, MetaStore, Put
 from wire.errors import ErrorCode, KafkaError
 
 
-class Standing(StrEnum):
+class NodeState(StrEnum):
     JOINING = "JOINING"
     UP = "UP"
     DRAINING = "DRAINING"
@@ -32,38 +32,38 @@ class Standing(StrEnum):
 
 Event = Literal["found", "add", "arrive", "start", "drain", "undrain", "remove", "emptied"]
 
-TRANSITIONS: Mapping[tuple[Standing | None, Event], Standing] = {
-    (None, "found"): Standing.UP,
-    (None, "add"): Standing.JOINING,
-    (Standing.REMOVED, "add"): Standing.JOINING,
-    (Standing.JOINING, "arrive"): Standing.JOINING,
-    (Standing.JOINING, "start"): Standing.UP,
-    (Standing.UP, "start"): Standing.UP,
-    (Standing.DRAINING, "start"): Standing.DRAINING,
-    (Standing.LEAVING, "start"): Standing.LEAVING,
-    (Standing.UP, "drain"): Standing.DRAINING,
-    (Standing.DRAINING, "undrain"): Standing.UP,
-    (Standing.JOINING, "remove"): Standing.LEAVING,
-    (Standing.UP, "remove"): Standing.LEAVING,
-    (Standing.DRAINING, "remove"): Standing.LEAVING,
-    (Standing.LEAVING, "emptied"): Standing.REMOVED,
+TRANSITIONS: Mapping[tuple[NodeState | None, Event], NodeState] = {
+    (None, "found"): NodeState.UP,
+    (None, "add"): NodeState.JOINING,
+    (NodeState.REMOVED, "add"): NodeState.JOINING,
+    (NodeState.JOINING, "arrive"): NodeState.JOINING,
+    (NodeState.JOINING, "start"): NodeState.UP,
+    (NodeState.UP, "start"): NodeState.UP,
+    (NodeState.DRAINING, "start"): NodeState.DRAINING,
+    (NodeState.LEAVING, "start"): NodeState.LEAVING,
+    (NodeState.UP, "drain"): NodeState.DRAINING,
+    (NodeState.DRAINING, "undrain"): NodeState.UP,
+    (NodeState.JOINING, "remove"): NodeState.LEAVING,
+    (NodeState.UP, "remove"): NodeState.LEAVING,
+    (NodeState.DRAINING, "remove"): NodeState.LEAVING,
+    (NodeState.LEAVING, "emptied"): NodeState.REMOVED,
 }
 
-REPEATS: Mapping[Event, Collection[Standing]] = {
-    "found": (Standing.UP, Standing.DRAINING, Standing.LEAVING),
-    "add": (Standing.JOINING,),
-    "drain": (Standing.DRAINING,),
-    "undrain": (Standing.UP,),
-    "remove": (Standing.LEAVING, Standing.REMOVED),
+REPEATS: Mapping[Event, Collection[NodeState]] = {
+    "found": (NodeState.UP, NodeState.DRAINING, NodeState.LEAVING),
+    "add": (NodeState.JOINING,),
+    "drain": (NodeState.DRAINING,),
+    "undrain": (NodeState.UP,),
+    "remove": (NodeState.LEAVING, NodeState.REMOVED),
 }
 """Where an event has happened already: it changes nothing, and is no error."""
 
-STAYING = (Standing.JOINING, Standing.UP)
+STAYING = (NodeState.JOINING, NodeState.UP)
 
-_PLACEMENT: Mapping[Standing, State] = {
-    Standing.UP: "up",
-    Standing.DRAINING: "draining",
-    Standing.LEAVING: "leaving",
+_PLACEMENT: Mapping[NodeState, State] = {
+    NodeState.UP: "up",
+    NodeState.DRAINING: "draining",
+    NodeState.LEAVING: "leaving",
 }
 
 
@@ -82,8 +82,8 @@ class NodeRecord:
     something comes back with this one or not at all."""
 
     @property
-    def standing(self) -> Standing:
-        return Standing(self.state)
+    def node_state(self) -> NodeState:
+        return NodeState(self.state)
 
 
 def after(record: NodeRecord | None, event: Event, now_ms: int, **changes: str) -> NodeRecord:
@@ -92,16 +92,16 @@ def after(record: NodeRecord | None, event: Event, now_ms: int, **changes: str) 
     Raises:
         KafkaError: INVALID_REQUEST: not in this state.
     """
-    standing = record.standing if record is not None else None
-    if record is not None and standing in REPEATS.get(event, ()):
+    node_state = record.node_state if record is not None else None
+    if record is not None and node_state in REPEATS.get(event, ()):
         return record
-    target = TRANSITIONS.get((standing, event))
+    target = TRANSITIONS.get((node_state, event))
     if target is None:
-        now = "is not known" if standing is None else f"is {standing.lower()}"
+        now = "is not known" if node_state is None else f"is {node_state.lower()}"
         raise KafkaError(ErrorCode.invalid_request, f"the node {now}: {event} is not possible")
     base = record if record is not None and event != "add" else NodeRecord(target.value)
     changed = replace(base, **cast(dict[str, Any], changes))
-    if record is None or target is not standing:
+    if record is None or target is not node_state:
         changed = replace(changed, state=target.value, since_ms=now_ms)
     return record if changed == record else changed
 
@@ -130,7 +130,7 @@ class NodeRegistry:
         before = nodes.get(node_id)
         changed = after(before, event, self._now_ms(), **changes)
         if event in ("drain", "remove") and changed is not before:
-            others = [one for number, one in nodes.items() if number != node_id and one.standing in STAYING]
+            others = [one for number, one in nodes.items() if number != node_id and one.node_state in STAYING]
             if not others:
                 raise KafkaError(ErrorCode.invalid_request, "no other node would stay")
         return before, changed
@@ -155,7 +155,7 @@ def views(nodes: Mapping[int, NodeRecord], away: Collection[int]) -> list[NodeVi
     """For placement: a node that leaves is leaving also where it is away; JOINING and REMOVED ones are not there."""
     found = []
     for number, record in sorted(nodes.items()):
-        state = _PLACEMENT.get(record.standing)
+        state = _PLACEMENT.get(record.node_state)
         if state is None:
             continue
         if number in away and state != "leaving":

@@ -40,7 +40,7 @@ def same_members(records: Collection[RangeRecord]) -> bool:
     return len({frozenset(one.replicas) for one in records}) == 1
 
 
-def wished(record: RangeRecord, children: Sequence[tuple[int, int, int]]) -> RangeRecord:
+def requested(record: RangeRecord, children: Sequence[tuple[int, int, int]]) -> RangeRecord:
     """Its leader ends it as soon as it hears that."""
     assert is_at_rest(record)
     return replace(record, becomes=tuple(children))
@@ -98,7 +98,7 @@ def is_over(
         led = leds.get(child)
         if known is None:
             continue
-        if led is None or not led.is_here or not set(known.replicas) <= set(led.voters):
+        if led is None or not led.all_have_replica or not set(known.replicas) <= set(led.voters):
             return False
     return record.retired
 

@@ -26,9 +26,9 @@ class LeaderStatus(Struct, frozen=True, array_like=True):
     learners: tuple[int, ...] = ()
     step: int = -1
     """The `RangeRecord.step` whose membership the group has reached; -1 while a replica move is in progress."""
-    is_whole: bool = False
+    all_have_membership: bool = False
     """Every member has replicated the latest membership change."""
-    is_here: bool = False
+    all_have_replica: bool = False
     """Every member has created its replica."""
     is_retired: bool = False
     """A split or merge has ended the range's log."""

@@ -26,7 +26,7 @@ from storage.log.replicated.replica_child import NewRange, complete_child, make_
 from storage.segment.layout import LogConfig
 
 if TYPE_CHECKING:
-    from broker.replicas.manager import Hosted
+    from broker.replicas.manager import HostedReplica
 
 log = logging.getLogger("sealog")
 
@@ -48,9 +48,9 @@ class ChildBootstrap:
         node_id: int,
         disk: Disk,
         scheduler: Scheduler,
-        hosted_of: Callable[[int], Hosted | None],
+        hosted_of: Callable[[int], HostedReplica | None],
         log_config: Callable[[RangeRecord], LogConfig],
-        created: Callable[[Hosted, OSError | None], None],
+        created: Callable[[HostedReplica, OSError | None], None],
         rpc: RpcEndpoint,
     ) -> None:
         self._node_id = node_id
@@ -60,23 +60,23 @@ class ChildBootstrap:
         self._log_config = log_config
         self._created = created
         self._rpc = rpc
-        self._tasks: dict[Hosted, TaskScope] = {}
-        self._writing: set[Hosted] = set()
+        self._tasks: dict[HostedReplica, TaskScope] = {}
+        self._writing: set[HostedReplica] = set()
         """Children whose directory is being completed. That step cannot be cancelled."""
         self._parents_changed = Signal()
         self._is_check_due = False
         self._attempts = 0
 
-    def begin(self, child: Hosted) -> None:
+    def begin(self, child: HostedReplica) -> None:
         scope = self._tasks[child] = TaskScope()
         scope.spawn(self._run(child))
         self.check_soon()
 
-    def is_waiting(self, child: Hosted) -> bool:
+    def is_waiting(self, child: HostedReplica) -> bool:
         """Return whether `child` is being bootstrapped and can still be cancelled with `forget`."""
         return child in self._tasks and child not in self._writing
 
-    def forget(self, child: Hosted) -> None:
+    def forget(self, child: HostedReplica) -> None:
         self._writing.discard(child)
         scope = self._tasks.pop(child, None)
         if scope is not None:
@@ -96,7 +96,7 @@ class ChildBootstrap:
         self._is_check_due = False
         self._parents_changed.notify()
 
-    async def _run(self, child: Hosted) -> None:
+    async def _run(self, child: HostedReplica) -> None:
         error = None
         try:
             await self._create(child)
@@ -106,7 +106,7 @@ class ChildBootstrap:
         self._writing.discard(child)
         self._created(child, error)
 
-    async def _create(self, child: Hosted) -> None:
+    async def _create(self, child: HostedReplica) -> None:
         while True:
             await self._parents_changed.wait()
             if all(map(self._is_local, child.record.parents)):
@@ -140,7 +140,7 @@ class ChildBootstrap:
             found.append(parent)
         return found
 
-    async def _fetch_ancestors(self, child: Hosted) -> Ancestry | None:
+    async def _fetch_ancestors(self, child: HostedReplica) -> Ancestry | None:
         """Copy the inherited segments from the next of the child's other replicas. Return None if that failed."""
         others = [node for node in child.record.replicas if node != self._node_id]
         if not others:
@@ -159,7 +159,7 @@ class ChildBootstrap:
 
     async def _write(
         self,
-        child: Hosted,
+        child: HostedReplica,
         write: Callable[[Disk, NewRange, Origin, LogConfig, Callable[[OSError | None], None]], None],
         origin: Origin,
     ) -> None:

@@ -19,7 +19,7 @@ from functools import partial
 
 from broker.metadata.records import directory
 from broker.replicas.compaction_queue import CompactionTurns, Turn, Worker
-from broker.replicas.manager import Hosted, ReplicaManager, Stage
+from broker.replicas.manager import HostedReplica, ReplicaManager, Stage
 from broker.replicas.single.compactor import policy_of
 from broker.replicas.single.settled_files import settled_partitions
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
@@ -48,7 +48,7 @@ class RangeCompactor:
         self,
         scheduler: Scheduler,
         topics: RangeTopics,
-        hosting: ReplicaManager,
+        replica_manager: ReplicaManager,
         worker: Worker,
         resolved: Callable[[Partition], int],
         *,
@@ -57,7 +57,7 @@ class RangeCompactor:
     ) -> None:
         self._scheduler = scheduler
         self._topics = topics
-        self._hosting = hosting
+        self._replica_manager = replica_manager
         self._resolved = resolved
         self._max_keys = max_keys
         self._turns = CompactionTurns(scheduler, worker, self._next, interval_ms=interval_ms)
@@ -66,7 +66,7 @@ class RangeCompactor:
         self._turns.close()
 
     def _next(self) -> Turn | None:
-        for hosted in list(self._hosting.hosted.values()):
+        for hosted in list(self._replica_manager.hosted.values()):
             topic = self._topic(hosted)
             compaction = hosted.compaction
             if topic is None or compaction is None or self._turns.is_left_alone(hosted.number):
@@ -82,7 +82,7 @@ class RangeCompactor:
 
     # What.
 
-    def _topic(self, hosted: Hosted) -> ReplicatedTopic | None:
+    def _topic(self, hosted: HostedReplica) -> ReplicatedTopic | None:
         """Of a range that may be compacted just now."""
         record, compaction = hosted.record, hosted.compaction
         topic = self._topics.get(record.topic)
@@ -93,13 +93,15 @@ class RangeCompactor:
         # What ends is linked elsewhere.
         if record.becomes or compaction.replica.is_retired:
             return None
-        restores = self._hosting.restores
+        restores = self._replica_manager.restores
         if restores.is_replacing(hosted.number) or restores.is_served(hosted.number):
             return None
         served = topic.partitions[record.first : record.last + 1]
         return topic if all(one.log is compaction.replica for one in served) else None
 
-    def _choose(self, topic: ReplicatedTopic, hosted: Hosted, segments: Sequence[Segment]) -> Choice | None:
+    def _choose(
+        self, topic: ReplicatedTopic, hosted: HostedReplica, segments: Sequence[Segment]
+    ) -> Choice | None:
         """By their numbers in `segments`: all that is sealed, in order. None is compacted beyond one that must not be,
         whatever partitions they are of."""
         if not topic.rules.keyed:
@@ -182,7 +184,7 @@ class RangeCompactor:
     # The new files.
 
     def _worked(
-        self, hosted: Hosted, compaction: ReplicaCompaction, job: Job, outcome: Outcome | None
+        self, hosted: HostedReplica, compaction: ReplicaCompaction, job: Job, outcome: Outcome | None
     ) -> None:
         if outcome is None or not compaction.is_working:
             # Or the replica is gone from here, or is another one by now.
@@ -202,7 +204,7 @@ class RangeCompactor:
         compaction.adopt(outcome.segments, adopted, joined=joined)
 
 
-def needed_from(hosted: Hosted) -> int | None:
+def needed_from(hosted: HostedReplica) -> int | None:
     """Of a range that is led here, the first entry that some follower has yet to get by an append."""
     group = hosted.range.group if hosted.range is not None else None
     if group is None or group.raft.leadership is None:
@@ -221,7 +223,7 @@ def needed_from(hosted: Hosted) -> int | None:
     )
 
 
-def _say(hosted: Hosted, rewritten: list[Rewritten]) -> None:
+def _say(hosted: HostedReplica, rewritten: list[Rewritten]) -> None:
     for one in rewritten:
         log.info(
             "%s: segment %d compacted from %d to %d bytes, from %d to %d records",

@@ -21,10 +21,10 @@ from storage.log.replicated.replica import RangeReplica
 POLICY: Final = Policy()
 SMOOTHING: Final = 0.3
 """As on a broker alone (`broker.replicas.single.layout_load`)."""
-NEWS: Final = 0.1
-"""A rate is told anew when it has changed by more than this part of what was told, and by `NEWS_BYTES_PER_S`."""
-NEWS_BYTES_PER_S: Final = 10e3
-NOTHING_BYTES_PER_S: Final = 1e3
+CHANGE_RATIO: Final = 0.1
+"""A rate is told anew when it has changed by more than this part of what was told, and by `CHANGE_BYTES_PER_S`."""
+CHANGE_BYTES_PER_S: Final = 10e3
+IDLE_BYTES_PER_S: Final = 1e3
 """Less than this is told as nothing."""
 SMALL_BYTES: Final = 1 << 20
 """The size of a log is told anew when it has doubled or halved, above this."""
@@ -32,15 +32,15 @@ SILENT_INTERVALS: Final = 3
 """Whoever has told nothing for so many of its intervals may be gone."""
 
 
-def is_news(load: Load, said: Load) -> bool:
+def is_worth_reporting(load: Load, reported: Load) -> bool:
     if load.bytes_per_s >= POLICY.busy_bytes_per_s:
         return True
-    rate = abs(load.bytes_per_s - said.bytes_per_s)
-    if rate > max(NEWS * said.bytes_per_s, NEWS_BYTES_PER_S):
+    rate = abs(load.bytes_per_s - reported.bytes_per_s)
+    if rate > max(CHANGE_RATIO * reported.bytes_per_s, CHANGE_BYTES_PER_S):
         return True
-    if (load.bytes_per_s == 0) != (said.bytes_per_s == 0):
+    if (load.bytes_per_s == 0) != (reported.bytes_per_s == 0):
         return True
-    small, large = sorted((max(load.log_bytes, SMALL_BYTES), max(said.log_bytes, SMALL_BYTES)))
+    small, large = sorted((max(load.log_bytes, SMALL_BYTES), max(reported.log_bytes, SMALL_BYTES)))
     return large >= 2 * small
 
 
@@ -50,34 +50,34 @@ class _Measured:
     lsn: int
     bytes_per_s: float = 0.0
     log_bytes: int = 0
-    said: Load | None = None
+    reported: Load | None = None
 
 
-class Measuring:
-    """A node's side: of the ranges that it leads. `life` is a number that no earlier life of the node used."""
+class LoadMeter:
+    """A node's side: of the ranges that it leads. `incarnation` is a number that no earlier life of the node used."""
 
-    def __init__(self, life: int, interval_ms: int) -> None:
-        self._life = life
+    def __init__(self, incarnation: int, interval_ms: int) -> None:
+        self._incarnation = incarnation
         self._interval_ms = interval_ms
-        self._number = 0
+        self._sequence = 0
         self._measured: dict[int, _Measured] = {}
         self._measured_at_ms = 0
         self._ended: set[int] = set()
-        self._told: int | None = None
+        self._controller: int | None = None
         """The controller that has heard all but the news."""
 
     def measure(self, led: Mapping[int, RangeReplica], now_ms: int) -> None:
         """Once per interval, by the monotonic clock."""
         seconds = max(now_ms - self._measured_at_ms, 1) / 1000
         self._measured_at_ms = now_ms
-        self._ended.update(group for group, one in self._measured.items() if one.said is not None)
+        self._ended.update(group for group, one in self._measured.items() if one.reported is not None)
         self._ended.difference_update(led)
         before, self._measured = self._measured, {}
         for group, replica in led.items():
             one = before.get(group)
             if one is None or one.replica is not replica:
-                said = one.said if one is not None else None
-                one = _Measured(replica, replica.appended_lsn, log_bytes=_size(replica), said=said)
+                reported = one.reported if one is not None else None
+                one = _Measured(replica, replica.appended_lsn, log_bytes=_size(replica), reported=reported)
             elif replica.appended_lsn != one.lsn:
                 rate = (replica.appended_lsn - one.lsn) / seconds
                 one.bytes_per_s += SMOOTHING * (rate - one.bytes_per_s)
@@ -89,25 +89,25 @@ class Measuring:
 
     def report(self, controller: int) -> LoadReport:
         """For whoever is the controller. Another one than the last hears all of it."""
-        is_all = controller != self._told
-        self._told = controller
-        self._number += 1
+        is_full = controller != self._controller
+        self._controller = controller
+        self._sequence += 1
         loads = {}
         for group, one in self._measured.items():
             load = self._load(one)
-            if is_all or one.said is None or is_news(load, one.said):
-                one.said = load
+            if is_full or one.reported is None or is_worth_reporting(load, one.reported):
+                one.reported = load
                 loads[group] = load
         ended, self._ended = sorted(self._ended), set()
-        return LoadReport(self._life, self._number, self._interval_ms, is_all, loads, tuple(ended))
+        return LoadReport(self._incarnation, self._sequence, self._interval_ms, is_full, loads, tuple(ended))
 
-    def tell_all(self) -> None:
+    def resend_all(self) -> None:
         """Somebody has missed something."""
-        self._told = None
+        self._controller = None
 
     @staticmethod
     def _load(one: _Measured) -> Load:
-        if one.bytes_per_s < NOTHING_BYTES_PER_S:
+        if one.bytes_per_s < IDLE_BYTES_PER_S:
             one.bytes_per_s = 0.0
         sizes: tuple[tuple[int, int], ...] = ()
         if one.bytes_per_s >= POLICY.busy_bytes_per_s:
@@ -121,11 +121,11 @@ def _size(replica: RangeReplica) -> int:
 
 
 @dataclass(slots=True)
-class _Told:
+class _NodeLoads:
     """What one node has said of the ranges that it leads: `since_ms` by the controller's wall clock."""
 
-    life: int
-    number: int
+    incarnation: int
+    sequence: int
     silent_after_ms: int
     """By the monotonic clock."""
     loads: dict[int, tuple[Load, int]]
@@ -137,40 +137,40 @@ class Loads:
     def __init__(self, now_ms: Callable[[], int], monotonic_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
         self._monotonic_ms = monotonic_ms
-        self._told: dict[int, _Told] = {}
+        self._nodes: dict[int, _NodeLoads] = {}
         self.busy: set[int] = set()
         """Groups that carry as much as to be split, perhaps, by what some node said last."""
 
     def apply(self, node: int, report: LoadReport) -> bool:
         """False: something of it was missed; all of it must be told."""
-        told = self._told.get(node)
+        known = self._nodes.get(node)
         if report.is_full:
-            loads = told.loads if told is not None else {}
-            told = self._told[node] = _Told(report.incarnation, report.sequence, 0, loads)
-            self._drop(told, [group for group in loads if group not in report.loads])
-        elif told is None or told.life != report.incarnation:
+            loads = known.loads if known is not None else {}
+            known = self._nodes[node] = _NodeLoads(report.incarnation, report.sequence, 0, loads)
+            self._drop(known, [group for group in loads if group not in report.loads])
+        elif known is None or known.incarnation != report.incarnation:
             return False
-        elif report.sequence <= told.number:
+        elif report.sequence <= known.sequence:
             return True  # a late duplicate
-        elif report.sequence != told.number + 1:
+        elif report.sequence != known.sequence + 1:
             return False
-        told.number = report.sequence
-        told.silent_after_ms = self._monotonic_ms() + SILENT_INTERVALS * report.interval_ms
+        known.sequence = report.sequence
+        known.silent_after_ms = self._monotonic_ms() + SILENT_INTERVALS * report.interval_ms
         for group, load in report.loads.items():
-            _, since_ms = told.loads.get(group, (load, self._now_ms()))
-            told.loads[group] = load, since_ms
+            _, since_ms = known.loads.get(group, (load, self._now_ms()))
+            known.loads[group] = load, since_ms
             (self.busy.add if load.bytes_per_s >= POLICY.busy_bytes_per_s else self.busy.discard)(group)
-        self._drop(told, report.resigned)
+        self._drop(known, report.resigned)
         return True
 
-    def _drop(self, told: _Told, groups: Iterable[int]) -> None:
+    def _drop(self, known: _NodeLoads, groups: Iterable[int]) -> None:
         for group in groups:
-            if told.loads.pop(group, None) is not None:
+            if known.loads.pop(group, None) is not None:
                 self.busy.discard(group)
 
     def of(self, group: int, leader: int) -> tuple[Load, int] | None:
         """What its leader says of it, and since when that leader does; None: that is not known."""
-        told = self._told.get(leader)
-        if told is None or self._monotonic_ms() > told.silent_after_ms:
+        known = self._nodes.get(leader)
+        if known is None or self._monotonic_ms() > known.silent_after_ms:
             return None
-        return told.loads.get(group)
+        return known.loads.get(group)

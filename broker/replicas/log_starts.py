@@ -28,15 +28,15 @@ from wire.errors import ErrorCode, KafkaError
 
 log = logging.getLogger("sealog")
 
-ASK_AGAIN_MS: Final = 300
-PATIENCE_MS: Final = 10_000
+RESEND_MS: Final = 300
+TIMEOUT_MS: Final = 10_000
 """After that nobody is waited for any more; the wish may come true all the same."""
 
 Done = Callable[[KafkaError | None], None]
 
 
 @dataclass(slots=True, eq=False)
-class _Wish:
+class _Request:
     topic: str
     topic_id: UUID
     offsets: dict[int, int]
@@ -46,7 +46,7 @@ class _Wish:
 
 
 class LogStarts:
-    """`ask(topic, id, offsets)`: sends a wish to the controller, or loses it. `on_moved` when partitions may begin
+    """`send(topic, id, offsets)`: sends a wish to the controller, or loses it. `on_moved` when partitions may begin
     later than they did."""
 
     def __init__(
@@ -55,7 +55,7 @@ class LogStarts:
         topics: RangeTopics,
         replica_of: Callable[[int], RangeReplica | None],
         front_of: Callable[[int], ReplicaFront | None],
-        ask: Callable[[AdvanceLogStarts], None],
+        send: Callable[[AdvanceLogStarts], None],
         on_moved: Callable[[], None],
     ) -> None:
         self._on_moved = on_moved
@@ -63,18 +63,18 @@ class LogStarts:
         self._topics = topics
         self._replica_of = replica_of
         self._front_of = front_of
-        self._ask = ask
+        self._send = send
         self._starts: dict[str, dict[int, int]] = {}
         self._behind: set[int] = set()
         """Groups whose replica here does not have all up to its log starts yet."""
-        self._wishes: list[_Wish] = []
+        self._requests: list[_Request] = []
 
     # What the records say.
 
     def watch(self, view: MetaStore) -> None:
-        view.watch(self._told, prefix=keys.LOG_STARTS)
+        view.watch(self._on_change, prefix=keys.LOG_STARTS)
 
-    def _told(self, events: list[Event]) -> None:
+    def _on_change(self, events: list[Event]) -> None:
         changed: set[str] = set()
         for event in events:
             if isinstance(event, Snapshot):
@@ -93,8 +93,8 @@ class LogStarts:
         for group, record in self._topics.ranges.items():
             if record.topic in changed:
                 self._apply(group)
-        for wish in [one for one in self._wishes if one.topic in changed]:
-            self._look(wish)
+        for request in [one for one in self._requests if one.topic in changed]:
+            self._check(request)
 
     # What this node's replicas do about it.
 
@@ -140,40 +140,45 @@ class LogStarts:
     def move_log_starts(self, topic: ReplicatedTopic, offsets: Mapping[int, int], done: Done) -> None:
         """These partitions, which this node leads, shall begin there, none above its high watermark; `done` when that
         is committed and in force here. Errors: UNKNOWN_TOPIC_OR_PARTITION, REQUEST_TIMED_OUT."""
-        wish = _Wish(topic.name, topic.id, dict(offsets), done, self._scheduler.monotonic_ms() + PATIENCE_MS)
-        self._wishes.append(wish)
-        self._scheduler.call_soon(self._look, wish)
+        request = _Request(
+            topic.name, topic.id, dict(offsets), done, self._scheduler.monotonic_ms() + TIMEOUT_MS
+        )
+        self._requests.append(request)
+        self._scheduler.call_soon(self._check, request)
 
-    def _look(self, wish: _Wish) -> None:
-        if wish not in self._wishes:
+    def _check(self, request: _Request) -> None:
+        if request not in self._requests:
             return
-        if wish.timer is not None:
-            wish.timer.cancel()
-        topic = self._topics.get(wish.topic)
-        if topic is None or topic.id != wish.topic_id:
-            self._over(wish, KafkaError(ErrorCode.unknown_topic_or_partition, f"{wish.topic} was deleted"))
+        if request.timer is not None:
+            request.timer.cancel()
+        topic = self._topics.get(request.topic)
+        if topic is None or topic.id != request.topic_id:
+            self._finish(
+                request, KafkaError(ErrorCode.unknown_topic_or_partition, f"{request.topic} was deleted")
+            )
             return
-        starts = self._starts.get(wish.topic, {})
-        left = {index: offset for index, offset in wish.offsets.items() if starts.get(index, 0) < offset}
+        starts = self._starts.get(request.topic, {})
+        left = {index: offset for index, offset in request.offsets.items() if starts.get(index, 0) < offset}
         if not left:
-            self._over(wish, None)
-        elif self._scheduler.monotonic_ms() >= wish.deadline_ms:
-            self._over(
-                wish, KafkaError(ErrorCode.request_timed_out, f"the log starts of {wish.topic} did not move")
+            self._finish(request, None)
+        elif self._scheduler.monotonic_ms() >= request.deadline_ms:
+            self._finish(
+                request,
+                KafkaError(ErrorCode.request_timed_out, f"the log starts of {request.topic} did not move"),
             )
         else:
-            self._ask(AdvanceLogStarts(wish.topic, wish.topic_id.bytes, left))
-            wish.timer = self._scheduler.call_later(ASK_AGAIN_MS, self._look, wish)
+            self._send(AdvanceLogStarts(request.topic, request.topic_id.bytes, left))
+            request.timer = self._scheduler.call_later(RESEND_MS, self._check, request)
 
-    def _over(self, wish: _Wish, error: KafkaError | None) -> None:
-        self._wishes.remove(wish)
-        wish.done(error)
+    def _finish(self, request: _Request, error: KafkaError | None) -> None:
+        self._requests.remove(request)
+        request.done(error)
 
     def close(self) -> None:
-        for wish in self._wishes:
-            if wish.timer is not None:
-                wish.timer.cancel()
-        self._wishes.clear()
+        for request in self._requests:
+            if request.timer is not None:
+                request.timer.cancel()
+        self._requests.clear()
 
 
 def record(

@@ -43,7 +43,7 @@ from wire.errors import KafkaError
 
 log = logging.getLogger("sealog")
 
-STAND_AGAIN_MS: Final = (0, 40, 120, 300)
+CAMPAIGN_DELAYS_MS: Final = (0, 40, 120, 300)
 """When the first leader of a new range stands for election: the other nodes may still be making it."""
 
 
@@ -62,7 +62,7 @@ TRANSITIONS: Final = {
 }
 
 
-class Hosted:
+class HostedReplica:
     """One group on this node."""
 
     def __init__(self, number: int, record: RangeRecord) -> None:
@@ -84,7 +84,7 @@ class Hosted:
             raise AssertionError(f"group {self.number} is {self.stage.value}, not {stage.value} next")
         self.stage = stage
 
-    def leave_files(self) -> None:
+    def stop_cleanup(self) -> None:
         """Nothing is dropped or written anew any more."""
         if self.front is not None:
             self.front.close()
@@ -125,7 +125,7 @@ class ReplicaManager:
         rpc: RpcEndpoint,
     ) -> None:
         self.restores = Restores(disk, scheduler, self.replica_of, rpc)
-        self.hosted: dict[int, Hosted] = {}
+        self.hosted: dict[int, HostedReplica] = {}
         self.handed_over: set[int] = set()
         """Those that other nodes are about to lead: they take nothing meanwhile."""
         self.cache = SegmentCache()
@@ -141,27 +141,29 @@ class ReplicaManager:
         self._on_transactional = on_transactional
         self._on_leader = on_leader
         self._on_end = on_end
-        self._births = ChildBootstrap(node_id, disk, scheduler, self.hosted.get, log_config, self._born, rpc)
+        self._child_bootstrap = ChildBootstrap(
+            node_id, disk, scheduler, self.hosted.get, log_config, self._on_child_created, rpc
+        )
         self._fatal = fatal
-        self._wanted: dict[int, RangeRecord] = {}
+        self._records: dict[int, RangeRecord] = {}
         self._queue: list[int] = []
-        self._turn_due = False
-        self._left_over: dict[int, int] = {}
+        self._is_open_due = False
+        self._unclaimed: dict[int, int] = {}
         """Places of groups that no record names so far, each with the lsn that says when one should."""
-        self._is_current = not hard_states.groups
+        self._has_caught_up = not hard_states.groups
         """Whether the records are no older than any that this node has acted on; a new node has on none."""
-        self._put_off: dict[int, int] = {}
+        self._deferred: dict[int, int] = {}
         """Until then: groups without a place here whose records name this node, each with the lsn of that."""
         self._is_closed = False
 
     def start(self) -> None:
         """Raises OSError, `Fatal`."""
-        self._left_over = {
+        self._unclaimed = {
             group: since for group, since in self._hard_states.groups.items() if _is_range(group)
         }
         known = {
             directory(group).split("/")[1]
-            for group in self._left_over
+            for group in self._unclaimed
             if not self._hard_states.has_left(group)
         }
         for name in self._disk.list("ranges"):
@@ -179,81 +181,81 @@ class ReplicaManager:
 
     # What the records say.
 
-    def appeared(self, group: int, record: RangeRecord, lsn: int) -> None:
+    def on_record(self, group: int, record: RangeRecord, lsn: int) -> None:
         """Committed as of `lsn`. Again for a change of what it says."""
-        self._wanted[group] = record
-        self._put_off.pop(group, None)
+        self._records[group] = record
+        self._deferred.pop(group, None)
         hosted = self.hosted.get(group)
         if hosted is not None:
-            self._is_told(hosted, record, lsn)
+            self._update_record(hosted, record, lsn)
             return
         since, has_left = self._hard_states.since(group), self._hard_states.has_left(group)
         if self._is_closed or (since is not None and lsn < since):
             return  # the view of a start, of before the group came here or left
-        self._left_over.pop(group, None)
+        self._unclaimed.pop(group, None)
         is_named = self._node_id in record.holders
         if not is_named and (since is None or has_left):
             return
-        if since is None and not self._is_current:
-            self._put_off[group] = lsn  # it may have been here, and gone with all that it promised
+        if since is None and not self._has_caught_up:
+            self._deferred[group] = lsn  # it may have been here, and gone with all that it promised
             return
         if since is None:
             self._hard_states.add(group, lsn, record.base_term)
         elif has_left:
             self._hard_states.come_back(group, lsn)
-        hosted = self.hosted[group] = Hosted(group, record)
-        self._is_told(hosted, record, lsn)
+        hosted = self.hosted[group] = HostedReplica(group, record)
+        self._update_record(hosted, record, lsn)
         self._queue.append(group)
         self._wake()
 
-    def now_current(self) -> None:
-        """`appeared` and `disappeared` have told all that was committed when this node started."""
-        self._is_current = True
-        for group, lsn in list(self._put_off.items()):
-            self.appeared(group, self._wanted[group], lsn)
+    def on_caught_up(self) -> None:
+        """`on_record` and `on_record_deleted` have told all that was committed when this node started."""
+        self._has_caught_up = True
+        for group, lsn in list(self._deferred.items()):
+            self.on_record(group, self._records[group], lsn)
 
-    def _is_told(self, hosted: Hosted, record: RangeRecord, lsn: int) -> None:
+    def _update_record(self, hosted: HostedReplica, record: RangeRecord, lsn: int) -> None:
         hosted.record, hosted.lsn = record, lsn
-        if self._node_id not in record.holders and self._births.is_waiting(hosted):
+        if self._node_id not in record.holders and self._child_bootstrap.is_waiting(hosted):
             self._give_up(hosted)
         if hosted.range is not None and hosted.range.group is not None:
-            hosted.range.group.raft.may_stand = self._may_stand(hosted)
+            hosted.range.group.raft.may_stand = self._may_campaign(hosted)
 
-    def _may_stand(self, hosted: Hosted) -> bool:
+    def _may_campaign(self, hosted: HostedReplica) -> bool:
         """Not before its leader reported it as a voter that has the entry of that."""
         return self._node_id in hosted.record.replicas
 
     def record(self, group: int) -> RangeRecord | None:
         """As it was told last."""
-        return self._wanted.get(group)
+        return self._records.get(group)
 
     def has_dropped(self, group: int) -> bool:
         """Whether nothing of it is here, nor comes to be here by a record that is known."""
-        if group in self.hosted or group in self._put_off:
+        if group in self.hosted or group in self._deferred:
             return False
         return group not in self._hard_states or self._hard_states.has_left(group)
 
-    def disappeared(self, group: int) -> None:
-        self._wanted.pop(group, None)
-        self._put_off.pop(group, None)
+    def on_record_deleted(self, group: int) -> None:
+        self._records.pop(group, None)
+        self._deferred.pop(group, None)
         hosted = self.hosted.get(group)
         if hosted is not None and hosted.stage in (Stage.HERE, Stage.FAILED):
             self._remove(hosted)
-        elif hosted is not None and self._births.is_waiting(hosted):
+        elif hosted is not None and self._child_bootstrap.is_waiting(hosted):
             self._give_up(hosted)
         elif hosted is None and self._hard_states.has_left(group):
             self._free(group)
 
-    def viewed(self, lsn: int) -> None:
-        """`appeared` and `disappeared` have told everything up to there: what still has no record is gone."""
-        for group, since in list(self._left_over.items()):
+    def on_metadata_applied(self, lsn: int) -> None:
+        """`on_record` and `on_record_deleted` have told everything up to there: what still has no record is gone."""
+        for group, since in list(self._unclaimed.items()):
             if lsn < since:
                 continue
-            record = self._wanted.get(group)
+            record = self._records.get(group)
             if record is not None:
-                self.appeared(group, record, lsn)
+                self.on_record(group, record, lsn)
             else:
-                del self._left_over[group]
+                del self._unclaimed[group]
                 log.warning("range group %d was deleted while this node was away", group)
                 self._free(group)
 
@@ -262,15 +264,15 @@ class ReplicaManager:
     @property
     def has_opened_all(self) -> bool:
         """Whether no range waits for its turn."""
-        return not self._queue and not self._put_off
+        return not self._queue and not self._deferred
 
     def _wake(self) -> None:
-        if self._queue and not self._turn_due:
-            self._turn_due = True
-            self._hard_states.when_all_durable(self._turn)
+        if self._queue and not self._is_open_due:
+            self._is_open_due = True
+            self._hard_states.when_all_durable(self._open_next)
 
-    def _turn(self, error: Exception | None) -> None:
-        self._turn_due = False
+    def _open_next(self, error: Exception | None) -> None:
+        self._is_open_due = False
         if self._is_closed:
             return
         if error is not None:
@@ -284,12 +286,12 @@ class ReplicaManager:
             return
         self._wake()
 
-    def _open(self, hosted: Hosted) -> None:
+    def _open(self, hosted: HostedReplica) -> None:
         """Its place is durable. Raises OSError, CorruptLog, `Fatal`."""
         group, record = hosted.number, hosted.record
         folder = directory(group)
         if record.parents:
-            self._open_successor(hosted)
+            self._open_child(hosted)
             return
         made = [name for name in self._disk.list(folder) if name.endswith(".seg")]
         if not self._is_new(hosted) and not self._hard_states.is_coming(group):
@@ -303,14 +305,14 @@ class ReplicaManager:
                 raise Fatal(
                     f"the files of {record.topic} {record.first}-{record.last} are gone from {folder}"
                 )
-            self._join(hosted, self._open_old(hosted))
+            self._join(hosted, self._open_existing(hosted))
             return
         # It never took part, or did and had left. What a start before this one made of it may be half of a file.
         delete_files(self._disk, folder)
         create_replica(
             self._disk,
             self._scheduler,
-            partial(self._made, hosted),
+            partial(self._on_created, hosted),
             directory=folder,
             topic_id=record.id,
             first=record.first,
@@ -323,46 +325,46 @@ class ReplicaManager:
             cache=self.cache,
         )
 
-    def _open_successor(self, hosted: Hosted) -> None:
+    def _open_child(self, hosted: HostedReplica) -> None:
         """Of other ranges. Its folder is whole or of no use. Raises OSError, CorruptLog, `Fatal`."""
         is_coming = self._hard_states.is_coming(hosted.number)
         if is_whole(self._disk, directory(hosted.number)) and not is_coming:
-            self._join(hosted, self._open_old(hosted))
-        elif hosted.number not in self._wanted or self._node_id not in hosted.record.holders:
+            self._join(hosted, self._open_existing(hosted))
+        elif hosted.number not in self._records or self._node_id not in hosted.record.holders:
             self._give_up(hosted)
         elif self._is_new(hosted) or is_coming:
-            self._births.begin(hosted)
+            self._child_bootstrap.begin(hosted)
         else:
             raise Fatal(f"the files of range group {hosted.number} are gone from {directory(hosted.number)}")
 
-    def _is_new(self, hosted: Hosted) -> bool:
+    def _is_new(self, hosted: HostedReplica) -> bool:
         """Whether its group has promised nothing here."""
         return self._hard_states.state(hosted.number) == HardState(hosted.record.base_term, None)
 
-    def _born(self, hosted: Hosted, error: OSError | None) -> None:
+    def _on_child_created(self, hosted: HostedReplica, error: OSError | None) -> None:
         if self._is_closed:
             return
         replica = None
-        if error is None and hosted.number in self._wanted:
+        if error is None and hosted.number in self._records:
             try:
-                replica = self._open_old(hosted)
+                replica = self._open_existing(hosted)
             except (OSError, CorruptLog) as failure:
                 self._fatal(failure)
                 return
-        self._made(hosted, replica, error)
+        self._on_created(hosted, replica, error)
 
-    def _give_up(self, hosted: Hosted) -> None:
+    def _give_up(self, hosted: HostedReplica) -> None:
         """Nothing of it is here yet, and nothing is wanted. What it promised in a former stay is kept."""
-        self._births.forget(hosted)
+        self._child_bootstrap.forget(hosted)
         hosted.move(Stage.FAILED)
-        if self._is_new(hosted) or hosted.number not in self._wanted:
+        if self._is_new(hosted) or hosted.number not in self._records:
             self._remove(hosted)
         else:
             self._end(hosted)
             self._hard_states.leave(hosted.number, hosted.lsn)
             self._delete(hosted.number)
 
-    def _open_old(self, hosted: Hosted) -> RangeReplica:
+    def _open_existing(self, hosted: HostedReplica) -> RangeReplica:
         """Raises OSError, CorruptLog."""
         record = hosted.record
         replica, report = open_replica(
@@ -380,12 +382,12 @@ class ReplicaManager:
             log.warning("%s: a torn tail of %d bytes was cut at %d", tail.path, tail.dropped, tail.position)
         return replica
 
-    def _made(self, hosted: Hosted, replica: RangeReplica | None, error: OSError | None) -> None:
+    def _on_created(self, hosted: HostedReplica, replica: RangeReplica | None, error: OSError | None) -> None:
         if replica is None:
             if error is not None:
                 log.error("%s cannot be made here: %s", directory(hosted.number), error)
             hosted.move(Stage.FAILED)
-            if hosted.number not in self._wanted:
+            if hosted.number not in self._records:
                 self._remove(hosted)
             return
         if self._is_closed:
@@ -407,14 +409,14 @@ class ReplicaManager:
         self._hard_states.came_back(hosted.number)
         self._hard_states.when_all_durable(durable)
 
-    def _join(self, hosted: Hosted, replica: RangeReplica) -> None:
+    def _join(self, hosted: HostedReplica, replica: RangeReplica) -> None:
         group = hosted.number
         hosted.range = RangeGroup(
             self._node_id, replica, partial(self._restore, hosted), lambda: self._led(hosted)
         )
-        self._care_for_files(hosted, replica)
+        self._attach_cleanup(hosted, replica)
         hosted.move(Stage.HERE)
-        if group not in self._wanted:
+        if group not in self._records:
             self._remove(hosted)
             return
         is_new = self._is_new(hosted)
@@ -423,31 +425,31 @@ class ReplicaManager:
             group,
             self._hard_states.state(group),
             is_new=is_new,
-            may_stand=self._may_stand(hosted),
+            may_stand=self._may_campaign(hosted),
         )
         self._on_open(group)
-        self._births.check_soon()
+        self._child_bootstrap.check_soon()
         if is_new and hosted.record.replicas[0] == self._node_id:
-            for delay_ms in STAND_AGAIN_MS:
-                self._scheduler.call_later(delay_ms, self._stand, hosted)
+            for delay_ms in CAMPAIGN_DELAYS_MS:
+                self._scheduler.call_later(delay_ms, self._campaign, hosted)
         assert joined is hosted.range.group
 
-    def _care_for_files(self, hosted: Hosted, replica: RangeReplica) -> None:
+    def _attach_cleanup(self, hosted: HostedReplica, replica: RangeReplica) -> None:
         if hosted.compaction is not None:
             hosted.compaction.close()
         hosted.front = ReplicaFront(self._disk, self._scheduler, replica)
         hosted.compaction = ReplicaCompaction(self._disk, self._scheduler, replica, hosted.front, self.cache)
 
-    def _restore(self, hosted: Hosted, request: SnapshotRequest, done: Done) -> None:
+    def _restore(self, hosted: HostedReplica, request: SnapshotRequest, done: Done) -> None:
         """What the replica needs next is gone at its leader."""
         assert hosted.range is not None
         assert hosted.front is not None
 
         def opened(replica: RangeReplica) -> None:
-            self._care_for_files(hosted, replica)
+            self._attach_cleanup(hosted, replica)
             replica.reconfigure(self._log_config(hosted.record))
             self._on_open(hosted.number)
-            self._births.check_soon()
+            self._child_bootstrap.check_soon()
 
         def failed(error: OSError) -> None:
             log.error("%s cannot be replaced: %s", directory(hosted.number), error)
@@ -460,21 +462,21 @@ class ReplicaManager:
                 group.fail(error)
 
         one = Restorable(
-            hosted.number, hosted.range, hosted.front, partial(self._open_old, hosted), opened, failed
+            hosted.number, hosted.range, hosted.front, partial(self._open_existing, hosted), opened, failed
         )
         self.restores.begin(one, request, done)
 
-    def _led(self, hosted: Hosted) -> None:
+    def _led(self, hosted: HostedReplica) -> None:
         hosted.led_since_ms = self._scheduler.now_ms()
         hosted.led_since_monotonic_ms = self._scheduler.monotonic_ms()
         self._on_leader(hosted.number)
 
-    def _stand(self, hosted: Hosted) -> None:
+    def _campaign(self, hosted: HostedReplica) -> None:
         group = hosted.range.group if hosted.range is not None else None
         if hosted.stage is Stage.HERE and group is not None and group.failure is None:
             group.stand()
 
-    def _hooks(self, hosted: Hosted) -> RangeHooks:
+    def _hooks(self, hosted: HostedReplica) -> RangeHooks:
         def allocate_segment_id() -> int:
             # One after the other: a roll that was truncated has left no file.
             replica = hosted.replica
@@ -497,12 +499,12 @@ class ReplicaManager:
             publish,
             on_progress=lambda partitions: self._on_progress(hosted.number, partitions),
             on_failed=failed,
-            on_sealed=lambda segment_id, ends: self._births.check_soon(),
+            on_sealed=lambda segment_id, ends: self._child_bootstrap.check_soon(),
             on_rolled=lambda event: self._scheduler.call_soon(self._rolled, hosted),
             on_transactional=lambda batches: self._on_transactional(hosted.number, batches),
         )
 
-    def _rolled(self, hosted: Hosted) -> None:
+    def _rolled(self, hosted: HostedReplica) -> None:
         if hosted.replica is not None and hosted.replica.is_retired:
             self._on_end(hosted.number)
 
@@ -517,17 +519,17 @@ class ReplicaManager:
         self._delete(group)
         self._on_gone(group)
 
-    def _remove(self, hosted: Hosted) -> None:
+    def _remove(self, hosted: HostedReplica) -> None:
         self._end(hosted)
         self._free(hosted.number)
 
-    def _end(self, hosted: Hosted) -> None:
+    def _end(self, hosted: HostedReplica) -> None:
         hosted.move(Stage.REMOVING)
         group = hosted.number
         self.restores.forget(group)
         if group in self._host.groups:
             self._host.remove(group)
-        hosted.leave_files()
+        hosted.stop_cleanup()
         replica = hosted.replica
         if replica is not None:
             try:
@@ -551,31 +553,31 @@ class ReplicaManager:
                 delete_files(self._disk, directory(group))
             except OSError as failure:
                 log.warning("%s stays until the next start: %s", directory(group), failure)
-            if group not in self._wanted and self._hard_states.has_left(group):
+            if group not in self._records and self._hard_states.has_left(group):
                 self._free(group)  # deleted meanwhile
 
         self._hard_states.when_all_durable(durable)
 
     # The end.
 
-    def here(self) -> list[Hosted]:
+    def active(self) -> list[HostedReplica]:
         """Those that take part."""
         return [hosted for hosted in self.hosted.values() if hosted.stage is Stage.HERE]
 
-    def led(self) -> list[Hosted]:
+    def led(self) -> list[HostedReplica]:
         """Those of which this node is the leader."""
         return [hosted for hosted in self.hosted.values() if self.leads(hosted)]
 
-    def leads(self, hosted: Hosted) -> bool:
+    def leads(self, hosted: HostedReplica) -> bool:
         return hosted.stage is Stage.HERE and hosted.range is not None and hosted.range.leads
 
     def close(self) -> None:
         """Writes and flushes everything; blocks."""
         self._is_closed = True
         self.restores.close()
-        self._births.close()
+        self._child_bootstrap.close()
         for hosted in self.hosted.values():
-            hosted.leave_files()
+            hosted.stop_cleanup()
             replica = hosted.replica
             if replica is not None:
                 try:

@@ -16,10 +16,10 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from broker.controller.member_changes import has_majority
-from broker.metadata.cluster_view import NOBODY
+from broker.metadata.cluster_view import NO_NODE
 from broker.metadata.moves import is_done, next_change
 from broker.peers.ranges import MembershipQuery, NotAMember
-from broker.replicas.manager import Hosted, ReplicaManager, Stage
+from broker.replicas.manager import HostedReplica, ReplicaManager, Stage
 from raftish.core.membership import Change, ChangeRefused, Step
 from raftish.core.raft import NotLeader, NotNow
 from raftish.host.host import GroupFailed
@@ -28,40 +28,40 @@ from storage.io.clock import Periodic, Scheduler
 
 log = logging.getLogger("sealog")
 
-LOOK_MS: Final = 200
-TELL_AGAIN_LOOKS: Final = 5
+RECONCILE_MS: Final = 200
+RESEND_PASSES: Final = 5
 
 
-class Moving:
-    """`leader_of(group)` is NOBODY where it is not known; `here` are the nodes that were heard lately;
-    `came(groups)`: this node leads them, and they are where their records want them; `dropped(group)` tells the
-    controller, or is lost; `hand_over(group, target)` of one that this node leads."""
+class ReplicaReassigner:
+    """`leader_of(group)` is NOBODY where it is not known; `live_nodes` are the nodes that were heard lately;
+    `reached_target(groups)`: this node leads them, and they are where their records want them; `dropped(group)`
+    tells the controller, or is lost; `transfer_leadership(group, target)` of one that this node leads."""
 
     def __init__(
         self,
         node_id: int,
-        hosting: ReplicaManager,
+        replica_manager: ReplicaManager,
         scheduler: Scheduler,
         *,
         leader_of: Callable[[int], int],
-        here: Callable[[], Collection[int]],
+        live_nodes: Callable[[], Collection[int]],
         rpc: RpcEndpoint,
-        came: Callable[[list[int]], None],
+        reached_target: Callable[[list[int]], None],
         dropped: Callable[[int], None],
-        hand_over: Callable[[int, int], None],
+        transfer_leadership: Callable[[int, int], None],
     ) -> None:
         self._node_id = node_id
-        self._hosting = hosting
+        self._replica_manager = replica_manager
         self._leader_of = leader_of
-        self._here = here
+        self._live_nodes = live_nodes
         self._rpc = rpc
-        self._came = came
+        self._reached_target = reached_target
         self._dropped = dropped
-        self._hand_range_over = hand_over
-        self._looks = 0
+        self._transfer_leadership = transfer_leadership
+        self._passes = 0
         self._due: set[int] = set()
         """Groups that may have something left to do. All others are at rest, and cost nothing."""
-        self._periodic = Periodic(scheduler, LOOK_MS, self.look)
+        self._periodic = Periodic(scheduler, RECONCILE_MS, self.reconcile)
         rpc.on(MembershipQuery, self._on_membership_query)
         rpc.on(NotAMember, self._on_not_a_member)
 
@@ -72,23 +72,23 @@ class Moving:
         """Its record, its leader, or what is here of it is another one now."""
         self._due.add(group)
 
-    def look(self) -> None:
-        self._looks += 1
-        came: list[int] = []
+    def reconcile(self) -> None:
+        self._passes += 1
+        reached_target: list[int] = []
         for group in sorted(self._due):
-            hosted = self._hosting.hosted.get(group)
+            hosted = self._replica_manager.hosted.get(group)
             if hosted is None:
-                is_over = self._tell_dropped(group)
+                is_over = self._report_dropped(group)
             else:
                 is_over = hosted.stage is Stage.HERE and self._step(hosted)
                 if is_over:
-                    came.append(group)
+                    reached_target.append(group)
             if is_over:
                 self._due.discard(group)
-        if came:
-            self._came(came)
+        if reached_target:
+            self._reached_target(reached_target)
 
-    def _step(self, hosted: Hosted) -> bool:
+    def _step(self, hosted: HostedReplica) -> bool:
         """Whether nothing is left to do until it is touched again."""
         assert hosted.range is not None
         if hosted.range.leads:
@@ -104,28 +104,28 @@ class Moving:
         self._leave(hosted)
         return False
 
-    def _tell_dropped(self, group: int) -> bool:
+    def _report_dropped(self, group: int) -> bool:
         """Again and again, until the record has it; whether that is so."""
-        record = self._hosting.record(group)
+        record = self._replica_manager.record(group)
         if record is None or self._node_id not in record.left or self._node_id in record.dropped:
             return True
-        if self._looks % TELL_AGAIN_LOOKS == 0 and self._hosting.has_dropped(group):
+        if self._passes % RESEND_PASSES == 0 and self._replica_manager.has_dropped(group):
             self._dropped(group)
         return False
 
     # On the leader.
 
-    def _retire(self, hosted: Hosted) -> bool:
+    def _retire(self, hosted: HostedReplica) -> bool:
         """Others shall succeed it. Its members are on record as they are before it ends."""
         assert hosted.range is not None
         replica = hosted.range.replica
         if replica.is_retired:
             return hosted.record.retired or self._change(hosted)
-        if not replica.is_retiring and hosted.range.knows_its_end and self._change(hosted):
+        if not replica.is_retiring and hosted.range.has_committed_in_term and self._change(hosted):
             replica.retire()
         return False
 
-    def _change(self, hosted: Hosted) -> bool:
+    def _change(self, hosted: HostedReplica) -> bool:
         assert hosted.range is not None
         group = hosted.range.group
         assert group is not None
@@ -137,37 +137,37 @@ class Moving:
         change = next_change(goal, raft.membership)
         assert change is not None
         if change == Change(Step.REMOVE, self._node_id):
-            self._hand_over(hosted)
+            self._step_aside(hosted)
             return False
         voters = raft.membership.voters
         after = voters | {change.node} if change.step is Step.PROMOTE else voters - {change.node}
-        if change.step is Step.ADD_LEARNER or has_majority(after, self._here()):
+        if change.step is Step.ADD_LEARNER or has_majority(after, self._live_nodes()):
             group.change_members(change, lambda error: None)
             log.info("range group %d: %s node %d", hosted.number, change.step.value, change.node)
         return False
 
-    def _hand_over(self, hosted: Hosted) -> None:
+    def _step_aside(self, hosted: HostedReplica) -> None:
         """To the voter that has most, of those that are there and stay."""
         assert hosted.range is not None
         group = hosted.range.group
         assert group is not None
         if group.raft.leadership is None:
             return
-        here = self._here()
+        live_nodes = self._live_nodes()
         able = [
             (progress.match, node)
             for node, progress in group.raft.leadership.progress.items()
-            if node in group.raft.membership.voters and node in here and node in hosted.record.goal
+            if node in group.raft.membership.voters and node in live_nodes and node in hosted.record.goal
         ]
         if able:
-            self._hand_range_over(hosted.number, max(able)[1])
+            self._transfer_leadership(hosted.number, max(able)[1])
 
     def _on_membership_query(self, peer: int, query: MembershipQuery) -> None:
-        hosted = self._hosting.hosted.get(query.group)
+        hosted = self._replica_manager.hosted.get(query.group)
         if hosted is None or hosted.stage is not Stage.HERE or hosted.range is None:
             return
         group = hosted.range.group
-        if group is None or not hosted.range.leads or not hosted.range.knows_its_end:
+        if group is None or not hosted.range.leads or not hosted.range.has_committed_in_term:
             return
         raft = group.raft
         if raft.memberships.index <= raft.commit and peer not in raft.membership:
@@ -175,20 +175,20 @@ class Moving:
 
     # Where the record names others.
 
-    def _leave(self, hosted: Hosted) -> None:
+    def _leave(self, hosted: HostedReplica) -> None:
         assert hosted.range is not None
         group = hosted.range.group
         if group is not None and not group.raft.term:
             # It never heard of a leader, and has promised nothing.
-            self._hosting.depart(hosted.number)
+            self._replica_manager.depart(hosted.number)
             return
         leader = self._leader_of(hosted.number)
-        if leader not in (NOBODY, self._node_id):
+        if leader not in (NO_NODE, self._node_id):
             self._rpc.send(leader, MembershipQuery(hosted.number))
 
     def _on_not_a_member(self, peer: int, message: NotAMember) -> None:
         number, term = message.group, message.term
-        hosted = self._hosting.hosted.get(number)
+        hosted = self._replica_manager.hosted.get(number)
         if hosted is None or hosted.stage is not Stage.HERE or self._node_id in hosted.record.holders:
             return
         assert hosted.range is not None
@@ -196,4 +196,4 @@ class Moving:
         # One of an earlier term than what is in the log here may not know of what a later one did.
         if group is not None and term >= (group.raft.log.last_term or 0):
             log.info("range group %d has moved away from this node", number)
-            self._hosting.depart(number)
+            self._replica_manager.depart(number)

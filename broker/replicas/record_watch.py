@@ -7,7 +7,7 @@ from typing import Any
 
 from broker.metadata.records import RangeRecord
 from broker.replicas.manager import ReplicaManager
-from broker.replicas.reassignment import Moving
+from broker.replicas.reassignment import ReplicaReassigner
 from broker.replicas.topics import RangeTopics
 from txn import keys
 from txn.store import Change, Event, MetaStore, Snapshot
@@ -20,23 +20,23 @@ class RecordWatch:
     def __init__(
         self,
         topics: RangeTopics,
-        hosting: ReplicaManager,
-        moving: Moving,
+        replica_manager: ReplicaManager,
+        reassigner: ReplicaReassigner,
         *,
         on_gone: Callable[[int, RangeRecord | None], None],
         on_settled: Callable[[], None],
     ) -> None:
         self._topics = topics
-        self._hosting = hosting
-        self._moving = moving
+        self._replica_manager = replica_manager
+        self._reassigner = reassigner
         self._on_gone = on_gone
         self._on_settled = on_settled
 
     def watch(self, view: MetaStore) -> None:
-        view.watch(self._ranges_told, prefix=keys.RANGES)
-        view.watch(self._topics_told, prefix=keys.TOPICS)
+        view.watch(self._on_ranges, prefix=keys.RANGES)
+        view.watch(self._on_topics, prefix=keys.TOPICS)
 
-    def _topics_told(self, events: list[Event]) -> None:
+    def _on_topics(self, events: list[Event]) -> None:
         for event in events:
             if isinstance(event, Snapshot):
                 named = {entry.key[len(keys.TOPICS) :]: entry.record.value for entry in event.entries}
@@ -49,7 +49,7 @@ class RecordWatch:
                 self._topics.topic_is(event.key[len(keys.TOPICS) :], _value(event))
         self._settle()
 
-    def _ranges_told(self, events: list[Event]) -> None:
+    def _on_ranges(self, events: list[Event]) -> None:
         for event in events:
             if isinstance(event, Snapshot):
                 named = {
@@ -69,11 +69,11 @@ class RecordWatch:
         before = self._topics.ranges.get(group)
         self._topics.range_is(group, record)
         if record is None:
-            self._hosting.disappeared(group)
+            self._replica_manager.on_record_deleted(group)
             self._on_gone(group, before)
         else:
-            self._hosting.appeared(group, record, lsn)
-            self._moving.touch(group)
+            self._replica_manager.on_record(group, record, lsn)
+            self._reassigner.touch(group)
 
     def _settle(self) -> None:
         self._topics.settle()

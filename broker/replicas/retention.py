@@ -11,7 +11,7 @@ import logging
 from collections.abc import Mapping, Sequence
 
 from broker.replicas.log_starts import LogStarts
-from broker.replicas.manager import Hosted, ReplicaManager, Stage
+from broker.replicas.manager import HostedReplica, ReplicaManager, Stage
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from storage.cleanup.retention import Candidate, Policy, decide, newest_ms
 from storage.io.clock import Periodic, Scheduler
@@ -30,14 +30,14 @@ class RangeRetention:
         self,
         scheduler: Scheduler,
         topics: RangeTopics,
-        hosting: ReplicaManager,
+        replica_manager: ReplicaManager,
         log_starts: LogStarts,
         *,
         interval_ms: int,
     ) -> None:
         self._scheduler = scheduler
         self._topics = topics
-        self._hosting = hosting
+        self._replica_manager = replica_manager
         self._log_starts = log_starts
         self._busy: set[int] = set()
         self._sweeps = Periodic(scheduler, interval_ms, self.sweep)
@@ -46,16 +46,16 @@ class RangeRetention:
         self._sweeps.close()
 
     def sweep(self) -> None:
-        for hosted in list(self._hosting.hosted.values()):
+        for hosted in list(self._replica_manager.hosted.values()):
             if hosted.stage is not Stage.HERE or hosted.range is None or hosted.record.retired:
                 continue
             if hosted.front is not None:
                 # The newest sealed segment of before may have become an older one.
                 hosted.front.drop()
-            if hosted.range.leads and hosted.range.knows_its_end and hosted.number not in self._busy:
+            if hosted.range.leads and hosted.range.has_committed_in_term and hosted.number not in self._busy:
                 self._sweep_led(hosted, hosted.range.replica)
 
-    def _sweep_led(self, hosted: Hosted, replica: RangeReplica) -> None:
+    def _sweep_led(self, hosted: HostedReplica, replica: RangeReplica) -> None:
         record = hosted.record
         topic = self._topics.get(record.topic)
         if topic is None or topic.id.bytes != record.topic_id or record.last >= len(topic.partitions):

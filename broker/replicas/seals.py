@@ -14,7 +14,7 @@ from typing import Final
 from broker.metadata.succession import Span
 from broker.peers.ranges import SealRequest, SealResponse, SealStatus
 from broker.replicas.leader_client import LeaderClient
-from broker.replicas.manager import Hosted, ReplicaManager
+from broker.replicas.manager import HostedReplica, ReplicaManager
 from broker.replicas.single.layout_controller import Arranged
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from raftish.net.rpc import Respond, RpcEndpoint
@@ -30,19 +30,23 @@ class SealHandler:
     """Serves `SealRequest` at the leader of a range."""
 
     def __init__(
-        self, scheduler: Scheduler, hosting: ReplicaManager, rpc: RpcEndpoint, tasks: TaskScope
+        self, scheduler: Scheduler, replica_manager: ReplicaManager, rpc: RpcEndpoint, tasks: TaskScope
     ) -> None:
         self._scheduler = scheduler
-        self._hosting = hosting
+        self._replica_manager = replica_manager
         rpc.serve(SealRequest, lambda peer, request, respond: tasks.spawn(self._serve(request, respond)))
 
     async def _serve(self, request: SealRequest, respond: Respond[SealResponse]) -> None:
-        hosted = self._hosting.hosted.get(request.group)
+        hosted = self._replica_manager.hosted.get(request.group)
         respond(await self._seal(hosted, request.segment_id) if hosted is not None else None)
 
-    async def _seal(self, hosted: Hosted, segment_id: int | None) -> SealResponse | None:
+    async def _seal(self, hosted: HostedReplica, segment_id: int | None) -> SealResponse | None:
         """Return None if this node cannot answer now, so that the controller retries."""
-        while hosted.range is not None and self._hosting.leads(hosted) and hosted.range.knows_its_end:
+        while (
+            hosted.range is not None
+            and self._replica_manager.leads(hosted)
+            and hosted.range.has_committed_in_term
+        ):
             replica = hosted.range.replica
             if replica.is_retiring:
                 # The controller must turn to the children of the split or merge, once they exist.

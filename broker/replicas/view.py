@@ -13,7 +13,7 @@ from broker.metadata.assignment import replication_factor
 from broker.metadata.cluster_view import (
     CURRENT_LAG,
     METADATA,
-    NOBODY,
+    NO_NODE,
     Broker,
     Leadership,
     RangeStatus,
@@ -23,7 +23,7 @@ from broker.metadata.cluster_view import (
 from broker.metadata.leaders import Leaders
 from broker.metadata.read_replica import Replica
 from broker.peers.ranges import LeaderStatus
-from broker.replicas.manager import Hosted, ReplicaManager, Stage
+from broker.replicas.manager import HostedReplica, ReplicaManager, Stage
 from broker.replicas.raft.min_insync import ReplicaWaiters, required_above_majority, too_few
 from broker.replicas.topics import RangeTopics
 from raftish.host.host import Group
@@ -41,32 +41,32 @@ SILENT_TIMEOUTS: Final = 1.5
 
 
 class RangesView:
-    """`named` are the nodes that clients hear of, `here` the numbers of those that were heard lately; `metadata` is the
-    metadata's group, `members` who belongs to it."""
+    """`named` are the nodes that clients hear of, `live_nodes` the numbers of those that were heard lately;
+    `metadata` is the metadata's group, `members` who belongs to it."""
 
     def __init__(
         self,
         node_id: int,
         clock: Scheduler,
         topics: RangeTopics,
-        hosting: ReplicaManager,
+        replica_manager: ReplicaManager,
         leaders: Leaders,
         *,
         named: Callable[[], Sequence[Broker]],
-        here: Callable[[], Collection[int]],
+        live_nodes: Callable[[], Collection[int]],
         metadata: Callable[[], Group | None],
         default_replication_factor: int,
     ) -> None:
         self.node_id = node_id
         self._clock = clock
         self._topics = topics
-        self._hosting = hosting
+        self._replica_manager = replica_manager
         self._leaders = leaders
         self._named = named
-        self._here = here
+        self._live_nodes = live_nodes
         self._metadata = metadata
         self._default_factor = default_replication_factor
-        self._nobody = Leadership(NOBODY, -1, (), ())
+        self._no_leader = Leadership(NO_NODE, -1, (), ())
 
     @property
     def fixed_members(self) -> bool:
@@ -78,7 +78,7 @@ class RangesView:
     def controller(self) -> int:
         group = self._metadata()
         leader = group.leader if group is not None else None
-        return NOBODY if leader is None else leader
+        return NO_NODE if leader is None else leader
 
     def coordinator(self, kind: int, key: str) -> int:
         return self.controller()
@@ -95,12 +95,12 @@ class RangesView:
         led = hosted.range if hosted is not None else None
         if led is None or led.group is None:
             return False
-        return led.knows_its_end and led.group.has_lease and not led.replica.is_retired
+        return led.has_committed_in_term and led.group.has_lease and not led.replica.is_retired
 
-    def group_knows_end(self, group: int) -> bool:
+    def group_has_committed_in_term(self, group: int) -> bool:
         """Whether this node's term there has a commit; also of a range that others have succeeded."""
-        hosted = self._hosting.hosted.get(group)
-        return hosted is not None and hosted.range is not None and hosted.range.knows_its_end
+        hosted = self._replica_manager.hosted.get(group)
+        return hosted is not None and hosted.range is not None and hosted.range.has_committed_in_term
 
     def has_lease(self, group: int) -> bool:
         """As `raftish.host.host.Group.has_lease`, of a range."""
@@ -108,7 +108,7 @@ class RangesView:
         return joined is not None and joined.has_lease
 
     def _joined(self, group: int) -> Group | None:
-        hosted = self._hosting.hosted.get(group)
+        hosted = self._replica_manager.hosted.get(group)
         return hosted.range.group if hosted is not None and hosted.range is not None else None
 
     def is_handed_over(self, partition: Partition) -> bool:
@@ -120,22 +120,22 @@ class RangesView:
             return False
         if record.base_term:
             if self._was_never_led(group):
-                return group in self._hosting.hosted
-            if self.of_group(group).leader not in (NOBODY, self.node_id):
+                return group in self._replica_manager.hosted
+            if self.of_group(group).leader not in (NO_NODE, self.node_id):
                 return False
         return bool(getattr(partition.log, "is_retiring", False)) and self.leads(partition)
 
     def lineage(self, group: int) -> tuple[int, ...]:
         """The terms that this node, the range's leader, continues; its own is the last."""
-        hosted = self._hosting.hosted.get(group)
+        hosted = self._replica_manager.hosted.get(group)
         return hosted.range.lineage if hosted is not None and hosted.range is not None else ()
 
     def is_any_held(self) -> bool:
-        return bool(self._hosting.handed_over)
+        return bool(self._replica_manager.handed_over)
 
     def is_held(self, partition: Partition) -> bool:
         """Whether another node is about to lead it in place of this one."""
-        return self._topics.group_of(partition) in self._hosting.handed_over
+        return self._topics.group_of(partition) in self._replica_manager.handed_over
 
     def led_lately(self, partition: Partition) -> bool:
         hosted = self._hosted(partition)
@@ -168,16 +168,16 @@ class RangesView:
             return False
         return self._clock.monotonic_ms() - hosted.led_since_monotonic_ms < GOES_ON_MS
 
-    def _hosted(self, partition: Partition) -> Hosted | None:
+    def _hosted(self, partition: Partition) -> HostedReplica | None:
         """What it is served from here."""
         group = self._topics.serving_group(partition)
-        return self._hosting.hosted.get(group) if group is not None else None
+        return self._replica_manager.hosted.get(group) if group is not None else None
 
     def leadership(self, partition: Partition | None) -> Leadership:
         """As clients hear of it: a leader that they are not told how to reach is none (as in Kafka)."""
         group = self._topics.group_of(partition) if partition is not None else None
         if group is None:
-            return self._nobody
+            return self._no_leader
         assert partition is not None
         known = self._or_of_parent(group, partition, self.of_group(group))
         record = self._topics.ranges.get(group)
@@ -185,15 +185,15 @@ class RangesView:
             known = replace(
                 known, replicas=record.ordered(known.replicas), in_sync=record.ordered(known.in_sync)
             )
-        if known.leader in (NOBODY, self.node_id) or any(one.id == known.leader for one in self._named()):
+        if known.leader in (NO_NODE, self.node_id) or any(one.id == known.leader for one in self._named()):
             return known
-        return replace(known, leader=NOBODY)
+        return replace(known, leader=NO_NODE)
 
     def _was_never_led(self, group: int) -> bool:
         """So far as this node knows. It may have been voted for already."""
-        if self.of_group(group).leader != NOBODY:
+        if self.of_group(group).leader != NO_NODE:
             return False
-        hosted = self._hosting.hosted.get(group)
+        hosted = self._replica_manager.hosted.get(group)
         replica = hosted.replica if hosted is not None else None
         if replica is not None:
             return not replica.last_index
@@ -214,9 +214,9 @@ class RangesView:
         """Of one range, by what this node's replica heard, or by what others say."""
         record = self._topics.ranges.get(group)
         if record is None:
-            return self._nobody
+            return self._no_leader
         led = self._leaders.get(group)
-        hosted = self._hosting.hosted.get(group)
+        hosted = self._replica_manager.hosted.get(group)
         if hosted is not None and hosted.range is not None and hosted.range.group is not None:
             raft = hosted.range.group.raft
             voters = tuple(sorted(raft.membership.voters))
@@ -225,40 +225,40 @@ class RangesView:
                 return Leadership(self.node_id, raft.term, voters, own.in_sync)
             if led is None or led.term < raft.term or led.leader == self.node_id:
                 leader = raft.leader if raft.leader not in (None, self.node_id) else None
-                return Leadership(NOBODY if leader is None else leader, raft.term, voters, voters)
+                return Leadership(NO_NODE if leader is None else leader, raft.term, voters, voters)
         if led is None:
-            return Leadership(NOBODY, -1, record.replicas, record.replicas)
+            return Leadership(NO_NODE, -1, record.replicas, record.replicas)
         return Leadership(led.leader, led.term, led.voters, led.in_sync)
 
     def leader_of(self, group: int) -> int | None:
         """As far as it is known here."""
         leader = self.of_group(group).leader
-        return leader if leader != NOBODY else None
+        return leader if leader != NO_NODE else None
 
     def known_leaders(self) -> dict[int, LeaderStatus]:
         """What this node knows of who leads what."""
         found = {}
         for group in self._topics.ranges:
-            hosted = self._hosting.hosted.get(group)
+            hosted = self._replica_manager.hosted.get(group)
             if hosted is not None and hosted.range is not None and hosted.range.leads:
                 found[group] = self.led(hosted)
                 continue
             known = self.of_group(group)
-            if known.leader != NOBODY:
+            if known.leader != NO_NODE:
                 led = self._leaders.get(group)
                 if led is None or (led.leader, led.term) != (known.leader, known.epoch):
                     led = LeaderStatus(known.leader, known.epoch, known.replicas, known.in_sync, 0)
                 found[group] = led
         return found
 
-    def said_of(self, group: int) -> LeaderStatus | None:
+    def leader_status(self, group: int) -> LeaderStatus | None:
         """What the group's leader says of it, this node or another."""
-        hosted = self._hosting.hosted.get(group)
+        hosted = self._replica_manager.hosted.get(group)
         if hosted is not None and hosted.range is not None and hosted.range.leads:
             return self.led(hosted)
         return self._leaders.get(group)
 
-    def led(self, hosted: Hosted) -> LeaderStatus:
+    def led(self, hosted: HostedReplica) -> LeaderStatus:
         """What this node says of a group that it leads."""
         assert hosted.range is not None
         assert hosted.range.group is not None
@@ -267,12 +267,12 @@ class RangesView:
         in_sync = self._in_sync(hosted.range.group)
         learners = tuple(sorted(raft.membership.learners))
         record = self._topics.ranges.get(hosted.number)
-        step, is_whole, is_here = -1, False, False
+        step, all_have_membership, all_have_replica = -1, False, False
         if record is not None and raft.leadership is not None and raft.memberships.index <= raft.commit:
             progress = raft.leadership.progress
-            is_here = all(one.match for one in progress.values())
+            all_have_replica = all(one.match for one in progress.values())
             behind = {node for node, one in progress.items() if one.match < raft.memberships.index}
-            is_whole = not behind
+            all_have_membership = not behind
             if moves.is_done(record.goal, raft.membership) and behind <= set(record.replicas):
                 step = record.step
         replica = hosted.range.replica
@@ -287,8 +287,8 @@ class RangesView:
             hosted.led_since_ms,
             learners,
             step,
-            is_whole,
-            is_here,
+            all_have_membership,
+            all_have_replica,
             replica.is_retired,
             tuple(sorted(before)),
         )
@@ -349,7 +349,7 @@ class RangesView:
         record = self._topics.ranges[group]
         known = self.of_group(group)
         led = self._leaders.get(group)
-        hosted = self._hosting.hosted.get(group)
+        hosted = self._replica_manager.hosted.get(group)
         since_ms = led.since_ms if led is not None and led.leader == known.leader else 0
         lag = {node: CURRENT_LAG + 1 for node in known.replicas if node not in known.in_sync}
         learners = led.learners if led is not None and led.leader == known.leader else ()
@@ -372,9 +372,9 @@ class RangesView:
             preferred_leader=record.replicas[0] if record.assigned else None,
         )
 
-    def away(self) -> Collection[int]:
-        group, here = self._metadata(), self._here()
-        return [node for node in group.raft.membership if node not in here] if group is not None else ()
+    def down_nodes(self) -> Collection[int]:
+        group, live_nodes = self._metadata(), self._live_nodes()
+        return [node for node in group.raft.membership if node not in live_nodes] if group is not None else ()
 
     def replication_factor(self, wanted: int) -> int:
         group = self._metadata()

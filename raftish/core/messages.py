@@ -122,7 +122,7 @@ class TimeoutNow:
 
 
 @dataclass(frozen=True, slots=True)
-class Note:
+class PeerPayload:
     """Of the program above, to its like on another node: no group hears of it. May be lost."""
 
     source: int
@@ -142,5 +142,5 @@ Message = (
     | HeartbeatResponse
     | SnapshotRequest
     | TimeoutNow
-    | Note
+    | PeerPayload
 )

@@ -23,7 +23,7 @@ from raftish.core.messages import (
     Heartbeat,
     HeartbeatResponse,
     Message,
-    Note,
+    PeerPayload,
     PreVoteRequest,
     PreVoteResponse,
     SnapshotRequest,
@@ -176,8 +176,10 @@ def _decode_snapshot_request(
     return SnapshotRequest(source, target, term, index, index_term, membership), len(frame)
 
 
-def _decode_note(frame: bytes, at: int, source: int, target: int, term: int) -> tuple[Note, int]:
-    return Note(source, target, term, frame[at:]), len(frame)
+def _decode_peer_payload(
+    frame: bytes, at: int, source: int, target: int, term: int
+) -> tuple[PeerPayload, int]:
+    return PeerPayload(source, target, term, frame[at:]), len(frame)
 
 
 def _plain(
@@ -211,7 +213,7 @@ _KINDS: Final[dict[int, tuple[type[Any], tuple[Callable[[Any], bytes], Callable[
     8: (HeartbeatResponse, _plain(HeartbeatResponse, _HEARTBEAT_RESPONSE, ("round",))),
     9: (SnapshotRequest, (_encode_snapshot_request, _decode_snapshot_request)),
     10: (TimeoutNow, _plain(TimeoutNow, struct.Struct(""), ())),
-    11: (Note, (lambda message: message.payload, _decode_note)),
+    11: (PeerPayload, (lambda message: message.payload, _decode_peer_payload)),
 }
 _NUMBERS: Final = {kind: number for number, (kind, _) in _KINDS.items()}
 _ENCODERS: Final = {number: pair[0] for number, (_, pair) in _KINDS.items()}

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from itertools import count
 
 from broker.peers.protocol import CODEC
-from raftish.core.messages import Message, Note
+from raftish.core.messages import Message, PeerPayload
 from raftish.net.envelope import PeerMessage
 from raftish.net.rpc import RpcEndpoint
 from raftish.tasks import Scheduler
@@ -25,4 +25,4 @@ def endpoint(node: int, scheduler: Scheduler, transmit: Callable[[int, bytes], N
 
 def peer_message(frame: Message) -> PeerMessage | None:
     """Return the typed message in a frame on a simulated link, or None for a Raft message."""
-    return CODEC.decode(frame.payload).message if isinstance(frame, Note) else None
+    return CODEC.decode(frame.payload).message if isinstance(frame, PeerPayload) else None

@@ -18,7 +18,7 @@ def check(node: NodeContext, assignment: Assignment, factor: int, existing_range
     Raises:
         KafkaError: INVALID_REPLICA_ASSIGNMENT.
     """
-    down = node.cluster.away()
+    down = node.cluster.down_nodes()
     check_assignment(
         assignment,
         factor,

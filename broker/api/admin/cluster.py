@@ -7,8 +7,8 @@ from collections.abc import Collection, Sequence
 from broker.api.admin.cluster_changes import check_add, check_remove
 from broker.api.context import AdminContext
 from broker.metadata import node_registry
-from broker.metadata.cluster_view import NOBODY, ClusterView, RangeStatus
-from broker.metadata.node_registry import Event, NodeRecord, NodeRegistry, Standing
+from broker.metadata.cluster_view import NO_NODE, ClusterView, RangeStatus
+from broker.metadata.node_registry import Event, NodeRecord, NodeRegistry, NodeState
 from broker.metadata.placement import Policy, decide
 from broker.net.call import Call
 from broker.replicas.single.view import SingleBrokerView
@@ -90,7 +90,7 @@ def _notes(
     # The first one, if not the only one, is that of which all nodes are members.
     if isinstance(request, messages.Add):
         return check_add(request, registry.all(), ranges[0])
-    return check_remove(request, registry.all(), ranges[0], view.away())
+    return check_remove(request, registry.all(), ranges[0], view.down_nodes())
 
 
 def _plan(node: AdminContext, view: ClusterView, nodes: dict[int, NodeRecord]) -> tuple[str, ...]:
@@ -98,7 +98,7 @@ def _plan(node: AdminContext, view: ClusterView, nodes: dict[int, NodeRecord]) -
     ranges = [one.for_placement() for one in view.ranges()]
     policy = Policy(replication_factor=max((len(one.replicas) for one in ranges), default=1))
     return tuple(
-        decide(node_registry.views(nodes, view.away()), ranges, policy, node.scheduler.now_ms()).lines()
+        decide(node_registry.views(nodes, view.down_nodes()), ranges, policy, node.scheduler.now_ms()).lines()
     )
 
 
@@ -109,7 +109,7 @@ def _status(node: AdminContext, view: ClusterView) -> messages.Response:
         cluster_id=node.cluster_id,
         node_id=view.node_id,
         controller=view.controller(),
-        nodes=tuple(_nodes(nodes, view.away())),
+        nodes=tuple(_nodes(nodes, view.down_nodes())),
         ranges=tuple(_range(one) for one in view.ranges()),
         plan=() if isinstance(view, SingleBrokerView) else _plan(node, view, nodes),
     )
@@ -118,9 +118,9 @@ def _status(node: AdminContext, view: ClusterView) -> messages.Response:
 def _by_themselves(view: ClusterView) -> dict[int, NodeRecord]:
     """Nodes that are not on record yet, or that never were there."""
     holders = {node for one in view.ranges() for node in one.replicas}
-    found = dict.fromkeys(holders, NodeRecord(Standing.UP.value))
+    found = dict.fromkeys(holders, NodeRecord(NodeState.UP.value))
     for one in view.brokers():
-        found[one.id] = NodeRecord(Standing.UP.value, f"{one.host}:{one.port}", rack=one.rack or "")
+        found[one.id] = NodeRecord(NodeState.UP.value, f"{one.host}:{one.port}", rack=one.rack or "")
     return found
 
 
@@ -136,7 +136,7 @@ def _nodes(nodes: dict[int, NodeRecord], away: Collection[int]) -> list[messages
             since_ms=one.since_ms,
         )
         for number, one in sorted(nodes.items())
-        if one.standing is not Standing.REMOVED
+        if one.node_state is not NodeState.REMOVED
     ]
 
 
@@ -153,7 +153,7 @@ def _range(one: RangeStatus) -> messages.Range:
 
 def _redirect(call: Call, view: ClusterView) -> None:
     there: Sequence[str] = [
-        f"{one.host}:{one.port}" for one in view.brokers() if one.id == view.controller() != NOBODY
+        f"{one.host}:{one.port}" for one in view.brokers() if one.id == view.controller() != NO_NODE
     ]
     _answer(
         call,

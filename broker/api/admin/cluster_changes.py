@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping
 
 from broker.config.broker_config import ConfigError, parse_address
 from broker.metadata.cluster_view import METADATA, RangeStatus
-from broker.metadata.node_registry import NodeRecord, Standing
+from broker.metadata.node_registry import NodeRecord, NodeState
 from raftish.core.membership import MAX_MEMBERS
 from wire.admin import cluster as messages
 from wire.errors import ErrorCode, KafkaError
@@ -29,14 +29,18 @@ def check_add(request: messages.Add, nodes: Mapping[int, NodeRecord], group: Ran
         raise KafkaError(ErrorCode.invalid_request, f"{request.peer!r} names no port")
     _check_alone(request.node, nodes)
     before = nodes.get(request.node)
-    if group.name == METADATA and before is not None and before.standing is Standing.REMOVED:
+    if group.name == METADATA and before is not None and before.node_state is NodeState.REMOVED:
         # What it promised in the groups of ranges is not known any more, and others may still count on it.
         raise KafkaError(
             ErrorCode.invalid_request,
             f"node {request.node} was removed: a node comes in under a number that none had before",
         )
     for node, record in nodes.items():
-        if node != request.node and record.standing is not Standing.REMOVED and record.peer == request.peer:
+        if (
+            node != request.node
+            and record.node_state is not NodeState.REMOVED
+            and record.peer == request.peer
+        ):
             raise KafkaError(ErrorCode.invalid_request, f"node {node} is at {request.peer} already")
     voters = {*group.replicas, request.node}
     if len(voters) > MAX_MEMBERS:
@@ -70,10 +74,10 @@ def _check_alone(node: int, nodes: Mapping[int, NodeRecord]) -> None:
     for other, record in nodes.items():
         if other == node:
             continue
-        if record.standing is Standing.JOINING:
+        if record.node_state is NodeState.JOINING:
             how = f"wait for it, or give it up: sealog cluster remove {other}"
             raise KafkaError(ErrorCode.reassignment_in_progress, f"node {other} is coming in: {how}")
-        if record.standing is Standing.LEAVING:
+        if record.node_state is NodeState.LEAVING:
             raise KafkaError(ErrorCode.reassignment_in_progress, f"node {other} is leaving: wait for it")
 
 

@@ -52,7 +52,7 @@ def handle(node: NodeContext, call: Call, request: Any) -> None:
 
 
 def _topic(node: NodeContext, call: Call, topic: TopicView, partitions: Any) -> Any:
-    down = node.cluster.away()
+    down = node.cluster.down_nodes()
     return call.build(
         "DescribeTopicPartitionsResponseTopic",
         error_code=ErrorCode.none,

@@ -19,7 +19,7 @@ from wire.errors import ErrorCode, KafkaError
 
 if TYPE_CHECKING:
     # A single broker starts faster if it does not import the cluster code.
-    from broker.controller.split_merge import RangeReshapes
+    from broker.controller.split_merge import SplitMergeController
     from broker.replicas.single.topics import Topics
     from broker.replicas.topics import ReplicatedTopic
 
@@ -74,7 +74,7 @@ def _describe(node: AdminContext, topic: Topic) -> messages.Response:
 
 def _describe_ranges(node: AdminContext, topic: ReplicatedTopic) -> messages.Response:
     """Where each range has leaders of its own: of segments, those that the controller has itself."""
-    layouts = cast("RangeReshapes", node.layouts)
+    layouts = cast("SplitMergeController", node.layouts)
     return messages.Response(
         ranges=layouts.spans(topic),
         segments=tuple(

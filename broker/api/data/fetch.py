@@ -15,7 +15,7 @@ from msgspec import Struct
 from broker.api.context import DataContext
 from broker.api.data import leader_hints
 from broker.metadata import read_replica
-from broker.metadata.cluster_view import NOBODY
+from broker.metadata.cluster_view import NO_NODE
 from broker.metadata.topic import TopicView
 from broker.net.call import Call
 from broker.net.read_ahead import Wanted
@@ -181,7 +181,7 @@ class _Fetch:
             topic, wanted = self._topics[at]
             one = self._read_one(topic, wanted.partitions[number], left, first=size == 0)
             result = found[at, number] = one.result
-            redirected = result.preferred_read_replica != NOBODY
+            redirected = result.preferred_read_replica != NO_NODE
             final = final or redirected or result.error is not ErrorCode.none
             size += one.size_bytes
             # Where the answer's end cut a partition short there is no room for another one's batch either.
@@ -240,7 +240,7 @@ class _Fetch:
             size = 0
             wanted: Wanted | None = None
             is_cut = False
-            if one.fetch_offset < limit and replica == NOBODY:
+            if one.fetch_offset < limit and replica == NO_NODE:
                 wanted = Wanted(partition, one.fetch_offset, self._committed, one.partition_max_bytes)
                 # Where nothing was found yet, the first batch is sent however little the client wants.
                 if left > 0 or first:
@@ -290,7 +290,7 @@ class _Fetch:
         view = self._view
         if view.leads(partition):
             if not self._rack:
-                return NOBODY
+                return NO_NODE
             here = next((one.rack for one in view.brokers() if one.id == view.node_id), None)
             return read_replica.preferred(self._rack, here, view.replicas(partition), fetch_offset)
         if not self._rack or view.node_id not in view.leadership(partition).replicas:
@@ -298,11 +298,11 @@ class _Fetch:
         error = read_replica.follower_error(fetch_offset, partition.log_start_offset, partition.end_offset)
         if error is not ErrorCode.none:
             raise KafkaError(error)
-        return NOBODY
+        return NO_NODE
 
     def _answer(self, results: list[FetchTopicResult]) -> None:
         call = self._call
-        hinted = [one for topic in results for one in topic.partitions if one.leader_id != NOBODY]
+        hinted = [one for topic in results for one in topic.partitions if one.leader_id != NO_NODE]
         endpoints = leader_hints.endpoints(self._view.brokers(), hinted) if hinted else ()
         call.answer_raw(
             encode_fetch_response(call.version, call.correlation_id, results, node_endpoints=endpoints)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 
-from broker.metadata.cluster_view import NOBODY, Broker, ClusterView
+from broker.metadata.cluster_view import NO_NODE, Broker, ClusterView
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode
 from wire.packing import NodeEndpoint
@@ -28,13 +28,13 @@ class Hinted(Protocol):
 def name_leader(view: ClusterView, partition: Partition | None, result: Hinted) -> None:
     """Put the leader into the result, where this node knows one other than itself."""
     known = view.leadership(partition)
-    if known.leader not in (NOBODY, view.node_id):
+    if known.leader not in (NO_NODE, view.node_id):
         result.leader_id, result.leader_epoch = known.leader, known.epoch
 
 
 def endpoints(brokers: Iterable[Broker], results: Iterable[Hinted]) -> Sequence[NodeEndpoint]:
     """Where the leaders that the results name are reached, each once, by number."""
-    named = {result.leader_id for result in results} - {NOBODY}
+    named = {result.leader_id for result in results} - {NO_NODE}
     if not named:
         return ()
     known = sorted((broker for broker in brokers if broker.id in named), key=lambda broker: broker.id)

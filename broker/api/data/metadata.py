@@ -10,7 +10,7 @@ from uuid import UUID
 from broker.api.context import AdminContext, NodeContext, TopicAdmin
 from broker.api.operations import CLUSTER, TOPIC, allowed
 from broker.config import topic_names
-from broker.metadata.cluster_view import NOBODY
+from broker.metadata.cluster_view import NO_NODE
 from broker.metadata.topic import TopicView
 from broker.net.call import Call
 from txn.participant.partition import Partition
@@ -85,7 +85,7 @@ def leadership(node: NodeContext, partition: Partition, down: Collection[int]) -
     """Return a partition's fields for Metadata and DescribeTopicPartitions. `down` are the unreachable nodes."""
     known = node.cluster.leadership(partition)
     return {
-        "error_code": ErrorCode.none if known.leader != NOBODY else ErrorCode.leader_not_available,
+        "error_code": ErrorCode.none if known.leader != NO_NODE else ErrorCode.leader_not_available,
         "partition_index": partition.index,
         "leader_id": known.leader,
         "leader_epoch": known.epoch,
@@ -96,7 +96,7 @@ def leadership(node: NodeContext, partition: Partition, down: Collection[int]) -
 
 
 def _topic(node: NodeContext, call: Call, topic: TopicView, asked: bool) -> Any:
-    down = node.cluster.away()
+    down = node.cluster.down_nodes()
     return call.build(
         "MetadataResponseTopic",
         error_code=ErrorCode.none,

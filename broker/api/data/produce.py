@@ -11,7 +11,7 @@ from typing import Any
 
 from broker.api.context import DataContext
 from broker.api.data import leader_hints, timestamps
-from broker.metadata.cluster_view import NOBODY, ClusterView, ReplicaWait
+from broker.metadata.cluster_view import NO_NODE, ClusterView, ReplicaWait
 from broker.metadata.topic import TopicView
 from broker.net.call import Call
 from storage.log.sequencing import SequencedRange
@@ -392,7 +392,7 @@ def _answer(state: _Produce) -> None:
     if state.failed:
         _mark_failed(state)
     call = state.call
-    hinted = [one for topic in state.results for one in topic.partitions if one.leader_id != NOBODY]
+    hinted = [one for topic in state.results for one in topic.partitions if one.leader_id != NO_NODE]
     endpoints = leader_hints.endpoints(state.view.brokers(), hinted) if hinted else ()
     call.answer_raw(
         [encode_produce_response(call.version, call.correlation_id, state.results, node_endpoints=endpoints)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from broker.api.context import NodeContext
-from broker.metadata.cluster_view import GROUP, NOBODY, TRANSACTION
+from broker.metadata.cluster_view import GROUP, NO_NODE, TRANSACTION
 from broker.net.call import Call
 from wire.errors import ErrorCode
 
@@ -43,4 +43,4 @@ def handle(node: NodeContext, call: Call, request: Any) -> None:
 
 
 def _absent(code: ErrorCode, message: str) -> dict[str, Any]:
-    return {"error_code": code, "error_message": message, "node_id": NOBODY, "host": "", "port": -1}
+    return {"error_code": code, "error_message": message, "node_id": NO_NODE, "host": "", "port": -1}

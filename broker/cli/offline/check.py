@@ -24,7 +24,7 @@ from broker.cli.offline.stopped_node import (
     open_places,
 )
 from broker.metadata.fatal import Fatal
-from broker.metadata.node_marker import HARD_STATES, METADATA_FOLDER
+from broker.metadata.node_marker import HARD_STATES, METADATA_DIRECTORY
 from broker.metadata.records import RangeRecord, directory
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP
@@ -35,7 +35,7 @@ from storage.segment.format import CorruptLog
 from txn.store import MetaStoreError
 
 Status = Literal["ok", "torn tail", "left over", "not here yet", "corrupt"]
-_LOG: Final = f"{METADATA_FOLDER}/log"
+_LOG: Final = f"{METADATA_DIRECTORY}/log"
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +71,7 @@ def check_node(disk: Disk) -> Iterator[Finding]:
         try:
             metadata = Metadata(disk)
         except (CorruptRaftLog, MetaStoreError, ValueError, TypeError) as error:
-            yield Finding(METADATA_FOLDER, "corrupt", str(error))
+            yield Finding(METADATA_DIRECTORY, "corrupt", str(error))
             return
         yield from _check_metadata(metadata, places)
         yield from _check_ranges(disk, node_of(disk), metadata, places)
@@ -105,7 +105,7 @@ def _check_metadata(metadata: Metadata, places: HardStateTable) -> Iterator[Find
         )
         return
     yield Finding(
-        METADATA_FOLDER,
+        METADATA_DIRECTORY,
         "ok",
         f"{len(metadata.records)} records, {max(len(terms) - 1, 0)} entries in the log, the last one "
         f"{metadata.last_index} of term {metadata.last_term}, snapshot as of {metadata.snapshot_lsn}",

@@ -20,7 +20,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final
 
 from broker.cli.offline.stopped_node import Position, Records, Replica
-from broker.metadata.node_registry import NodeRecord, Standing
+from broker.metadata.node_registry import NodeRecord, NodeState
 from broker.metadata.records import FIRST_GROUP, RangeRecord
 from broker.replicas.transactions.coordinator_transfer import HANDED_OVER
 from txn import keys
@@ -134,12 +134,12 @@ class Planner:
         for node in sorted({*self._plan.out, self._here.node}):
             key = keys.cluster_node(node)
             before = NodeRecord(**self._records[key]) if key in self._records else None
-            standing = Standing.UP if node == self._here.node else Standing.REMOVED
-            if before is None and standing is Standing.UP:
+            node_state = NodeState.UP if node == self._here.node else NodeState.REMOVED
+            if before is None and node_state is NodeState.UP:
                 continue  # it says so itself
-            if before is None or before.standing is not standing:
+            if before is None or before.node_state is not node_state:
                 changed = replace(
-                    before or NodeRecord(standing.value), state=standing.value, since_ms=self._now_ms
+                    before or NodeRecord(node_state.value), state=node_state.value, since_ms=self._now_ms
                 )
                 self._put(key, asdict(changed))
 

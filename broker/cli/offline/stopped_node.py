@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgpack
 
-from broker.metadata.node_marker import HARD_STATES, MARKER, METADATA_FOLDER
+from broker.metadata.node_marker import HARD_STATES, MARKER, METADATA_DIRECTORY
 from broker.metadata.records import FIRST_GROUP, RangeRecord, directory
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.raft_log import CorruptRaftLog, FileLog, NoRaftLog
@@ -93,7 +93,7 @@ class Metadata:
 
     def __init__(self, disk: Disk) -> None:
         image = Image()
-        folder = Folder(disk, METADATA_FOLDER)
+        folder = Folder(disk, METADATA_DIRECTORY)
         if disk.exists(folder.snapshot_path(NUMBER)):
             image.snapshot_number = NUMBER
             load_snapshot(folder, image)
@@ -115,7 +115,7 @@ class Metadata:
         """Of the log's entries, the one before the first first."""
         self.torn: tuple[str, int] | None = None
         try:
-            log = FileLog(disk, Still(), f"{METADATA_FOLDER}/log", readonly=True)
+            log = FileLog(disk, Still(), f"{METADATA_DIRECTORY}/log", readonly=True)
         except NoRaftLog:
             return
         try:

@@ -38,7 +38,7 @@ from broker.cli.offline.stopped_node import (
     open_places,
 )
 from broker.controller.bootstrap import ClusterBootstrap
-from broker.metadata.node_marker import HARD_STATES, METADATA_FOLDER, REMOVED
+from broker.metadata.node_marker import HARD_STATES, METADATA_DIRECTORY, REMOVED
 from broker.metadata.records import RangeRecord, directory
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP
@@ -155,7 +155,7 @@ class Recovery:
             raise Unreadable("it is not known who the members were")
         file = self._disk.open_readonly(FOUNDING)
         try:
-            return ClusterBootstrap.unpacked(self._node, file.pread(file.size(), 0)).peers
+            return ClusterBootstrap.unpacked(self._node, file.pread(file.size(), 0)).founders
         finally:
             file.close()
 
@@ -227,7 +227,7 @@ class Recovery:
         disk = self._disk
         before = self.found
         fenced_nodes.begin(disk)
-        fenced_nodes.note_cut_off(disk, self.plan.out, self._number)
+        fenced_nodes.record_fenced_nodes(disk, self.plan.out, self._number)
         self._promise(self.plan)
         for group in (*before.replicas, *before.replaced):
             self._make_alone(group, before.ranges[group])
@@ -300,7 +300,7 @@ class Recovery:
         return membership.encode(Membership(frozenset({self._node})))
 
     def _write_metadata(self, plan: Plan) -> None:
-        log = FileLog(self._disk, Still(), f"{METADATA_FOLDER}/log")
+        log = FileLog(self._disk, Still(), f"{METADATA_DIRECTORY}/log")
         try:
             if not self._metadata.log_goes_on:
                 log.restart_at(self._metadata.snapshot_lsn, self._metadata.snapshot_term)

@@ -19,7 +19,7 @@ _NOTE: Final = Struct(">QI")
 _EVERY_MS: Final = 1000
 
 
-class DurableMark:
+class DurableWatermark:
     """Raises OSError."""
 
     def __init__(self, disk: Disk, path: str, *, readonly: bool = False) -> None:

@@ -28,9 +28,9 @@ from storage.io.disk import Disk
 from storage.io.flusher import GroupFlusher, tell_all
 
 SECTOR_BYTES: Final = 4096
-PLACE_BYTES: Final = 2 * SECTOR_BYTES
+SLOT_BYTES: Final = 2 * SECTOR_BYTES
 _SECTOR: Final = Struct(">QQQQqI")
-_NOBODY: Final = -1
+_NO_VOTE: Final = -1
 _FREE: Final = 0
 _MADE: Final = 2
 """The number of a place's second sector, with which it has been made."""
@@ -41,7 +41,7 @@ _ADVICE: Final = "this node has lost what it promised, and its folder must not b
 
 
 @dataclass(slots=True)
-class _Place:
+class _Slot:
     position: int
     number: int
     group: int
@@ -49,9 +49,9 @@ class _Place:
     hard_state: HardState
 
 
-def _packed(place: _Place) -> bytes:
-    vote = _NOBODY if place.hard_state.vote is None else place.hard_state.vote
-    head = _SECTOR.pack(place.number, place.group, place.since, place.hard_state.term, vote, 0)[:-4]
+def _packed(slot: _Slot) -> bytes:
+    vote = _NO_VOTE if slot.hard_state.vote is None else slot.hard_state.vote
+    head = _SECTOR.pack(slot.number, slot.group, slot.since, slot.hard_state.term, vote, 0)[:-4]
     return head + crc32c(head).to_bytes(4, "big")
 
 
@@ -79,19 +79,19 @@ class HardStateTable:
             disk.open(path, create=True).close()
             disk.flush_dir(path.rpartition("/")[0])
         self._file = disk.open_readonly(path) if readonly else disk.open(path)
-        self._places: dict[int, _Place] = {}
-        self._free: list[_Place] = []
-        count = -(-self._file.size() // PLACE_BYTES)
+        self._slots: dict[int, _Slot] = {}
+        self._free: list[_Slot] = []
+        count = -(-self._file.size() // SLOT_BYTES)
         for number in range(count):
-            self._read(path, number * PLACE_BYTES)
-        self._end = count * PLACE_BYTES
+            self._read(path, number * SLOT_BYTES)
+        self._end = count * SLOT_BYTES
         if not readonly:
             self._file.flush()
         self._lsn = 0
         self._flusher = GroupFlusher(scheduler, self, 0)
 
     def _read(self, path: str, position: int) -> None:
-        sectors: list[_Place] = []
+        sectors: list[_Slot] = []
         empty = 0
         for turn in (0, 1):
             data = self._file.pread(_SECTOR.size, position + turn * SECTOR_BYTES).ljust(_SECTOR.size, b"\0")
@@ -101,43 +101,41 @@ class HardStateTable:
             number, group, since, term, vote, crc = _SECTOR.unpack(data)
             if crc32c(data[:-4]) != crc or number % 2 != turn:
                 raise Fatal(f"{path} is damaged at byte {position}: {_ADVICE}")
-            state = HardState(term, None if vote == _NOBODY else vote)
-            sectors.append(_Place(position, number, group, since, state))
-        place = max(
-            sectors, key=lambda one: one.number, default=_Place(position, 0, 0, 0, HardState(0, None))
-        )
+            state = HardState(term, None if vote == _NO_VOTE else vote)
+            sectors.append(_Slot(position, number, group, since, state))
+        slot = max(sectors, key=lambda one: one.number, default=_Slot(position, 0, 0, 0, HardState(0, None)))
         if empty:
             # Both are written before a group takes part: a place that was still being made promised nothing.
-            if place.number > _MADE or place.hard_state.vote is not None:
+            if slot.number > _MADE or slot.hard_state.vote is not None:
                 raise Fatal(f"{path} lacks what it had at byte {position}: {_ADVICE}")
-            if place.number and not self._readonly:
-                at = position + place.number % 2 * SECTOR_BYTES
+            if slot.number and not self._readonly:
+                at = position + slot.number % 2 * SECTOR_BYTES
                 self._file.pwritev([bytes(_SECTOR.size)], at)
-            place = _Place(position, 0, _FREE, 0, HardState(0, None))
-        if place.group == _FREE:
-            self._free.append(place)
-        elif place.group in self._places:
-            raise Fatal(f"{path} names group {place.group} twice: {_ADVICE}")
+            slot = _Slot(position, 0, _FREE, 0, HardState(0, None))
+        if slot.group == _FREE:
+            self._free.append(slot)
+        elif slot.group in self._slots:
+            raise Fatal(f"{path} names group {slot.group} twice: {_ADVICE}")
         else:
-            self._places[place.group] = place
+            self._slots[slot.group] = slot
 
     @property
     def groups(self) -> dict[int, int]:
         """Those that have a place, each with its `since`."""
-        return {group: place.since & _SINCE for group, place in self._places.items()}
+        return {group: slot.since & _SINCE for group, slot in self._slots.items()}
 
     def since(self, group: int) -> int | None:
         """None: it has no place."""
-        place = self._places.get(group)
-        return place.since & _SINCE if place is not None else None
+        slot = self._slots.get(group)
+        return slot.since & _SINCE if slot is not None else None
 
     def has_left(self, group: int) -> bool:
         """Whether the group has moved away, and its place is kept for what it promised."""
-        return group in self._places and bool(self._places[group].since & _LEFT)
+        return group in self._slots and bool(self._slots[group].since & _LEFT)
 
     def is_coming(self, group: int) -> bool:
         """Whether it comes back, and nothing is here of it yet that counts."""
-        return bool(self._places[group].since & _COMING)
+        return bool(self._slots[group].since & _COMING)
 
     def leave(self, group: int, since: int) -> None:
         self._mark(group, since | _LEFT)
@@ -148,43 +146,43 @@ class HardStateTable:
 
     def came_back(self, group: int) -> None:
         """What is here of it counts from now on."""
-        self._mark(group, self._places[group].since & _SINCE)
+        self._mark(group, self._slots[group].since & _SINCE)
 
     def _mark(self, group: int, since: int) -> None:
-        place = self._places[group]
-        place.since = since
-        self._put(place)
+        slot = self._slots[group]
+        slot.since = since
+        self._put(slot)
 
     def __contains__(self, group: int) -> bool:
-        return group in self._places
+        return group in self._slots
 
     def state(self, group: int) -> HardState:
-        return self._places[group].hard_state
+        return self._slots[group].hard_state
 
     def add(self, group: int, since: int, term: int = 0) -> None:
         """A place for a group that begins here, in a term in which nobody leads. It takes part when that is durable."""
         assert group != _FREE
-        assert group not in self._places, f"group {group} has a place already"
+        assert group not in self._slots, f"group {group} has a place already"
         if self._free:
-            place = self._free.pop()
+            slot = self._free.pop()
         else:
-            place = _Place(self._end, 0, 0, 0, HardState(0, None))
-            self._end += PLACE_BYTES
-        place.group, place.since, place.hard_state = group, since, HardState(term, None)
-        self._places[group] = place
-        self._put(place)
-        self._put(place)
+            slot = _Slot(self._end, 0, 0, 0, HardState(0, None))
+            self._end += SLOT_BYTES
+        slot.group, slot.since, slot.hard_state = group, since, HardState(term, None)
+        self._slots[group] = slot
+        self._put(slot)
+        self._put(slot)
 
     def write(self, group: int, hard_state: HardState) -> None:
-        place = self._places[group]
-        place.hard_state = hard_state
-        self._put(place)
+        slot = self._slots[group]
+        slot.hard_state = hard_state
+        self._put(slot)
 
     def recover(self, group: int, since: int, hard_state: HardState) -> None:
         """For an unsafe recovery: it is here as of then, and has promised this."""
-        place = self._places[group]
-        place.since, place.hard_state = since, hard_state
-        self._put(place)
+        slot = self._slots[group]
+        slot.since, slot.hard_state = since, hard_state
+        self._put(slot)
 
     def flush(self) -> None:
         """For a table that no group uses; blocks until all of it is durable. Raises OSError."""
@@ -194,25 +192,25 @@ class HardStateTable:
 
     def remove(self, group: int) -> None:
         """What it promised is of no use to anybody any more: the group is gone, or this node's part in it."""
-        place = self._places.pop(group)
-        place.group, place.since, place.hard_state = _FREE, 0, HardState(0, None)
-        self._put(place)
-        self._put(place)
-        self._free.append(place)
+        slot = self._slots.pop(group)
+        slot.group, slot.since, slot.hard_state = _FREE, 0, HardState(0, None)
+        self._put(slot)
+        self._put(slot)
+        self._free.append(slot)
 
-    def _put(self, place: _Place) -> None:
-        self._write(place)
-        if place.number == _MADE + 1:
+    def _put(self, slot: _Slot) -> None:
+        self._write(slot)
+        if slot.number == _MADE + 1:
             # The first promise in both: otherwise a place that lost it would look like one that was being made.
-            self._write(place)
+            self._write(slot)
 
-    def _write(self, place: _Place) -> None:
-        place.number += 1
+    def _write(self, slot: _Slot) -> None:
+        slot.number += 1
         self._lsn += 1
         if self._failure is not None:
             return
         try:
-            self._file.pwritev([_packed(place)], place.position + place.number % 2 * SECTOR_BYTES)
+            self._file.pwritev([_packed(slot)], slot.position + slot.number % 2 * SECTOR_BYTES)
         except OSError as error:
             self._fail(error)
         else:

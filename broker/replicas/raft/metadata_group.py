@@ -37,7 +37,7 @@ from txn.store.loading import Image
 from txn.store.replicated import Replicated
 
 METADATA_GROUP: Final = 2
-"""The number of the group, beside that of notes (`neighbours.PEER_MESSAGES`)."""
+"""The number of the group, beside that of notes (`peer_directory.PEER_MESSAGES`)."""
 
 
 class Role(Enum):
@@ -127,7 +127,7 @@ class MetadataGroup:
         self.log = FileLog(disk, scheduler, f"{directory}/log", part_bytes=limits.part_bytes)
         self._applied_term = 0
         self._members: tuple[int, Membership] | None = None
-        self._take_note()
+        self._load_snapshot_header()
         self._check_log()
         snapshots = self.replicated.snapshots
         snapshots.when_log_durable = self.log.when_all_durable
@@ -297,7 +297,7 @@ class MetadataGroup:
         packed = membership.encode(members) if members is not None else b""
         self.replicated.snapshot([self._applied_term, index, packed])
 
-    def _take_note(self) -> None:
+    def _load_snapshot_header(self) -> None:
         """What the snapshot that the state is of says of the group."""
         if self.replicated.note is not None:
             self._applied_term, index, packed = self.replicated.note
@@ -319,7 +319,7 @@ class MetadataGroup:
             await completion(self.log.when_all_durable)
             if image.lsn > self.replicated.applied_lsn:
                 self.replicated.restore(image)
-                self._take_note()
+                self._load_snapshot_header()
             self.log.restart_at(request.index, request.index_term)
         except FetchFailed as error:
             self._scheduler.call_soon(done, error)

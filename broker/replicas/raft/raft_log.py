@@ -22,7 +22,7 @@ from crc32c import crc32c
 from typing_extensions import Buffer
 
 from broker.metadata.node_marker import make_dir_durable
-from broker.replicas.raft.durable_watermark import DurableMark
+from broker.replicas.raft.durable_watermark import DurableWatermark
 from raftish.core import membership
 from raftish.core.entries import KINDS, Entry, Kind
 from raftish.core.membership import Membership
@@ -127,7 +127,7 @@ class FileLog:
             raise NoRaftLog(f"{directory}: no file of the log is here")
         if not self._parts:
             self._begin(1, 0)
-        self._mark = DurableMark(disk, f"{directory}/{MARK}", readonly=readonly)
+        self._mark = DurableWatermark(disk, f"{directory}/{MARK}", readonly=readonly)
         if self._mark.index > self.last_index:
             raise CorruptRaftLog(
                 f"{self._parts[-1].path}: its entries {self.last_index + 1} to {self._mark.index} are damaged or gone"

@@ -115,7 +115,7 @@ class RangeGroup:
         return self.replica.leads
 
     @property
-    def knows_its_end(self) -> bool:
+    def has_committed_in_term(self) -> bool:
         """Whether the high watermarks are no lower than any leader has told before: its term has a commit."""
         return self.replica.term_at(self.replica.commit_index) == self._term
 

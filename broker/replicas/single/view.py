@@ -76,7 +76,7 @@ class SingleBrokerView:
             for log in topic.ranges
         ]
 
-    def away(self) -> Collection[int]:
+    def down_nodes(self) -> Collection[int]:
         return ()
 
     def coordinator(self, kind: int, key: str) -> int:

@@ -50,7 +50,7 @@ class Reports:
         wanted = [partitions[index] for index in indexes if index in partitions]
         replica = self._topics.replica_of(group)
         if not wanted or not all(
-            one.log is replica and self._view.leads(one) and self._view.group_knows_end(group)
+            one.log is replica and self._view.leads(one) and self._view.group_has_committed_in_term(group)
             for one in wanted
         ):
             respond(None)

@@ -354,7 +354,9 @@ class WriteVerifier:
         log, partitions = led
         term, lineage = log.term, self._view.lineage(group)
         is_all_own = not durable and set(terms.values()) == {term} == set(lineage)
-        if max(terms.values()) > term or (not is_all_own and not self._view.group_knows_end(group)):
+        if max(terms.values()) > term or (
+            not is_all_own and not self._view.group_has_committed_in_term(group)
+        ):
             respond(None)
             return
         if UNKNOWN_TERM in terms.values() and not self._view.has_lease(group):
@@ -459,7 +461,7 @@ class WriteVerifier:
         if positions is None:
             respond(None)
             return
-        if not self._view.group_knows_end(group):
+        if not self._view.group_has_committed_in_term(group):
             respond(None)
             return
         verdicts = [stands_at(log, partitions[index], key, term, last) for index, _, _, last in positions]
@@ -488,7 +490,7 @@ class WriteVerifier:
     def _forget(self, peer: int, request: ForgetSequencesRequest, respond: Respond[Ack]) -> None:
         """Apply `forget_sequences` to all partitions, once this leader has committed in its term."""
         producer_id, txn_seq, group = request.producer_id, request.txn_seq, request.group
-        if not self._view.group_knows_end(group):
+        if not self._view.group_has_committed_in_term(group):
             respond(None)
             return
         for topic in self._topics:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from broker.app.leaderships import STOP_PATIENCE_MS
+from broker.app.leaderships import STOP_TIMEOUT_MS
 from tests.simulation.admin.deployment import Deployment, new_topic
 
 
@@ -20,7 +20,7 @@ def test_all_nodes_stop_when_told_at_about_the_same_time(gap_ms: int) -> None:
     for node in three.nodes:
         three.cluster.stop(node)
         three.advance(gap_ms)
-    three.cluster.run_until(lambda: not three.cluster.members, max_ms=STOP_PATIENCE_MS + 100)
+    three.cluster.run_until(lambda: not three.cluster.members, max_ms=STOP_TIMEOUT_MS + 100)
 
 
 def test_a_node_stops_when_the_others_die_during_its_leadership_transfers() -> None:
@@ -29,7 +29,7 @@ def test_a_node_stops_when_the_others_die_during_its_leadership_transfers() -> N
     three.cluster.stop(node)
     for other in set(three.nodes) - {node}:
         three.cluster.cut_power(other)
-    three.cluster.run_until(lambda: not three.cluster.members, max_ms=STOP_PATIENCE_MS + 100)
+    three.cluster.run_until(lambda: not three.cluster.members, max_ms=STOP_TIMEOUT_MS + 100)
 
 
 def test_a_stopping_node_does_not_try_to_transfer_to_a_node_that_is_down() -> None:

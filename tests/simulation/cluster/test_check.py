@@ -7,9 +7,9 @@ import random
 import pytest
 
 from broker.cli.offline.check import check_node
-from broker.metadata.node_marker import HARD_STATES, METADATA_FOLDER
+from broker.metadata.node_marker import HARD_STATES, METADATA_DIRECTORY
 from broker.metadata.records import directory
-from broker.replicas.raft.hard_states import PLACE_BYTES, HardStateTable
+from broker.replicas.raft.hard_states import SLOT_BYTES, HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from raftish.core.entries import HardState
 from storage.segment.files import delete_files
@@ -87,10 +87,13 @@ def test_damage_is_named():
     cluster.cut_power(0)
     disk = cluster.disks[0].crash(1, keep="all")
     group = min(cluster.members[1].topics.ranges)
-    log = next(name for name in disk.list(f"{METADATA_FOLDER}/log") if name.endswith(".raft"))
+    log = next(name for name in disk.list(f"{METADATA_DIRECTORY}/log") if name.endswith(".raft"))
     for harm, said in (
-        (lambda one: one.overwrite(f"{METADATA_FOLDER}/log/{log}", 60, b"\xff" * 8), "are damaged or gone"),
-        (lambda one: one.overwrite(HARD_STATES, PLACE_BYTES + 4, b"\xff"), "damaged at byte"),
+        (
+            lambda one: one.overwrite(f"{METADATA_DIRECTORY}/log/{log}", 60, b"\xff" * 8),
+            "are damaged or gone",
+        ),
+        (lambda one: one.overwrite(HARD_STATES, SLOT_BYTES + 4, b"\xff"), "damaged at byte"),
         (lambda one: delete_files(one, directory(group)), "are gone"),
         (lambda one: _promise(one, METADATA_GROUP), "of the metadata, and the log has term"),
         (lambda one: _promise(one, group), "and the log has term"),
@@ -120,7 +123,7 @@ def test_a_damaged_snapshot_is_named():
     cluster.cut_power(0)
     disk = cluster.disks[0].crash(2)
     assert not damage(disk)
-    path = f"{METADATA_FOLDER}/snapshot-0000000001"
+    path = f"{METADATA_DIRECTORY}/snapshot-0000000001"
     disk.overwrite(path, 4200, b"\xff\xfe\xfd")
     assert len(damage(disk)) == 1
     assert "snapshot-0000000001" in damage(disk)[0]

@@ -49,7 +49,9 @@ def write(writer, count):
 
 
 def hosted_at(cluster):
-    return {node: next(iter(member.hosting.hosted.values())) for node, member in cluster.members.items()}
+    return {
+        node: next(iter(member.replica_manager.hosted.values())) for node, member in cluster.members.items()
+    }
 
 
 def rewritten(cluster, node):
@@ -191,7 +193,7 @@ def test_segments_that_are_being_fetched_are_left_alone():
     for _ in range(6):
         cluster.members[other].rpc.call(leader, ListSegmentsRequest(17))
         cluster.advance(700)
-    assert member.hosting.restores.is_served(17)
+    assert member.replica_manager.restores.is_served(17)
     assert rewritten(cluster, leader) == before
     cluster.advance(13_000)
     assert rewritten(cluster, leader) > before

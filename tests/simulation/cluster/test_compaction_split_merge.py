@@ -78,7 +78,7 @@ def settled(cluster, count):
     """Only so many ranges are on record, and every node has its replicas of them."""
 
     def is_so(member):
-        hosted = member.hosting.hosted
+        hosted = member.replica_manager.hosted
         return len(member.topics.ranges) == count == len(hosted) and all(
             one.range is not None for one in hosted.values()
         )
@@ -87,7 +87,7 @@ def settled(cluster, count):
 
 
 def replicas(cluster, node):
-    return [hosted.replica for hosted in cluster.members[node].hosting.hosted.values()]
+    return [hosted.replica for hosted in cluster.members[node].replica_manager.hosted.values()]
 
 
 def expected(writer):

@@ -110,7 +110,7 @@ class Scene:
             return isinstance(message, TimeoutNow)
 
         cluster.lost = hold
-        cluster.members[node].leaderships.hand_over(group, self.third, lambda: over.append(True))
+        cluster.members[node].leaderships.transfer_leadership(group, self.third, lambda: over.append(True))
         cluster.run_until(lambda: over)
         cluster.advance(200)
         cluster.lost = nothing_is_lost
@@ -164,7 +164,7 @@ def test_a_coordinator_that_has_handed_over_lets_nothing_in(protocol):
     version, fields = producer.to_write(scene.place, [b"second"], producer.take(scene.place, [b"second"]))
     with patch.object(old, "received", busy), patch.object(old, "received_beats"):
         number = client.send(ApiKey.PRODUCE, version, **fields)
-        old.leaderships.hand_over(METADATA_GROUP, scene.third)
+        old.leaderships.transfer_leadership(METADATA_GROUP, scene.third)
         cluster.run_until(lambda: len(unread) == 2)
         cluster.advance(10)
     for group, message in sorted(unread, key=lambda one: is_question(one[1])):

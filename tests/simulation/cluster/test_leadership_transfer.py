@@ -73,7 +73,7 @@ class Scene:
     def hand_over(self, group, source, target):
         """Begun, and over; not whether the target leads."""
         over = []
-        self.cluster.members[source].leaderships.hand_over(group, target, lambda: over.append(1))
+        self.cluster.members[source].leaderships.transfer_leadership(group, target, lambda: over.append(1))
         return over
 
     def leads(self, group):

@@ -13,7 +13,7 @@ import pytest
 
 from broker.controller import merges, merging, split_merge
 from broker.controller.merges import MergeRecord, NoPlace
-from broker.controller.merging import AWAY_PATIENCE_MS, Merging
+from broker.controller.merging import NODE_DOWN_TIMEOUT_MS, Merging
 from broker.controller.replica_moves import ReplicaMoves
 from broker.metadata.placement import AddReplica, NodeView, RemoveReplica
 from broker.metadata.records import RangeRecord
@@ -285,7 +285,7 @@ def test_it_goes_on_when_all_nodes_were_without_power():
 
 def test_it_is_given_up_where_no_replica_comes():
     with (
-        mock.patch.object(merging, "STEP_PATIENCE_MS", 8000),
+        mock.patch.object(merging, "STEP_TIMEOUT_MS", 8000),
         mock.patch.object(ReplicaMoves, "order", return_value=None),
     ):
         cluster, writers = world(95, 5, 3, 6)
@@ -298,7 +298,7 @@ def test_it_is_given_up_where_no_replica_comes():
 
 
 def test_what_only_the_first_controller_knows_is_found():
-    begin, look, begun = Merging.begin, Merging.look, set()
+    begin, look, begun = Merging.begin, Merging.reconcile, set()
 
     def begins(self, *more):
         begin(self, *more)
@@ -306,7 +306,7 @@ def test_what_only_the_first_controller_knows_is_found():
 
     with (
         mock.patch.object(Merging, "begin", begins),
-        mock.patch.object(Merging, "look", lambda self: look(self) if self in begun else []),
+        mock.patch.object(Merging, "reconcile", lambda self: look(self) if self in begun else []),
         pytest.raises((AssertionError, TimeoutError)),
     ):
         over_a_change_of_controllers(83)
@@ -330,7 +330,7 @@ def test_it_is_given_up_when_a_node_of_it_is_gone_and_nothing_is_lost():
     assert layout(cluster, "show", "t").progress == (f"merge of 0-5: given up: node {gone} is away",)
     assert spans(cluster, "t") == before
     cluster.heal()
-    cluster.run_until(lambda: not cluster.controller().view.away())
+    cluster.run_until(lambda: not cluster.controller().view.down_nodes())
     check(cluster, writers)
     write_more(writers, 1)
     # Placement puts right what was one too many.
@@ -350,7 +350,7 @@ def test_a_merge_that_waits_for_ever_is_found():
     gone = next(node for node in on_record(cluster).nodes if node != cluster.controller().node_id)
     cluster.cut_power(gone)
     with mock.patch.object(merges, "unfit", return_value=""):
-        cluster.advance(2 * AWAY_PATIENCE_MS)
+        cluster.advance(2 * NODE_DOWN_TIMEOUT_MS)
         assert not on_record(cluster).given_up
     cluster.run_until(lambda: on_record(cluster).given_up)
 
@@ -412,7 +412,7 @@ def test_a_topic_that_is_deleted_takes_it_along():
 
 
 def test_whoever_waits_for_long_is_told_how_far_it_is():
-    with mock.patch.object(split_merge, "PATIENCE_MS", 300):
+    with mock.patch.object(split_merge, "TIMEOUT_MS", 300):
         cluster, _ = world(93, 5, 3, 6)
         answer = layout(cluster, "merge", "t", first=0, last=5)
         assert answer.error == ErrorCode.request_timed_out, answer

@@ -6,7 +6,7 @@ import errno
 
 import pytest
 
-from broker.metadata.cluster_view import NOBODY
+from broker.metadata.cluster_view import NO_NODE
 from broker.peers.transactions import CloseRequest, OutcomesResponse, PartitionOutcomes
 from raftish.core.messages import AppendResponse
 from tests.simulation.actors.actor import fetch_fields
@@ -31,7 +31,7 @@ class Scene:
         self.writer = Writer(self.cluster, "t", self.place)
 
     def replica(self, node):
-        return self.cluster.members[node].hosting.replica_of(self.group)
+        return self.cluster.members[node].replica_manager.replica_of(self.group)
 
     def next_leader(self):
         others = self.controller, self.third
@@ -150,11 +150,11 @@ def test_a_node_that_stops_is_away_at_once_and_until_it_serves_again(scene):
     view = cluster.controller().view
     cluster.stop(scene.leader)
     cluster.run_until(lambda: not cluster.stopping)
-    assert list(view.away()) == [scene.leader]
+    assert list(view.down_nodes()) == [scene.leader]
     assert scene.leader in [one.id for one in view.brokers()]
     cluster.start_stopped()
-    cluster.run_until(lambda: not view.away())
-    assert len(cluster.members[scene.leader].hosting.here()) == 3
+    cluster.run_until(lambda: not view.down_nodes())
+    assert len(cluster.members[scene.leader].replica_manager.active()) == 3
 
 
 def test_a_node_that_knows_no_controller_cuts_off_who_asks_for_a_coordinator(scene):
@@ -163,7 +163,7 @@ def test_a_node_that_knows_no_controller_cuts_off_who_asks_for_a_coordinator(sce
     question = {"key_type": 0, "key": "g"}
     assert cluster.ask(scene.third, ApiKey.FIND_COORDINATOR, 3, **question).node_id == scene.controller
     cluster.isolate(scene.third)
-    cluster.run_until(lambda: cluster.members[scene.third].view.controller() == NOBODY)
+    cluster.run_until(lambda: cluster.members[scene.third].view.controller() == NO_NODE)
     client = cluster.client(scene.third)
     client.send(ApiKey.FIND_COORDINATOR, 3, **question)
     cluster.advance(10)
@@ -178,15 +178,15 @@ def test_a_start_from_an_old_snapshot_does_not_make_a_range_again_that_is_gone()
     cluster.members[scene.third].metadata.snapshot()
     cluster.advance(200)
     cluster.ask(scene.controller, ApiKey.DELETE_TOPICS, 4, topic_names=("t",), timeout=1000)
-    cluster.run_until(lambda: not cluster.members[scene.third].hosting.hosted)
+    cluster.run_until(lambda: not cluster.members[scene.third].replica_manager.hosted)
     cluster.cut_power(scene.third)
     cluster.isolate(scene.third)
     cluster.start(scene.third)
     cluster.advance(200)
     member = cluster.members[scene.third]
     assert scene.group in member.topics.ranges
-    assert not member.hosting.hosted
+    assert not member.replica_manager.hosted
     cluster.heal()
     cluster.create_topic("new", 3)
     cluster.whole()
-    assert set(member.hosting.hosted) == set(member.topics.ranges)
+    assert set(member.replica_manager.hosted) == set(member.topics.ranges)

@@ -14,7 +14,7 @@ from broker.app import cluster_node as member_module
 from broker.metadata.fatal import Fatal
 from broker.metadata.moves import dropped, forgotten, is_done, may_hold, next_change, ordered, settled
 from broker.metadata.node_marker import make_dir_durable
-from broker.metadata.node_registry import Standing
+from broker.metadata.node_registry import NodeState
 from broker.metadata.placement import AddReplica, RemoveReplica
 from broker.metadata.records import RangeRecord
 from broker.replicas.raft.hard_states import HardStateTable
@@ -70,7 +70,7 @@ def test_a_node_comes_in_with_an_empty_folder_and_is_named_to_clients():
     assert not any(one.node.controller for one in cluster.members.values())
     cluster.heal()
     cluster.whole()
-    cluster.run_until(lambda: not cluster.controller().view.away())
+    cluster.run_until(lambda: not cluster.controller().view.down_nodes())
     cluster.create_topic("u", 4)
     cluster.run_until(lambda: all(one.topics.get("u") for one in cluster.members.values()))
     assert any(3 in record.replicas for record in cluster.members[3].topics.ranges.values())
@@ -116,7 +116,7 @@ def test_a_node_that_holds_nothing_is_removed_and_ends():
     operator.finish()
     assert cluster.removed == {3}
     cluster.run_until(lambda: voters(cluster) == {(0, 1, 2)})
-    assert cluster.controller().node.controller.registry.all()[3].standing is Standing.REMOVED
+    assert cluster.controller().node.controller.registry.all()[3].node_state is NodeState.REMOVED
 
 
 def test_a_node_that_comes_late_fetches_the_metadata_as_a_snapshot(monkeypatch):
@@ -146,7 +146,7 @@ def test_a_node_that_was_away_while_others_came_finds_the_leader_among_them():
         cluster.come(node, [node for node in (0, 1, 2) if node != away])
     operator.finish()
     while cluster.controller().node_id < 3:
-        cluster.controller().hand_over(4)
+        cluster.controller().transfer_leadership(4)
         cluster.advance(500)
     cluster.start(away)
     cluster.run_until(lambda: set(cluster.members[away]._voters()) == {0, 1, 2, 3, 4})
@@ -311,18 +311,18 @@ def test_a_view_that_is_behind_does_not_bring_a_range_back():
     written(cluster, "t", 1)
     group, record = next(iter(cluster.controller().topics.ranges.items()))
     member = cluster.members[record.replicas[0]]
-    hosting = member.hosting
+    replica_manager = member.replica_manager
     other = next(node for node in cluster.names if node != member.node_id)
-    lsn = hosting.hosted[group].lsn
+    lsn = replica_manager.hosted[group].lsn
     # As if it had moved away.
-    hosting.hosted[group].record = replace(record, replicas=(other,))
-    hosting.hosted[group].lsn = lsn + 10
-    hosting.depart(group)
-    cluster.run_until(lambda: group not in hosting.hosted)
-    hosting.appeared(group, record, lsn + 9)
-    assert group not in hosting.hosted
-    hosting.appeared(group, record, lsn + 11)
-    assert group in hosting.hosted
+    replica_manager.hosted[group].record = replace(record, replicas=(other,))
+    replica_manager.hosted[group].lsn = lsn + 10
+    replica_manager.depart(group)
+    cluster.run_until(lambda: group not in replica_manager.hosted)
+    replica_manager.on_record(group, record, lsn + 9)
+    assert group not in replica_manager.hosted
+    replica_manager.on_record(group, record, lsn + 11)
+    assert group in replica_manager.hosted
 
 
 def test_a_node_stands_for_election_when_it_is_a_voter_by_its_record():
@@ -336,7 +336,7 @@ def test_a_node_stands_for_election_when_it_is_a_voter_by_its_record():
     seen = set()
 
     def look():
-        for group, hosted in cluster.members[3].hosting.hosted.items():
+        for group, hosted in cluster.members[3].replica_manager.hosted.items():
             found = cluster.members[3].host.groups.get(group)
             if found is not None:
                 is_voter = 3 in hosted.record.replicas

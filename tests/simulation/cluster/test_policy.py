@@ -264,8 +264,8 @@ def policy_through_faults(seed):
 
     with (
         mock.patch.object(loads, "POLICY", restless),
-        mock.patch.object(loads, "NOTHING_BYTES_PER_S", 50),
-        mock.patch.object(loads, "NEWS_BYTES_PER_S", 100),
+        mock.patch.object(loads, "IDLE_BYTES_PER_S", 50),
+        mock.patch.object(loads, "CHANGE_BYTES_PER_S", 100),
         mock.patch.object(RangeBalancer, "_act", watched),
         mock.patch.object(SimRanges, "__init__", with_settings),
     ):

@@ -9,11 +9,11 @@ import contextlib
 
 import pytest
 
-from broker.app.fenced_nodes import RECOVERING, notes
+from broker.app.fenced_nodes import RECOVERING, history
 from broker.cli.offline.stopped_node import Metadata
 from broker.cli.offline.unsafe_recovery import CannotRecover, Recovery
 from broker.metadata.fatal import Fatal
-from broker.metadata.node_marker import claim, note_removed
+from broker.metadata.node_marker import claim, mark_removed
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from raftish.core.membership import Membership
 from raftish.core.messages import AppendRequest
@@ -54,7 +54,7 @@ def test_one_node_goes_on_with_what_it_has_and_new_ones_take_it_over():
     writers = written(cluster, "t", 6)
     cluster.whole()
     line = go_on_alone(cluster, 0)
-    assert notes(cluster.disks[0]) == [line]
+    assert history(cluster.disks[0]) == [line]
     assert "without 1, 2" in line
     assert "lost ranges: none" in line
     cluster.whole()
@@ -131,7 +131,7 @@ def test_one_that_was_recovered_hears_a_leader_that_came_while_it_was_away():
     cluster.come(5, [3])
     operator.finish()
     cluster.run_until(lambda: cluster.controller().node_id != 5)
-    cluster.controller().hand_over(5)
+    cluster.controller().transfer_leadership(5)
     cluster.run_until(lambda: cluster.members[5].node.controller is not None)
     cluster.start(0)
     cluster.run_until(lambda: cluster.members[0].view.controller() == 5)
@@ -274,7 +274,7 @@ def test_a_range_that_was_being_split_is_served_again(behind):
     )
     assert layout(cluster, "split", "t", at=(first + 1,)).changed
     cluster.advance(500)
-    replica = cluster.members[left].hosting.replica_of(group)
+    replica = cluster.members[left].replica_manager.replica_of(group)
     assert replica.is_retiring == (behind == "metadata")
     assert (len(cluster.members[left].topics.ranges) > 3) == (behind == "range")
     go_on_alone(cluster, left)
@@ -305,7 +305,7 @@ def test_folders_with_which_nobody_can_go_on():
     empty = SimDisk(cluster.scheduler, flush_delay_ms=1.0)
     claim(empty, 7)
     assert "never taken part" in refused(empty)
-    note_removed(cluster.disks[0])
+    mark_removed(cluster.disks[0])
     assert "was removed" in refused(cluster.disks[0])
     recovery_of(cluster, 2).carry_out("today")
     assert "the only member already" in refused(cluster.disks[2])

@@ -64,7 +64,7 @@ def starts(cluster, topic, partition):
 
 def replicas(cluster, topic="t"):
     group = next(g for g, one in cluster.members[0].topics.ranges.items() if one.topic == topic)
-    return group, [one.hosting.hosted[group].replica for one in cluster.members.values()]
+    return group, [one.replica_manager.hosted[group].replica for one in cluster.members.values()]
 
 
 def files(cluster, node, group):
@@ -165,7 +165,7 @@ def test_what_is_too_much_goes():
         assert begins[0] > 0
         check_content(cluster, writer, begins[0])
     for one in cluster.members.values():
-        for hosted in one.hosting.hosted.values():
+        for hosted in one.replica_manager.hosted.values():
             sealed = [segment for segment in hosted.replica.segments if segment.state == "SEALED"]
             partitions = hosted.record.last - hosted.record.first + 1
             assert sum(segment.file_size for segment in sealed[1:]) <= 20_000 * partitions
@@ -181,7 +181,7 @@ def gone_for(cluster, away, writer, topic="t"):
         at = delete_at_leader(cluster, topic, writer.partition, -1)
         leader = cluster.members[cluster.leader(topic, writer.partition)[0]]
         group = leader.topics.group_of(leader.topics.get(topic).partitions[writer.partition])
-        if leader.hosting.hosted[group].replica.first_index > last + 1:
+        if leader.replica_manager.hosted[group].replica.first_index > last + 1:
             return at
 
 
@@ -199,16 +199,16 @@ def test_a_node_that_was_away_for_too_long_fetches_segments():
     cluster.run_until(lambda: starts(cluster, "t", 0) == [start] * 3)
     group, logs = replicas(cluster)
     assert len({log.partition(0).high_watermark for log in logs}) == 1
-    mine = cluster.members[away].hosting.hosted[group]
+    mine = cluster.members[away].replica_manager.hosted[group]
     assert mine.replica.first_index > 1
     assert cluster.members[away].topics.get("t").partitions[0].log is mine.replica
-    assert not cluster.members[away].hosting.restores._running
+    assert not cluster.members[away].replica_manager.restores._running
     # It can lead with what it has.
     write(writer, 3)
     while cluster.leader("t", 0)[0] != away:
         leader = cluster.leader("t", 0)[0]
         if leader in cluster.members:
-            cluster.members[leader].leaderships.ask_to_hand_over(leader, group, away)
+            cluster.members[leader].leaderships.request_transfer(leader, group, away)
         cluster.advance(200)
     write(writer, 3)
     check_content(cluster, writer, start)
@@ -239,7 +239,9 @@ def test_no_more_than_so_many_logs_are_replaced_at_once(monkeypatch):
     most = []
 
     def count():
-        most.append((len(member.hosting.restores._running), len(member.hosting.restores._waiting)))
+        most.append(
+            (len(member.replica_manager.restores._running), len(member.replica_manager.restores._waiting))
+        )
         return False
 
     with pytest.raises(AssertionError):
@@ -263,8 +265,8 @@ def test_a_disk_that_fails_while_a_log_is_replaced_ends_the_replica_and_nothing_
     cluster.start(away)
     cluster.disks[away].fail("write", ".seg.tmp")
     group = next(iter(cluster.members[away].topics.ranges), None)
-    cluster.run_until(lambda: cluster.members[away].hosting.hosted)
-    group, hosted = next(iter(cluster.members[away].hosting.hosted.items()))
+    cluster.run_until(lambda: cluster.members[away].replica_manager.hosted)
+    group, hosted = next(iter(cluster.members[away].replica_manager.hosted.items()))
     cluster.run_until(lambda: hosted.stage is Stage.FAILED)
     write(writer, 3)
     cluster.cut_power(away)
@@ -316,7 +318,7 @@ def test_who_deletes_records_while_nobody_leads_the_metadata_hears_that_it_took_
     cluster.advance(11_000)
     assert [error.code for error in told] == [ErrorCode.request_timed_out]
     assert starts(cluster, "t", partition) == [0] * 3
-    assert not member.log_starts._wishes
+    assert not member.log_starts._requests
 
 
 def live_with_retention(seed, beside=lambda cluster: lambda: None):
@@ -376,6 +378,7 @@ def live_with_retention(seed, beside=lambda cluster: lambda: None):
 def test_nothing_above_the_log_starts_is_lost_under_faults(seed):
     cluster = live_with_retention(seed)
     first = [
-        replica.first_index for replica in (h.replica for h in cluster.members[0].hosting.hosted.values())
+        replica.first_index
+        for replica in (h.replica for h in cluster.members[0].replica_manager.hosted.values())
     ]
     assert any(index > 1 for index in first)

@@ -151,7 +151,7 @@ def repeated_question():
 
 def hand_metadata_over(cluster, node):
     """Another one is to be the controller."""
-    cluster.members[node].hand_over(next(one for one in cluster.names if one != node))
+    cluster.members[node].transfer_leadership(next(one for one in cluster.names if one != node))
     cluster.advance(500)
     return False
 

@@ -79,7 +79,7 @@ def test_every_node_follows_what_is_set_for_it_and_for_all():
         ttl = 30_000 if node == 1 else 40_000
         assert member.node.config.producer_id_expiration_ms == ttl
         assert member.topics.config.producer_id_expiration_ms == ttl
-        for hosted in member.hosting.hosted.values():
+        for hosted in member.replica_manager.hosted.values():
             assert hosted.replica.config.producer_ttl_ms == ttl
     assert describe(cluster, 1, "1", name) == (
         "30000",
@@ -122,7 +122,7 @@ def test_what_a_topic_does_not_set_is_the_brokers():
     for member in cluster.members.values():
         assert member.topics.get("t").rules.segment_bytes == 1048577
         assert member.topics.get("own").rules.segment_bytes == 1 << 20
-        for hosted in member.hosting.hosted.values():
+        for hosted in member.replica_manager.hosted.values():
             wanted = 1 << 20 if hosted.record.topic == "own" else 1048577
             assert hosted.replica.config.segment_bytes == wanted
 

@@ -95,7 +95,7 @@ def test_all_is_there_after_a_power_cut_of_all_nodes():
         assert {value: values.index(value) for value in writer.acked} == writer.acked
         while not writer.step():
             pass
-    assert any(len(one.hosting.hosted) == 3 for one in cluster.members.values())
+    assert any(len(one.replica_manager.hosted) == 3 for one in cluster.members.values())
 
 
 def test_a_node_that_was_away_makes_what_is_new_and_removes_what_is_gone():
@@ -121,7 +121,7 @@ def test_a_node_that_was_away_makes_what_is_new_and_removes_what_is_gone():
     cluster.whole()
     cluster.run_until(lambda: not any(cluster.disks[away].list(directory(group)) for group in groups))
     member = cluster.members[away]
-    assert set(member.hosting.hosted) == set(member.topics.ranges)
+    assert set(member.replica_manager.hosted) == set(member.topics.ranges)
     assert not set(groups) & set(member._hard_states.groups)
     for writer in writers:
         partition = member.topics.get("new").partitions[writer.partition]
@@ -175,11 +175,11 @@ def test_a_range_whose_record_is_applied_and_not_told_yet_is_not_taken_for_gone(
 
     def and_look(entries):
         committed(entries)
-        member._neighbours.turn()
+        member._peer_directory.tick()
 
     member.metadata.committed = and_look
     cluster.whole()
-    assert len(member.hosting.hosted) == 3
+    assert len(member.replica_manager.hosted) == 3
     for writer in writers:
         partition = member.topics.get("t").partitions[writer.partition]
         assert partition.high_watermark == len(writer.acked)
@@ -193,7 +193,10 @@ def test_leaders_leave_a_node_that_drains_and_come_back_for_balance():
 
     def led():
         """Ranges and the metadata."""
-        return {name: len(one.hosting.led()) + one._leads_metadata() for name, one in cluster.members.items()}
+        return {
+            name: len(one.replica_manager.led()) + one._leads_metadata()
+            for name, one in cluster.members.items()
+        }
 
     assert sorted(led().values()) == [1, 1, 2]
     cluster.drain(node)
@@ -310,7 +313,7 @@ def test_a_node_that_hears_nobody_sends_its_clients_elsewhere():
     assert client.closed, "a client that has this connection alone would ask again and again"
     # Nobody hands a range to a node that answers nothing, though it is heard.
     cluster.advance(60_000)
-    assert not cluster.members[deaf].hosting.led()
+    assert not cluster.members[deaf].replica_manager.led()
     cluster.heal()
     cluster.whole()
 

@@ -164,7 +164,7 @@ def test_a_node_that_comes_later_gets_what_came_before():
     check(cluster, writers)
     for node in (3, 4):
         member = cluster.members[node]
-        replicas = [one.replica for one in member.hosting.hosted.values()]
+        replicas = [one.replica for one in member.replica_manager.hosted.values()]
         assert replicas
         assert all(replica.ancestry.segments for replica in replicas)
     for node in tuple(cluster.members):

@@ -30,7 +30,7 @@ def test_a_node_comes_to_ranges_whose_begin_is_gone():
     first = min(
         hosted.replica.first_index
         for one in cluster.members.values()
-        for hosted in one.hosting.hosted.values()
+        for hosted in one.replica_manager.hosted.values()
     )
     assert first > 1, "entries are gone on every node"
     operator = Operator(cluster)
@@ -41,7 +41,7 @@ def test_a_node_comes_to_ranges_whose_begin_is_gone():
     operator.finish()
     cluster.run_until(lambda: at_rest(cluster), max_ms=120_000)
     assert all(one == {0, 2, 3} for one in holders(cluster).values())
-    for hosted in cluster.members[3].hosting.hosted.values():
+    for hosted in cluster.members[3].replica_manager.hosted.values():
         assert hosted.replica.first_index > 1, "it has fetched segments"
     for writer in writers:
         write(writer, 3)

@@ -70,15 +70,19 @@ class ClusterMachine(Machine):
                 self._close_connections()
                 self.member.stop(lambda: stopped(None))
 
-        self.process.call_later(0, self.member.hand_all_over, lambda: self.process.call_soon(handed_over))
+        self.process.call_later(
+            0, self.member.transfer_all_leaderships, lambda: self.process.call_soon(handed_over)
+        )
 
     def hand_over(self) -> None:
         """About half of what it leads goes to other nodes, whether these are there or not."""
         for group in list(self.member.host.groups):
             if self.random.random() < 0.5:
-                self.member.leaderships.hand_over(group, self.random.randrange(len(self._peers.machines)))
+                self.member.leaderships.transfer_leadership(
+                    group, self.random.randrange(len(self._peers.machines))
+                )
 
-    # -- `broker.replicas.raft.neighbours.Links`
+    # -- `broker.replicas.raft.peer_directory.Links`
 
     def set_peers(self, peers: Mapping[int, object]) -> None:
         self._known = set(peers)

@@ -11,7 +11,7 @@ from typing import Any
 from broker.app.node import Node
 from broker.app.request_router import RequestRouter
 from broker.config.broker_config import BrokerConfig
-from broker.metadata.data_directory import ForeignFolder
+from broker.metadata.data_directory import ForeignDataDirectory
 from broker.net.session import Session
 from storage.cleanup.compaction_rewrite import rewrite
 from storage.segment.format import CorruptLog
@@ -135,7 +135,7 @@ class Machine:
             self._launch(process)
         except PowerCut:
             self._died()
-        except (CorruptLog, MetaStoreError, LostCommit, ForeignFolder, KafkaError) as refusal:
+        except (CorruptLog, MetaStoreError, LostCommit, ForeignDataDirectory, KafkaError) as refusal:
             # A KafkaError: damage that a reader of the start met; `sealog serve` says so.
             process.alive = False
             self.refusal = f"{type(refusal).__name__}: {refusal}"

@@ -21,7 +21,7 @@ from raftish.core.messages import (
     Heartbeat,
     HeartbeatResponse,
     Message,
-    Note,
+    PeerPayload,
     PreVoteRequest,
     PreVoteResponse,
     SnapshotRequest,
@@ -64,7 +64,7 @@ MESSAGES: tuple[Message, ...] = (
     HeartbeatResponse(2, 1, 5, 100),
     SnapshotRequest(1, 2, 5, 70, 4, MEMBERS),
     TimeoutNow(1, 2, 5),
-    Note(1, 2, 5, b"a word"),
+    PeerPayload(1, 2, 5, b"a word"),
 )
 
 

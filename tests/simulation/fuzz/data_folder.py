@@ -14,7 +14,7 @@ from typing import Any
 
 from broker.app.node import Node, StartReport
 from broker.config.broker_config import BrokerConfig
-from broker.metadata.data_directory import ForeignFolder
+from broker.metadata.data_directory import ForeignDataDirectory
 from storage.segment.format import CorruptLog
 from tests.support.sim_admin import delete_records
 from tests.support.sim_disk import SimDisk
@@ -37,7 +37,7 @@ SETTINGS: dict[str, Any] = {
     "retention_check_interval_ms": 3_600_000,
 }
 
-REFUSALS = (ForeignFolder, CorruptLog, MetaStoreError, LostCommit, KafkaError, OSError)
+REFUSALS = (ForeignDataDirectory, CorruptLog, MetaStoreError, LostCommit, KafkaError, OSError)
 """What `sealog serve` turns into a message and an exit code."""
 
 Files = dict[str, bytes]

@@ -11,7 +11,7 @@ from broker.replicas.raft.range_fetch import SegmentSource
 from broker.replicas.raft.range_group import RangeGroup
 from broker.replicas.raft.range_restore import RangeRestore, Step
 from raftish.core.entries import Entry
-from raftish.core.messages import Note
+from raftish.core.messages import PeerPayload
 from raftish.tasks import TaskScope
 from storage.log.replicated.install_snapshot import is_taking_over
 from storage.log.replicated.log_start import ReplicaFront
@@ -177,10 +177,10 @@ class RetentionWorld(World):
     # Links.
 
     def _transmit(self, source, target, payload):
-        self.send(source, target, Note(source, target, 0, payload))
+        self.send(source, target, PeerPayload(source, target, 0, payload))
 
     def _deliver(self, node, message):
-        if isinstance(message, Note):
+        if isinstance(message, PeerPayload):
             node.rpc.receive(message.source, message.payload)
         else:
             super()._deliver(node, message)

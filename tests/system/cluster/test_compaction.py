@@ -121,9 +121,7 @@ def through_compaction(folder):
         assert read(brokers)[1] == expected(table)
         brokers.launch(away)
         brokers.leader()
-        wait_until(
-            lambda: "installed the leader's segments" in brokers.log(away), "it was to fetch segments"
-        )
+        wait_until(lambda: "installed the leader's segments" in brokers.log(away), "it was to fetch segments")
         # It leads with what it has.
         for node in others[:1]:
             brokers.kill(node)

@@ -109,7 +109,7 @@ def partitions_at(cluster, partition):
     for member in cluster.members.values():
         topic = member.topics.get("t")
         group = topic.group_of(partition)
-        if group in member.hosting.hosted:
+        if group in member.replica_manager.hosted:
             yield member.node_id, topic.partitions[partition]
 
 
@@ -178,11 +178,11 @@ def trouble(cluster, rng):
         cluster.loss = 0.05
     elif what < 0.72:
         for member in cluster.members.values():
-            for hosted in member.hosting.led():
-                member.leaderships.hand_over(hosted.number, rng.choice(alive))
+            for hosted in member.replica_manager.led():
+                member.leaderships.transfer_leadership(hosted.number, rng.choice(alive))
     elif what < 0.76:
         for member in cluster.members.values():
-            member.leaderships.hand_over(METADATA_GROUP, rng.choice(alive))
+            member.leaderships.transfer_leadership(METADATA_GROUP, rng.choice(alive))
     else:
         cluster.heal()
 
@@ -195,7 +195,7 @@ def at_rest(cluster):
         if any(record.target for record in ranges.values()):
             return False
         named = {group for group, one in ranges.items() if member.node_id in one.replicas}
-        hosted = member.hosting.hosted
+        hosted = member.replica_manager.hosted
         if set(hosted) != named or any(one.range is None for one in hosted.values()):
             return False
     return True
@@ -215,7 +215,7 @@ def counted(cluster):
     counts = Counts()
     counts.restores = cluster.restores
     for member in cluster.members.values():
-        for hosted in member.hosting.hosted.values():
+        for hosted in member.replica_manager.hosted.values():
             replica = hosted.replica
             written = [one for one in replica.segments if one.generation > 0]
             counts.rewritten += len(written)

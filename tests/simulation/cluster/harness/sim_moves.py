@@ -63,13 +63,15 @@ class Watch:
     def on(self):
         depart, settled = ReplicaManager.depart, replica_moves.settled
 
-        def departs(hosting, group):
-            term = hosting.hosted[group].range.group.raft.term
+        def departs(replica_manager, group):
+            term = replica_manager.hosted[group].range.group.raft.term
             if term:
                 members = self.membership(group)
-                assert hosting._node_id not in members, f"node {hosting._node_id} drops {group} of {members}"
+                assert replica_manager._node_id not in members, (
+                    f"node {replica_manager._node_id} drops {group} of {members}"
+                )
             self.departed += 1
-            depart(hosting, group)
+            depart(replica_manager, group)
 
         def settles(record, step, voters):
             changed = settled(record, step, voters)
@@ -119,9 +121,9 @@ def at_rest(cluster):
             if len(record.replicas) < record.factor and not is_barred:
                 return False
         named = {group for group, one in member.topics.ranges.items() if member.node_id in one.replicas}
-        if set(member.hosting.hosted) != named:
+        if set(member.replica_manager.hosted) != named:
             return False
-        if any(one.range is None for one in member.hosting.hosted.values()):
+        if any(one.range is None for one in member.replica_manager.hosted.values()):
             return False
     return True
 

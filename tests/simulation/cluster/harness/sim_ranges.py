@@ -15,7 +15,7 @@ import msgspec
 from broker.app.cluster_node import ClusterNode
 from broker.config.broker_config import BrokerConfig
 from broker.metadata.node_marker import claim
-from broker.metadata.node_registry import Standing
+from broker.metadata.node_registry import NodeState
 from broker.net.session import Session
 from broker.replicas.raft.term_tasks import TermTasks
 from storage.cleanup.compaction_rewrite import rewrite
@@ -317,10 +317,12 @@ class SimRanges:
             for group, record in members[0].topics.ranges.items():
                 if record.target:
                     return False
-                hosted = [one.hosting.hosted.get(group) for one in members if one.node_id in record.replicas]
+                hosted = [
+                    one.replica_manager.hosted.get(group) for one in members if one.node_id in record.replicas
+                ]
                 if any(one is None or one.replica is None for one in hosted):
                     return False
-                if sum(one.range.leads and one.range.knows_its_end for one in hosted) != 1:
+                if sum(one.range.leads and one.range.has_committed_in_term for one in hosted) != 1:
                     return False
                 replicas = [one.replica for one in hosted]
                 if len({(one.last_index, one.commit_index) for one in replicas}) != 1:
@@ -350,10 +352,10 @@ def values_in(records, offset):
 
 
 REACHED = {
-    "add": Standing.UP,
-    "remove": Standing.REMOVED,
-    "drain": Standing.DRAINING,
-    "undrain": Standing.UP,
+    "add": NodeState.UP,
+    "remove": NodeState.REMOVED,
+    "drain": NodeState.DRAINING,
+    "undrain": NodeState.UP,
 }
 
 
@@ -374,7 +376,7 @@ class Operator:
             return
         event, node = self.wanted[0]
         registry = max(controllers, key=lambda one: one.term).registry
-        states = {number: one.standing for number, one in registry.all().items()}
+        states = {number: one.node_state for number, one in registry.all().items()}
         if states.get(node) is REACHED[event]:
             if event != "remove" or node in self.cluster.removed or node not in self.cluster.members:
                 self.wanted.pop(0)

@@ -458,7 +458,7 @@ def live_through_faults(
                 groups += next(iter(cluster.members.values())).topics.ranges
             for group in groups:
                 for member in cluster.members.values():
-                    member.leaderships.hand_over(group, rng.choice(cluster.names))
+                    member.leaderships.transfer_leadership(group, rng.choice(cluster.names))
         else:
             cluster.heal()
         cluster.scheduler.call_later(int(10 ** rng.uniform(1, pace)), fault)
@@ -551,7 +551,7 @@ def live_through_handovers(seed, transactions=40):
 
     def ask_for_handover(group):
         for member in list(cluster.members.values()):
-            member.leaderships.hand_over(group, rng.choice(list(cluster.members)))
+            member.leaderships.transfer_leadership(group, rng.choice(list(cluster.members)))
 
     cluster.scheduler.call_later(200, event)
     under_way = take_turns(rng, transactors, transactions)

@@ -14,7 +14,7 @@ from broker.controller.member_changes import MemberChanges
 from broker.metadata.moves import settled
 from broker.metadata.records import RangeRecord
 from broker.replicas import view
-from broker.replicas.reassignment import Moving
+from broker.replicas.reassignment import ReplicaReassigner
 from tests.simulation.cluster.harness.sim_moves import run
 from tests.simulation.cluster.mutants.planted import Planted, survey
 
@@ -25,7 +25,9 @@ def leaves_at_once() -> Iterator[None]:
     only_target = property(lambda record: frozenset(record.goal))
     with (
         mock.patch.object(RangeRecord, "holders", only_target),
-        mock.patch.object(Moving, "_leave", lambda moves, hosted: moves._hosting.depart(hosted.number)),
+        mock.patch.object(
+            ReplicaReassigner, "_leave", lambda moves, hosted: moves._replica_manager.depart(hosted.number)
+        ),
     ):
         yield
 

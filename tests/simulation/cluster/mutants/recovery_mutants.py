@@ -50,7 +50,7 @@ def _only_with_header(is_half):  # type: ignore[no-untyped-def]
 @contextlib.contextmanager
 def others_are_heard() -> Iterator[None]:
     """Those that are out come back, a majority of the groups of before."""
-    with mock.patch.object(fenced_nodes.FencedNodes, "hears", return_value=True):
+    with mock.patch.object(fenced_nodes.FencedNodes, "accepts", return_value=True):
         yield
 
 

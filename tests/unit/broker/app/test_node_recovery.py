@@ -381,14 +381,14 @@ def test_deleting_a_topic_lets_its_open_transaction_commit() -> None:
 
 
 def test_a_folder_of_another_make_is_refused() -> None:
-    from broker.metadata.data_directory import ForeignFolder, claim
+    from broker.metadata.data_directory import ForeignDataDirectory, claim
     from tests.support.sim_disk import SimDisk
 
     disk = SimDisk()
     disk.replace("SEALOG", b"sealog format 99\n")
-    with pytest.raises(ForeignFolder, match="99"):
+    with pytest.raises(ForeignDataDirectory, match="99"):
         claim(disk)
     stranger = SimDisk()
     stranger.replace("precious.txt", b"x")
-    with pytest.raises(ForeignFolder, match="precious"):
+    with pytest.raises(ForeignDataDirectory, match="precious"):
         claim(stranger)

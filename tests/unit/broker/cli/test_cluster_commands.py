@@ -22,7 +22,7 @@ from broker.metadata.node_registry import (
     TRANSITIONS,
     NodeRecord,
     NodeRegistry,
-    Standing,
+    NodeState,
     after,
     views,
 )
@@ -38,7 +38,7 @@ from wire.errors import ErrorCode, KafkaError
 # -- records
 
 
-@pytest.mark.parametrize("standing", [None, *Standing])
+@pytest.mark.parametrize("standing", [None, *NodeState])
 @pytest.mark.parametrize("event", ["found", "add", "start", "drain", "undrain", "remove", "emptied"])
 def test_every_event_in_every_state(standing, event):
     before = None if standing is None else NodeRecord(standing.value, "a:1", "p:1", "r", 5)
@@ -46,8 +46,8 @@ def test_every_event_in_every_state(standing, event):
         assert after(before, event, 9) is before
     elif (standing, event) in TRANSITIONS:
         changed = after(before, event, 9)
-        assert changed.standing is TRANSITIONS[standing, event]
-        assert changed.since_ms == (5 if changed.standing is standing else 9)
+        assert changed.node_state is TRANSITIONS[standing, event]
+        assert changed.since_ms == (5 if changed.node_state is standing else 9)
     else:
         with pytest.raises(KafkaError, match=f"{event} is not possible"):
             after(before, event, 9)
@@ -76,7 +76,7 @@ def test_some_node_always_stays(events):
             registry.change(node, event)
         except KafkaError:
             assert registry.all() == before
-        assert any(one.standing in (Standing.UP, Standing.JOINING) for one in registry.all().values())
+        assert any(one.node_state in (NodeState.UP, NodeState.JOINING) for one in registry.all().values())
 
 
 class _Store:
@@ -139,7 +139,7 @@ class View:
     def brokers(self):
         return [Broker(number, f"n{number}", 9000 + number) for number in (1, 2, 3)]
 
-    def away(self):
+    def down_nodes(self):
         return {3}
 
     def ranges(self):
@@ -203,7 +203,7 @@ def test_a_node_is_added_drained_and_removed_and_that_is_durable(world):
     assert ask(world, Drain(node=1, undo=True)).changed
     world.cut_power()
     registry = NodeRegistry(world.node.store, world.scheduler.now_ms)
-    states = {number: one.standing.value for number, one in registry.all().items()}
+    states = {number: one.node_state.value for number, one in registry.all().items()}
     assert states == {1: "UP", 2: "UP", 3: "REMOVED", 4: "JOINING"}
     assert registry.all()[4].rack == "r"
 

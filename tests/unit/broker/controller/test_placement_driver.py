@@ -27,7 +27,7 @@ class Cluster:
         self.records = {number: NodeRecord("UP") for number in range(1, nodes + 1)}
         replicas = tuple(self.records)[:3]
         self.by_name = {name: RangeView(name, replicas, 1, current=frozenset(replicas)) for name in names}
-        self.driver = PlacementDriver(self, self.scheduler, Policy, interval_ms=1_000, patience_ms=5_000)
+        self.driver = PlacementDriver(self, self.scheduler, Policy, interval_ms=1_000, order_timeout_ms=5_000)
 
     def in_charge(self):
         return self.charge
@@ -35,7 +35,7 @@ class Cluster:
     def nodes(self):
         return self.records
 
-    def away(self):
+    def down_nodes(self):
         return self.silent
 
     def ranges(self):

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.metadata.cluster_view import NOBODY, Broker, Leadership
+from broker.metadata.cluster_view import NO_NODE, Broker, Leadership
 from broker.metadata.read_replica import NONE, Replica, follower_error, preferred
 from broker.replicas.single.view import SingleBrokerView
 from tests.support.sim_node import SimNode, batch
@@ -42,7 +42,7 @@ class View:
     def has_committed_in_term(self, partition):
         return True
 
-    def away(self):
+    def down_nodes(self):
         return ()
 
     def led_lately(self, partition):
@@ -55,7 +55,7 @@ class View:
         return self.followers
 
     def coordinator(self, kind, key):
-        return NOBODY if key == "nowhere" else 2 + kind
+        return NO_NODE if key == "nowhere" else 2 + kind
 
     def replication_factor(self, wanted):
         if wanted > 3:
@@ -131,7 +131,7 @@ def test_metadata_names_brokers_racks_and_leaders(world, client, version):
 
 
 def test_metadata_says_that_there_is_no_leader(world, client):
-    world.node.cluster = View(NOBODY)
+    world.node.cluster = View(NO_NODE)
     partition = client.ask(ApiKey.METADATA, 12, topics=None).topics[0].partitions[0]
     assert partition.error_code is ErrorCode.leader_not_available
     assert int(partition.leader_id) == -1
@@ -197,7 +197,7 @@ def test_produce_names_the_leader_from_version_10_on(world, client, version):
 
 
 def test_nobody_is_named_where_nobody_leads(world, client):
-    world.node.cluster = View(NOBODY)
+    world.node.cluster = View(NO_NODE)
     answer = produce(world, client, 12)
     assert leader(answer.responses[0].partition_responses[0]) == (-1, -1)
     assert endpoints(answer) == []

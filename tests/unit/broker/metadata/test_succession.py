@@ -20,7 +20,7 @@ CHILDREN = ((20, 0, 2), (21, 3, 5))
 
 
 def test_a_record_is_what_was_packed_of_it():
-    record = replace(succession.wished(PARENT, CHILDREN), before=(1, 2), base_term=9)
+    record = replace(succession.requested(PARENT, CHILDREN), before=(1, 2), base_term=9)
     assert RangeRecord.of(msgpack.unpackb(msgpack.packb(record.value()))) == record
     assert RangeRecord.of({key: one for key, one in PARENT.value().items() if key != "becomes"}) == PARENT
 
@@ -38,7 +38,7 @@ def test_a_range_is_cut_where_others_shall_begin(at, spans):
 
 
 def test_a_range_that_is_to_be_succeeded_does_not_move_and_one_that_moves_is_not_succeeded():
-    wished = succession.wished(PARENT, CHILDREN)
+    wished = succession.requested(PARENT, CHILDREN)
     assert ordered(wished, AddReplica("r", 4, "why")) is None
     assert ordered(wished, RemoveReplica("r", 1, "why")) is None
     moving = ordered(PARENT, AddReplica("r", 4, "why"))
@@ -48,7 +48,7 @@ def test_a_range_that_is_to_be_succeeded_does_not_move_and_one_that_moves_is_not
 
 
 def test_a_range_has_ended_when_its_leader_says_so_of_the_members_on_record():
-    wished = succession.wished(PARENT, CHILDREN)
+    wished = succession.requested(PARENT, CHILDREN)
     assert succession.has_ended(wished, LED)
     assert not succession.has_ended(wished, None)
     assert not succession.has_ended(wished, msgspec.structs.replace(LED, is_retired=False))
@@ -57,7 +57,7 @@ def test_a_range_has_ended_when_its_leader_says_so_of_the_members_on_record():
 
 
 def test_a_split_gives_each_part_to_a_range_that_begins_where_the_parent_ended():
-    wished = succession.wished(PARENT, CHILDREN)
+    wished = succession.requested(PARENT, CHILDREN)
     retired, children = succession.succeeded({16: wished}, {16: LED}, 50)
     assert retired == {16: replace(wished, retired=True)}
     assert [(group, one.first, one.last) for group, one in children.items()] == list(CHILDREN)
@@ -84,9 +84,9 @@ def test_a_merge_has_all_parents_and_as_many_replicas_as_they_should_have():
 
 
 def test_a_parent_is_not_needed_when_every_member_of_every_successor_has_its_replica():
-    retired, children = succession.succeeded({16: succession.wished(PARENT, CHILDREN)}, {16: LED}, 50)
+    retired, children = succession.succeeded({16: succession.requested(PARENT, CHILDREN)}, {16: LED}, 50)
     ranges = {**retired, **children}
-    there = msgspec.structs.replace(LED, is_here=True)
+    there = msgspec.structs.replace(LED, all_have_replica=True)
     assert succession.is_over(retired[16], ranges, {20: there, 21: there})
     assert not succession.is_over(retired[16], ranges, {20: there, 21: LED})
     assert not succession.is_over(retired[16], ranges, {20: there, 21: None})

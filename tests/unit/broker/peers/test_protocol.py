@@ -17,8 +17,8 @@ from broker.peers.membership import JoinOffer, NodeHeartbeat
 from broker.peers.protocol import CODEC
 from broker.peers.ranges import AllLeaders, LeaderStatus, SealRequest
 from broker.peers.transfer import SegmentFile, SegmentList, SnapshotChunkRequest
-from broker.replicas.raft.neighbours import PEER_MESSAGES
-from raftish.core.messages import Note
+from broker.replicas.raft.peer_directory import PEER_MESSAGES
+from raftish.core.messages import PeerPayload
 from raftish.net.envelope import InvalidPeerMessage, Kind, PeerMessage
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
 
@@ -80,7 +80,7 @@ def test_a_node_reports_invalid_messages_and_keeps_serving():
         b"",
     ]
     for payload in payloads:
-        node.received(PEER_MESSAGES, Note(peer, node.node_id, 0, payload))
+        node.received(PEER_MESSAGES, PeerPayload(peer, node.node_id, 0, payload))
     assert (
         f"dropped a message from node {peer}: peer protocol version 2 is not supported" in cluster.fatal.pop()
     )

@@ -12,7 +12,7 @@ from broker.metadata.layout_policy import Policy, RangeLoad, decide
 from broker.metadata.records import RangeRecord
 from broker.peers.ranges import Load, LoadReport
 from broker.replicas import loads
-from broker.replicas.loads import Loads, Measuring
+from broker.replicas.loads import LoadMeter, Loads
 
 MB = 1_000_000
 INTERVAL_MS = 1000
@@ -48,7 +48,7 @@ class Pair:
 
     def __init__(self):
         self.now_ms = 0
-        self.node = Measuring(7, INTERVAL_MS)
+        self.node = LoadMeter(7, INTERVAL_MS)
         self.controller = Loads(lambda: 1_000_000 + self.now_ms, lambda: self.now_ms)
         self.led: dict[int, Replica] = {}
         self.lost = False
@@ -59,7 +59,7 @@ class Pair:
         self.node.measure(self.led, self.now_ms)
         report = self.node.report(0)
         if not self.lost and not self.controller.apply(1, report):
-            self.node.tell_all()
+            self.node.resend_all()
             assert self.controller.apply(1, self.node.report(0))
         return list(report.loads)
 
@@ -147,7 +147,7 @@ def test_another_controller_and_another_life_begin_anew():
     pair.controller = Loads(lambda: 2_000_000, lambda: pair.now_ms)
     pair.turn()
     assert pair.controller.of(1, 1)[1] == 2_000_000
-    pair.node = Measuring(8, INTERVAL_MS)
+    pair.node = LoadMeter(8, INTERVAL_MS)
     pair.led = {2: Replica()}
     pair.turn()
     assert pair.rate(1) is None

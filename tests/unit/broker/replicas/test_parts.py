@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from broker.controller.bootstrap import ClusterBootstrap, FolderLost
+from broker.controller.bootstrap import ClusterBootstrap, DataDirectoryLost
 from broker.metadata.assignment import assign, replication_factor, split_evenly
 from broker.metadata.leaders import Leaders
 from broker.metadata.placement import NodeView
@@ -21,7 +21,7 @@ def founding(node, number):
 
 def tell(source, target):
     state = source.state()
-    return target.heard(source.node_id, state.founders, state.directory_ids)
+    return target.apply_state(source.node_id, state.founders, state.directory_ids)
 
 
 def test_a_cluster_is_founded_when_all_its_nodes_have_met():
@@ -31,12 +31,12 @@ def test_a_cluster_is_founded_when_all_its_nodes_have_met():
     assert not tell(two, one), "nothing new"
     assert tell(three, one)
     assert one.is_done
-    assert ClusterBootstrap.unpacked(1, one.packed()).numbers == {1: 10, 2: 20, 3: 30}
+    assert ClusterBootstrap.unpacked(1, one.packed()).directory_ids == {1: 10, 2: 20, 3: 30}
     # A founder tells a node that has not met all of them yet: its own number is right, and only its own is new.
     assert tell(one, two)
     assert not two.is_done
     assert tell(three, two)
-    assert two.numbers == one.numbers
+    assert two.directory_ids == one.directory_ids
 
 
 def test_a_node_with_another_folder_than_it_began_with_is_found_out():
@@ -45,8 +45,8 @@ def test_a_node_with_another_folder_than_it_began_with_is_found_out():
     tell(founding(3, 30), one)
     again = founding(3, 31)
     assert not tell(again, one), "a founder keeps what it knows"
-    assert one.numbers[3] == 30
-    with pytest.raises(FolderLost):
+    assert one.directory_ids[3] == 30
+    with pytest.raises(DataDirectoryLost):
         tell(one, again)
 
 
@@ -54,14 +54,14 @@ def test_a_folder_that_is_lost_before_all_have_met_is_no_matter_but_to_itself():
     one = founding(1, 10)
     tell(founding(2, 20), one)
     assert tell(founding(2, 21), one)
-    assert one.numbers == {1: 10, 2: 21}
+    assert one.directory_ids == {1: 10, 2: 21}
 
 
 def test_nodes_that_were_told_of_other_peers_are_no_part_of_it():
     one = founding(1, 10)
-    assert not one.heard(2, (1, 2), {2: 20})
-    assert not one.heard(4, PEERS, {4: 40})
-    assert one.numbers == {1: 10}
+    assert not one.apply_state(2, (1, 2), {2: 20})
+    assert not one.apply_state(4, PEERS, {4: 40})
+    assert one.directory_ids == {1: 10}
 
 
 def status(leader, term, since_ms=0):

@@ -136,7 +136,7 @@ A_NEWER_PRODUCER: dict[str, Steps] = {
     "EndTxn abort": FENCED_FROM_2,
     "InitProducerId": ((3, EPOCH), (4, FENCED)),
 }
-NOBODY: dict[str, Steps] = dict.fromkeys(REQUESTS, ((0, MAPPING),)) | {
+NO_NODE: dict[str, Steps] = dict.fromkeys(REQUESTS, ((0, MAPPING),)) | {
     "InitProducerId": A_NEWER_PRODUCER["InitProducerId"]
 }
 # From EndTxn v5 on a client can go on from its old epoch: its abort is answered with the epoch that followed it.
@@ -145,8 +145,8 @@ FENCED_FROM_OUTSIDE = A_NEWER_PRODUCER | {
 }
 
 TABLE: dict[str, dict[str, Steps]] = {
-    "unknown id": NOBODY,
-    "foreign producer": NOBODY,
+    "unknown id": NO_NODE,
+    "foreign producer": NO_NODE,
     "older epoch": A_NEWER_PRODUCER,
     "newer epoch": A_NEWER_PRODUCER,
     "nothing open": {

@@ -8,7 +8,7 @@ import pytest
 
 from broker.metadata.fatal import Fatal
 from broker.metadata.node_marker import make_dir_durable
-from broker.replicas.raft.hard_states import PLACE_BYTES, SECTOR_BYTES, HardStateTable
+from broker.replicas.raft.hard_states import SECTOR_BYTES, SLOT_BYTES, HardStateTable
 from raftish.core.entries import HardState
 from tests.support.sim_disk import SimDisk
 from tests.support.sim_loop import SimScheduler
@@ -45,8 +45,8 @@ def test_promises_of_all_groups_are_found_again():
     assert found.groups == {2: 20, 16: 160, 18: 1}
     assert found.state(2) == found.state(18) == HardState(0, None)
     assert found.state(16) == HardState(7, 2)
-    assert disk.content(PATH)[2 * PLACE_BYTES :], "the place of a group that is gone is used again"
-    assert len(disk.content(PATH)) <= 3 * PLACE_BYTES
+    assert disk.content(PATH)[2 * SLOT_BYTES :], "the place of a group that is gone is used again"
+    assert len(disk.content(PATH)) <= 3 * SLOT_BYTES
 
 
 def test_writes_of_many_groups_share_a_flush():
