@@ -21,6 +21,7 @@ from broker.app.node import Node
 from broker.config.broker_config import BrokerConfig, parse_address
 from broker.net.server import Server
 from storage.io.real_disk import RealDisk
+from wire.records import native
 
 log = logging.getLogger("sealog")
 
@@ -39,6 +40,8 @@ def serve(config: BrokerConfig, say: Callable[[str], None]) -> None:
     """Run until SIGTERM or SIGINT; a clean stop then. `say` prints a line for the person who started it."""
     _allow_files()
     keep_freed_memory()
+    if not native.IS_COMPILED:
+        log.warning(native.SLOW_WARNING)
     if config.peers:
         # Not before: a broker alone is up sooner without what only a cluster needs.
         from broker.app.serve_cluster import serve_cluster

@@ -1,24 +1,66 @@
-"""One request on its way to its answer: what a handler gets beside the decoded message."""
+"""One request in progress: what a handler receives beside the decoded message, and how it responds.
+
+A handler whose work grows with the request or with the broker's state must not do it all at once. It has three tools:
+
+* Pass a generator instead of a tuple as an array field of `Call.build` or `Call.answer`. It is consumed in slices.
+* Be a generator itself (`stepwise`) and yield the estimated cost of each item.
+* Run a long pure function in a worker thread (`Call.compute`).
+
+Other requests run between the slices, so state that was read before a yield may have changed after it.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Mapping, Sequence
+from functools import partial, wraps
+from types import GeneratorType, MappingProxyType
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 from typing_extensions import Buffer
 
+from broker.net.pacing import BUDGET_US, Pacer, Step
 from broker.net.read_ahead import ReadAhead
 from wire import codec
+from wire.errors import KafkaError
+from wire.records.cost import Meter, TooExpensiveError
+
+T = TypeVar("T")
+Context = TypeVar("Context")
+P = ParamSpec("P")
 
 Deliver = Callable[["Call", Sequence[Buffer] | None], None]
-"""Is handed the call, so that it need not hold it: that would be a cycle of garbage for each request."""
+"""Receives the call as an argument. A closure over the call would make a reference cycle for each request."""
+Wait = Callable[[Step], None]
+"""Starts something and calls the given function when it has finished."""
+Steps = Generator[int | Wait, None, T]
+"""Work that can be paused. It yields an estimated cost in microseconds, or something to wait for."""
+
+ENTITY_COST_US: Final = 10
+"""Looking up, building and encoding one nested message of a response."""
+INLINE_RESPONSE_ENTITIES: Final = 1_000
+"""A response with more nested messages than this is encoded in a worker thread."""
+
+_NO_REFUSALS: Final[Mapping[tuple[int, int], KafkaError]] = MappingProxyType({})
+
+
+class _Deferred:
+    """A nested message that cannot be built until its generators have been consumed."""
+
+    __slots__ = ("fields", "name")
+
+    def __init__(self, name: str, fields: dict[str, Any]) -> None:
+        self.name = name
+        self.fields = fields
 
 
 class Call:
-    """Answers exactly once: `answer` by fields, `answer_raw` by encoded bytes, or `answer_nothing` (acks = 0)."""
+    """A request that must get exactly one of `answer`, `answer_raw` and `answer_nothing`."""
 
     __slots__ = (
         "_deliver",
+        "_entities",
+        "_has_deferred",
+        "_pacer",
         "abandoned",
         "answered",
         "api_key",
@@ -26,10 +68,10 @@ class Call:
         "client_id",
         "correlation_id",
         "disconnect",
-        "is_held",
-        "next_step",
-        "on_release",
+        "first_sequences",
+        "meter",
         "read_ahead",
+        "refused_producers",
         "size_bytes",
         "version",
     )
@@ -43,8 +85,10 @@ class Call:
         client_host: str,
         deliver: Deliver,
         disconnect: Callable[[str], None],
+        pacer: Pacer,
         size_bytes: int = 0,
         read_ahead: ReadAhead | None = None,
+        first_sequences: dict[Hashable, int] | None = None,
     ) -> None:
         self.api_key = api_key
         self.version = version
@@ -53,47 +97,171 @@ class Call:
         self.client_host = client_host
         self.answered = False
         self.abandoned = False
-        """The client's connection is gone: whoever waits may stop, the answer would be dropped."""
-        self._deliver = deliver
+        """The connection is gone. The handler may stop, because its response would be dropped."""
         self.disconnect = disconnect
-        """Close the client's connection, for the reason given: where the protocol has no other answer."""
+        """Closes the connection with the given reason, for failures that the response cannot express."""
         self.size_bytes = size_bytes
-        """What the request took on the wire."""
-        self.next_step: Callable[[], None] | None = None
-        """Set by a handler that goes on in another turn of the loop. The connection's next request waits until a step
-        sets none; of a connection that is lost meanwhile no further step is taken."""
-        self.is_held = False
-        self.on_release: Callable[[], None] | None = None
-        """Set by the session that waits for `release`."""
+        """The size of the request on the wire."""
+        self.meter = pacer.meter
+        """The work that the connection has done in this event-loop iteration."""
         self.read_ahead = read_ahead
-        """The connection's, where there is one."""
+        """The connection's read-ahead cache, used by Fetch."""
+        self.first_sequences = {} if first_sequences is None else first_sequences
+        """The connection's batches that failed with a retriable error, used by Produce."""
+        self.refused_producers = _NO_REFUSALS
+        """By (producer id, epoch): the error with which the transaction coordinator rejected this Produce request."""
+        self._deliver = deliver
+        self._pacer = pacer
+        self._entities = 0
+        self._has_deferred = False
+
+    # Pausing.
 
     def hold(self) -> None:
-        """The connection's next request waits until `release`: this one waits for somebody, and requests are worked on
-        in their order."""
-        self.is_held = True
+        """Make the connection's next request wait until `release`, so that requests take effect in order."""
+        self._pacer.held.add(self)
 
-    def release(self, step: Callable[[], None]) -> None:
-        """Go on with `step`, in another turn."""
-        self.is_held = False
-        self.next_step = step
-        released, self.on_release = self.on_release, None
-        if released is not None:
-            released()
+    def release(self, step: Step) -> None:
+        """Continue with `step` in a later event-loop iteration, unless the connection is lost first."""
+        self._pacer.release(self, step)
+
+    def run(self, steps: Steps[None]) -> None:
+        """Run `steps`, pausing whenever they wait or the connection has used its budget."""
+        meter = self.meter
+        for step in steps:
+            if isinstance(step, int):
+                meter.spent_us += step
+                if meter.spent_us < BUDGET_US:
+                    continue
+                self.hold()
+                self.release(partial(self.run, steps))
+            else:
+                self.hold()
+                step(partial(self.release, partial(self.run, steps)))
+            return
+
+    def compute(self, work: Callable[[Meter | None], T]) -> Steps[T]:
+        """Return `work(meter)`, or, if that raises `TooExpensiveError`, `work(None)` from a worker thread."""
+        try:
+            return work(self.meter)
+        except TooExpensiveError:
+            pass
+        return (yield from self.in_worker(partial(work, None)))
+
+    def in_worker(self, work: Callable[[], T]) -> Steps[T]:
+        """Return the result of `work`, which runs in a worker thread and must not touch the broker's state."""
+        outcomes: list[Callable[[], T | KafkaError]] = []
+
+        def start(resume: Step) -> None:
+            def done(outcome: Callable[[], T | KafkaError]) -> None:
+                outcomes.append(outcome)
+                resume()
+
+            self._pacer.offload(partial(_error_as_result, work), done)
+
+        yield start
+        result = [outcomes.pop()()]
+        if isinstance(result[0], KafkaError):
+            raise result.pop()  # type: ignore[misc]  # popped, or this frame and the traceback would form a cycle
+        return result[0]
+
+    # Responding.
 
     def build(self, name: str, /, **fields: Any) -> Any:
-        """An entity nested in this call's response, in its version."""
+        """Build a nested message of the response, in the request's version. Arrays may be generators."""
+        self._entities += 1
+        self.meter.spent_us += ENTITY_COST_US
+        if GeneratorType in map(type, fields.values()):
+            self._has_deferred = True
+            return _Deferred(name, fields)
         return codec.build(self.api_key, self.version, name, **fields)
 
     def answer(self, **fields: Any) -> None:
-        self.answer_raw([codec.respond(self.api_key, self.version, self.correlation_id, **fields)])
+        """Respond with these fields.
+
+        An array may be a generator if all arrays that enclose it are generators too. Generators are consumed depth
+        first, over as many event-loop iterations as they need. They may yield None for an item that is left out.
+        """
+        if (
+            self._has_deferred
+            or self._entities > INLINE_RESPONSE_ENTITIES
+            or GeneratorType in map(type, fields.values())
+        ):
+            self.run(self._answer_in_steps(fields))
+        else:
+            self.answer_raw([codec.respond(self.api_key, self.version, self.correlation_id, **fields)])
+
+    def _answer_in_steps(self, fields: dict[str, Any]) -> Steps[None]:
+        yield from self._consume(fields)
+        encode = partial(codec.respond, self.api_key, self.version, self.correlation_id, **fields)
+        self.answer_encoded(encode, self._entities)
+
+    def answer_encoded(self, encode: Callable[[], bytes | Sequence[Buffer]], entities: int) -> None:
+        """Respond with the frame that `encode` returns. It runs in a worker thread if `entities` is large."""
+        if entities > INLINE_RESPONSE_ENTITIES:
+            self.run(self._encode_in_worker(encode))
+        else:
+            frame = encode()
+            self.answer_raw([frame] if isinstance(frame, bytes) else frame)
+
+    def _encode_in_worker(self, encode: Callable[[], bytes | Sequence[Buffer]]) -> Steps[None]:
+        frame = yield from self.in_worker(encode)
+        self.answer_raw([frame] if isinstance(frame, bytes) else frame)
+
+    def _consume(self, fields: dict[str, Any]) -> Steps[None]:
+        """Replace the generators among `fields` by tuples of built messages."""
+        for name, value in fields.items():
+            if type(value) is not GeneratorType:
+                continue
+            items = []
+            for item in value:
+                if type(item) is _Deferred:
+                    yield from self._consume(item.fields)
+                    item = codec.build(self.api_key, self.version, item.name, **item.fields)
+                if item is not None:
+                    items.append(item)
+                yield 2
+            fields[name] = tuple(items)
 
     def answer_raw(self, buffers: Sequence[Buffer]) -> None:
-        assert not self.answered, f"second answer to a request of API {self.api_key}"
+        """Respond with an encoded frame."""
+        assert not self.answered, f"second response to a request of API {self.api_key}"
         self.answered = True
         self._deliver(self, buffers)
 
     def answer_nothing(self) -> None:
-        assert not self.answered, f"second answer to a request of API {self.api_key}"
+        """Finish a request that has no response (Produce with acks=0)."""
+        assert not self.answered, f"second response to a request of API {self.api_key}"
         self.answered = True
         self._deliver(self, None)
+
+
+def _error_as_result(work: Callable[[], T]) -> T | KafkaError:
+    """Return an expected error without its tracebacks, whose frames would keep large buffers alive."""
+    try:
+        return work()
+    except KafkaError as error:
+        error.__context__ = None
+        return error.with_traceback(None)
+
+
+def stepwise(
+    steps: Callable[Concatenate[Context, Call, P], Steps[None]],
+) -> Callable[Concatenate[Context, Call, P], None]:
+    """Turn a generator function into a handler that is driven by `Call.run`."""
+
+    @wraps(steps)
+    def handle(context: Context, call: Call, /, *args: P.args, **kwargs: P.kwargs) -> None:
+        call.run(steps(context, call, *args, **kwargs))
+
+    return handle
+
+
+def unique(items: Iterable[T], key: Callable[[T], Hashable] | None = None) -> Iterator[T]:
+    """Yield the first of equal items, so that repeating an item in a request does not repeat its cost."""
+    seen: set[Hashable] = set()
+    for item in items:
+        identity = item if key is None else key(item)
+        if identity not in seen:
+            seen.add(identity)
+            yield item

@@ -16,6 +16,7 @@ from typing_extensions import Buffer
 from broker.net.large_reading import LargeReading
 from broker.net.large_requests import LargeRequests
 from broker.net.session import Session
+from broker.net.workers import Workers
 from wire.framing import FrameError
 
 if TYPE_CHECKING:
@@ -91,6 +92,7 @@ class ClientProtocol(asyncio.Protocol):
             name[0] if name else "?",
             on_fault=self._server.count_fault,
             allocate=self._server.allocate_large,
+            offload=self._server.workers.offload,
         )
         self._server.joined(self)
 
@@ -103,7 +105,7 @@ class ClientProtocol(asyncio.Protocol):
             self._rests = True
             self._transport.pause_reading()
             self._server.large_reading.wait(self._discard)
-        elif self._taken_bytes >= READ_AT_ONCE_BYTES:
+        elif self._taken_bytes >= READ_AT_ONCE_BYTES or self.session.is_busy:
             self._rests = True
             self._transport.pause_reading()
             if self.session.arriving_bytes > LARGE_REQUEST_BYTES:
@@ -129,6 +131,11 @@ class ClientProtocol(asyncio.Protocol):
         self._rested()
 
     def _rested(self) -> None:
+        if self.session.is_busy:
+            # Reading on could reach the end of the stream, which drops the requests that have not run yet. A producer
+            # with acks=0 closes its connection right after its last request.
+            self.session.when_idle(self._rested)
+            return
         self._rests = False
         self._taken_bytes = 0
         if self._wanted and not self.session.closed:
@@ -185,6 +192,7 @@ class Server:
             self._soon, node.scheduler.call_later, node.config.limits.large_requests_bytes
         )
         self.large_reading = LargeReading(node.scheduler.call_later)
+        self.workers = Workers()
         self._clients: set[ClientProtocol] = set()
         self._server: asyncio.Server | None = None
 
@@ -247,4 +255,5 @@ class Server:
             self._server.close()
         for client in list(self._clients):
             client.session.close("the broker stops")
+        self.workers.close()
         await asyncio.sleep(0)

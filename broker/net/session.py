@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from functools import partial
 from typing import Any, Protocol
 from uuid import UUID
 
@@ -17,12 +18,13 @@ from typing_extensions import Buffer
 
 from broker.config.broker_config import BrokerConfig
 from broker.metadata.topic import TopicView
-from broker.net.call import Call
+from broker.net.call import Call, Steps
+from broker.net.pacing import BUDGET_US, Offload, Pacer, Step
 from broker.net.read_ahead import ReadAhead
 from storage.io.clock import Scheduler
 from wire import codec
 from wire.apis import APIS, ApiKey
-from wire.codec.guard import MalformedRequest
+from wire.codec.guard import MalformedRequest, TooManyItemsError
 from wire.connection import Connection, ProtocolError, Request
 from wire.framing import Allocate, FrameError, LargeFrame, anonymous_memory
 
@@ -30,6 +32,9 @@ log = logging.getLogger("sealog")
 
 NEARLY_SENT_BYTES = 1 << 20
 """The socket takes the rest of an answer by itself."""
+REQUEST_COST_US = 40
+LONG_POLLS = frozenset({ApiKey.FETCH, ApiKey.JOIN_GROUP, ApiKey.SYNC_GROUP, ApiKey.TXN_OFFSET_COMMIT})
+"""Requests that may wait for other clients. Later requests on the connection do not wait for their responses."""
 
 
 class Transport(Protocol):
@@ -79,6 +84,7 @@ class Session:
         *,
         on_fault: Callable[[], None] = lambda: None,
         allocate: Allocate = anonymous_memory,
+        offload: Offload | None = None,
     ) -> None:
         limits = node.config.limits
         self._node = node
@@ -98,8 +104,12 @@ class Session:
         self._out: list[Buffer] = []
         self._undone: deque[Request] = deque()
         """Taken in, and not begun."""
-        self._held = False
-        """The request begun last goes on in another turn, and the next one waits for it."""
+        self._pacer = Pacer(node.scheduler, offload, self._run_step, self._work)
+        self._unfinished = 0
+        """How many started requests, long polls aside, have no response yet. All are of `_unfinished_api`."""
+        self._unfinished_api = -1
+        self._on_idle: Step | None = None
+        self._first_sequences: dict[Hashable, int] = {}
         self._reading = True
         self._calls: dict[Call, Request] = {}
         self._closed = False
@@ -118,6 +128,15 @@ class Session:
     def arriving_since_ms(self) -> int | None:
         """When the large request began that has not come to its end; None where there is none. Monotonic."""
         return self._large_since_ms if self._large is not None else None
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether requests have arrived that are paused or not yet started."""
+        return bool(self._undone or self._pacer.held)
+
+    def when_idle(self, callback: Step) -> None:
+        """Call back once when `is_busy` has become false. Replaces an earlier callback."""
+        self._on_idle = callback
 
     def received(self, data: bytes) -> None:
         """Bytes from the peer; they must not change afterwards."""
@@ -159,9 +178,22 @@ class Session:
             self._transport.set_reading(False)
 
     def _work(self) -> None:
-        """One piece of bytes may hold a thousand requests: they wait where the peer does not take the answers."""
-        while self._undone and not self._closed and not self._held and not self._connection.holds_enough:
-            self._dispatch(self._undone.popleft())
+        """Start the requests that have arrived, in order, as far as the connection's limits allow.
+
+        Requests of the same API overlap, so that pipelined writes share a flush. A request of another API waits for
+        their responses and therefore sees their effects, as in Kafka, which handles one request at a time.
+        """
+        undone, pacer = self._undone, self._pacer
+        while undone and not self._closed and not pacer.held and not self._connection.holds_enough:
+            if self._unfinished and undone[0].api_key != self._unfinished_api:
+                return
+            if pacer.meter.spent_us >= BUDGET_US:
+                pacer.continue_soon()
+                return
+            self._dispatch(undone.popleft())
+        if self._on_idle is not None and not self.is_busy:
+            callback, self._on_idle = self._on_idle, None
+            callback()
 
     def written(self, size_bytes: int) -> None:
         """So many bytes of what was handed to the socket have left it."""
@@ -179,6 +211,8 @@ class Session:
         self._calls.clear()
         self._out.clear()
         self._undone.clear()
+        self._pacer.close()
+        self._on_idle = None
         self._connection.drop()
         self._large = None
         self._read_ahead.drop()
@@ -192,6 +226,7 @@ class Session:
 
     def _dispatch(self, request: Request) -> None:
         key, version = request.api_key, request.api_version
+        self._pacer.meter.spent_us += REQUEST_COST_US
         if key == ApiKey.API_VERSIONS and version > APIS[key].max_version:
             self._deliver(request, [codec.unsupported_api_versions(request.correlation_id)])
             return
@@ -203,45 +238,45 @@ class Session:
             self._peer,
             self._answered,
             self.close,
+            self._pacer,
             request.size_bytes,
             self._read_ahead,
+            self._first_sequences,
         )
         self._calls[call] = request
+        if key not in LONG_POLLS:
+            self._unfinished += 1
+            self._unfinished_api = key
+        self._run_step(call, partial(self._decode, call, request))
+
+    def _decode(self, call: Call, request: Request) -> None:
         try:
-            message = codec.decode_request(key, version, request.body)
-            request.release_body()
-            self._handlers[key](self._node, call, message)
-        except MalformedRequest as error:
-            self.close(f"{APIS[key].name} v{version}: {error}")
-        except Exception:
-            log.exception("a %s v%d request failed", APIS[call.api_key].name, call.version)
-            self._failed()
-        if call.next_step is not None or call.is_held:
-            self._held = True
-            self._hold(call)
-
-    def _hold(self, call: Call) -> None:
-        """It goes on in another turn: the next one, or when whom it waits for has answered."""
-        if call.is_held:
-            call.on_release = lambda: self._hold(call)
-        else:
-            self._node.scheduler.call_soon(self._go_on, call)
-
-    def _go_on(self, call: Call) -> None:
-        """The next step of a request that takes several turns."""
-        step, call.next_step = call.next_step, None
-        if self._closed or step is None:
+            message = codec.decode_request(call.api_key, call.version, request.body, codec.INLINE_ITEMS)
+        except TooManyItemsError:
+            call.run(self._decode_in_worker(call, request))
             return
+        if call.api_key != ApiKey.PRODUCE:  # mostly records, which the handler accounts for
+            call.meter.spent_us += request.size_bytes // 2
+        self._handle(call, request, message)
+
+    def _decode_in_worker(self, call: Call, request: Request) -> Steps[None]:
+        message = yield from call.in_worker(
+            partial(codec.decode_request, call.api_key, call.version, request.body)
+        )
+        self._handle(call, request, message)
+
+    def _handle(self, call: Call, request: Request, message: Any) -> None:
+        request.release_body()
+        self._handlers[call.api_key](self._node, call, message)
+
+    def _run_step(self, call: Call, step: Step) -> None:
         try:
             step()
+        except MalformedRequest as error:
+            self.close(f"{APIS[call.api_key].name} v{call.version}: {error}")
         except Exception:
             log.exception("a %s v%d request failed", APIS[call.api_key].name, call.version)
             self._failed()
-        if call.next_step is not None or call.is_held:
-            self._hold(call)
-        else:
-            self._held = False
-            self._work()
 
     def _failed(self) -> None:
         """A fault of ours must not take the broker down: this client is cut off and may retry, the rest goes on."""
@@ -249,8 +284,13 @@ class Session:
         self.close("internal error")
 
     def _answered(self, call: Call, buffers: Sequence[Buffer] | None) -> None:
-        if not self._closed:
-            self._deliver(self._calls.pop(call), buffers)
+        if self._closed:
+            return
+        self._deliver(self._calls.pop(call), buffers)
+        if call.api_key not in LONG_POLLS:
+            self._unfinished -= 1
+            if self._undone and not self._unfinished:
+                self._pacer.continue_soon()
 
     def _deliver(self, request: Request, buffers: Sequence[Buffer] | None) -> None:
         ready = self._connection.complete(request, buffers)
@@ -264,6 +304,8 @@ class Session:
     def _write_out(self) -> None:
         """One write per turn of the loop, however many answers it brought."""
         if not self._closed and self._out:
+            if not self.is_busy:
+                self._pacer.meter.spent_us = 0
             out, self._out = self._out, []
             self._transport.write(out)
             self._read_on()

@@ -17,12 +17,11 @@ from typing import Any, Final
 
 from storage.cleanup.compacted_file import CompactedFile, batch_of, entries_of, open_segment
 from storage.cleanup.compaction_job import Job, JobSegment, Outcome, Rewritten
-from storage.cleanup.compaction_records import decode
 from storage.io.disk import Disk
 from storage.segment.scan import ScannedEntry
 from storage.segment.settled import SettledPartition
 from wire.records.batch import COMPRESSION_MASK, pack_batch
-from wire.records.encoding import Record, build_batch
+from wire.records.encoding import Record, build_batch, iterate_records
 
 Keys = dict[int, dict[bytes, int]]
 MAX_OFFSET: Final = (1 << 63) - 1
@@ -75,7 +74,7 @@ def _learn(disk: Disk, directory: str, one: JobSegment, keys: Keys) -> None:
             if aborted(entry) or not entry.header.record_count:
                 continue
             latest = keys.setdefault(entry.partition, {})
-            for record in decode(batch_of(segment, entry)):
+            for record in iterate_records(batch_of(segment, entry)):
                 if record.key is not None:
                     latest[record.key] = record.offset
     finally:
@@ -107,7 +106,7 @@ def _rewrite_one(disk: Disk, job: Job, one: JobSegment, keys: Keys) -> Rewritten
                 latest = keys.get(entry.partition, {})
                 records = [
                     record
-                    for record in decode(batch)
+                    for record in iterate_records(batch)
                     if _stays(record, latest, without_tombstones=one.without_tombstones)
                 ]
             after += len(records)

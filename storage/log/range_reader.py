@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from storage.log import reader, timestamps
 from storage.log.partition import PartitionLog
-from storage.log.reader import ReadResult, Skip, StoredBatchMeta
+from storage.log.reader import ReadResult, Skip, StoredBatch, StoredBatchMeta
 from storage.segment.format import CorruptLog
 from storage.segment.layout import LogConfig
 from wire.errors import ErrorCode, KafkaError
@@ -106,31 +106,38 @@ class RangeReader:
         except (OSError, CorruptLog) as error:
             raise KafkaError(ErrorCode.kafka_storage_error, str(error)) from error
 
-    def offset_for_timestamp(
-        self, partition: int, timestamp_ms: int, limit_offset: int, skip: Skip | None = None
-    ) -> tuple[int, int] | None:
-        """(offset, timestamp) of the first visible record below `limit_offset` that is not older
-        (ListOffsets).
+    def timestamp_candidates(
+        self, partition: int, timestamp_ms: int | None, limit_offset: int
+    ) -> Iterator[StoredBatch | None]:
+        """Yield the batches below `limit_offset` that a look-up by time must search, in offset order.
 
-        Decodes the batch it finds. Raises as `read`, and CORRUPT_MESSAGE for records that cannot be decoded.
-        """
-        self.check_readable()
-        try:
-            return timestamps.offset_for_timestamp(
-                self.partition(partition), timestamp_ms, limit_offset, skip
-            )
-        except (OSError, CorruptLog) as error:
-            raise KafkaError(ErrorCode.kafka_storage_error, str(error)) from error
+        The caller may let other work run between items. None is yielded after each stretch of batches that were
+        passed over, so that it gets the chance. If a segment is removed or rewritten meanwhile, the search
+        starts again.
 
-    def max_timestamp(
-        self, partition: int, limit_offset: int, skip: Skip | None = None
-    ) -> tuple[int, int] | None:
-        """(offset, timestamp) of the visible record below `limit_offset` with the largest timestamp, the
-        first of equal ones (ListOffsets, KIP-734). None where there is none. Raises as
-        `offset_for_timestamp`.
+        Args:
+            partition: The partition's index.
+            timestamp_ms: Find the first record at or after this time. None: find the largest timestamp (KIP-734).
+            limit_offset: At most the high watermark.
+
+        Raises:
+            KafkaError: As `read`.
         """
-        self.check_readable()
-        try:
-            return timestamps.max_timestamp(self.partition(partition), limit_offset, skip)
-        except (OSError, CorruptLog) as error:
-            raise KafkaError(ErrorCode.kafka_storage_error, str(error)) from error
+        log = self.partition(partition)
+        while True:
+            self.check_readable()
+            indexes = list(log.indexes)
+            if timestamp_ms is None:
+                search = timestamps.with_max_timestamp(log, limit_offset)
+            else:
+                search = timestamps.at_or_after(log, timestamp_ms, limit_offset)
+            try:
+                for batch in search:
+                    yield batch
+                    self.check_readable()
+                    if log.indexes[: len(indexes)] != indexes:
+                        break
+                else:
+                    return
+            except (OSError, CorruptLog) as error:
+                raise KafkaError(ErrorCode.kafka_storage_error, str(error)) from error

@@ -30,6 +30,7 @@ from storage.segment.segment_file import Segment
 from storage.segment.settled import Settled, read_settled
 from wire.errors import KafkaError
 from wire.records.batch import check_crc, parse_header
+from wire.records.search import first_at_or_after
 
 
 class NotSealed(Exception):
@@ -196,9 +197,17 @@ class SealedSegment:
             if partition in settled.partitions:
                 log.log_start_offset = settled.partitions[partition].first
         try:
-            return timestamps.offset_for_timestamp(log, timestamp_ms, log.end_offset, skip)
+            for batch in timestamps.at_or_after(log, timestamp_ms, log.end_offset):
+                if batch is None or (
+                    skip and batch.is_transactional and skip(batch.producer_id, batch.base_offset)
+                ):
+                    continue
+                found = first_at_or_after(batch.data, timestamp_ms, log.log_start_offset)
+                if found is not None:
+                    return found
         except KafkaError as error:
             raise self._corrupt(error, partition, log.log_start_offset) from error
+        return None
 
     def _corrupt(self, error: KafkaError, partition: int, offset: int) -> CorruptLog:
         """With the position of the damage, or of the run of entries that it is in."""

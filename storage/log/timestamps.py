@@ -1,81 +1,56 @@
-"""Finding records by their timestamps, exactly: ListOffsets.
+"""Finds the batches that a look-up by time has to search. `wire.records.search` then finds the record in a batch.
 
-Guarantee: the answer is a record that a reader of the same limit would see, found by decoding its batch; the
-indexes' running maxima keep the search short. Only where the readers must skip what the indexes point at
-(aborted batches with the largest timestamps) is a segment read from end to end.
+A segment's index holds the running maximum of the timestamps, so a search normally reads one run of batches. It scans
+further only if the record that the index points at lies below the log start offset. The searches are generators that
+yield None after every stretch of such a scan, so that the caller can let other requests run.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
+from typing import Final
 
 from storage.log.partition import PartitionLog
-from storage.log.reader import EXTENT_BYTES, SMALLEST_EXTENT_BYTES, Skip, StoredBatch, walk
+from storage.log.reader import EXTENT_BYTES, SMALLEST_EXTENT_BYTES, StoredBatch, walk
 from storage.segment.index import PartitionIndex
-from wire.records.encoding import iterate_records
+
+STRETCH_BATCHES: Final = 1_000
+"""A scan yields None after this many batches, or after `EXTENT_BYTES`."""
 
 
-def offset_for_timestamp(
-    log: PartitionLog, timestamp_ms: int, limit_offset: int, skip: Skip | None
-) -> tuple[int, int] | None:
-    """See `RangeLog.offset_for_timestamp`."""
-    assert limit_offset <= log.high_watermark, "a look-up may not pass the high watermark"
+def at_or_after(log: PartitionLog, timestamp_ms: int, limit_offset: int) -> Iterator[StoredBatch | None]:
+    """Yield the batches from the log start to `limit_offset` whose max timestamp is at least `timestamp_ms`."""
     for index in _indexes(log, limit_offset):
         if index.max_timestamp < timestamp_ms:
             continue
         index.segment.load(index)
-        start = index.bases[bisect_left(index.timestamps, timestamp_ms)]
-        for batch in _visible(
-            log,
-            max(start, log.log_start_offset),
-            min(limit_offset, index.end_offset),
-            skip,
-            SMALLEST_EXTENT_BYTES,
-        ):
-            if batch.max_timestamp < timestamp_ms:
-                continue
-            for record in iterate_records(batch.data):
-                if record.timestamp >= timestamp_ms and record.offset >= log.log_start_offset:
-                    return record.offset, record.timestamp
-    return None
+        start = max(index.bases[bisect_left(index.timestamps, timestamp_ms)], log.log_start_offset)
+        for batch in _scan(log, start, min(limit_offset, index.end_offset), SMALLEST_EXTENT_BYTES):
+            if batch is None or batch.max_timestamp >= timestamp_ms:
+                yield batch
 
 
-def max_timestamp(log: PartitionLog, limit_offset: int, skip: Skip | None) -> tuple[int, int] | None:
-    """See `RangeLog.max_timestamp`."""
-    assert limit_offset <= log.high_watermark, "a look-up may not pass the high watermark"
+def with_max_timestamp(log: PartitionLog, limit_offset: int) -> Iterator[StoredBatch | None]:
+    """Yield at most two batches. One of them holds the first record with the largest timestamp."""
     start = log.log_start_offset
-    candidates: list[StoredBatch] = []
-    for batch in walk(log, start, limit_offset, 0):
-        if batch.base_offset < start:
-            # The log start cuts this batch, so its largest timestamp may be that of a hidden record.
-            candidates += _unless_skipped(batch, skip)
-            start = batch.last_offset + 1
-        break
+    first = next(walk(log, start, limit_offset, 0), None)
+    if first is not None and first.base_offset < start:
+        # The max timestamp in this batch's header may belong to a record below the log start.
+        yield first
+        start = first.last_offset + 1
     best: StoredBatch | None = None
-    for index in _indexes(log, limit_offset):
-        if best is not None and index.max_timestamp <= best.max_timestamp:
-            continue
-        found = _latest_in(log, index, start, limit_offset, skip)
-        if found is not None and (best is None or found.max_timestamp > best.max_timestamp):
-            best = found
+    for index in sorted(_indexes(log, limit_offset), key=lambda index: -index.max_timestamp):
+        if best is not None and (index.max_timestamp, -index.start_offset) < _rank(best):
+            break
+        best = _later(best, (yield from _latest_in(log, index, start, limit_offset)))
+        yield None
     if best is not None:
-        candidates.append(best)
-    # The first of equal ones, as Kafka answers.
-    latest = max(
-        (
-            record
-            for batch in candidates
-            for record in iterate_records(batch.data)
-            if record.offset >= log.log_start_offset
-        ),
-        key=lambda record: (record.timestamp, -record.offset),
-        default=None,
-    )
-    return None if latest is None else (latest.offset, latest.timestamp)
+        yield best
 
 
 def _indexes(log: PartitionLog, limit_offset: int) -> Iterator[PartitionIndex]:
+    assert limit_offset <= log.high_watermark, "a look-up may not pass the high watermark"
     for index in log.indexes:
         if index.start_offset >= limit_offset:
             return
@@ -83,46 +58,61 @@ def _indexes(log: PartitionLog, limit_offset: int) -> Iterator[PartitionIndex]:
             yield index
 
 
-def _unless_skipped(batch: StoredBatch, skip: Skip | None) -> tuple[StoredBatch, ...]:
-    if skip is not None and batch.is_transactional and skip(batch.producer_id, batch.base_offset):
-        return ()
-    return (batch,)
-
-
-def _visible(
-    log: PartitionLog, start: int, limit_offset: int, skip: Skip | None, hint_bytes: int
-) -> Iterator[StoredBatch]:
-    for batch in walk(log, start, limit_offset, hint_bytes):
-        yield from _unless_skipped(batch, skip)
+def _scan(log: PartitionLog, start: int, limit: int, hint_bytes: int) -> Iterator[StoredBatch | None]:
+    """Like `walk`, with a None after each stretch."""
+    if start >= limit:
+        return
+    count = size = 0
+    for batch in walk(log, start, limit, hint_bytes):
+        yield batch
+        count += 1
+        size += len(batch.data)
+        if count >= STRETCH_BATCHES or size >= EXTENT_BYTES:
+            count = size = 0
+            yield None
 
 
 def _latest_in(
-    log: PartitionLog, index: PartitionIndex, start: int, limit_offset: int, skip: Skip | None
-) -> StoredBatch | None:
-    """The visible batch of a segment, from `start` on, with the largest timestamp, the first of equal ones."""
+    log: PartitionLog, index: PartitionIndex, start: int, limit_offset: int
+) -> Generator[None, None, StoredBatch | None]:
+    """Return the first batch with the largest timestamp in one segment, from `start` on."""
     start = max(start, index.start_offset)
     limit = min(limit_offset, index.end_offset)
     if start >= limit:
         return None
     index.segment.load(index)
     bases, timestamps = index.bases, index.timestamps
-    # The runs wholly below the limit, by their running maximum; then the one that the limit cuts.
+    # The index describes the runs that lie wholly below the limit. The run that the limit cuts is scanned.
     whole = len(bases) if limit == index.end_offset else bisect_right(bases, limit - 1) - 1
+    cut_start = max(start, bases[whole]) if whole < len(bases) else limit
     best: StoredBatch | None = None
-    if whole:
-        run = bisect_left(timestamps, timestamps[whole - 1])
+    if whole > 0:
+        largest = timestamps[whole - 1]
+        run = bisect_left(timestamps, largest)
         run_end = bases[run + 1] if run + 1 < len(bases) else limit
-        if bases[run] >= start:
-            best = _latest(_visible(log, bases[run], run_end, skip, SMALLEST_EXTENT_BYTES))
-        if best is None or best.max_timestamp < timestamps[whole - 1]:
-            # What the index points at is hidden, so it says nothing of what is not.
-            best = _latest(_visible(log, start, limit, skip, EXTENT_BYTES))
-    if whole < len(bases):
-        cut = _latest(_visible(log, max(start, bases[whole]), limit, skip, SMALLEST_EXTENT_BYTES))
-        if cut is not None and (best is None or cut.max_timestamp > best.max_timestamp):
-            best = cut
+        best = yield from _latest(log, max(start, bases[run]), run_end, SMALLEST_EXTENT_BYTES)
+        if best is None or best.max_timestamp < largest:
+            return (yield from _latest(log, start, limit, EXTENT_BYTES))
+    return _later(best, (yield from _latest(log, cut_start, limit, SMALLEST_EXTENT_BYTES)))
+
+
+def _latest(
+    log: PartitionLog, start: int, limit: int, hint_bytes: int
+) -> Generator[None, None, StoredBatch | None]:
+    best: StoredBatch | None = None
+    for batch in _scan(log, start, limit, hint_bytes):
+        if batch is None:
+            yield None
+        best = _later(best, batch)
     return best
 
 
-def _latest(batches: Iterator[StoredBatch]) -> StoredBatch | None:
-    return max(batches, key=lambda batch: (batch.max_timestamp, -batch.base_offset), default=None)
+def _later(best: StoredBatch | None, other: StoredBatch | None) -> StoredBatch | None:
+    if best is None or (other is not None and _rank(other) > _rank(best)):
+        return other
+    return best
+
+
+def _rank(batch: StoredBatch) -> tuple[int, int]:
+    """Of equal timestamps, the first in the log ranks highest, as in Kafka."""
+    return batch.max_timestamp, -batch.base_offset

@@ -44,6 +44,7 @@ EDGE = {
     "broker/app/event_loop.py",
     "broker/app/serve.py",
     "broker/net/server.py",
+    "broker/net/workers.py",
 }
 
 

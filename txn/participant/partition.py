@@ -37,7 +37,16 @@ _NOTHING = Slice([], 0)
 class Partition:
     """A partition's log and its transactions. Offsets throughout; `topic` is the topic's name."""
 
-    __slots__ = ("_state", "_waiters", "index", "log", "topic", "topic_id", "transactions")
+    __slots__ = (
+        "_state",
+        "_waiters",
+        "acknowledged_end",
+        "index",
+        "log",
+        "topic",
+        "topic_id",
+        "transactions",
+    )
 
     def __init__(self, topic: str, topic_id: UUID, index: int, log: SequencedRange) -> None:
         self.topic = topic
@@ -45,6 +54,8 @@ class Partition:
         self.index = index
         self.log = log
         self.transactions = PartitionTransactions()
+        self.acknowledged_end = 0
+        """The end offset of the last write that is acknowledged without waiting for the high watermark."""
         self._state = log.partition(index)
         self._state.producers.open_producers = self.transactions.open_producers
         self._waiters: dict[Waiter, None] = {}
@@ -146,12 +157,6 @@ class Partition:
         limit = self.readable_end(read_committed=read_committed)
         self.log.expect(self.index, offset, limit_offset=limit, size_bytes=size_bytes)
 
-    def offset_for_timestamp(self, timestamp_ms: int, *, read_committed: bool) -> tuple[int, int] | None:
-        """(offset, timestamp) of the first visible record at or after a time; None when there is none."""
-        limit = self.readable_end(read_committed=read_committed)
-        skip = self.transactions.is_aborted if self.transactions.aborted_count else None
-        return self.log.offset_for_timestamp(self.index, timestamp_ms, limit, skip)
-
     def segment_of(self, offset: int) -> int:
         """The id of the segment that holds an offset of this partition."""
         return self._state.indexes[self._state.chain_position(offset)].segment.segment_id
@@ -187,12 +192,6 @@ class Partition:
         self._state.advance_log_start(offset)
         self.transactions.drop_aborted_below(self._state.log_start_offset)
         self.wake()
-
-    def max_timestamp(self, *, read_committed: bool) -> tuple[int, int] | None:
-        """(offset, timestamp) of the visible record with the largest timestamp; None when there is none."""
-        limit = self.readable_end(read_committed=read_committed)
-        skip = self.transactions.is_aborted if self.transactions.aborted_count else None
-        return self.log.max_timestamp(self.index, limit, skip)
 
     def add_waiter(self, waiter: Waiter) -> None:
         """Call `waiter` whenever the high watermark or the last stable offset moved."""

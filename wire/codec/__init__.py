@@ -22,7 +22,7 @@ from wire.admin import private_api
 from wire.apis import APIS, ApiKey
 from wire.codec import large_produce
 from wire.codec.building import build, build_request, timestamp_ms, to_ms
-from wire.codec.guard import Body, Guard, MalformedRequest, guard_for
+from wire.codec.guard import MAX_ITEMS, Body, Guard, MalformedRequest, guard_for
 from wire.codec.guard_produce import produce_guard
 from wire.codec.schema import Kind, UnknownMessage, message_class, message_module
 from wire.codec.writer import writer_for
@@ -46,6 +46,9 @@ __all__ = (
     "unsupported_api_versions",
 )
 
+INLINE_ITEMS: Final = 2_000
+"""A request with this many array items decodes in a few milliseconds. The broker decodes larger ones in a thread."""
+
 _RESPONSE_HEADER: Final = struct.Struct(">ii")
 _FLEXIBLE_RESPONSE_HEADER: Final = struct.Struct(">iib")
 _LENGTH: Final = struct.Struct(">i")
@@ -63,19 +66,23 @@ def response_class(api_key: int, version: int) -> ModuleType:
     return message_module(api_key, version, "response")
 
 
-def decode_request(api_key: int, version: int, body: Body) -> Any:
+def decode_request(api_key: int, version: int, body: Body, max_items: int = MAX_ITEMS) -> Any:
     """A request's body as kio's dataclass, or as a type of one of sealog's own. `body` must be read-only.
 
-    The records of a large Produce are views of `body`. Raises MalformedRequest.
+    The records of a large Produce are views of `body`.
+
+    Raises:
+        TooManyItemsError: The request has more than `max_items` array items and tagged fields.
+        MalformedRequest: The body is not a request of this API and version.
     """
     if len(body) > LARGE_FRAME_BYTES and api_key == ApiKey.PRODUCE:
         try:
-            return large_produce.decode(version, body)
+            return large_produce.decode(version, body, max_items)
         except _DECODE_ERRORS as error:
             raise MalformedRequest(f"{type(error).__name__}: {error}") from None
     if APIS[api_key].is_private:
         return private_api.decode_request(api_key, body)
-    return _decode(_decoder(api_key, version, "request"), body)
+    return _decode(_decoder(api_key, version, "request", max_items), body)
 
 
 def decode_response(api_key: int, version: int, frame: Body) -> tuple[int, Any]:
@@ -94,9 +101,9 @@ def decode_response(api_key: int, version: int, frame: Body) -> tuple[int, Any]:
 
 
 @cache
-def _decoder(api_key: int, version: int, kind: Kind) -> tuple[Guard, _Read]:
+def _decoder(api_key: int, version: int, kind: Kind, max_items: int = MAX_ITEMS) -> tuple[Guard, _Read]:
     entity = message_class(api_key, version, kind)
-    guard = guard_for(entity)
+    guard = guard_for(entity, max_items)
     if api_key == ApiKey.PRODUCE and kind == "request":
         guard = produce_guard(version, guard)
     return guard, entity_reader(entity)

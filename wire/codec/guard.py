@@ -1,13 +1,10 @@
-"""A walk over a message before it is decoded, which makes decoding safe on hostile bytes.
+"""Checks the lengths and counts of a message before it is decoded, which makes decoding safe on hostile bytes.
 
-Guarantee: a message that its guard passed has no array count that its own bytes could not back, at most
-`MAX_ITEMS` (a response: `MAX_RESPONSE_ITEMS`) array items and tagged fields in all, and ends where its body ends;
-nothing was allocated to find that out; nor has it null for an array that may not be null. kio's native reader trusts
-counts (a count of 2^34 aborts the process) and refuses tagged fields it does not know, which KIP-482 wants ignored; so
-those are cut out here.
+A message that passes has no array longer than its bytes could hold, no null array where null is not allowed, and at
+most `MAX_ITEMS` array items and tagged fields in total. kio's native reader needs this: it trusts counts (a count of
+2^34 aborts the process). It also rejects unknown tagged fields, which KIP-482 says to ignore, so they are removed here.
 
-The walk is compiled once per message class into closures. Lengths and counts are all it looks at; whether
-values make sense is left to the decoder.
+The check is compiled into closures once per message class. Whether the values make sense is left to the decoder.
 """
 
 from __future__ import annotations
@@ -24,8 +21,8 @@ from wire.codec.schema import EntityClass, FieldSchema, fields_of
 from wire.packing import VarintTooLong, pack_unsigned_varint, read_unsigned_varint
 
 MAX_ITEMS: Final = 60_000
-"""Array items and tagged fields in one request: an item of three bytes decodes to an object of a hundred, and is worked
-on in the turn in which it came. A request about each of 20,000 partitions of as many topics has 40,000."""
+"""The limit for array items and tagged fields in one request; three bytes can decode to an object of a hundred. A
+request that names 20,000 topics with one partition each has 40,000."""
 MAX_RESPONSE_ITEMS: Final = 250_000
 """The same in a response, which tools read."""
 
@@ -58,13 +55,17 @@ class MalformedRequest(Exception):
     """Bytes that cannot be the message they should be. Close the connection they came from."""
 
 
+class TooManyItemsError(MalformedRequest):
+    """The message has more array items and tagged fields than the caller allows."""
+
+
 class _State:
     """What one walk carries along: the items still allowed, and what to cut out."""
 
     __slots__ = ("cuts", "items_left", "lifted")
 
-    def __init__(self, lifted: list[Body] | None = None, *, response: bool = False) -> None:
-        self.items_left = MAX_RESPONSE_ITEMS if response else MAX_ITEMS
+    def __init__(self, max_items: int, lifted: list[Body] | None = None) -> None:
+        self.items_left = max_items
         self.lifted = lifted
         """Where records are to be left out of the message, and kept as views of it: those so far, in order."""
         self.cuts: list[tuple[int, int, bytes]] = []
@@ -80,22 +81,25 @@ Guard = Callable[[Body], Body]
 
 
 @cache
-def guard_for(entity: EntityClass) -> Guard:
+def guard_for(entity: EntityClass, max_items: int = MAX_ITEMS) -> Guard:
     """The guard of one message class. It raises MalformedRequest."""
     guard = _guard(entity)
-    response = getattr(entity, "__type__", None) is EntityType.response
-    return lambda body: guard(body, _State(response=response))
+    if getattr(entity, "__type__", None) is EntityType.response:
+        max_items = MAX_RESPONSE_ITEMS
+    return lambda body: guard(body, _State(max_items))
 
 
 @cache
-def lifting_guard_for(entity: EntityClass) -> Callable[[Body], tuple[Body, list[Body]]]:
+def lifting_guard_for(
+    entity: EntityClass, max_items: int = MAX_ITEMS
+) -> Callable[[Body], tuple[Body, list[Body]]]:
     """The guard of a message that is too large to be copied: (the message with every record field that is not null
     left empty, what stood in those fields, as views). It raises MalformedRequest."""
     guard = _guard(entity)
 
     def lifting(body: Body) -> tuple[Body, list[Body]]:
         lifted: list[Body] = []
-        return guard(memoryview(body), _State(lifted)), lifted
+        return guard(memoryview(body), _State(max_items, lifted)), lifted
 
     return lifting
 
@@ -271,8 +275,12 @@ def _array_walk(field: FieldSchema, flexible: bool, skip: int) -> Walk:
                 raise MalformedRequest(f"{field.name}: an array of {count} items")
             return position
         state.items_left -= count
-        if state.items_left < 0 or count * smallest > len(body) - position:
+        if count * smallest > len(body) - position:
             raise MalformedRequest(f"{field.name} claims {count} items in {len(body) - position} bytes")
+        if state.items_left < 0:
+            raise TooManyItemsError(
+                f"{field.name} claims {count} items, which exceeds the limit for one message"
+            )
         if fixed_size:
             stop = position + count * fixed_size
             # Where every item's count of tagged fields is 0, all items have the same size.
@@ -337,7 +345,7 @@ def _walk_tagged_fields(known: dict[int, Walk], body: Body, position: int, state
     count_stop = position
     state.items_left -= count
     if state.items_left < 0:
-        raise MalformedRequest(f"{count} tagged fields")
+        raise TooManyItemsError(f"{count} tagged fields exceed the limit for one message")
     unknown = 0
     for _ in range(count):
         field_start = position

@@ -1,8 +1,7 @@
-"""A shortcut through the guard for Produce requests as clients send them.
+"""A fast path through the guard for Produce requests as clients usually send them.
 
-Guarantee: a body that the shortcut passes is one that the general guard passes unchanged. Whatever it does
-not recognise at once (tagged fields, more than 126 topics or partitions of one, anything malformed) it leaves
-to the general guard to decide.
+The fast path accepts only bodies that the general guard would accept unchanged. It hands everything else to the
+general guard: tagged fields, many topics or partitions, and anything malformed.
 """
 
 from __future__ import annotations
@@ -22,6 +21,8 @@ _TOPIC_ID: Final = 16
 _NULL: Final = -1
 _MANY: Final = 0x7F
 """No count above this takes the shortcut: counts stay in one byte, and loops short."""
+_MANY_TOPICS: Final = 15
+"""With `_MANY`, this keeps the fast path below `wire.codec.INLINE_ITEMS`."""
 
 
 def produce_guard(version: int, general: Guard) -> Guard:
@@ -42,7 +43,7 @@ def _legacy_guard(general: Guard) -> Guard:
                 return general(body)
             (topics,) = _INT32(body, position)
             position += 4
-            if not 0 <= topics <= _MANY:
+            if not 0 <= topics <= _MANY_TOPICS:
                 return general(body)
             for _ in range(topics):
                 (size,) = _INT16(body, position)
@@ -76,7 +77,7 @@ def _flexible_guard(general: Guard, *, topic_ids: bool) -> Guard:
             size = body[0]
             position = (size or 1) + _ACKS_AND_TIMEOUT
             topics = body[position]
-            if size > _MANY or not 0 < topics <= _MANY:
+            if size > _MANY or not 0 < topics <= _MANY_TOPICS:
                 return general(body)
             position += 1
             for _ in range(topics - 1):

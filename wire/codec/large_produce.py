@@ -18,10 +18,10 @@ from wire.codec.schema import message_class
 from wire.framing import LARGE_FRAME_BYTES
 
 
-def decode(version: int, body: Body) -> Any:
+def decode(version: int, body: Body, max_items: int) -> Any:
     """Raises MalformedRequest, and what kio raises for values that do not fit."""
     entity = message_class(ApiKey.PRODUCE, version, "request")
-    safe, lifted = lifting_guard_for(entity)(body)
+    safe, lifted = lifting_guard_for(entity, max_items)(body)
     if len(safe) > LARGE_FRAME_BYTES:
         raise MalformedRequest(f"{len(safe)} bytes of a Produce beside its records")
     message, _ = _reader(version)(safe, 0)

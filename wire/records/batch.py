@@ -1,19 +1,18 @@
-"""The header of a Kafka record batch (magic 2), and everything that needs no more than the header.
+"""The header of a Kafka record batch (magic 2): parsing, checking and writing it.
 
-Guarantee: a batch that `validate_produced` passed is one whole batch, its CRC holds, and its counts agree, so
-that offsets can be assigned to it unread. Records are never decoded here; `wire.records.encoding` does that.
+This module never looks at the records; `wire.records.walker` does.
 
-Source: Kafka's DefaultRecordBatch (layout) and LogValidator and ProduceRequest.validateRecords (the checks).
+Source: Kafka's DefaultRecordBatch (layout), LogValidator and ProduceRequest.validateRecords (checks).
 """
 
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
 from typing import Final
 
 from crc32c import crc32c
 from msgspec import Struct
-from msgspec.structs import replace
 from typing_extensions import Buffer
 
 from wire.errors import ErrorCode, KafkaError
@@ -44,12 +43,7 @@ NO_TIMESTAMP: Final = -1
 _HEADER: Final = struct.Struct(">qiibIhiqqqhii")
 _PREFIX: Final = struct.Struct(">qii")
 _MAGIC_AT: Final = 16
-_MAX_TIMESTAMP_AT: Final = 35
-_INT16: Final = struct.Struct(">h")
-_INT64: Final = struct.Struct(">q")
 _CRC: Final = struct.Struct(">I")
-# Length, attributes, two deltas, two lengths and the header count take one byte each at the least.
-_SMALLEST_RECORD: Final = 7
 
 # The one record of a control batch: length, attributes, timestamp delta, offset delta, then key (version 0,
 # type ABORT = 0) and value (version 0, coordinator epoch 0) with their lengths, and no headers.
@@ -61,7 +55,7 @@ class BatchHeader(Struct):
 
     base_offset: int
     size_bytes: int
-    """The whole batch as it lies in a log: the wire's batch length + 12."""
+    """The size of the whole batch: the `batchLength` field plus 12."""
     leader_epoch: int
     magic: int
     crc: int
@@ -164,15 +158,24 @@ def check_crc(batch: Buffer, header: BatchHeader) -> None:
 
 
 def validate_produced(
-    records: Buffer | None, *, allow_zstd: bool = True, max_bytes: int = 1 << 31
+    records: Buffer | None,
+    *,
+    allow_zstd: bool = True,
+    max_bytes: int = 1 << 31,
+    before_crc: Callable[[BatchHeader], None] | None = None,
 ) -> BatchHeader:
-    """Check the records of one partition in a Produce request and return the header of their one batch.
+    """Check the header and the CRC of a produced batch. `wire.records.validation` goes on to check the records.
 
-    Raises KafkaError with Kafka's codes: INVALID_RECORD (no batch, several, an offset, counts that do not agree, a
-    control batch, a producer id without epoch or sequence), MESSAGE_TOO_LARGE (before the CRC is computed),
-    CORRUPT_MESSAGE (truncated, CRC), INVALID_TIMESTAMP (a client may not claim log append time),
-    UNSUPPORTED_COMPRESSION_TYPE (an unknown one, or zstd where `allow_zstd` is false: Produce below version 7). An old
-    format is UNSUPPORTED_FOR_MESSAGE_FORMAT, which tells more than Kafka's INVALID_RECORD.
+    Args:
+        records: The `records` field of one partition in a Produce request. It must hold exactly one batch.
+        allow_zstd: False for Produce versions below 7.
+        max_bytes: The topic's `max.message.bytes`.
+        before_crc: Called before the first step whose cost grows with the batch. It may raise to prevent that step.
+
+    Raises:
+        KafkaError: CORRUPT_MESSAGE (truncated, wrong CRC), MESSAGE_TOO_LARGE, INVALID_TIMESTAMP (the client set log
+            append time), UNSUPPORTED_COMPRESSION_TYPE, UNSUPPORTED_FOR_MESSAGE_FORMAT (magic 0 or 1), or
+            INVALID_RECORD for any other inconsistency.
     """
     if records is None:
         raise _invalid("no record batch")
@@ -190,15 +193,17 @@ def validate_produced(
         raise _invalid("a partition's records must be exactly one batch")
     if size > max_bytes:
         raise KafkaError(
-            ErrorCode.message_too_large, f"a batch of {size} bytes; the topic takes {max_bytes} at most"
+            ErrorCode.message_too_large, f"a batch of {size} bytes; max.message.bytes is {max_bytes}"
         )
+    if before_crc is not None:
+        before_crc(header)
     actual_crc = crc32c(view[CRC_START:])
     if actual_crc != header.crc:
         raise KafkaError(
             ErrorCode.corrupt_message, f"batch CRC is {actual_crc:#010x}, its header says {header.crc:#010x}"
         )
     if header.base_offset != 0:
-        raise _invalid(f"offsets are the broker's to give; this batch begins with {header.base_offset}")
+        raise _invalid(f"the base offset of a produced batch must be 0, not {header.base_offset}")
     if record_count <= 0 or record_count != header.last_offset_delta + 1:
         raise _invalid(f"{record_count} records with last offset delta {header.last_offset_delta}")
     if attributes & (CONTROL_BIT | LOG_APPEND_TIME_BIT):
@@ -213,11 +218,7 @@ def validate_produced(
     elif attributes & TRANSACTIONAL_BIT or producer_id != NO_PRODUCER_ID:
         raise _invalid(f"producer id {producer_id} in a batch that needs a valid one or none")
     compression = attributes & COMPRESSION_MASK
-    if compression == COMPRESSION_NONE:
-        # The count moves offsets: it must not claim more records than the bytes could hold.
-        if record_count * _SMALLEST_RECORD > size - BATCH_HEADER_SIZE:
-            raise _invalid(f"{record_count} records do not fit into {size - BATCH_HEADER_SIZE} bytes")
-    elif compression > COMPRESSION_ZSTD or (compression == COMPRESSION_ZSTD and not allow_zstd):
+    if compression > COMPRESSION_ZSTD or (compression == COMPRESSION_ZSTD and not allow_zstd):
         raise KafkaError(ErrorCode.unsupported_compression_type, f"compression type {compression}")
     return header
 
@@ -235,18 +236,21 @@ def assign(batch: Buffer, base_offset: int, leader_epoch: int) -> tuple[bytes, m
     return _PREFIX.pack(base_offset, len(view) - LOG_OVERHEAD, leader_epoch), view[_MAGIC_AT:]
 
 
-def with_append_time(batch: Buffer, header: BatchHeader, now_ms: int) -> tuple[BatchHeader, bytes]:
-    """A copy of one batch whose records have the time of the broker's append: attribute bit, max timestamp, CRC.
-
-    The base timestamp stays, as in Kafka: readers take the max timestamp for every record (KIP-32).
-    """
-    out = bytearray(batch)
-    attributes = header.attributes | LOG_APPEND_TIME_BIT
-    _INT16.pack_into(out, CRC_START, attributes)
-    _INT64.pack_into(out, _MAX_TIMESTAMP_AT, now_ms)
-    crc = batch_crc(out)
-    _CRC.pack_into(out, CRC_START - _CRC.size, crc)
-    return replace(header, attributes=attributes, max_timestamp=now_ms, crc=crc), bytes(out)
+def rewrite_batch(header: BatchHeader, records: Buffer, *, attributes: int, max_timestamp: int) -> bytes:
+    """Return the batch of `header` with another records section, attributes and max timestamp, and a new CRC."""
+    return pack_batch(
+        records,
+        record_count=header.record_count,
+        base_offset=header.base_offset,
+        leader_epoch=header.leader_epoch,
+        attributes=attributes,
+        last_offset_delta=header.last_offset_delta,
+        base_timestamp=header.base_timestamp,
+        max_timestamp=max_timestamp,
+        producer_id=header.producer_id,
+        producer_epoch=header.producer_epoch,
+        base_sequence=header.base_sequence,
+    )
 
 
 def pack_batch(
@@ -294,7 +298,7 @@ def pack_header(
     producer_epoch: int = NO_PRODUCER_EPOCH,
     base_sequence: int = NO_SEQUENCE,
 ) -> bytes:
-    """What stands before these records in their batch, the CRC of both in it: for who need not copy them."""
+    """Return only the header for these records, so that the caller can send them without a copy."""
     head = bytearray(BATCH_HEADER_SIZE)
     _HEADER.pack_into(
         head,
@@ -322,8 +326,8 @@ def control_batch(
 ) -> bytes:
     """A batch of one ABORT control record, at `offset`; `timestamp` in milliseconds.
 
-    It stands where a read_committed answer would end on aborted batches: clients advance past it and deliver
-    nothing.
+    A read_committed Fetch response that would end on aborted batches ends on this batch instead, so that the
+    consumer's position moves past them.
     """
     return pack_batch(
         _ABORT_RECORD,

@@ -1,8 +1,4 @@
-"""The records inside a batch: reading them one by one, and building batches.
-
-Guarantee: reading never allocates more than `max_bytes` for decompressed data, whatever the batch claims, and
-anything malformed is a KafkaError(CORRUPT_MESSAGE). For look-ups by timestamp, tools and tests; the hot path
-does not come here.
+"""Decoding a batch into `Record` objects, and building a batch from them. Used by compaction, tools and tests.
 
 Source: Kafka's DefaultRecord (layout); KIP-31 (relative offsets), KIP-110 (zstd).
 """
@@ -28,9 +24,11 @@ from wire.records.batch import (
     pack_batch,
     parse_header,
 )
-from wire.records.compression import compress, decompress
+from wire.records.compression import compress, decompress_view
+from wire.records.cost import MAX_DECOMPRESSED_BYTES
+from wire.records.native import MalformedRecordError, RecordWalker
 
-DEFAULT_MAX_BYTES: Final = 128 * 1024 * 1024
+DEFAULT_MAX_BYTES: Final = MAX_DECOMPRESSED_BYTES
 
 Headers = Sequence[tuple[str, bytes | None]]
 
@@ -48,11 +46,16 @@ class Record(NamedTuple):
 def iterate_records(
     batch: Buffer, *, max_bytes: int = DEFAULT_MAX_BYTES, verify_crc: bool = False
 ) -> Iterator[Record]:
-    """The records of exactly one batch (what follows it in `batch` is not looked at), in order of offsets.
+    """Decode the records of the first batch in `batch`, in offset order.
 
-    Raises KafkaError(CORRUPT_MESSAGE), at the start or at the record that is malformed; also when
-    decompression would pass `max_bytes`. The record count in the header bounds the iteration; bytes left over
-    are an error.
+    Args:
+        batch: The batch. Bytes after it are ignored.
+        max_bytes: The limit for the decompressed records.
+        verify_crc: Whether to check the CRC first.
+
+    Raises:
+        KafkaError: CORRUPT_MESSAGE, at the call or when the iteration reaches a record that is malformed or whose
+            offset does not increase within the batch's range.
     """
     header = parse_header(batch)
     view = memoryview(batch).cast("B")
@@ -61,83 +64,41 @@ def iterate_records(
     view = view[: header.size_bytes]
     if verify_crc:
         check_crc(view, header)
-    payload: bytes | memoryview = view[BATCH_HEADER_SIZE:]
-    if header.compression != COMPRESSION_NONE:
-        payload = decompress(header.compression, view[BATCH_HEADER_SIZE:], max_bytes)
-    # Slices of bytes are bytes: records outlive the buffer they were read from.
-    return _iterate(header, bytes(payload))
+    return _iterate(header, decompress_view(header.compression, view[BATCH_HEADER_SIZE:], max_bytes))
 
 
-def _iterate(header: BatchHeader, payload: bytes) -> Iterator[Record]:
-    position = 0
-    end = len(payload)
-    for _ in range(header.record_count):
-        length, position = read_varint(payload, position)
-        stop = position + length
-        if length < 0 or stop > end:
-            raise _corrupt(f"record of {length} bytes at {position} of {end}")
-        yield _decode_record(header, payload, position, stop)
-        position = stop
-    if position != end:
-        raise _corrupt(f"{end - position} bytes follow the last record")
+def _iterate(header: BatchHeader, records: bytes | memoryview) -> Iterator[Record]:
+    walker = RecordWalker(records, header.record_count, header.base_timestamp)
+    append_time = header.has_log_append_time
+    previous = -1
+    try:
+        while walker.advance():
+            delta = walker.offset_delta
+            if not previous < delta <= header.last_offset_delta:
+                raise MalformedRecordError(
+                    f"offset delta {delta} is outside {previous + 1}..{header.last_offset_delta}"
+                )
+            previous = delta
+            key, value, headers = walker.content()
+            timestamp = header.max_timestamp if append_time else walker.timestamp
+            yield Record(key, value, headers, timestamp, header.base_offset + delta)
+    except MalformedRecordError as error:
+        raise _corrupt(
+            f"record {walker.index} of the batch at offset {header.base_offset}: {error}"
+        ) from None
 
 
-def _decode_record(header: BatchHeader, payload: bytes, position: int, stop: int) -> Record:
-    position += 1  # the attributes of a record are unused
-    timestamp_delta, position = read_varint(payload, position)
-    offset_delta, position = read_varint(payload, position)
-    if not 0 <= offset_delta <= header.last_offset_delta:
-        raise _corrupt(f"offset delta {offset_delta} outside 0..{header.last_offset_delta}")
-    key, position = _read_bytes(payload, position, stop)
-    value, position = _read_bytes(payload, position, stop)
-    header_count, position = read_varint(payload, position)
-    # A header takes two bytes at the least, so a hostile count ends at the record's end.
-    if header_count < 0 or header_count * 2 > stop - position:
-        raise _corrupt(f"{header_count} headers in {stop - position} bytes")
-    headers: list[tuple[str, bytes | None]] = []
-    for _ in range(header_count):
-        name, position = _read_bytes(payload, position, stop)
-        if name is None:
-            raise _corrupt("a header without a key")
-        header_value, position = _read_bytes(payload, position, stop)
-        try:
-            headers.append((name.decode(), header_value))
-        except UnicodeDecodeError:
-            raise _corrupt("a header key that is not UTF-8") from None
-    if position != stop:
-        raise _corrupt(f"a record ends at {position}, its length says {stop}")
-    timestamp = (
-        header.max_timestamp if header.has_log_append_time else header.base_timestamp + timestamp_delta
-    )
-    if not -(1 << 63) <= timestamp < 1 << 63:
-        raise _corrupt(f"timestamp {timestamp} is more than 64 bits")
-    return Record(key, value, tuple(headers), timestamp, header.base_offset + offset_delta)
+def renumber(records: bytes | memoryview, header: BatchHeader) -> bytes:
+    """Encode an uncompressed records section again with the offset deltas 0, 1, 2 and so on.
 
-
-def _read_bytes(payload: bytes, position: int, stop: int) -> tuple[bytes | None, int]:
-    length, position = read_varint(payload, position)
-    if length == -1:
-        return None, position
-    end = position + length
-    if length < 0 or end > stop:
-        raise _corrupt(f"field of {length} bytes with {stop - position} left")
-    return payload[position:end], end
-
-
-def read_varint(payload: bytes, position: int) -> tuple[int, int]:
-    """A zigzag varint of at most 64 bits at `position`, and the position after it."""
-    result = 0
-    for index in range(10):
-        try:
-            byte = payload[position + index]
-        except IndexError:
-            raise _corrupt("the records end inside a number") from None
-        result |= (byte & 0x7F) << (7 * index)
-        if byte < 0x80:
-            if result >> 64:
-                break
-            return (result >> 1) ^ -(result & 1), position + index + 1
-    raise _corrupt("a number of more than 64 bits")
+    Raises:
+        MalformedRecordError: The records do not parse.
+    """
+    walker = RecordWalker(records, header.record_count, header.base_timestamp)
+    out = bytearray()
+    while walker.advance():
+        _encode_record(out, Record(*walker.content()), walker.timestamp - header.base_timestamp, walker.index)
+    return bytes(out)
 
 
 def write_varint(out: bytearray, value: int) -> None:
@@ -204,7 +165,7 @@ def _encode_record(out: bytearray, record: Record, timestamp_delta: int, offset_
     _write_bytes(body, record.value)
     write_varint(body, len(record.headers))
     for name, value in record.headers:
-        _write_bytes(body, name.encode())
+        _write_bytes(body, name.encode("utf-8", "surrogateescape"))
         _write_bytes(body, value)
     write_varint(out, len(body))
     out += body

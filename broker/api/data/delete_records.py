@@ -1,6 +1,6 @@
-"""DeleteRecords (key 21; KIP-107): move log starts. Answered when the new ones are durable.
+"""DeleteRecords (key 21; KIP-107): raise log start offsets. The response waits until the new offsets are durable.
 
-The bytes stay in their segments until these are dropped as a whole; no client sees them any more.
+The records become invisible at once. Their bytes stay on disk until retention removes their segments.
 """
 
 from __future__ import annotations
@@ -9,15 +9,24 @@ from functools import partial
 from typing import Any
 
 from broker.api.context import DataContext
+from broker.api.data.acknowledged_writes import catch_up
 from broker.metadata.topic import TopicView
-from broker.net.call import Call
+from broker.net.call import Call, Steps, stepwise
 from wire.errors import ErrorCode, KafkaError
 
 _HIGH_WATERMARK = -1
 _NOTHING = -1
+_PARTITION_COST_US = 10
+_MOVE_COST_US = 300
+"""Writing one topic's new log start offsets."""
 
 
-def handle(node: DataContext, call: Call, request: Any) -> None:
+@stepwise
+def handle(node: DataContext, call: Call, request: Any) -> Steps[None]:
+    by_topic: dict[str, dict[int, Any]] = {}
+    for wanted in request.topics:
+        by_topic.setdefault(wanted.name, {}).update((one.partition_index, one) for one in wanted.partitions)
+        yield 2
     results: list[Any] = []
     waiting = 1
 
@@ -25,46 +34,48 @@ def handle(node: DataContext, call: Call, request: Any) -> None:
         nonlocal waiting
         waiting -= 1
         if not waiting:
-            call.answer(topics=tuple(results))
+            call.answer(topics=(result for result in results))
 
     def report(
-        wanted: Any, topic: TopicView | None, codes: dict[int, ErrorCode], error: KafkaError | None = None
+        name: str, topic: TopicView | None, codes: dict[int, ErrorCode], error: KafkaError | None = None
     ) -> None:
-        """What became of one topic's partitions; `error`: of those that nothing was wrong with."""
-        partitions = []
-        for one in wanted.partitions:
-            code = codes[one.partition_index]
+        """`error` applies to the partitions that passed their checks."""
+
+        def result(index: int, code: ErrorCode) -> Any:
             if code is ErrorCode.none and error is not None:
                 code = error.code
-            gone = topic is None or code is not ErrorCode.none
-            partitions.append(
-                call.build(
-                    "DeleteRecordsPartitionResult",
-                    partition_index=one.partition_index,
-                    low_watermark=_NOTHING
-                    if gone or topic is None
-                    else topic.partitions[one.partition_index].log_start_offset,
-                    error_code=code,
-                )
+            start = _NOTHING
+            if topic is not None and code is ErrorCode.none:
+                start = topic.partitions[index].log_start_offset
+            return call.build(
+                "DeleteRecordsPartitionResult", partition_index=index, low_watermark=start, error_code=code
             )
-        results.append(call.build("DeleteRecordsTopicResult", name=wanted.name, partitions=tuple(partitions)))
+
+        partitions = (result(index, code) for index, code in codes.items())
+        results.append(call.build("DeleteRecordsTopicResult", name=name, partitions=partitions))
         arrived()
 
-    for wanted in request.topics:
+    for name, partitions in by_topic.items():
         waiting += 1
-        topic = node.topics.get(wanted.name)
+        topic = node.topics.get(name)
         offsets: dict[int, int] = {}
         codes: dict[int, ErrorCode] = {}
-        for one in wanted.partitions:
+        for index, one in partitions.items():
             try:
-                offsets[one.partition_index] = _offset(node, topic, one)
-                codes[one.partition_index] = ErrorCode.none
+                yield from catch_up(node.topics.partition(topic, index))
+                offsets[index] = _offset(node, topic, one)
+                codes[index] = ErrorCode.none
             except KafkaError as refused:
-                codes[one.partition_index] = refused.code
+                codes[index] = refused.code
+            yield _PARTITION_COST_US
         if topic is None or not offsets:
-            report(wanted, topic, codes)
+            report(name, topic, codes)
+        elif node.topics.get(name) is not topic:  # deleted while this request was paused
+            report(name, topic, codes, KafkaError(ErrorCode.unknown_topic_or_partition))
         else:
-            node.changes.move_log_starts(topic, offsets, partial(report, wanted, topic, codes))
+            node.changes.move_log_starts(topic, offsets, partial(report, name, topic, codes))
+            yield _MOVE_COST_US
+        yield 0
     arrived()
 
 

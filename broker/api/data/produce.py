@@ -1,19 +1,23 @@
-"""Produce (key 0): check a batch's header, append it, answer when it is as safe as the producer asked.
+"""Produce (key 0): validate each batch, append it, and respond when it is as durable as the producer asked.
 
-Outside a transaction acks=all waits for a flush; inside one nothing waits, the commit does (design, D1 and D2).
+Outside a transaction, acks=all waits for a flush. Inside one, the commit waits instead of each write, unless the
+transaction is durable.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from typing_extensions import Buffer
+
 from broker.api.context import DataContext
-from broker.api.data import leader_hints, timestamps
+from broker.api.data import leader_hints, retried_batches
 from broker.metadata.cluster_view import NO_NODE, ClusterView, ReplicaWait
 from broker.metadata.topic import TopicView
-from broker.net.call import Call
+from broker.net.call import Call, Steps, stepwise
+from broker.net.pacing import BUDGET_US
 from storage.log.sequencing import SequencedRange
 from storage.segment.layout import Appended
 from storage.segment.producers import SequenceGap, SequenceOverlap
@@ -21,21 +25,19 @@ from txn.participant.partition import Partition
 from txn.transaction import Transaction
 from wire.codec.produce_codec import ProducePartitionResult, ProduceTopicResult, encode_produce_response
 from wire.errors import NO_ERROR, ErrorCode, KafkaError
-from wire.framing import LARGE_FRAME_BYTES
-from wire.records.batch import NO_TIMESTAMP, TRANSACTIONAL_BIT, BatchHeader, validate_produced
-from wire.records.encoding import iterate_records
+from wire.records.batch import LOG_APPEND_TIME_BIT, NO_TIMESTAMP, TRANSACTIONAL_BIT, BatchHeader
+from wire.records.cost import TooExpensiveError
+from wire.records.validation import RejectedRecordsError, validate_batch
 
 IMPLICIT_ADD_VERSION = 12
 """From here on the produce itself adds its partition to the transaction (KIP-890)."""
 ABORTABLE_VERSION = 11
 ZSTD_VERSION = 7
 TOPIC_ID_VERSION = 13
-TURN_BYTES = 1 << 20
-"""How much of a large request is appended in one turn of the loop, the batch that goes beyond it included."""
-MANY_PARTITIONS = 500
-"""From here on a request takes turns, too, whatever is in it."""
-PARTITION_BYTES = 4 << 10
-"""What looking at a partition counts for beside the bytes of its batch: it takes about as long as to append so many."""
+PARTITION_COST_US = 15
+"""Handling one partition of the request, apart from its records."""
+MAX_RECORD_ERRORS = 10_000
+"""The limit for the `record_errors` of all partitions in one response."""
 _OF_THE_LOG = frozenset(
     {
         ErrorCode.out_of_order_sequence_number,
@@ -44,6 +46,8 @@ _OF_THE_LOG = frozenset(
     }
 )
 """Errors that come with the log's start offset, as in Kafka: the batch was held to what the log has."""
+
+_Validated = tuple[BatchHeader, Buffer] | KafkaError
 
 
 class _Produce:
@@ -55,8 +59,10 @@ class _Produce:
         "call",
         "durable",
         "durable_at",
+        "entities",
         "failed",
         "now_ms",
+        "record_errors_left",
         "replica_waits",
         "results",
         "traced",
@@ -87,61 +93,63 @@ class _Produce:
         self.failed: dict[SequencedRange, Exception] = {}
         self.written: list[tuple[ProducePartitionResult, Partition, SequencedRange]] = []
         self.waiting = 0
+        self.record_errors_left = MAX_RECORD_ERRORS
+        self.entities = 0
+        """The number of topics and partitions in the response."""
 
 
-def handle(node: DataContext, call: Call, request: Any) -> None:
-    acks = request.acks
-    if acks not in (-1, 0, 1):
-        _answer_all(call, request, ErrorCode.invalid_required_acks)
-        return
+@stepwise
+def handle(node: DataContext, call: Call, request: Any) -> Steps[None]:
     state = _Produce(call, request, node.scheduler.now_ms(), node.cluster)
-    if call.size_bytes > LARGE_FRAME_BYTES or (
-        call.size_bytes > 8 * MANY_PARTITIONS
-        and sum(len(data.partition_data) for data in request.topic_data) > MANY_PARTITIONS
-    ):
-        _take(node, state, _one_by_one(node, state, request.topic_data))
-        return
+    has_valid_acks = state.acks in (-1, 0, 1)
     by_id = call.version >= TOPIC_ID_VERSION
+    find_topic = node.topics.get_by_id if by_id else node.topics.get
+    meter = call.meter
     for data in request.topic_data:
-        topic = node.topics.get_by_id(data.topic_id) if by_id else node.topics.get(data.name)
-        state.results.append(
-            ProduceTopicResult(
-                "" if by_id else data.name,
-                data.topic_id if by_id else None,
-                [_append(node, state, topic, part, by_id=by_id) for part in data.partition_data],
-            )
-        )
+        results: list[ProducePartitionResult] = []
+        key = data.topic_id if by_id else data.name
+        state.results.append(ProduceTopicResult("" if by_id else key, key if by_id else None, results))
+        for part in data.partition_data:
+            if meter.spent_us >= BUDGET_US:
+                yield from _pause(node, state)
+            meter.spent_us += PARTITION_COST_US
+            if not has_valid_acks:
+                results.append(ProducePartitionResult(part.index, ErrorCode.invalid_required_acks))
+                continue
+            topic = find_topic(key)
+            result = _append(node, state, topic, key, part, None)
+            if result is None:
+                assert topic is not None
+                validated = yield from _validate_in_worker(state, topic, part)
+                _resumed(node, state)
+                result = _append(node, state, find_topic(key), key, part, validated)
+                assert result is not None
+            results.append(result)
+        state.entities += 1 + len(results)
+        if not results:
+            yield from _pause(node, state, PARTITION_COST_US)
     _finish(node, state)
 
 
-def _take(node: DataContext, state: _Produce, parts: Iterator[int]) -> None:
-    """Append what a turn may take of a large request, and the rest in others: who else is there waits for a turn.
+def _pause(node: DataContext, state: _Produce, cost_us: int = 0) -> Steps[None]:
+    yield cost_us
+    _resumed(node, state)
 
-    Between two of them a transaction may have ended, a topic or a leader gone: each turn looks for itself.
-    """
+
+def _validate_in_worker(state: _Produce, topic: TopicView, part: Any) -> Steps[_Validated]:
+    allow_zstd = state.call.version >= ZSTD_VERSION
+    validate = partial(validate_batch, part.records, topic.rules, state.now_ms, allow_zstd)
+    try:
+        return (yield from state.call.in_worker(validate))
+    except KafkaError as error:
+        return error.with_traceback(None)
+
+
+def _resumed(node: DataContext, state: _Produce) -> None:
+    """Forget what may have changed while the request was paused: its transaction, for one, may have ended."""
     state.admitted.clear()
     state.view = node.cluster
-    taken_bytes = 0
-    for size in parts:
-        taken_bytes += size
-        if taken_bytes >= TURN_BYTES:
-            state.call.next_step = lambda: _take(node, state, parts)
-            return
-    _finish(node, state)
-
-
-def _one_by_one(node: DataContext, state: _Produce, topic_data: Any) -> Iterator[int]:
-    """Append the batches, and say how much of a turn each took, in bytes."""
-    by_id = state.call.version >= TOPIC_ID_VERSION
-    for data in topic_data:
-        results: list[ProducePartitionResult] = []
-        state.results.append(
-            ProduceTopicResult("" if by_id else data.name, data.topic_id if by_id else None, results)
-        )
-        for part in data.partition_data:
-            topic = node.topics.get_by_id(data.topic_id) if by_id else node.topics.get(data.name)
-            results.append(_append(node, state, topic, part, by_id=by_id))
-            yield PARTITION_BYTES + len(part.records or b"")
+    state.now_ms = node.scheduler.now_ms()
 
 
 def _finish(node: DataContext, state: _Produce) -> None:
@@ -156,28 +164,38 @@ def _finish(node: DataContext, state: _Produce) -> None:
 
 
 def _append(
-    node: DataContext, state: _Produce, topic: TopicView | None, part: Any, *, by_id: bool
-) -> ProducePartitionResult:
+    node: DataContext,
+    state: _Produce,
+    topic: TopicView | None,
+    key: Any,
+    part: Any,
+    validated: _Validated | None,
+) -> ProducePartitionResult | None:
+    """Validate and append one partition's batch. `key` is the topic's name or id, as in the request.
+
+    Returns None, having done nothing, if the batch must be validated in a worker thread. The caller then passes the
+    outcome as `validated`.
+    """
     call = state.call
     partition: Partition | None = None
     try:
-        if topic is None and by_id:
+        if topic is None and call.version >= TOPIC_ID_VERSION:
             raise KafkaError(ErrorCode.unknown_topic_id)
         partition = node.topics.partition(topic, part.index)
         assert topic is not None
         if not state.view.leads(partition):
             raise KafkaError(ErrorCode.not_leader_or_follower)
-        records = part.records
-        rules = topic.rules
-        header = validate_produced(
-            records, allow_zstd=call.version >= ZSTD_VERSION, max_bytes=rules.max_message_bytes
-        )
-        if rules.keyed:
-            _check_keys(records, partition)
-        header, records, append_time_ms = timestamps.admit(rules, header, records, state.now_ms)
+        if validated is None:
+            allow_zstd = call.version >= ZSTD_VERSION
+            validated = validate_batch(part.records, topic.rules, state.now_ms, allow_zstd, call.meter)
+        elif isinstance(validated, KafkaError):
+            return _rejected(state, partition, key, part, validated)
+        header, records = validated
+        append_time_ms = header.max_timestamp if header.attributes & LOG_APPEND_TIME_BIT else NO_TIMESTAMP
+        overtakes = bool(call.first_sequences) and retried_batches.overtakes(call, key, part.index, header)
         log = partition.log
-        if rules.min_insync_replicas > 1 and state.acks == -1:
-            wait = state.view.replica_wait(partition, rules.min_insync_replicas)
+        if topic.rules.min_insync_replicas > 1 and state.acks == -1:
+            wait = state.view.replica_wait(partition, topic.rules.min_insync_replicas)
             if wait is not None:
                 state.replica_waits[log] = wait
         if not header.attributes & TRANSACTIONAL_BIT:
@@ -188,7 +206,9 @@ def _append(
                     log_start_offset=partition.log_start_offset,
                     error_message="a plain batch amid its producer's transaction",
                 )
-            appended = _append_plain(state.view, partition, header, records)
+            appended = _append_plain(state.view, partition, header, records, overtakes=overtakes)
+            if state.acks != -1:
+                partition.acknowledged_end = partition.end_offset
             # A duplicate may be durable long since; what else this request wrote to the log is not.
             state.durable_at[log] = max(appended.lsn, state.durable_at.get(log, 0))
             return _accepted(state, partition, appended, append_time_ms)
@@ -198,6 +218,8 @@ def _append(
         at = partition.topic, partition.index
         transaction = state.admitted.get(producer)
         if transaction is None:
+            if producer in call.refused_producers:
+                raise call.refused_producers[producer]
             transaction = admission.admit_write(state.transactional_id, *producer, at, implicit=implicit)
             state.admitted[producer] = transaction
         elif at not in transaction.partitions:
@@ -209,7 +231,7 @@ def _append(
                 records,
                 txn_seq=transaction.txn_seq,
                 # A first batch that got lost must not be followed by a second one as if nothing were missing.
-                require_known_producer=implicit,
+                require_known_producer=implicit or overtakes,
             )
         except SequenceGap as gap:
             if state.view.goes_on(partition, durable=transaction.durable):
@@ -229,31 +251,44 @@ def _append(
         if transaction.durable:
             state.durable_at[log] = max(appended.lsn, state.durable_at.get(log, 0))
             state.durable = True
+        else:
+            partition.acknowledged_end = partition.end_offset
         if not (implicit and transaction.untraced):
             state.traced = True
         if log not in state.transactional:
             state.durable_at.setdefault(log, 0)
             state.transactional.add(log)
         return _accepted(state, partition, appended, append_time_ms)
+    except TooExpensiveError:
+        return None
+    except SequenceOverlap as overlap:
+        assert partition is not None
+        return _rejected(state, partition, key, part, _of_aborted(partition, header.producer_id, overlap))
     except KafkaError as error:
-        refused = error
-        if isinstance(error, SequenceOverlap) and partition is not None:
-            refused = _of_aborted(partition, header.producer_id, error)
-        start = -1
-        if partition is not None and refused.code in _OF_THE_LOG:
-            start = partition.log_start_offset
-        result = ProducePartitionResult(
-            part.index,
-            _code_for(call, refused.code),
-            log_start_offset=start,
-            error_message=refused.message,
-        )
-        if refused.code in leader_hints.OF_PRODUCE:
-            leader_hints.name_leader(state.view, partition, result)
-        return result
+        return _rejected(state, partition, key, part, error)
 
 
-def _append_plain(view: ClusterView, partition: Partition, header: BatchHeader, records: Any) -> Appended:
+def _rejected(
+    state: _Produce, partition: Partition | None, key: Any, part: Any, error: KafkaError
+) -> ProducePartitionResult:
+    result = ProducePartitionResult(
+        part.index, _code_for(state.call, error.code), error_message=error.message
+    )
+    if isinstance(error, RejectedRecordsError):
+        result.record_errors = error.record_errors[: state.record_errors_left]
+        state.record_errors_left -= len(result.record_errors)
+    if partition is not None and (error.code in _OF_THE_LOG or isinstance(error, RejectedRecordsError)):
+        result.log_start_offset = partition.log_start_offset
+    if error.code in leader_hints.OF_PRODUCE:
+        leader_hints.name_leader(state.view, partition, result)
+    if error.retriable:
+        retried_batches.remember(state.call, key, part.index, part.records)
+    return result
+
+
+def _append_plain(
+    view: ClusterView, partition: Partition, header: BatchHeader, records: Any, *, overtakes: bool
+) -> Appended:
     """Outside a transaction.
 
     Soon after a change of leaders a batch ahead of its turn is refused by NOT_ENOUGH_REPLICAS, on which clients send
@@ -264,19 +299,13 @@ def _append_plain(view: ClusterView, partition: Partition, header: BatchHeader, 
     """
     lately = view.led_lately(partition)
     try:
-        return partition.log.append(partition.index, header, records, require_known_producer=lately)
+        return partition.log.append(
+            partition.index, header, records, require_known_producer=lately or overtakes
+        )
     except SequenceGap as gap:
         if lately:
             raise KafkaError(ErrorCode.not_enough_replicas, gap.message) from gap
         raise
-
-
-def _check_keys(records: Any, partition: Partition) -> None:
-    """Compaction keeps the last value of a key. Raises KafkaError(INVALID_RECORD) for a record without one."""
-    if any(record.key is None for record in iterate_records(records)):
-        raise KafkaError(
-            ErrorCode.invalid_record, f"{partition} is compacted: every record needs a key (cleanup.policy)"
-        )
 
 
 def _check_repeat(partition: Partition, producer_id: int, appended: Appended) -> None:
@@ -394,9 +423,10 @@ def _answer(state: _Produce) -> None:
     call = state.call
     hinted = [one for topic in state.results for one in topic.partitions if one.leader_id != NO_NODE]
     endpoints = leader_hints.endpoints(state.view.brokers(), hinted) if hinted else ()
-    call.answer_raw(
-        [encode_produce_response(call.version, call.correlation_id, state.results, node_endpoints=endpoints)]
+    encode = partial(
+        encode_produce_response, call.version, call.correlation_id, state.results, node_endpoints=endpoints
     )
+    call.answer_encoded(encode, state.entities + MAX_RECORD_ERRORS - state.record_errors_left)
 
 
 def _mark_failed(state: _Produce) -> None:
@@ -419,16 +449,3 @@ def _answer_acks_0(state: _Produce) -> None:
                 state.call.disconnect(f"produce with acks=0 refused: {one.error.name}")
                 break
     state.call.answer_nothing()
-
-
-def _answer_all(call: Call, request: Any, code: ErrorCode) -> None:
-    by_id = call.version >= TOPIC_ID_VERSION
-    results = [
-        ProduceTopicResult(
-            "" if by_id else data.name,
-            data.topic_id if by_id else None,
-            [ProducePartitionResult(part.index, code) for part in data.partition_data],
-        )
-        for data in request.topic_data
-    ]
-    call.answer_raw([encode_produce_response(call.version, call.correlation_id, results)])

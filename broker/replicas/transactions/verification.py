@@ -125,8 +125,6 @@ class WriteVerifier:
         self._coordinator = coordinator
         self._open: dict[Producer, Admitted] = {}
         self._waiting: list[_Asked] = []
-        self._refused: dict[Producer, KafkaError] = {}
-        """Of the request that is being worked on."""
         self._closed: dict[keys.TxnKey, Closed] = {}
         rpc.serve(CloseRequest, self._close)
         rpc.serve(CheckWritesRequest, self._stands)
@@ -156,6 +154,7 @@ class WriteVerifier:
     ) -> None:
         """Call `write` when the coordinator has said what it must of the transaction; the connection waits. `again`
         where others have succeeded a range meanwhile."""
+        call.refused_producers = {}
         asked = self._unknown(call, request)
         if not asked:
             write()
@@ -172,18 +171,12 @@ class WriteVerifier:
                 refused[producer] = error
             waiting -= 1
             if not waiting:
-                call.release(again if has_moved else lambda: self._write(refused, write))
+                call.refused_producers = refused
+                call.release(again if has_moved else write)
 
         implicit = call.version >= IMPLICIT_ADD_VERSION
         for producer, wanted in asked.items():
             self._ask(request.transactional_id, producer, wanted, told, implicit=implicit)
-
-    def _write(self, refused: dict[Producer, KafkaError], write: Callable[[], None]) -> None:
-        self._refused = refused
-        try:
-            write()
-        finally:
-            self._refused = {}
 
     def _unknown(self, call: Call, request: Any) -> dict[Producer, dict[TopicPartition, LeaderStatus]]:
         """Of each producer of the request, the partitions led here for which the coordinator must be asked."""
@@ -290,8 +283,6 @@ class WriteVerifier:
                 "a transactional batch without a transactional id",
             )
         producer = producer_id, epoch
-        if producer in self._refused:
-            raise self._refused[producer]
         admitted = self._open.get(producer)
         if admitted is None:
             raise _not_now("it does not lead the partition as it did")

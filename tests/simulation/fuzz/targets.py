@@ -10,13 +10,13 @@ import random
 import struct
 from functools import cache
 
-from storage.cleanup.compaction_records import decode
 from storage.recovery.check import check_directory
 from storage.segment.cache import SegmentCache
 from storage.segment.format import CorruptLog
 from storage.segment.segment_file import Segment
 from tests.simulation.fuzz import cluster_targets, data_folder, random_requests, sessions
 from tests.simulation.fuzz.target import Seeded, Target
+from tests.support.record_checks import check_validation, check_walkers_agree
 from tests.support.sim_disk import SimDisk
 from txn.store import CorruptStore, UnknownFormat
 from txn.store.files import Folder
@@ -108,6 +108,12 @@ def _batches() -> list[bytes]:
     return made
 
 
+def _record_sections() -> list[bytes]:
+    """The record count in one byte, then uncompressed records."""
+    batches = [(parse_header(batch), batch) for batch in _batches()]
+    return [bytes([header.record_count]) + batch[61:] for header, batch in batches if not header.compression]
+
+
 def _check_batch(data: bytes) -> None:
     """What passes as a producer's batch is one whole batch, whose counts and checksum agree."""
     try:
@@ -149,20 +155,8 @@ def _check_records(data: bytes) -> None:
     assert size <= LARGEST_RECORDS + len(data)
 
 
-def _check_compaction_records(data: bytes) -> None:
-    """The library's reader gives as many records as the batch has, the same as ours, or CORRUPT_MESSAGE says no."""
-    data = _with_right_checksum(data)
-    try:
-        header = parse_header(data)
-        records = list(decode(data))
-    except KafkaError:
-        return
-    assert len(records) == header.record_count
-    try:
-        ours = list(iterate_records(data))
-    except KafkaError:
-        return
-    assert records == ours
+def _check_validated_batch(data: bytes) -> None:
+    check_validation(_with_right_checksum(data))
 
 
 # -- files
@@ -246,7 +240,8 @@ TARGETS: dict[str, Target] = {
         Target("batch", _batches, _check_batch),
         Target("sealed-batch", _batches, _check_sealed_batch),
         Target("records", _batches, _check_records),
-        Target("compaction-records", _batches, _check_compaction_records),
+        Target("validation", _batches, _check_validated_batch),
+        Target("walker", _record_sections, check_walkers_agree),
         Target("segment", lambda: _files("topics/", ".seg"), _check_segment),
         Target("metadata", lambda: _files("metadata/"), _check_store),
         Seeded("sessions", sessions.run),

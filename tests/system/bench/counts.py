@@ -21,6 +21,7 @@ from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.support.sim_node import SimNode, batch
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
+from wire.records import walker
 
 ROOT = Path(__file__).resolve().parents[3]
 TABLE = Path(__file__).with_suffix(".json")
@@ -120,6 +121,8 @@ def count(operation: Operation) -> Counter[CodeType]:
     def called(frame: FrameType, *_: object) -> Any:
         file = frame.f_code.co_filename
         by_the_broker = frame.f_back is not None and frame.f_back.f_trace is step
+        if file == walker.__file__:  # normally compiled, and then invisible to the tracer
+            return None
         if file.startswith(_BROKER) or (by_the_broker and not file.startswith(_TESTS)):
             frame.f_trace_opcodes, frame.f_trace_lines = True, False
             return step

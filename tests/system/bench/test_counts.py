@@ -25,7 +25,7 @@ def test_an_operation_costs_what_is_on_record(name: str) -> None:
 
 
 def test_a_batch_that_is_checked_twice_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    twice = eval("lambda *a, **k: [once(*a, **k), once(*a, **k)][0]", {"once": produce.validate_produced})
-    monkeypatch.setattr(produce, "validate_produced", twice)  # by eval: what is a test's code is not counted
+    twice = eval("lambda *a, **k: [once(*a, **k), once(*a, **k)][0]", {"once": produce.validate_batch})
+    monkeypatch.setattr(produce, "validate_batch", twice)  # by eval: what is a test's code is not counted
     with pytest.raises(AssertionError, match="says where they go"):
         hold_to_the_record("transaction, 50 partitions")

@@ -35,7 +35,7 @@ KAFKA_SETTINGS = {
     "group.consumer.assignment.interval.ms": "0",
     "group.consumer.assignor.offload.enable": "false",
     # On a loaded machine the node must not lose its own session: its partitions would get other leader epochs.
-    "broker.net.session.timeout.ms": "30000",
+    "broker.session.timeout.ms": "30000",
 }
 SEALOG_SETTINGS = ("auto_create_topics = false",)
 

@@ -110,6 +110,10 @@ def test_damage_is_an_error_and_never_a_wrong_record_where_the_other_reader_sees
         {one.offset for one in expected}
     ):
         expected = "refused"
+    if isinstance(expected, list) and any(
+        "\udc80" <= char <= "\udcff" for one in expected for name, _ in one.headers for char in name
+    ):
+        expected = "refused"  # a header key that is not UTF-8 cannot go into a string column
     assert outcome(columns) == expected
 
 

@@ -27,6 +27,7 @@ from broker.metadata.node_registry import (
     views,
 )
 from broker.net.call import Call
+from broker.net.pacing import Pacer
 from tests.support.broker_process import BrokerProcess
 from tests.support.sim_node import SimNode
 from txn import keys
@@ -169,7 +170,8 @@ def ask(world, request):
         frame = b"".join(buffers)
         told.append(private_api.decode_response(ApiKey.SEALOG_CLUSTER, frame[4:])[1])
 
-    call = Call(ApiKey.SEALOG_CLUSTER, 0, 1, "sim", "sim", deliver, lambda reason: None)
+    pacer = Pacer(world.scheduler, None, lambda _, step: step(), lambda: None)
+    call = Call(ApiKey.SEALOG_CLUSTER, 0, 1, "sim", "sim", deliver, lambda reason: None, pacer)
     handler.handle(world.node, call, request)
     world.scheduler.run_until(lambda: bool(told))
     return told[0]

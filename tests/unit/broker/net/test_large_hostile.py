@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 from kio.schema.errors import ErrorCode
 
-from broker.api.data.produce import MANY_PARTITIONS, PARTITION_BYTES, TURN_BYTES
+from broker.api.data.produce import PARTITION_COST_US
 from broker.net.large_requests import LargeRequests
+from broker.net.pacing import BUDGET_US
 from broker.net.session import Session
 from tests.support.sim_node import SimClient, SimNode, batch
 from wire.apis import ApiKey
@@ -164,11 +165,11 @@ def test_very_many_partitions_take_turns(records: bytes) -> None:
     """Though all of them come in one small request: whoever else is there waits for a few hundred."""
     world, client = world_of_topic()
     other = world.client()
-    many = 10 * MANY_PARTITIONS
+    many = 5_000
     send(client, [produce([records] * many, correlation=30)], 1 << 20)
     asked = other.send(ApiKey.API_VERSIONS, 2)
     waited = 0
-    for _ in range(many * PARTITION_BYTES // TURN_BYTES - 2):
+    for _ in range(many * PARTITION_COST_US // BUDGET_US - 2):
         world.scheduler.run_turn()
         assert 30 not in client.answers
         waited += asked not in other.answers
@@ -183,6 +184,7 @@ def test_very_many_partitions_take_turns(records: bytes) -> None:
 def test_more_items_than_partitions_can_be_end_the_connection() -> None:
     world, client = world_of_topic()
     send(client, [produce([b""] * (MAX_ITEMS + 1))], 1 << 20)
+    world.scheduler.run_ready()
     assert client.closed
     assert not world.client().closed
 

@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 from kio.schema.errors import ErrorCode
 
-from broker.api.data.produce import TURN_BYTES
 from broker.net.large_requests import PIECE_BYTES, REST_MS, LargeRequests
 from tests.support.sim_node import SimClient, SimNode, batch
 from wire import codec
@@ -217,7 +216,7 @@ def test_it_takes_turns_and_the_next_request_waits_for_it() -> None:
         world.scheduler.run_turn()
         ends.append(end_offsets(world))
         assert asked in other.answers or len(ends) < 4, "others are served meanwhile"
-    assert max(after - before for before, after in pairwise(ends)) <= TURN_BYTES // len(VALUE) + 2
+    assert max(after - before for before, after in pairwise(ends)) <= 3
     world.scheduler.run_until(lambda: len(client.answers) == 4)
     assert [set(codes(client.answers[number])) for number in numbers] == [{ErrorCode.none}] * 3
 

@@ -13,6 +13,7 @@ from storage.segment.format import segment_name
 from storage.segment.layout import LogConfig
 from tests.unit.storage.range_model import DIRECTORY, SMALL, Owner, open_range
 from wire.errors import ErrorCode, KafkaError
+from wire.records import search
 from wire.records.batch import TRANSACTIONAL_BIT, parse_header, validate_produced
 from wire.records.encoding import Record, build_batch, iterate_records
 
@@ -31,6 +32,18 @@ def bases(
     limit = log.high_watermark if limit is None else limit
     result = owner.log.read(0, offset, limit_offset=limit, max_bytes=max_bytes, **options)
     return [batch.base_offset for batch in result.batches]
+
+
+def look_up(owner: Owner, partition: int, timestamp: int | None, limit: int) -> tuple[int, int] | None:
+    """What ListOffsets does with the candidates. A `timestamp` of None asks for the largest."""
+    start = owner.log.partition(partition).log_start_offset
+    batches = filter(None, owner.log.timestamp_candidates(partition, timestamp, limit))
+    if timestamp is None:
+        found = filter(None, (search.with_max_timestamp(batch.data, start) for batch in batches))
+        return max(found, key=lambda record: record.timestamp, default=None)
+    return next(
+        filter(None, (search.first_at_or_after(batch.data, timestamp, start) for batch in batches)), None
+    )
 
 
 @pytest.fixture
@@ -126,7 +139,7 @@ def test_log_start_hides_what_is_below(three: Owner) -> None:
     with pytest.raises(KafkaError) as caught:
         log.advance_log_start(10)
     assert caught.value.code is ErrorCode.offset_out_of_range
-    assert three.log.offset_for_timestamp(0, 0, 9) is None
+    assert look_up(three, 0, 0, 9) is None
 
 
 def test_moved_log_start_is_kept_by_the_owner(three: Owner) -> None:
@@ -244,11 +257,11 @@ def test_batch_at(three: Owner) -> None:
 
 
 def test_latest_timestamp_is_none_without_records(three: Owner) -> None:
-    assert three.log.max_timestamp(2, 0) is None
-    assert three.log.max_timestamp(0, 0) is None
-    assert three.log.max_timestamp(0, 9) == (8, 1004)
+    assert look_up(three, 2, None, 0) is None
+    assert look_up(three, 0, None, 0) is None
+    assert look_up(three, 0, None, 9) == (8, 1004)
     three.log.partition(0).advance_log_start(9)
-    assert three.log.max_timestamp(0, 9) is None
+    assert look_up(three, 0, None, 9) is None
 
 
 def test_damage_found_on_the_way_to_an_offset(three: Owner) -> None:
@@ -348,8 +361,8 @@ def test_unreadable_and_shortened_files_are_storage_errors() -> None:
     assert caught.value.code is ErrorCode.kafka_storage_error
     for call in (
         lambda: owner.log.batch_at(0, 3),
-        lambda: owner.log.offset_for_timestamp(0, 3, end),
-        lambda: owner.log.max_timestamp(0, end),
+        lambda: look_up(owner, 0, 3, end),
+        lambda: look_up(owner, 0, None, end),
         lambda: list(owner.log.transactional_batches(0, 3)),
     ):
         owner.disk.fail("read", times=1)
@@ -399,19 +412,10 @@ def test_timestamps_against_a_plain_search(
     bounds = sorted({base for _, _, base, _ in truth} | {len(truth)})
     limit = data.draw(st.sampled_from(bounds))
     start = data.draw(st.sampled_from([0, 0, data.draw(st.integers(0, limit))]))
-    hidden = data.draw(st.sets(st.sampled_from(bounds)))
     owner.log.partition(0).advance_log_start(start)
-    visible = [
-        (offset, stamp)
-        for offset, stamp, base, transactional in truth
-        if start <= offset < limit and not (transactional and base in hidden)
-    ]
-
-    def skip(producer_id: int, base_offset: int) -> bool:
-        return base_offset in hidden
-
+    visible = [(offset, stamp) for offset, stamp, _, _ in truth if start <= offset < limit]
     for wanted in range(0, 62, 7):
         expected = next(((offset, stamp) for offset, stamp in visible if stamp >= wanted), None)
-        assert owner.log.offset_for_timestamp(0, wanted, limit, skip) == expected
+        assert look_up(owner, 0, wanted, limit) == expected
     latest = max(visible, key=lambda found: (found[1], -found[0]), default=None)
-    assert owner.log.max_timestamp(0, limit, skip) == latest
+    assert look_up(owner, 0, None, limit) == latest

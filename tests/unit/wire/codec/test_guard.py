@@ -128,23 +128,23 @@ def test_null_is_no_array_where_there_must_be_one(api_key: int, version: int, na
     assert refused
 
 
-def test_many_small_items_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_small_items_are_limited() -> None:
     """An item of three bytes becomes an object of a hundred: the frame limit alone would not bound memory."""
-    monkeypatch.setattr(guard, "MAX_ITEMS", 1000)
     body = struct.pack(">i", 1000) + b"\0\0" * 1000
-    assert len(decode_request(ApiKey.METADATA, 0, body).topics) == 1000
+    assert len(decode_request(ApiKey.METADATA, 0, body, 1000).topics) == 1000
     with pytest.raises(MalformedRequest, match="1001 items"):
-        decode_request(ApiKey.METADATA, 0, struct.pack(">i", 1001) + b"\0\0" * 1001)
+        decode_request(ApiKey.METADATA, 0, struct.pack(">i", 1001) + b"\0\0" * 1001, 1000)
     # The limit is for the whole message, not for each array.
     topics = b"".join(b"\0\0" + struct.pack(">i", 600) + bytes(2400) for _ in range(2))
     with pytest.raises(MalformedRequest, match="600 items"):
-        decode_request(ApiKey.ADD_PARTITIONS_TO_TXN, 0, b"\0\0" + bytes(10) + struct.pack(">i", 2) + topics)
+        decode_request(
+            ApiKey.ADD_PARTITIONS_TO_TXN, 0, b"\0\0" + bytes(10) + struct.pack(">i", 2) + topics, 1000
+        )
 
 
-def test_many_tagged_fields_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(guard, "MAX_ITEMS", 100)
+def test_many_tagged_fields_are_limited() -> None:
     with pytest.raises(MalformedRequest, match="101 tagged fields"):
-        decode_request(ApiKey.METADATA, 9, bytes(4) + b"\x65" + b"\x09\0" * 101)
+        decode_request(ApiKey.METADATA, 9, bytes(4) + b"\x65" + b"\x09\0" * 101, 100)
 
 
 @given(st.data())

@@ -15,7 +15,6 @@ from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import (
     BATCH_HEADER_SIZE,
     COMPRESSION_GZIP,
-    COMPRESSION_NONE,
     COMPRESSION_ZSTD,
     CONTROL_BIT,
     LOG_APPEND_TIME_BIT,
@@ -25,10 +24,8 @@ from wire.records.batch import (
     batch_crc,
     check_crc,
     control_batch,
-    pack_batch,
     parse_header,
     validate_produced,
-    with_append_time,
 )
 from wire.records.encoding import Record, build_batch, iterate_records
 
@@ -189,14 +186,6 @@ def test_what_a_producer_may_not_send(records: bytes | None, code: ErrorCode) ->
     assert refused(records) is code
 
 
-def test_a_count_that_the_bytes_cannot_hold_is_refused() -> None:
-    """Otherwise a batch of 61 bytes would move the log's end by two billion offsets."""
-    huge = pack_batch(
-        b"x" * 20, record_count=1 << 30, last_offset_delta=(1 << 30) - 1, base_timestamp=0, max_timestamp=0
-    )
-    assert refused(huge) is ErrorCode.invalid_record
-
-
 def test_the_smallest_records_are_not_refused() -> None:
     assert validate_produced(build_batch([Record(None, None)] * 1000)).record_count == 1000
 
@@ -263,23 +252,3 @@ def test_errors_say_code_and_message() -> None:
     assert str(error) == "corrupt_message: bad"
     assert str(KafkaError(ErrorCode.none)) == "none"
     assert error.retriable
-
-
-@pytest.mark.parametrize("compression", [COMPRESSION_NONE, COMPRESSION_ZSTD])
-def test_append_time_is_written_into_a_copy_and_the_crc_holds(compression: int) -> None:
-    records = [Record(b"k", b"v%d" % number, timestamp=1_000 + number) for number in range(3)]
-    produced = build_batch(records, compression=compression, producer_id=7, producer_epoch=1, base_sequence=5)
-    header = parse_header(produced)
-    stamped_header, stamped = with_append_time(produced, header, 999_999)
-    assert stamped_header == parse_header(stamped)
-    assert parse_header(produced) == header, "the original stays"
-    assert stamped_header.has_log_append_time
-    assert (
-        replace(
-            stamped_header, attributes=header.attributes, max_timestamp=header.max_timestamp, crc=header.crc
-        )
-        == header
-    )
-    read = list(iterate_records(stamped, verify_crc=True))
-    assert [record.timestamp for record in read] == [999_999] * 3
-    assert [(record.key, record.value) for record in read] == [(r.key, r.value) for r in records]

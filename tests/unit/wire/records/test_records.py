@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from kafka.record.default_records import DefaultRecordBatch, DefaultRecordBatchBuilder
 
+from tests.support.raw_batches import record as raw_record
 from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import (
     BATCH_HEADER_SIZE,
@@ -19,7 +20,7 @@ from wire.records.batch import (
     LOG_APPEND_TIME_BIT,
     pack_batch,
 )
-from wire.records.encoding import Record, build_batch, iterate_records, read_varint, write_varint
+from wire.records.encoding import Record, build_batch, iterate_records, write_varint
 
 BYTES = st.none() | st.binary(max_size=100)
 HEADERS = st.lists(st.tuples(st.text(max_size=8), BYTES), max_size=3).map(tuple)
@@ -98,20 +99,6 @@ def test_log_append_time_is_the_time_of_every_record() -> None:
     assert [record.timestamp for record in iterate_records(batch)] == [9, 9, 9]
 
 
-@given(st.integers(-(2**63), 2**63 - 1))
-def test_varints_round_trip(value: int) -> None:
-    out = bytearray()
-    write_varint(out, value)
-    assert len(out) <= 10
-    assert read_varint(bytes(out), 0) == (value, len(out))
-
-
-@pytest.mark.parametrize("data", [b"\xff" * 9 + b"\x02", b"\x80" * 10, b"\xff" * 12])
-def test_varints_are_64_bits(data: bytes) -> None:
-    with pytest.raises(KafkaError):
-        read_varint(data, 0)
-
-
 def test_a_checksum_that_does_not_hold() -> None:
     batch = bytearray(build_batch([Record(b"key", b"value")]))
     batch[-2] ^= 1
@@ -125,25 +112,21 @@ def test_a_batch_cut_off() -> None:
         iterate_records(batch[:-1])
 
 
-def test_hostile_payloads_are_refused() -> None:
-    good = build_batch([Record(b"key", b"value", (("h", b"x"),))])[BATCH_HEADER_SIZE:]
-    for size in range(len(good)):
-        corrupt(good[:size])
-    assert "follow" in corrupt(good + b"\0")
-    assert "record of" in corrupt(b"\x01")
-    # body: attributes, timestamp delta, offset delta, key -1, value -1, then a count of headers
-    huge = bytearray()
-    write_varint(huge, 1 << 40)
-    body = b"\0\0\0\x01\x01" + bytes(huge)
-    assert "headers" in corrupt(bytes([2 * len(body)]) + body)
-    assert "field of" in corrupt(b"\x0c\0\0\0" + b"\x03" + b"\x01\0")
-    assert "offset delta" in corrupt(b"\x0c\0\0\x04\x01\x01\0")
-    assert "without a key" in corrupt(b"\x10\0\0\0\x01\x01\x02\x01\x01")
-    assert "UTF-8" in corrupt(b"\x12\0\0\0\x01\x01\x02\x02\xff\x01")
-
-
 def test_a_count_of_records_ends_with_the_bytes() -> None:
-    assert corrupt(b"", record_count=1 << 30) == "the records end inside a number"
+    assert "fewer records" in corrupt(b"", record_count=1 << 30)
+
+
+@pytest.mark.parametrize("deltas", [(0, 0), (1, 0), (0, 2), (-1, 0)])
+def test_offsets_must_increase_within_the_batch(deltas: tuple[int, int]) -> None:
+    assert "offset delta" in corrupt(
+        b"".join(raw_record(delta, b"k", b"v") for delta in deltas), record_count=2
+    )
+
+
+def test_a_header_key_that_is_not_utf_8_survives_a_rewrite() -> None:
+    payload = b"\x12\0\0\0\x01\x01\x02\x02\xff\x01"
+    batch = pack_batch(payload, record_count=1, last_offset_delta=0, base_timestamp=0, max_timestamp=0)
+    assert build_batch(iterate_records(batch)) == batch
 
 
 def test_a_timestamp_beyond_64_bits_is_refused() -> None:

@@ -81,16 +81,18 @@ def test_each_partition_gets_its_own_answer() -> None:
     assert list_offset(client, "t", at=-2) == 0
 
 
-def test_nothing_above_the_high_watermark_can_go() -> None:
-    """What is not durable yet a crash may take back, and its offsets would be given out again."""
+def test_acknowledged_records_are_flushed_before_they_are_deleted() -> None:
+    """Otherwise a crash could roll them back, and their offsets would be assigned again."""
     world = SimNode(flush_linger_ms=60_000)
     client = world.client()
     create_topic(client, "t")
     producer = Producer(client, "p")
     producer.init()
     producer.send("t", {0: [b"unflushed"]})
-    assert delete_records(client, "t", {0: 1}) == {0: (ErrorCode.offset_out_of_range, -1)}
-    assert delete_records(client, "t", {0: HIGH_WATERMARK}) == {0: (ErrorCode.none, 0)}
+    assert delete_records(client, "t", {0: 2}) == {0: (ErrorCode.offset_out_of_range, -1)}
+    assert delete_records(client, "t", {0: HIGH_WATERMARK}) == {0: (ErrorCode.none, 1)}
+    world.cut_power(keep="none")
+    assert world.node.topics.get("t").partitions[0].end_offset == 1
 
 
 def test_a_compacted_topic_keeps_its_records() -> None:

@@ -22,8 +22,8 @@ BATCH_BYTES = 12_000
 def world(monkeypatch: pytest.MonkeyPatch) -> SimNode:
     """A sealed segment whose aborted ranges take more bytes to name than a batch may have; "other" is not touched."""
     monkeypatch.setattr("broker.app.node.Options", partial(Options, max_batch_bytes=BATCH_BYTES))
-    for module in ("settlement", "outcomes"):
-        monkeypatch.setattr(f"txn.{module}.BATCH_OPS", 50)
+    for module in ("resolution", "outcomes"):
+        monkeypatch.setattr(f"txn.coordinator.{module}.BATCH_OPS", 50)
     world = SimNode(retention_check_interval_ms=1_000, producer_id_expiration_ms=60_000)
     create_topic(world.client(), "t")
     create_topic(world.client(), "other")

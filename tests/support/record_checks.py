@@ -1,0 +1,65 @@
+"""Properties of the record walker and of batch validation, shared by the unit tests and the fuzzer."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from aiokafka.record.default_records import _DefaultRecordBatchPy as ClientBatch
+
+from broker.config.broker_config import BrokerConfig
+from broker.metadata.topic import Rules
+from wire.errors import KafkaError
+from wire.records import native, walker
+from wire.records.batch import check_crc
+from wire.records.encoding import iterate_records
+from wire.records.validation import validate_batch
+
+NOW_MS = 1_700_000_000_000
+RULES = Rules.of({}, BrokerConfig())
+
+
+def trace(module: Any, data: bytes, count: int, base_timestamp: int) -> list[Any]:
+    """Everything that the walker of `module` reports about a records section, its error included."""
+    seen: list[Any] = []
+    for move in ("advance", "find_violation", "find_timestamp"):
+        cursor = module.RecordWalker(data, count, base_timestamp)
+        arguments = {"advance": (), "find_violation": (True, 1001, 1003), "find_timestamp": (1002, 1)}[move]
+        try:
+            while getattr(cursor, move)(*arguments):
+                seen.append(
+                    (cursor.index, cursor.offset_delta, cursor.timestamp, cursor.has_key, cursor.content())
+                )
+        except module.MalformedRecordError as error:
+            seen.append(str(error))
+        seen.append((cursor.index, cursor.max_timestamp, cursor.max_timestamp_delta, cursor.is_sequential))
+    return seen
+
+
+def check_walkers_agree(data: bytes) -> None:
+    """The compiled walker behaves like the interpreted one, which cannot overflow or read out of bounds.
+
+    The first byte of `data` is the record count. An IndexError from a bounds check fails the check, too.
+    """
+    count, records = data[0] if data else 0, data[1:]
+    for base_timestamp in (1000, (1 << 63) - 2, -(1 << 63) + 1):
+        assert trace(native, records, count, base_timestamp) == trace(walker, records, count, base_timestamp)
+
+
+def check_validation(data: bytes) -> None:
+    """A batch is rejected, or it is stored in a form that a client library reads just as the broker does."""
+    for rules in (RULES, replace(RULES, compression_type="lz4")):
+        try:
+            header, stored = validate_batch(data, rules, NOW_MS, True)
+        except KafkaError:
+            return
+        check_crc(stored, header)
+        ours = list(iterate_records(stored))
+        assert [record.offset for record in ours] == list(range(header.last_offset_delta + 1))
+        assert header.max_timestamp == max(-1, *(record.timestamp for record in ours))
+        if all(name.isascii() for record in ours for name, _ in record.headers):
+            theirs = [
+                (one.key, one.value, tuple(one.headers), one.timestamp, one.offset)
+                for one in ClientBatch(bytes(stored))
+            ]
+            assert theirs == ours

@@ -1,0 +1,9 @@
+import pytest
+
+from tests.support.sim_deployment import NODE_COUNTS, SimDeployment
+
+
+@pytest.fixture(params=NODE_COUNTS, ids=lambda nodes: f"{nodes}-nodes")
+def brokers(request: pytest.FixtureRequest) -> SimDeployment:
+    """A single broker, then a cluster. Both check retention and compaction every second."""
+    return SimDeployment(request.param, retention_check_interval_ms=1_000, compaction_interval_ms=1_000)
