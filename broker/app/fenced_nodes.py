@@ -1,14 +1,14 @@
-"""What an unsafe recovery left in a node's folder, and what the node does about the nodes that it went on without.
+"""Keeps out the nodes that an unsafe recovery excluded, and manages the files that the recovery leaves behind.
 
-    RECOVERING       a recovery was begun and has not ended: no start takes the folder
-    RECOVERED        what was done, a line for each time
-    raft/cut-off     the nodes that are out, and the number of each recovery, made by chance
+    RECOVERING      a recovery is incomplete; the node refuses to start
+    RECOVERED       one line for each completed recovery
+    raft/cut-off    the excluded nodes, and the random id of each recovery
 
-Those nodes have votes in the groups of before, in which this node is a member by what they have: a majority of them
-could lead those groups, and what they sent would take this node's log away. So nothing of theirs is heard but that they
-are there, and they are told that they are out, whoever leads. There may be more of them than this node knows. So it
-hears who is a member by the metadata that it has, and otherwise who knows of the recovery: its number is in the
-metadata (`keys.RECOVERIES`), and nodes of which that is so say it.
+The excluded nodes still have the old Raft memberships, which include this node. A majority of them could elect a leader
+and truncate this node's log. So this node accepts only their heartbeats, and answers with `NodeRemoved`.
+
+The recovery may not have known all old members. After a recovery, this node therefore accepts only current members of
+the metadata group, and nodes whose `KnownRecoveries` message includes one of its recovery ids.
 """
 
 from __future__ import annotations
@@ -33,25 +33,30 @@ RECOVERING: Final = "RECOVERING"
 RECOVERED: Final = "RECOVERED"
 FENCED_FILE: Final = "raft/cut-off"
 FOREVER: Final = (1 << 63) - 1
-"""In "gone", in place of the entry as of which a node is no member: whatever it knows, it is out."""
+"""An index for `NodeRemoved` that is higher than any in the receiver's log."""
 
 
 class FencedNodes:
-    """The nodes that are out, at a start. Raises `Fatal`, OSError."""
+    """The nodes that unsafe recoveries have excluded, as stored in the data directory.
+
+    Raises:
+        Fatal: A recovery was interrupted.
+        OSError: The files cannot be read.
+    """
 
     def __init__(self, disk: Disk) -> None:
         if disk.exists(RECOVERING):
             raise Fatal(
-                "a recovery without a majority was begun here and cut short: run `sealog cluster recover-unsafe` again"
+                "an unsafe recovery of this data directory was interrupted: run `sealog cluster recover-unsafe` again"
             )
         for line in history(disk):
-            log.warning("this folder was recovered without a majority: %s", line)
+            log.warning("this data directory was recovered without a majority: %s", line)
         self.nodes, self._recoveries = known(disk)
         self._recovered_nodes: set[int] = set()
-        """Nodes that know of a recovery."""
+        """The nodes whose metadata includes one of this node's recoveries."""
 
     def accepts(self, node: int, members: Callable[[], Collection[int] | None]) -> bool:
-        """Whether what it says counts. `members`: of the metadata's group, as this node has them."""
+        """Return whether to accept messages from `node`. `members` returns the metadata group's current members."""
         if not self._recoveries:
             return True
         return node not in self.nodes and (node in (members() or ()) or node in self._recovered_nodes)
@@ -83,7 +88,7 @@ class FencedNodes:
 
 
 def known(disk: Disk) -> tuple[frozenset[int], frozenset[int]]:
-    """The nodes that are out; the numbers of the recoveries."""
+    """Return the excluded nodes and the ids of the recoveries."""
     if not disk.exists(FENCED_FILE):
         return frozenset(), frozenset()
     nodes, recoveries = msgpack.unpackb(_content(disk, FENCED_FILE))
@@ -91,25 +96,25 @@ def known(disk: Disk) -> tuple[frozenset[int], frozenset[int]]:
 
 
 def history(disk: Disk) -> list[str]:
-    """What was ever done with this folder."""
+    """Return one line for each recovery of this data directory."""
     return _content(disk, RECOVERED).decode("utf-8", "replace").splitlines() if disk.exists(RECOVERED) else []
 
 
 def begin(disk: Disk) -> None:
-    """Durably. Raises OSError."""
+    """Durably mark a recovery as in progress. Raises OSError."""
     if not disk.exists(RECOVERING):
         disk.open(RECOVERING, create=True).close()
     disk.flush_dir("")
 
 
 def record_fenced_nodes(disk: Disk, nodes: Collection[int], recovery: int) -> None:
-    """Durably, besides what was noted before. Raises OSError."""
+    """Durably add these nodes and this recovery id to the stored ones. Raises OSError."""
     before, recoveries = known(disk)
     _replace(disk, FENCED_FILE, msgpack.packb([sorted(before.union(nodes)), sorted({*recoveries, recovery})]))
 
 
 def end(disk: Disk, line: str) -> None:
-    """All is done, durably. Raises OSError."""
+    """Durably append `line` to the history and mark the recovery as complete. Raises OSError."""
     _replace(disk, RECOVERED, "".join(f"{one}\n" for one in (*history(disk), line)).encode())
     disk.remove(RECOVERING)
     disk.flush_dir("")

@@ -1,4 +1,4 @@
-"""What a node says of the groups that it leads, and the hand-over of one to another node on request."""
+"""Announces which ranges this node leads, and transfers leaderships on request or at shutdown."""
 
 from __future__ import annotations
 
@@ -23,16 +23,21 @@ from raftish.tasks import TimedOut, completion, gather, sleep, timeout
 from storage.io.clock import Paced, Scheduler
 
 STOP_TIMEOUT_MS: Final = 5_000
-"""How long a node that stops tries to let others lead. What it leads then is for an election, and open transactions of
-that abort."""
+"""How long a stopping node tries to transfer its leaderships. A group that it still leads then needs an election."""
 
 ANNOUNCE_MS: Final = 10
-"""Who leads hundreds of ranges that are made at once tells of many of them together."""
+"""The minimum interval between `LeaderChanges` messages, so that many new ranges share one message."""
 
 
 class Leaderships:
-    """`say(node, words)`; `metadata()`, once this node takes part in it; `controller()` where this node serves
-    as one; `members()` of the metadata's group; `on_change` when others lead other groups than before."""
+    """Sends and handles the messages about range leaders.
+
+    Args:
+        metadata: Returns the metadata group once this node has joined it.
+        controller: Returns the controller if it runs on this node.
+        members: Returns the members of the metadata group.
+        on_change: Called when another node reports a changed leader status.
+    """
 
     def __init__(
         self,
@@ -61,7 +66,7 @@ class Leaderships:
         self._members = members
         self._on_change = on_change
         self._announced: dict[int, tuple[Any, ...]] = {}
-        """What was told last of a group that this node led then."""
+        """The status last announced for each group that this node leads."""
         self._changed: set[int] = set()
         self._announcements = Paced(scheduler, ANNOUNCE_MS, self._announce)
         rpc.on(AllLeaders, self._on_all_leaders)
@@ -71,8 +76,7 @@ class Leaderships:
         )
 
     def changed(self, groups: Iterable[int]) -> None:
-        """This node may have begun or ended to lead them, or their members are others. That is told soon; all that
-        is known has its turn (`words`)."""
+        """Announce these groups soon, because this node's leadership or their membership may have changed."""
         self._changed.update(groups)
         self._announcements.wake()
 
@@ -97,7 +101,7 @@ class Leaderships:
                     self._rpc.send(node, LeaderChanges(leaders, tuple(ended)))
 
     def forget(self, group: int) -> None:
-        """It is no more."""
+        """Drop a range that no longer exists."""
         self._announced.pop(group, None)
         self._leaders.forget(group)
 
@@ -110,14 +114,18 @@ class Leaderships:
             self._on_change()
 
     def request_transfer(self, leader: int, group: int, target: int) -> None:
-        """The leader of a group, wherever it is, shall let that node lead."""
+        """Ask node `leader` to transfer its leadership of `group` to node `target`. The request may be lost."""
         self._rpc.send(leader, TransferLeadership(group, target))
 
     def transfer_leadership(
         self, number: int, target: int | None, done: Callable[[], None] = lambda: None
     ) -> None:
-        """By this node, if it leads; to the voter that has most where none is named. `done` when that is over, whoever
-        leads then."""
+        """Transfer the leadership of Raft group `number`, if this node has it.
+
+        Args:
+            target: The new leader, or None for the voter with the longest log.
+            done: Called when the attempt is over, whether or not it succeeded.
+        """
         if number == METADATA_GROUP:
             self._transfer_metadata(target, done)
             return

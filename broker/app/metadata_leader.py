@@ -1,8 +1,7 @@
-"""What a node does as long as it leads the metadata.
+"""Starts the controller when this node becomes the metadata leader, and stops it when the term ends.
 
-    FOLLOWS -> WAITS (until all topics on record are known here) -> TAKES OVER -> SERVES -> FOLLOWS
-
-A leadership is a life on the scheduler: all that was begun in it ends with it.
+The node waits until it has built all topics in the metadata, loads the controller, and serves once the load is durable.
+All of the controller's work runs on a `TermTasks`, so it ends with the term.
 """
 
 from __future__ import annotations
@@ -22,7 +21,14 @@ POLL_MS: Final = 1
 
 
 class MetadataLeader:
-    """`make` takes over, which raises StoreFailed; `serve` when that is durable; `end` when the leadership is over."""
+    """Owns the controller of the current term.
+
+    Args:
+        knows_all: Returns whether this node has built every topic in the store.
+        make: Loads the controller. Raises StoreFailed.
+        serve: Called when the controller's first write is durable.
+        end: Called when the term is over.
+    """
 
     def __init__(
         self,
@@ -40,7 +46,7 @@ class MetadataLeader:
         self._end = end
         self._term_tasks: TermTasks | None = None
         self.controller: Controller | None = None
-        """From when it has taken over on; it serves when that is durable."""
+        """Set as soon as the controller is loaded, which is before it serves."""
 
     def lead(self, store: MetaStore, term: int) -> None:
         term_tasks = self._term_tasks = TermTasks(self._scheduler)
@@ -48,14 +54,14 @@ class MetadataLeader:
         self._lead_all(store, term, term_tasks)
 
     def _lead_all(self, store: MetaStore, term: int, term_tasks: TermTasks) -> None:
-        """Once all topics that are on record are known here: what a transaction wrote to another one is gone."""
+        """Wait for all topics first: the coordinator treats writes to an unknown topic as deleted."""
         if not (self._knows_all(store) and store.takes()):
             term_tasks.call_later(POLL_MS, self._lead_all, store, term, term_tasks)
             return
         try:
             controller = self._make(store, term, term_tasks)
         except StoreFailed as error:
-            log.info("the metadata cannot be led: %s", error)
+            log.info("cannot start the controller: %s", error)
             term_tasks.end()
             self._term_tasks = None
             return

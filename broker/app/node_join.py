@@ -1,12 +1,7 @@
-"""How a node comes into a cluster of ranges: with the first ones (`bootstrap`), or added to nodes that are there.
+"""How a node enters a cluster: as one of its founders, or by being added to a running cluster.
 
-    newcomer                          leader of the metadata
-                                <-    met  ..., without a number of the newcomer's: where all are reached
-    new  number                 ->    on record with its number first (`NodeRecord.folder`), then ADD_LEARNER
-                                <-    met  founders, their numbers, the newcomer's, where all are reached
-
-Before it has founded or arrived it takes part in nothing. A node that says `new` and is known by another number has
-lost its folder: it is told so, and ends.
+The node takes part in no Raft group before that. `ClusterBootstrap` holds the rules; this module stores their state and
+handles their messages. See docs/internals/peer-protocol.md, "Node join".
 """
 
 from __future__ import annotations
@@ -32,14 +27,20 @@ log = logging.getLogger("sealog")
 DIRECTORY: Final = "raft"
 BOOTSTRAP_FILE: Final = "raft/founding"
 ADDRESSES_FILE: Final = "raft/places"
-"""Where nodes are reached, as the records said last: a start that was told of too few nodes hears of no record before
-it has found others."""
+"""The last known peer addresses. A restarted node whose `--peers` is incomplete needs them to find the other nodes,
+because it can apply no metadata before it has found them."""
 
 
 class NodeJoin:
-    """`join` is called when this node takes part; `has_nothing`: whether nothing of the metadata is known
-    here to be committed: what is in its log may be lost, and its number on record with it. Blocks while it reads and
-    writes its file. Raises OSError."""
+    """Drives this node's entry into its cluster. File reads and writes block; the constructor raises OSError.
+
+    Args:
+        configured: The node ids in `--peers`.
+        new_directory_id: Returns a random id for a new data directory.
+        has_nothing: Returns True while this node has applied no committed metadata. The entries in its log, including
+            the one that records its directory id, may then still be lost.
+        fatal: Called when the node has to stop.
+    """
 
     def __init__(
         self,
@@ -52,16 +53,16 @@ class NodeJoin:
         fatal: Callable[[Exception], None],
     ) -> None:
         self.peer_directory: PeerDirectory
-        """Set before anything is heard."""
+        """Must be set before the first message arrives."""
         self.announced_ids: dict[int, int] = {}
-        """By node: the number that one said which has nothing yet."""
+        """The directory id in each node's latest `JoinIntent`."""
         self._disk = disk
         self._has_nothing = has_nothing
         self._fatal = fatal
         self.bootstrap = self._read_bootstrap(rpc.node_id, configured, new_directory_id)
         addresses = self._read(ADDRESSES_FILE)
         self.addresses: dict[int, str] = msgpack.unpackb(addresses, strict_map_key=False) if addresses else {}
-        """HOST:PORT by node."""
+        """HOST:PORT of each node's peer listener."""
         self.accepted: Future[None] = Future()
         """Completes once this node is durably a founder of the cluster or has been accepted by it."""
         if self.is_done:
@@ -74,7 +75,7 @@ class NodeJoin:
     def _read_bootstrap(
         self, node_id: int, configured: Sequence[int], new_directory_id: Callable[[], int]
     ) -> ClusterBootstrap:
-        """What this folder knows of how it came into its cluster."""
+        """Load the bootstrap state, or create and store it on the first start."""
         data = self._read(BOOTSTRAP_FILE)
         if data is not None:
             return ClusterBootstrap.unpacked(node_id, data)
@@ -92,7 +93,7 @@ class NodeJoin:
             file.close()
 
     def _write(self, path: str, data: bytes) -> None:
-        """In place of what was there. Blocks until it is durable."""
+        """Replace the file atomically. Blocks until the change is durable."""
         new = path + ".new"
         if self._disk.exists(new):
             self._disk.remove(new)
@@ -104,7 +105,7 @@ class NodeJoin:
         self._disk.flush_dir(DIRECTORY)
 
     def remember_addresses(self, addresses: Mapping[int, str]) -> None:
-        """Nodes are reached there."""
+        """Add these peer addresses to the stored ones."""
         if self.addresses.items() >= addresses.items():
             return
         self.addresses |= addresses
@@ -119,7 +120,7 @@ class NodeJoin:
 
     @property
     def is_joining(self) -> bool:
-        """To a cluster that is there, and it has nothing of it yet; or it is not known yet whether there is one."""
+        """Whether this node has no metadata yet and is not known to be a founder."""
         return self._has_nothing() and not (self.is_done and self.bootstrap.is_founder)
 
     def announcements(self, *, repeat_bootstrap: bool) -> list[PeerMessage]:
@@ -159,11 +160,11 @@ class NodeJoin:
             self.peer_directory.extra_addresses[peer] = message.addresses[peer]
 
     def on_removed(self) -> None:
-        """This node was removed from its cluster."""
+        """Mark the data directory as that of a removed node, and stop the node."""
         try:
             mark_removed(self._disk)
         except OSError as error:
-            log.warning("that this node was removed could not be noted: %s", error)
+            log.warning("cannot mark the data directory as removed: %s", error)
         self._fatal(Fatal(REMOVED_LINE))
 
     def _update(self, apply: Callable[[], bool]) -> None:

@@ -1,13 +1,11 @@
-"""How the nodes of a new cluster begin together, and how a node that has lost its folder is told from a new one.
+"""The rules for founding a cluster, and for detecting a node that has lost its data directory. No I/O.
 
-    ALONE -> FOUNDED        each node makes a number by chance before it says anything, and keeps it
-          -> ARRIVED        it was added to a cluster that is there, and that has its number on record
+A node with an empty disk must not vote under the id of a node that had data, because entries which that node
+acknowledged may be gone. So every data directory gets a random id before its node sends anything.
 
-A node that has nothing must not vote as one that had: what it once acknowledged may be gone. So the first nodes all
-hear each other's numbers before any of them begins, and keep them: nodes that are there tell a newcomer the number that
-they know of it. Is it the newcomer's own, then it is one of the first and promised nothing yet; another one, then its
-folder is gone. So it is with one that comes later: the cluster notes its number before it makes it a member.
-Guarantee: nobody has a vote whose folder is not the one it began with. Pure.
+The founders exchange and store all their directory ids before any of them takes part in Raft. For a node that is added
+later, the controller records the id before it makes the node a member. A node that learns that the cluster knows it
+under another directory id must stop.
 """
 
 from __future__ import annotations
@@ -20,18 +18,22 @@ from broker.peers.membership import BootstrapState
 
 
 class DataDirectoryLost(Exception):
-    """The cluster knows this node, with another folder."""
+    """The cluster knows this node under another directory id."""
 
 
 LOST = (
-    "a node whose folder was lost cannot come back: remove it (sealog cluster remove) and add a new one with another "
-    "number"
+    "a node that lost its data directory cannot rejoin. Remove it with `sealog cluster remove` and add a node with "
+    "a new id"
 )
 
 
 class ClusterBootstrap:
-    """`founders` are the nodes of `--peers`, this one too; of a node that came later those that founded the cluster.
-    `directory_ids` of them, as far as they are known, and of this one."""
+    """What one node knows about the founding of its cluster.
+
+    Attributes:
+        founders: The initial voters. They come from `--peers`, or from the `JoinOffer` on a node that is added later.
+        directory_ids: By node id, for this node and for the founders that it has heard from.
+    """
 
     def __init__(self, node_id: int, founders: Collection[int], directory_ids: Mapping[int, int]) -> None:
         assert node_id in directory_ids
@@ -45,20 +47,22 @@ class ClusterBootstrap:
 
     @property
     def is_founder(self) -> bool:
-        """Whether this node is one of the first."""
         return self.node_id in self.founders
 
     def state(self) -> BootstrapState:
         return BootstrapState(self.founders, self.directory_ids)
 
     def apply_state(self, source: int, founders: Collection[int], directory_ids: Mapping[int, int]) -> bool:
-        """What `words` gave at another node. Whether something new is known; who founds has it durable first.
+        """Apply a `BootstrapState` from node `source`. Return whether the state changed; the caller must then store it.
 
-        Raises DataDirectoryLost.
+        Raises:
+            DataDirectoryLost: The sender knows this node under another directory id.
         """
         own = directory_ids.get(self.node_id)
         if own is not None and own != self.directory_ids[self.node_id]:
-            raise DataDirectoryLost(f"node {source} knows node {self.node_id} with another folder: {LOST}")
+            raise DataDirectoryLost(
+                f"node {source} knows node {self.node_id} with another data directory: {LOST}"
+            )
         if (
             tuple(sorted(founders)) != self.founders
             or source not in directory_ids
@@ -68,19 +72,22 @@ class ClusterBootstrap:
         if self.directory_ids.get(source) == directory_ids[source]:
             return False
         if self.is_done:
-            return False  # that node will hear of its own loss
+            return False  # the sender lost its directory, and learns that from this node's state
         self.directory_ids[source] = directory_ids[source]
         return True
 
     def apply_offer(
         self, source: int, founders: Collection[int], directory_ids: Mapping[int, int], directory_id: int
     ) -> bool:
-        """The cluster that these founded takes this node in, and knows it by `directory_id`. Whether that is news.
+        """Apply a `JoinOffer` that names this node's `directory_id`. Return whether the state changed.
 
-        Raises DataDirectoryLost.
+        Raises:
+            DataDirectoryLost: `directory_id` is not the id of this node's data directory.
         """
         if directory_id != self.directory_ids[self.node_id]:
-            raise DataDirectoryLost(f"node {source} knows node {self.node_id} with another folder: {LOST}")
+            raise DataDirectoryLost(
+                f"node {source} knows node {self.node_id} with another data directory: {LOST}"
+            )
         if self.is_done or self.node_id in founders:
             return False
         self.founders = tuple(sorted(founders))
@@ -93,6 +100,6 @@ class ClusterBootstrap:
 
     @classmethod
     def unpacked(cls, node_id: int, data: bytes) -> ClusterBootstrap:
-        """Raises ValueError."""
+        """Parse the output of `packed`. Raises ValueError."""
         founders, directory_ids = msgpack.unpackb(data, strict_map_key=False)
         return cls(node_id, founders, directory_ids)

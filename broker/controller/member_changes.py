@@ -1,17 +1,17 @@
-"""Carries out what the records of nodes ask for: on the leader, one change of the cluster's members at a time.
+"""Adds and removes cluster nodes: the controller changes the metadata group, one member at a time, to match the
+records.
 
-    JOINING   not heard                     wait for it
-              says that it has nothing      note the number that it gave itself, then ADD_LEARNER
-              a learner                     PROMOTE as soon as it has caught up
-              a voter                       the record becomes UP
-    LEAVING   a range may name it           wait: its replicas are moved away
-              it leads                      hand over: whoever leads then goes on
-              a voter, or a learner         REMOVE, if a majority of the others is there
-              no member                     the record becomes REMOVED, and the node hears that it is out
+    JOINING   no message from it yet      wait
+              it sends JoinIntent         record its directory id, then add it as a learner
+              it is a learner             promote it once it has caught up
+              it is a voter               mark the record UP
+    LEAVING   it may hold replicas        wait until they have moved
+              it is the controller        transfer the leadership; the next controller continues
+              it is a member              remove it, if a majority of the remaining voters is live
+              it is not a member          mark the record REMOVED and send it NodeRemoved
 
-What is to be done is decided from the records and the group's members alone (`next_step`), so a new leader goes on
-where the last one was. A node whose folder is not empty is never taken in: it may be another cluster's. A newcomer's
-number is on record before it is a member, so that one that lost its folder is known again.
+`next_step` needs only the records and the Raft membership, so a new controller continues where the last one stopped. A
+node that already has data is never added, because the data may belong to another cluster.
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ RECONCILE_MS: Final = 200
 class Action(Enum):
     ADD = "add a learner"
     PROMOTE = "promote"
-    STARTED = "note that it takes part"
-    TRANSFER_LEADERSHIP = "hand over"
+    STARTED = "mark it UP"
+    TRANSFER_LEADERSHIP = "transfer the leadership"
     REMOVE = "remove"
-    LEAVES = "note that it leaves"
-    EMPTIED = "note that it is out"
+    LEAVES = "mark it LEAVING"
+    EMPTIED = "mark it REMOVED"
 
 
 class NextAction(NamedTuple):
@@ -65,8 +65,13 @@ def next_step(
     empty: Callable[[int], bool],
     holds: Callable[[int], bool] = lambda node: False,
 ) -> NextAction | None:
-    """None: nothing can be done, or is to be. `live_nodes`: nodes that were heard lately, this one too; `holds`:
-    whether a node has something that is to be moved away before it goes."""
+    """Return the next membership action, or None if none is needed or possible now.
+
+    Args:
+        live_nodes: The nodes with a recent heartbeat, including this one.
+        empty: Returns whether a node has an empty data directory whose id is recorded.
+        holds: Returns whether a node has replicas that must move before it leaves.
+    """
     for node, record in sorted(records.items()):
         match record.node_state:
             case NodeState.JOINING:
@@ -88,7 +93,7 @@ def next_step(
                     return NextAction(Action.REMOVE, node)
             case NodeState.UP | NodeState.DRAINING:
                 if node not in membership:
-                    # A recovery without a majority (`recover-unsafe`) left it out.
+                    # An unsafe recovery (`recover-unsafe`) has excluded it.
                     return NextAction(Action.LEAVES, node)
             case NodeState.REMOVED:
                 if node in membership.learners:
@@ -101,7 +106,7 @@ def has_majority(voters: Collection[int], live_nodes: Collection[int]) -> bool:
 
 
 class ControllerNode(Protocol):
-    """The member that leads."""
+    """What `MemberChanges` needs from the node that runs the controller."""
 
     node_id: int
     rpc: RpcEndpoint
@@ -114,7 +119,7 @@ class ControllerNode(Protocol):
 
 
 class MemberChanges:
-    """On the scheduler of one leadership, with which it ends. `store` is the one that this leadership changes."""
+    """The reconciliation loop for node membership. `scheduler` and `store` are those of the controller's term."""
 
     def __init__(
         self,
@@ -140,12 +145,12 @@ class MemberChanges:
             self._record_directory_ids()
             self._change_membership()
         except MetaStoreError as error:
-            log.info("nodes are not noted: %s", error)
+            log.info("cannot update the node records now: %s", error)
         except (NotLeader, NotNow, ChangeRefused, GroupFailed, KafkaError) as error:
-            log.info("members are not changed now: %s", error)
+            log.info("cannot change the cluster membership now: %s", error)
 
     def _record_directory_ids(self) -> None:
-        """By which number each is known. Where nodes are is noted by the controller."""
+        """Record the directory id of each joining node, and answer nodes that send `JoinIntent`."""
         for node, record in self._registry.all().items():
             directory_id = self._node_join.announced_ids.get(node)
             if directory_id is None or not self._peer_directory.is_empty(node):
@@ -153,7 +158,7 @@ class MemberChanges:
             if not record.folder and record.node_state is NodeState.JOINING:
                 self._registry.change(node, "arrive", folder=str(directory_id))
             elif record.folder:
-                # As long as it says that it has nothing, a member or not; one with another number hears that, too.
+                # This also tells a member with a replaced data directory that its id no longer matches.
                 self._offer_join(node, record, self._group.raft.membership)
 
     def _change_membership(self) -> None:
@@ -170,7 +175,7 @@ class MemberChanges:
     def _contact_non_members(
         self, records: Mapping[int, NodeRecord], membership: Membership, live_nodes: Collection[int]
     ) -> None:
-        """Also with nodes that are to come, and with those that do not know yet that they are out."""
+        """Keep connections to joining nodes, and to removed nodes that are still running."""
         extra_addresses: dict[int, str] = {}
         for node in {*records, *live_nodes}.difference(membership):
             record = records.get(node)
@@ -191,7 +196,10 @@ class MemberChanges:
         return record is not None and record.folder == announced and self._peer_directory.is_empty(node)
 
     def _holds(self, node: int) -> bool:
-        """One that is there has told, too, that it has dropped what it had: nobody else could (`moves.forgotten`)."""
+        """Return whether `node` may still hold a replica.
+
+        A live node must also have reported each replica as dropped, since only it can do so. See `moves.forgotten`.
+        """
         records = [RangeRecord.of(one.value) for _, one in self._store.scan(keys.RANGES)]
         is_live = node in self._member.live_nodes()
         return any(
@@ -200,7 +208,7 @@ class MemberChanges:
         )
 
     def _offer_join(self, node: int, record: NodeRecord, membership: Membership) -> None:
-        """So that it says who it is, and hears whom the cluster takes it for."""
+        """Send the node the peer addresses that it needs to answer, and its recorded directory id."""
         directory_id = int(record.folder) if record.folder else None
         bootstrap = self._node_join.bootstrap
         offer = JoinOffer(
@@ -211,13 +219,13 @@ class MemberChanges:
         )
         self._member.rpc.send(node, offer)
 
-    # One step.
+    # Executing an action.
 
     def _execute(self, step: NextAction, records: Mapping[int, NodeRecord]) -> None:
         node = step.node
         match step.action:
             case Action.ADD:
-                log.warning("node %d comes in", node)
+                log.warning("adding node %d as a learner", node)
                 self._change(Change(Step.ADD_LEARNER, node))
             case Action.PROMOTE:
                 self._change(Change(Step.PROMOTE, node))
@@ -242,10 +250,10 @@ class MemberChanges:
     def _changed(self, error: Exception | None) -> None:
         self._is_changing = False
         if error is not None:
-            log.info("members were not changed: %r", error)
+            log.info("the membership change was not committed: %r", error)
 
     def _transfer_leadership(self, records: Mapping[int, NodeRecord]) -> None:
-        """To the voter that has most, of those that are there and stay."""
+        """Transfer the metadata leadership to the live, staying voter with the longest log."""
         leadership, live_nodes = self._group.raft.leadership, self._peer_directory.recently_seen()
         if leadership is None:
             return

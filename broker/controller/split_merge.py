@@ -1,12 +1,12 @@
-"""Ranges of a topic are split and merged while everything goes on: the controller's side (docs/raft.md, section 8).
+"""Splits and merges the ranges of a topic while it serves traffic: the controller's side.
 
-    asked for      a wish in the parents' records           then their leaders end them
-    all ended      one batch: the parents are succeeded     then nodes make the children's replicas and serve them
-    not needed     the parents' records go                  every member has the children, no transaction asks a parent
+1. The controller writes the planned children into the parents' records. The parents' leaders then end their logs.
+2. When all parents have ended, one metadata write retires them and creates the children. The nodes then build and serve
+their replicas of the children.
+3. The parents' records are deleted when every member has the children and no transaction needs a parent.
 
-Whoever asks says what the ranges shall be, not what to do: of several who ask for the same one changes them, and the
-others see it done. Runs with the controller, on its scheduler, and ends with it; the steps are decided anew from the
-records, so a successor goes on.
+Each step follows from the records, so a new controller continues the work. A request states the wanted result, so
+concurrent requests for the same result make one change. See docs/internals/peer-protocol.md, "Split, merge and seal".
 """
 
 from __future__ import annotations
@@ -38,15 +38,22 @@ log = logging.getLogger("sealog")
 
 RECONCILE_MS: Final = 200
 TIMEOUT_MS: Final = 30_000
-"""So long whoever asked is kept waiting. What was begun goes on all the same."""
+"""How long a request waits for its result. A change that has begun continues after the timeout."""
 
 Done = Callable[[Arranged | KafkaError], None]
 Parents = dict[int, RangeRecord]
 
 
 class SplitMergeController:
-    """`led(group)`: what its leader says of it; `new_group()` a number for one more; `is_needed(group)`: whether some
-    transaction has to ask its leader something still; `ask`: questions to leaders."""
+    """Serves split, merge and seal requests for one controller term.
+
+    Args:
+        led: Returns the status that a range's leader last reported.
+        new_group: Allocates the id of a new Raft group.
+        is_needed: Returns whether a transaction still depends on a retired range.
+        merging: Moves the replicas of ranges onto the same nodes before a merge.
+        max_ranges: The limit of ranges per topic.
+    """
 
     def __init__(
         self,
@@ -74,33 +81,39 @@ class SplitMergeController:
         self._is_reconciling = False
         self._periodic = Periodic(scheduler, RECONCILE_MS, self.reconcile)
 
-    # Asking.
+    # Requests.
 
     def split(self, topic: ReplicatedTopic, at: Sequence[int], done: Done) -> None:
-        """Let a range begin at each of these partitions. A merge that is under way and says otherwise is given up.
-        Errors: INVALID_PARTITIONS outside the topic, POLICY_VIOLATION at the limit of ranges,
-        UNKNOWN_TOPIC_OR_PARTITION (deleted meanwhile), REQUEST_TIMED_OUT (it goes on)."""
+        """Make each partition in `at` the first of a range. A conflicting merge in progress is cancelled.
+
+        Args:
+            done: Gets the resulting ranges, or a KafkaError: INVALID_PARTITIONS for an index outside the topic,
+                POLICY_VIOLATION at the limit of ranges, UNKNOWN_TOPIC_OR_PARTITION if the topic is deleted, or
+                REQUEST_TIMED_OUT.
+        """
         self._scheduler.spawn(_respond(topic, partial(self._split, topic, at), done))
         self.reconcile()
 
     def merge(self, topic: ReplicatedTopic, first: int, last: int, done: Done) -> None:
-        """Make one range of those that hold partitions first..last; both must be ends of ranges. Where they are on
-        different nodes their replicas are moved first. Errors as `split`, and INVALID_REPLICA_ASSIGNMENT where that
-        cannot be, or was given up."""
+        """Merge the ranges that hold partitions `first` to `last`, which must be range boundaries.
+
+        If the ranges are on different nodes, their replicas are moved first. `done` is as in `split`; it also gets
+        INVALID_REPLICA_ASSIGNMENT if the replicas cannot be brought together or the merge is cancelled.
+        """
         self._scheduler.spawn(_respond(topic, partial(self._merge, topic, first, last), done))
         self.reconcile()
 
     def seal(self, topic: ReplicatedTopic, partition: int, done: Done) -> None:
-        """Seal the active segment of the range of this partition (`broker.replicas.seals`)."""
+        """Seal the active segment of the range that holds `partition`. See `Seals.seal`."""
         self._scheduler.spawn(_respond(topic, partial(self._seals.seal, topic, partition), done))
 
     def spans(self, topic: ReplicatedTopic) -> tuple[succession.Span, ...]:
-        """Its ranges, in order."""
+        """Return the first and last partition of each of the topic's ranges, in order."""
         ranges = [self._topics.ranges[group] for group, _ in topic.groups]
         return tuple((one.first, one.last) for one in ranges)
 
     def progress(self, topic: ReplicatedTopic) -> list[str]:
-        """What is under way, or was given up, for people."""
+        """Describe the topic's running or cancelled splits and merges, for operators."""
         lines = [self._merging.progress(topic.name)] if self._merging.of(topic.name) is not None else []
         return lines + [
             f"{one.first}-{one.last} becomes {', '.join(f'{first}-{last}' for _, first, last in one.becomes)}"
@@ -109,11 +122,11 @@ class SplitMergeController:
         ]
 
     def merge_under_way(self) -> str:
-        """The topic of one, or nothing."""
+        """Return the name of a topic that is being merged, or an empty string."""
         return next((topic for topic, _ in self._merging.under_way()), "")
 
     def segments(self, topic: ReplicatedTopic) -> dict[int, tuple[Segment, tuple[int, ...]]]:
-        """By id, each with what it continues, as far as this node has replicas."""
+        """Return the topic's segments on this node by id, each with the ids of its parent segments."""
         found: dict[int, tuple[Segment, tuple[int, ...]]] = {}
         for group, _ in topic.groups:
             log = self._topics.replica_of(group)
@@ -123,7 +136,7 @@ class SplitMergeController:
         return found
 
     def _ranges(self, topic: ReplicatedTopic) -> Parents:
-        """Those that have its partitions now, in order, by the newest records."""
+        """Return the topic's current ranges in partition order, including uncommitted changes to their records."""
         found: Parents = {}
         for group, _ in topic.groups:
             record = self._record(group)
@@ -231,33 +244,38 @@ class SplitMergeController:
             progress = self._merging.progress(topic.name) or obstacle
             raise KafkaError(
                 ErrorCode.request_timed_out,
-                progress or f"the ranges of {topic.name!r} are being changed still",
+                progress or f"the ranges of {topic.name!r} are still being changed",
             )
         await self._next_pass.wait()
         if self._topics.get(topic.name) is not topic:
             raise KafkaError(ErrorCode.unknown_topic_or_partition, f"topic {topic.name!r} was deleted")
 
-    # Looking.
+    # Reconciliation.
 
     def reconcile(self) -> None:
-        """Records, or what leaders say, may be others now."""
+        """Advance all splits and merges. Runs periodically, and when records or leader statuses change."""
         if self._is_reconciling or not self._store.takes():
             return
         self._is_reconciling = True
         try:
             self._next_pass.notify()
             for topic, merge, parents in self._merging.reconcile():
-                log.info("%s: the ranges of %d-%d have come together", topic, merge.first, merge.last)
+                log.info(
+                    "%s: the ranges of partitions %d-%d are on the same nodes; merging them",
+                    topic,
+                    merge.first,
+                    merge.last,
+                )
                 self._record_request(parents, [(merge.first, merge.last)])
             self._create_children()
             self._delete_parents()
         except MetaStoreError as error:
-            log.info("ranges are not changed now: %s", error)
+            log.info("cannot split or merge ranges now: %s", error)
         finally:
             self._is_reconciling = False
 
     def _record_request(self, parents: Parents, spans: Sequence[succession.Span]) -> None:
-        """Raises MetaStoreError."""
+        """Write children with these spans into the parents' records. Raises MetaStoreError."""
         children = [(self._new_group(), first, last) for first, last in spans]
         ops: list[Op] = []
         for group in parents:
@@ -269,7 +287,7 @@ class SplitMergeController:
         self._store.apply([*ops, *self._merging.done_ops(changed.topic)])
 
     def _create_children(self) -> None:
-        """Where all parents of a change have ended, the children begin."""
+        """Create the children of each split or merge whose parents have all ended their logs."""
         changes: dict[tuple[tuple[int, int, int], ...], Parents] = {}
         for group, told in self._topics.ranges.items():
             if told.becomes and not told.retired:
@@ -290,10 +308,10 @@ class SplitMergeController:
                         ),
                     ]
                 )
-                log.info("ranges %s are succeeded by %s", sorted(retired), sorted(children))
+                log.info("range groups %s are replaced by %s", sorted(retired), sorted(children))
 
     def _delete_parents(self) -> None:
-        """Parents that nobody needs any more."""
+        """Delete the records of retired ranges that are no longer needed."""
         for group, record in list(self._topics.ranges.items()):
             if not record.retired or self._record(group) is None:
                 continue

@@ -1,4 +1,4 @@
-"""A node measures the ranges that it leads, and tells the controller (`broker.replicas.loads`)."""
+"""Sends this node's load reports to the controller, and receives those of all nodes on the controller."""
 
 from __future__ import annotations
 
@@ -13,8 +13,13 @@ from storage.io.clock import Periodic, Scheduler
 
 
 class LoadReports:
-    """`controller()` is the node that is told, or NOBODY; `loads()` what the controller here knows, if this node is it;
-    `incarnation` a number that no earlier life of this node used."""
+    """Reports once per `interval_ms`.
+
+    Args:
+        incarnation: A random id of this process.
+        controller: Returns the controller's node id, or NO_NODE.
+        loads: Returns the controller's `Loads` if the controller runs on this node.
+    """
 
     def __init__(
         self,

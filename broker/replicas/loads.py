@@ -1,11 +1,9 @@
-"""What ranges carry, as their leaders measure it and the controller knows it: for the policy of the layout. Pure.
+"""Measures the write load of ranges at their leaders and collects it at the controller, for automatic splits and
+merges.
 
-    a node, every interval   ["loads", life, number, interval, all?, entries, ended]   what has changed since the last
-    the controller           ["loads?"]                                                it has missed one: all of it
-
-A range that carries nothing, and goes on so, is named once. A note says nothing of a range by silence unless all before
-it were heard: a lost one must not make a busy range look idle. So what the controller does not know for certain it does
-not know at all: who is silent, or has not told everything since this controller began, has told nothing.
+A `LoadReport` lists only the loads that changed, so an idle range is reported once. A lost report must not make a busy
+range look idle. The controller therefore asks for a full report after a gap in the sequence, and treats a node's loads
+as unknown until its first full report and when the node is silent. No I/O.
 """
 
 from __future__ import annotations
@@ -20,16 +18,16 @@ from storage.log.replicated.replica import RangeReplica
 
 POLICY: Final = Policy()
 SMOOTHING: Final = 0.3
-"""As on a broker alone (`broker.replicas.single.layout_load`)."""
+"""The weight of the newest sample in the moving average of a rate. A single broker uses the same."""
 CHANGE_RATIO: Final = 0.1
-"""A rate is told anew when it has changed by more than this part of what was told, and by `CHANGE_BYTES_PER_S`."""
+"""A rate is reported again when it has changed by more than this fraction and by more than `CHANGE_BYTES_PER_S`."""
 CHANGE_BYTES_PER_S: Final = 10e3
 IDLE_BYTES_PER_S: Final = 1e3
-"""Less than this is told as nothing."""
+"""A lower rate is reported as 0."""
 SMALL_BYTES: Final = 1 << 20
-"""The size of a log is told anew when it has doubled or halved, above this."""
+"""Above this size, a log's size is reported again when it has doubled or halved."""
 SILENT_INTERVALS: Final = 3
-"""Whoever has told nothing for so many of its intervals may be gone."""
+"""A node's loads expire after this many intervals without a report."""
 
 
 def is_worth_reporting(load: Load, reported: Load) -> bool:
@@ -54,7 +52,7 @@ class _Measured:
 
 
 class LoadMeter:
-    """A node's side: of the ranges that it leads. `incarnation` is a number that no earlier life of the node used."""
+    """Measures the ranges that one node leads. `incarnation` must differ between the node's processes."""
 
     def __init__(self, incarnation: int, interval_ms: int) -> None:
         self._incarnation = incarnation
@@ -64,10 +62,10 @@ class LoadMeter:
         self._measured_at_ms = 0
         self._ended: set[int] = set()
         self._controller: int | None = None
-        """The controller that has heard all but the news."""
+        """The controller that has had a full report."""
 
     def measure(self, led: Mapping[int, RangeReplica], now_ms: int) -> None:
-        """Once per interval, by the monotonic clock."""
+        """Take a sample of these replicas. Call once per interval, with the monotonic time."""
         seconds = max(now_ms - self._measured_at_ms, 1) / 1000
         self._measured_at_ms = now_ms
         self._ended.update(group for group, one in self._measured.items() if one.reported is not None)
@@ -88,7 +86,7 @@ class LoadMeter:
             self._measured[group] = one
 
     def report(self, controller: int) -> LoadReport:
-        """For whoever is the controller. Another one than the last hears all of it."""
+        """Return the next report for node `controller`. A new controller gets a full one."""
         is_full = controller != self._controller
         self._controller = controller
         self._sequence += 1
@@ -102,7 +100,7 @@ class LoadMeter:
         return LoadReport(self._incarnation, self._sequence, self._interval_ms, is_full, loads, tuple(ended))
 
     def resend_all(self) -> None:
-        """Somebody has missed something."""
+        """Make the next report a full one."""
         self._controller = None
 
     @staticmethod
@@ -122,27 +120,27 @@ def _size(replica: RangeReplica) -> int:
 
 @dataclass(slots=True)
 class _NodeLoads:
-    """What one node has said of the ranges that it leads: `since_ms` by the controller's wall clock."""
+    """What one node has reported. Each load is stored with the controller's wall-clock time of its first report."""
 
     incarnation: int
     sequence: int
     silent_after_ms: int
-    """By the monotonic clock."""
+    """When the loads expire, on the monotonic clock."""
     loads: dict[int, tuple[Load, int]]
 
 
 class Loads:
-    """The controller's side; it begins with its leadership."""
+    """The loads that the controller has received in its term."""
 
     def __init__(self, now_ms: Callable[[], int], monotonic_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
         self._monotonic_ms = monotonic_ms
         self._nodes: dict[int, _NodeLoads] = {}
         self.busy: set[int] = set()
-        """Groups that carry as much as to be split, perhaps, by what some node said last."""
+        """The groups whose last reported rate makes them candidates for a split."""
 
     def apply(self, node: int, report: LoadReport) -> bool:
-        """False: something of it was missed; all of it must be told."""
+        """Apply a report from `node`. Return False if an earlier one is missing, so that a full report is needed."""
         known = self._nodes.get(node)
         if report.is_full:
             loads = known.loads if known is not None else {}
@@ -169,7 +167,7 @@ class Loads:
                 self.busy.discard(group)
 
     def of(self, group: int, leader: int) -> tuple[Load, int] | None:
-        """What its leader says of it, and since when that leader does; None: that is not known."""
+        """Return the load of a range and since when `leader` reports it, or None if the load is unknown."""
         known = self._nodes.get(leader)
         if known is None or self._monotonic_ms() > known.silent_after_ms:
             return None

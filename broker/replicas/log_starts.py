@@ -1,12 +1,12 @@
-"""Where partitions begin: `/log-start/<topic>` as the committed metadata have it, for the replicas of this node.
+"""Log start offsets in a cluster. They are stored in the metadata under `/log-start/<topic>`.
 
-    a leader wishes         DeleteRecords, or retention: at the partition's leader, which knows what there is
-    the controller records  for a topic, the highest of what was wished for (`record`)
-    every node hears        its replicas begin there, as far as they have it, and drop whole segments below
+1. A partition's leader sends `AdvanceLogStarts` to the controller, for DeleteRecords or retention. It repeats the
+message until it sees the change in the committed metadata.
+2. The controller records the highest requested offset of each partition (`record`).
+3. Each node applies the committed offsets to its replicas, which delete the segments below them.
 
-Guarantees: a log start never goes back; nobody is told of one, and no replica drops anything for it, before it is
-committed in the metadata; a replica begins nowhere above its high watermark, and goes on to the recorded place as it
-follows. A wish may be lost on its way, so it is said again until it is told here as committed.
+A log start never moves back. No client sees it and no replica deletes anything for it before it is committed. A
+replica's log start never exceeds its high watermark; a replica that is behind advances it as it catches up.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ log = logging.getLogger("sealog")
 
 RESEND_MS: Final = 300
 TIMEOUT_MS: Final = 10_000
-"""After that nobody is waited for any more; the wish may come true all the same."""
+"""How long a request waits. It may still take effect after the timeout."""
 
 Done = Callable[[KafkaError | None], None]
 
@@ -46,8 +46,12 @@ class _Request:
 
 
 class LogStarts:
-    """`send(topic, id, offsets)`: sends a wish to the controller, or loses it. `on_moved` when partitions may begin
-    later than they did."""
+    """Requests new log start offsets and applies the committed ones to this node's replicas.
+
+    Args:
+        send: Sends a message to the controller. It may be lost.
+        on_moved: Called when log starts may have advanced.
+    """
 
     def __init__(
         self,
@@ -66,10 +70,10 @@ class LogStarts:
         self._send = send
         self._starts: dict[str, dict[int, int]] = {}
         self._behind: set[int] = set()
-        """Groups whose replica here does not have all up to its log starts yet."""
+        """The groups whose local replica has a high watermark below a recorded log start."""
         self._requests: list[_Request] = []
 
-    # What the records say.
+    # Watching the metadata.
 
     def watch(self, view: MetaStore) -> None:
         view.watch(self._on_change, prefix=keys.LOG_STARTS)
@@ -96,14 +100,14 @@ class LogStarts:
         for request in [one for one in self._requests if one.topic in changed]:
             self._check(request)
 
-    # What this node's replicas do about it.
+    # Applying log starts to replicas.
 
     def opened(self, group: int) -> None:
-        """There is a replica, or another one."""
+        """Apply the log starts to a replica that was opened or replaced."""
         self._apply(group)
 
     def progressed(self, group: int) -> None:
-        """High watermarks have moved."""
+        """Advance the log starts of a replica that was behind, because its high watermarks have moved."""
         if group in self._behind:
             self._apply(group)
 
@@ -133,13 +137,22 @@ class LogStarts:
         if front is not None:
             dropped = front.drop()
             if dropped:
-                log.info("%s: segments %s go, below the log starts", replica.directory, list(dropped))
+                log.info(
+                    "%s: deleting segments %s, which are below the log start offsets",
+                    replica.directory,
+                    list(dropped),
+                )
 
-    # Wishes of leaders.
+    # Requests of partition leaders.
 
     def move_log_starts(self, topic: ReplicatedTopic, offsets: Mapping[int, int], done: Done) -> None:
-        """These partitions, which this node leads, shall begin there, none above its high watermark; `done` when that
-        is committed and in force here. Errors: UNKNOWN_TOPIC_OR_PARTITION, REQUEST_TIMED_OUT."""
+        """Advance the log starts of partitions that this node leads.
+
+        Args:
+            offsets: By partition index. None may exceed the partition's high watermark.
+            done: Gets None once the offsets are committed and applied on this node, or UNKNOWN_TOPIC_OR_PARTITION or
+                REQUEST_TIMED_OUT.
+        """
         request = _Request(
             topic.name, topic.id, dict(offsets), done, self._scheduler.monotonic_ms() + TIMEOUT_MS
         )
@@ -164,7 +177,9 @@ class LogStarts:
         elif self._scheduler.monotonic_ms() >= request.deadline_ms:
             self._finish(
                 request,
-                KafkaError(ErrorCode.request_timed_out, f"the log starts of {request.topic} did not move"),
+                KafkaError(
+                    ErrorCode.request_timed_out, f"timed out advancing the log starts of {request.topic}"
+                ),
             )
         else:
             self._send(AdvanceLogStarts(request.topic, request.topic_id.bytes, left))
@@ -184,8 +199,11 @@ class LogStarts:
 def record(
     store: MetaStore, name: str, topic_id: bytes, offsets: Mapping[int, int]
 ) -> Mapping[int, int] | None:
-    """At the controller: what a leader wishes for. What is not higher than what is on record changes nothing, and what
-    cannot be written now is wished for again. The log starts, if they are others now."""
+    """Record requested log starts at the controller. Return the topic's new log starts, or None if nothing changed.
+
+    Offsets that are not higher than the recorded ones are ignored. If the write fails, the leader sends its request
+    again.
+    """
     topic = store.get(keys.topic(name))
     if topic is None or topic.value["id"] != topic_id:
         return None
@@ -201,6 +219,6 @@ def record(
     try:
         store.apply(ops)
     except (KafkaError, StoreFailed) as error:
-        log.info("the log starts of %s are not recorded now: %s", name, error)
+        log.info("cannot record the log starts of %s now: %s", name, error)
         return None
     return starts

@@ -1,12 +1,12 @@
-"""Carries out what the records ask for of the groups on this node: on their leaders, one change of members at a time.
+"""Brings the Raft groups of this node's replicas in line with their metadata records.
 
-    leads                the next change towards the record's goal (`moves.next_change`); at the goal, it is said;
-                         where others shall succeed the range (`lineage`), it is ended
-    is not named         asks the leader, "member?", and goes when it hears "no member"
+A leader changes its group's membership one step at a time towards the record's goal (`moves.next_change`). It also ends
+its log when the record plans a split or merge.
 
-A replica goes only when both say so: the committed record does not name this node, and a leader whose term has a commit
-has a committed membership without it. The record alone may be ahead of the group: what this node has acknowledged may
-still count there. The group alone may be behind the record: its leader may be about to take this node in.
+A replica is deleted only when both of these hold: the committed record does not list this node, and a leader that has
+committed in its term confirms a committed membership without it (`NotAMember`). The record alone may be ahead of the
+group, where this node's acknowledgements may still count. The group alone may be behind the record, with its leader
+about to add this node.
 """
 
 from __future__ import annotations
@@ -33,9 +33,15 @@ RESEND_PASSES: Final = 5
 
 
 class ReplicaReassigner:
-    """`leader_of(group)` is NOBODY where it is not known; `live_nodes` are the nodes that were heard lately;
-    `reached_target(groups)`: this node leads them, and they are where their records want them; `dropped(group)`
-    tells the controller, or is lost; `transfer_leadership(group, target)` of one that this node leads."""
+    """The reconciliation loop for the replicas on one node.
+
+    Args:
+        leader_of: Returns the leader of a group, or NO_NODE.
+        live_nodes: Returns the nodes with a recent heartbeat.
+        reached_target: Called with the groups that have nothing left to do.
+        dropped: Tells the controller that this node has deleted its replica. The message may be lost.
+        transfer_leadership: Takes a group that this node leads, and the target node.
+    """
 
     def __init__(
         self,
@@ -60,7 +66,7 @@ class ReplicaReassigner:
         self._transfer_leadership = transfer_leadership
         self._passes = 0
         self._due: set[int] = set()
-        """Groups that may have something left to do. All others are at rest, and cost nothing."""
+        """The groups that may need work. All others cost nothing."""
         self._periodic = Periodic(scheduler, RECONCILE_MS, self.reconcile)
         rpc.on(MembershipQuery, self._on_membership_query)
         rpc.on(NotAMember, self._on_not_a_member)
@@ -69,7 +75,7 @@ class ReplicaReassigner:
         self._periodic.close()
 
     def touch(self, group: int) -> None:
-        """Its record, its leader, or what is here of it is another one now."""
+        """Reconcile `group` again, because its record, its leader or its local replica has changed."""
         self._due.add(group)
 
     def reconcile(self) -> None:
@@ -89,7 +95,7 @@ class ReplicaReassigner:
             self._reached_target(reached_target)
 
     def _step(self, hosted: HostedReplica) -> bool:
-        """Whether nothing is left to do until it is touched again."""
+        """Take the next step for one replica. Return whether it has nothing left to do."""
         assert hosted.range is not None
         if hosted.range.leads:
             try:
@@ -97,7 +103,7 @@ class ReplicaReassigner:
                     return self._retire(hosted)
                 return self._change(hosted)
             except (NotLeader, NotNow, ChangeRefused, GroupFailed) as error:
-                log.info("members of range group %d are not changed now: %s", hosted.number, error)
+                log.info("cannot change the members of range group %d now: %s", hosted.number, error)
                 return False
         if self._node_id in hosted.record.holders:
             return True
@@ -105,7 +111,7 @@ class ReplicaReassigner:
         return False
 
     def _report_dropped(self, group: int) -> bool:
-        """Again and again, until the record has it; whether that is so."""
+        """Report a deleted replica until the record shows it. Return whether the record does."""
         record = self._replica_manager.record(group)
         if record is None or self._node_id not in record.left or self._node_id in record.dropped:
             return True
@@ -113,10 +119,11 @@ class ReplicaReassigner:
             self._dropped(group)
         return False
 
-    # On the leader.
+    # At the leader.
 
     def _retire(self, hosted: HostedReplica) -> bool:
-        """Others shall succeed it. Its members are on record as they are before it ends."""
+        """End the log for a split or merge, once the membership matches the record. Return whether nothing is left
+        to do."""
         assert hosted.range is not None
         replica = hosted.range.replica
         if replica.is_retired:
@@ -147,7 +154,7 @@ class ReplicaReassigner:
         return False
 
     def _step_aside(self, hosted: HostedReplica) -> None:
-        """To the voter that has most, of those that are there and stay."""
+        """Transfer the leadership to the live, staying voter with the longest log."""
         assert hosted.range is not None
         group = hosted.range.group
         assert group is not None
@@ -173,13 +180,13 @@ class ReplicaReassigner:
         if raft.memberships.index <= raft.commit and peer not in raft.membership:
             self._rpc.send(peer, NotAMember(query.group, raft.term))
 
-    # Where the record names others.
+    # At a replica that the record no longer lists.
 
     def _leave(self, hosted: HostedReplica) -> None:
         assert hosted.range is not None
         group = hosted.range.group
         if group is not None and not group.raft.term:
-            # It never heard of a leader, and has promised nothing.
+            # The replica never left term 0, so it has neither voted nor acknowledged anything.
             self._replica_manager.depart(hosted.number)
             return
         leader = self._leader_of(hosted.number)
@@ -193,7 +200,7 @@ class ReplicaReassigner:
             return
         assert hosted.range is not None
         group = hosted.range.group
-        # One of an earlier term than what is in the log here may not know of what a later one did.
+        # A leader whose term is older than this log's last entry may not know of a later membership change.
         if group is not None and term >= (group.raft.log.last_term or 0):
             log.info("range group %d has moved away from this node", number)
             self._replica_manager.depart(number)

@@ -1,4 +1,4 @@
-"""A node's topics and ranges follow the committed records, in their order: docs/raft.md, section 8, 1."""
+"""Applies committed topic and range records to this node's topics and replicas, in log order."""
 
 from __future__ import annotations
 
@@ -14,8 +14,12 @@ from txn.store import Change, Event, MetaStore, Snapshot
 
 
 class RecordWatch:
-    """`on_gone(group, record)`: a range is on record no more, and was so before; `on_settled` after each round
-    of news."""
+    """Watches the metadata store.
+
+    Args:
+        on_gone: Called with the id and the last record of a deleted range.
+        on_settled: Called after each batch of changes.
+    """
 
     def __init__(
         self,

@@ -1,14 +1,14 @@
-"""The metadata store's group on this node: a `raftish.host.host.Machine` over `txn.store.replicated`.
+"""This node's replica of the metadata Raft group. It applies committed entries to the metadata store.
 
-    FOLLOWING -> CATCHING_UP -> LEADING -> FOLLOWING        it leads once its term's first entry is applied
+    <directory>/log/                   the Raft log (`FileLog`)
+    <directory>/snapshot-0000000001    the store at some index, with [term, membership index, membership]
 
-    <folder>/log/                   the group's log (`raft_log.FileLog`)
-    <folder>/snapshot-0000000001    the state as of some entry; its note: [term, index of the members' entry, members]
+A new leader is CATCHING_UP until it has applied the first entry of its term, so its store holds everything that earlier
+leaders committed. When it stops leading, `on_follow` is called before any writer learns the fate of an uncommitted
+batch.
 
-Guarantees: `on_lead` comes with a store when everything that any leader before may have told as committed is in it;
-`on_follow` comes before anybody hears what became of a batch that was not committed when this node stopped leading.
-A start is the snapshot and the entries behind it, as the group commits them. The log keeps what no durable snapshot
-has, and `keep_bytes` more for nodes that come back; who is farther behind fetches the snapshot (`metadata_fetch`).
+The log keeps all entries after the last durable snapshot, and `keep_bytes` before it for followers that are a little
+behind. A follower that is further behind fetches the snapshot.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from txn.store.loading import Image
 from txn.store.replicated import Replicated
 
 METADATA_GROUP: Final = 2
-"""The number of the group, beside that of notes (`peer_directory.PEER_MESSAGES`)."""
+"""The id of the metadata Raft group. Id 1 is `PEER_MESSAGES`."""
 
 
 class Role(Enum):
@@ -54,24 +54,24 @@ TRANSITIONS: Final = {
 
 
 class _Proposer:
-    """A `txn.store.leading.Proposer` of one term."""
+    """Proposes the store's batches during one term."""
 
     def __init__(self, group: Group, term: int) -> None:
         self._group = group
         self._term = term
         self.is_held = False
-        """Another node is to lead: only what belongs to that is taken."""
+        """True during a leadership transfer, when only `apply_held` may write."""
 
     def next_lsn(self) -> int:
         raft = self._group.raft
         if self._group.failure is not None or raft.leadership is None or raft.term != self._term:
             raise NotLeading(raft.leader if raft.leader != raft.node_id else None)
         if raft.leadership.transfer_target is not None:
-            raise TryAgain(f"leadership is being handed to node {raft.leadership.transfer_target}")
+            raise TryAgain(f"leadership is being transferred to node {raft.leadership.transfer_target}")
         if self.is_held:
-            raise TryAgain("leadership is about to be handed over")
+            raise TryAgain("leadership is about to be transferred")
         if raft.leadership.is_nearly_full:
-            raise TryAgain("too much waits to be committed")
+            raise TryAgain("too many metadata writes are uncommitted")
         return self._group.next_index
 
     def hurry(self) -> None:
@@ -91,7 +91,7 @@ class _Proposer:
 
 
 class MetadataGroup:
-    """Blocks while it reads what is there. Raises OSError, `CorruptRaftLog`, `txn.store.CorruptStore`."""
+    """The state machine of the metadata group. The constructor blocks while it reads the snapshot and the log."""
 
     group: Group
 
@@ -111,8 +111,16 @@ class MetadataGroup:
         limits: LogLimits = LogLimits(),  # noqa: B008 - frozen
         chunk_bytes: int = CHUNK_BYTES,
     ) -> None:
-        """`send` takes notes to another node's `heard`, or loses them. `on_lead(store, term)`: batches are taken, until
-        `on_follow()`. `fatal` hears why this node cannot go on."""
+        """Load the replica from `directory`.
+
+        Args:
+            on_lead: Called with a writable store and the term when this node is ready to lead.
+            on_follow: Called when that store stops accepting writes.
+            fatal: Called when the node has to stop.
+
+        Raises:
+            OSError, CorruptRaftLog, CorruptStore: The files are unreadable or damaged.
+        """
         self.role = Role.FOLLOWING
         self._node_id = node_id
         self._disk = disk
@@ -144,7 +152,7 @@ class MetadataGroup:
     def join(
         self, host: Host, hard_state: HardState, first: Membership, number: int = METADATA_GROUP
     ) -> None:
-        """Take part. `first`: whom the group began with, where nothing here knows better."""
+        """Start taking part in Raft. `first` is the initial membership, used if no snapshot has a later one."""
         if self._members is None:
             self._members = (0, first)
         known = [self._members, *self.log.members_after(self._members[0])]
@@ -152,24 +160,25 @@ class MetadataGroup:
 
     @property
     def view(self) -> MetaStore:
-        """For reads and watches, as long as this node runs."""
+        """The store for reads and watches. It stays valid across terms."""
         return self.replicated.view
 
     @property
     def store(self) -> MetaStore:
-        """What takes batches while this node leads; otherwise `view`, whose `apply` names the leader."""
+        """The writable store while this node leads. Otherwise `view`, whose `apply` raises `NotLeading`."""
         return self._store if self._store is not None else self.replicated.view
 
     def confirm(self, done: Done) -> None:
-        """`done(None)`: what was read of `store` in this turn was the newest there was, and is committed.
+        """Confirm that what was just read from `store` is committed and was the latest state.
 
-        `done(error)`: nobody knows; `NotLeading` where this node does not lead.
+        Args:
+            done: Gets None if so. Otherwise it gets an error, which is `NotLeading` if this node is not the leader.
         """
         store = self._store
         if store is None:
             self._scheduler.call_soon(done, NotLeading(self.group.leader))
         elif store.lsn > store.durable_lsn:
-            # Nobody else can have committed anything in between if this is committed, where it is.
+            # If this leader's pending write commits, no other leader can have committed anything before it.
             store.when_durable(store.lsn, done)
         else:
             try:
@@ -177,15 +186,15 @@ class MetadataGroup:
             except (NotLeader, NotNow, GroupFailed) as error:
                 self._scheduler.call_soon(done, error)
 
-    # Handing over (`broker.controller.leadership_transfer`).
+    # Leadership transfer.
 
     def hold(self) -> None:
-        """The store takes nothing more in this leadership (`TryAgain`) but by `apply_held`, until `release`."""
+        """Make the store refuse writes with `TryAgain` until `release`, except those of `apply_held`."""
         if self._proposer is not None:
             self._proposer.is_held = True
 
     def apply_held(self, ops: Sequence[Op]) -> int:
-        """The lsn. Raises StoreFailed."""
+        """Write despite `hold` and return the index of the entry. Raises StoreFailed."""
         store, proposer = self.store, self._proposer
         if proposer is None:
             return store.apply(ops).lsn
@@ -200,16 +209,16 @@ class MetadataGroup:
             self._proposer.is_held = False
 
     def close(self) -> None:
-        """This life in the group is over; whatever still comes is of no concern."""
+        """Stop taking part. Later calls from the host are ignored."""
         if self._is_closed:
             return
         self._end_leadership(None)
         self._is_closed = True
         self._source.close()
         self._tasks.close()
-        self.replicated.fail(StoreFailed("this node takes no part any more"))
+        self.replicated.fail(StoreFailed("this node has stopped its metadata replica"))
 
-    # What the host calls.
+    # Called by the Raft host.
 
     def committed(self, entries: Sequence[Entry]) -> None:
         if self._is_closed:
@@ -221,7 +230,7 @@ class MetadataGroup:
                     continue
                 own = self.role is Role.LEADING and entry.term == self._leading_term
                 if not own and self.role is Role.LEADING:
-                    # Another leader's entries come before the news of it.
+                    # A new leader's entries can be applied before `led_by` reports that leader.
                     self._end_leadership(None)
                 if entry.kind is Kind.NORMAL:
                     replicated.committed(entry.index, entry.payload, own=own)
@@ -241,7 +250,7 @@ class MetadataGroup:
         if self._is_closed:
             return
         if self.group.failure is not None:
-            self._fail(Fatal(f"the metadata's log has failed on this node: {self.group.failure}"))
+            self._fail(Fatal(f"the metadata log has failed on this node: {self.group.failure}"))
             return
         for source, fetch in list(self._fetches.items()):
             if source != leader:
@@ -256,7 +265,10 @@ class MetadataGroup:
         self._lead_if_caught_up()
 
     def restore(self, request: SnapshotRequest, done: Done) -> None:
-        """The log restarts at what was asked for. The state may be of later: what lies between is skipped."""
+        """Install the leader's snapshot, and restart the log at `request.index`.
+
+        The snapshot may be newer than that index. The entries in between are skipped when they are committed.
+        """
         self._tasks.spawn(self._install_snapshot(request, done))
 
     # Leading.
@@ -275,7 +287,7 @@ class MetadataGroup:
     def _end_leadership(self, leader: int | None) -> None:
         self._leading_term = 0
         self._store = self._proposer = None
-        # What is not committed is taken back here; whoever waits for it hears of it in a later turn.
+        # This rolls back uncommitted batches. Their writers are told in a later event-loop iteration.
         self.replicated.follow(leader)
         if self.role is Role.FOLLOWING:
             return
@@ -286,26 +298,29 @@ class MetadataGroup:
 
     def _move(self, role: Role) -> None:
         if role not in TRANSITIONS[self.role]:
-            raise AssertionError(f"a node that is {self.role.value} is not {role.value} next")
+            raise AssertionError(f"invalid role change from {self.role.name} to {role.name}")
         self.role = role
 
     # Snapshots.
 
     def snapshot(self) -> None:
-        """Begin one now, unless one is being written."""
+        """Start a snapshot, unless one is being written."""
         index, members = self._members or (0, None)
         packed = membership.encode(members) if members is not None else b""
         self.replicated.snapshot([self._applied_term, index, packed])
 
     def _load_snapshot_header(self) -> None:
-        """What the snapshot that the state is of says of the group."""
+        """Take the term and the membership from the snapshot that the store was loaded from."""
         if self.replicated.note is not None:
             self._applied_term, index, packed = self.replicated.note
             self._members = (index, membership.decode(packed))
 
     def _check_log(self) -> None:
-        """A log that ends before the snapshot, or has another history behind it, needs nothing done: raft goes on
-        with it as with any, and what the state has already is skipped when it is committed."""
+        """Raise `CorruptRaftLog` if there is a gap between the snapshot and the log.
+
+        A log that ends before the snapshot, or diverges after it, needs no repair: Raft fixes it like any other, and
+        entries that the snapshot covers are skipped.
+        """
         lsn = self.replicated.applied_lsn
         if self.log.first_index > lsn + 1:
             raise CorruptRaftLog(

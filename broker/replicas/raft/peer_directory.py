@@ -1,8 +1,8 @@
-"""The nodes around this one: where they are reached, which were heard, and what they said of themselves.
+"""The other nodes as this node sees them: their addresses, and their latest heartbeats.
 
-Who belongs to the cluster is in its log; where a node is reached is in `--peers` if it is named there, and else in the
-log as well. Every node says every `HEARTBEAT_MS` where clients reach it, over the streams between nodes; who was
-not heard for `SILENT_MS` counts as away.
+The metadata log defines who is a member. A peer's address comes from `--peers` if it is listed there, and otherwise
+from the metadata. Every node sends a `NodeHeartbeat` every `HEARTBEAT_MS`, and counts as down after `SILENT_MS` without
+one.
 """
 
 from __future__ import annotations
@@ -28,19 +28,18 @@ PEER_MESSAGES: Final = 1
 HEARTBEAT_MS: Final = 300
 SILENT_MS: Final = 3000
 ADVERTISE_MS: Final = 60_000
-"""Who was not heard for so long is not named to clients any more. librdkafka throws a node away that metadata do not
-name, and by a race sends what comes next, elsewhere, before what it had under way to that node; it then gives other
-batches in doubt a new epoch, and they are in the log twice. By its default, `socket.timeout.ms`, nothing is under way
-after that time."""
+"""A silent node stays in Metadata responses for this long. librdkafka discards a broker that Metadata no longer
+lists, and can then send later batches elsewhere before those in flight to that broker. It retries the batches in
+doubt under a new epoch, which duplicates them. After its default `socket.timeout.ms`, nothing is in flight any more."""
 
 Address = tuple[str, int]
 
 
 class Links(Network, Protocol):
-    """`raftish.net.transport.Transport` is one."""
+    """A `Network` whose set of peers can change, such as `Transport`."""
 
     def set_peers(self, peers: Mapping[int, Address]) -> None:
-        """Be connected to these and to nobody else."""
+        """Keep connections to exactly these peers."""
         ...
 
 
@@ -54,8 +53,14 @@ def peer_endpoint(node_id: int, network: Network, scheduler: Scheduler, first_ca
 
 
 class PeerDirectory:
-    """`configured` is `--peers`; `recorded` what the log says of where nodes are, HOST:PORT; `members` who belongs
-    here, None where that is not known; `words` are the notes that this node says of itself."""
+    """Maintains the connections to peers, sends this node's periodic messages and tracks the heartbeats of others.
+
+    Args:
+        configured: The addresses in `--peers`.
+        recorded: Returns HOST:PORT of each node, as in the metadata.
+        members: Returns the cluster's members, or None while they are unknown.
+        announcements: Returns the messages to send to all peers in this interval.
+    """
 
     def __init__(
         self,
@@ -70,13 +75,13 @@ class PeerDirectory:
     ) -> None:
         self.configured = dict(configured)
         self.extra_addresses: dict[int, str] = {}
-        """Nodes that are to come, or have gone, with which the leader speaks all the same: HOST:PORT."""
+        """HOST:PORT of non-members that this node must reach, such as joining and removed nodes."""
         self.fenced: set[int] = set()
-        """Nodes that are out and are spoken with, by whoever hears them, where it is known how to reach them."""
+        """Nodes that an unsafe recovery excluded. They stay connected only to be sent `NodeRemoved`."""
         self.stopped: set[int] = set()
-        """Nodes that said that they stop, and not yet that they serve again: away, however lately they were heard."""
+        """Nodes that sent `NodeStopping` and have not served since. They count as down despite recent heartbeats."""
         self.hints: Mapping[int, str] = {}
-        """From a log that is not applied yet: without them nobody might be found with whom to go on."""
+        """Addresses stored by an earlier process, for use until the metadata has been applied."""
         self._rpc = rpc
         self._network = network
         self._scheduler = scheduler
@@ -84,9 +89,9 @@ class PeerDirectory:
         self._members = members
         self._announcements = announcements
         self._heartbeats: dict[int, tuple[Broker, int, bool]] = {}
-        """Of each node: where clients reach it, when that was heard, whether it leads."""
+        """By node: its client address, the time of its last heartbeat, and whether it led the metadata group."""
         self._empty: dict[int, int] = {}
-        """When a node said that it has nothing yet."""
+        """The time of each node's last `JoinIntent`."""
         self._periodic = Periodic(scheduler, HEARTBEAT_MS, self.tick)
         rpc.on(NodeHeartbeat, self.on_heartbeat)
         rpc.on(NodeStopping, lambda peer, _: self.stopped.add(peer))
@@ -94,10 +99,10 @@ class PeerDirectory:
     def close(self) -> None:
         self._periodic.close()
 
-    # Saying.
+    # Sending.
 
     def tick(self) -> None:
-        """Be connected to whom that is due, and say who this is."""
+        """Update the set of connections and send the announcements."""
         wanted = self._peers()
         found = {node: self.address(node) for node in wanted}
         self._network.set_peers({node: address for node, address in found.items() if address is not None})
@@ -113,18 +118,18 @@ class PeerDirectory:
         )
 
     def address(self, node: int) -> Address | None:
-        """Where the other nodes reach it; None where that is not known."""
+        """Return the address of the node's peer listener, or None if it is unknown."""
         if node in self.configured:
             return self.configured[node]
         text = self.extra_addresses.get(node) or self._recorded().get(node) or self.hints.get(node)
         return parse_address(text) if text else None
 
     def addresses_of(self, nodes: Iterable[int]) -> dict[int, str]:
-        """HOST:PORT of those of which it is known."""
+        """Return HOST:PORT of each of these nodes whose address is known."""
         found = {node: self.address(node) for node in nodes}
         return {node: f"{at[0]}:{at[1]}" for node, at in sorted(found.items()) if at is not None}
 
-    # Hearing.
+    # Receiving.
 
     def on_heartbeat(self, node: int, heartbeat: NodeHeartbeat) -> None:
         if heartbeat.serving:
@@ -137,22 +142,22 @@ class PeerDirectory:
         self._empty[node] = self._scheduler.monotonic_ms()
 
     def is_empty(self, node: int) -> bool:
-        """Whether it said so lately."""
+        """Return whether `node` has recently sent a `JoinIntent`."""
         return self._empty.get(node, -SILENT_MS) > self._scheduler.monotonic_ms() - SILENT_MS
 
     def recently_seen(self, within_ms: int = SILENT_MS) -> dict[int, Broker]:
-        """All that were heard lately, members or not."""
+        """Return the nodes with a heartbeat in the last `within_ms`, whether or not they are members."""
         since_ms = self._scheduler.monotonic_ms() - within_ms
         return {
             node: broker for node, (broker, seen_ms, _) in self._heartbeats.items() if seen_ms >= since_ms
         }
 
     def broker(self, node: int) -> Broker | None:
-        """As it was last heard, however long ago."""
+        """Return the node's client address from its last heartbeat, however old."""
         found = self._heartbeats.get(node)
         return found[0] if found is not None else None
 
     def leader(self) -> int | None:
-        """Who said last that it leads."""
+        """Return the node that most recently claimed to lead the metadata group."""
         leading = [(seen_ms, node) for node, (_, seen_ms, leads) in self._heartbeats.items() if leads]
         return max(leading)[1] if leading else None

@@ -87,7 +87,7 @@ def test_a_node_that_came_later_and_lost_its_folder_is_refused():
     cluster.start(3)
     cluster.scheduler.run_until(lambda: bool(cluster.fatal))
     assert isinstance(cluster.fatal[0], Fatal)
-    assert "add a new one with another number" in str(cluster.fatal[0])
+    assert "add a node with a new id" in str(cluster.fatal[0])
     assert cluster.members[3]._metadata_group is None
 
 
@@ -104,7 +104,7 @@ def test_a_folder_that_is_lost_on_the_way_in_does_not_become_a_member_unnoticed(
     cluster.disks[3] = SimDisk(cluster.scheduler, flush_delay_ms=1.0)
     cluster.start(3)
     cluster.scheduler.run_until(lambda: bool(cluster.fatal))
-    assert "another folder" in str(cluster.fatal[0])
+    assert "another data directory" in str(cluster.fatal[0])
 
 
 def test_a_node_that_holds_nothing_is_removed_and_ends():

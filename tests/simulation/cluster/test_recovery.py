@@ -352,7 +352,7 @@ def test_a_recovery_that_was_cut_short_is_run_again_and_no_start_comes_between()
         except PowerCut:
             cluster.disks[0] = tried.crash(steps)
         if cluster.disks[0].exists(RECOVERING):
-            with pytest.raises(Fatal, match="cut short"):
+            with pytest.raises(Fatal, match="was interrupted"):
                 cluster.start(0)
             recovery_of(cluster, 0).carry_out("again")
         else:

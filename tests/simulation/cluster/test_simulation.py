@@ -249,7 +249,7 @@ def test_a_node_that_lost_its_folder_is_refused():
     cluster.start(2)
     cluster.scheduler.run_until(lambda: bool(cluster.fatal))
     assert isinstance(cluster.fatal[0], Fatal)
-    assert "another folder" in str(cluster.fatal[0])
+    assert "another data directory" in str(cluster.fatal[0])
     assert cluster.members[2]._metadata_group is None
 
 
