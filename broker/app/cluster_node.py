@@ -37,6 +37,7 @@ from broker.peers.ranges import AdvanceLogStarts, AllLeaders, ReplicaDropped
 from broker.replicas.compaction import RangeCompactor
 from broker.replicas.compaction_queue import Worker
 from broker.replicas.load_reports import LoadReports
+from broker.replicas.loader import ReplicaEvents
 from broker.replicas.log_starts import LogStarts
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.hard_states import HardStateTable
@@ -164,12 +165,14 @@ class ClusterNode:
             self.host,
             self._hard_states,
             log_config=self.topics.log_config,
-            on_open=self._on_replica_opened,
-            on_gone=self.topics.gone,
-            on_progress=self._on_progress,
-            on_transactional=lambda group, batches: self.transactions.committed(group, batches),
-            on_leader=self._leader_changed,
-            on_end=self._on_range_retired,
+            events=ReplicaEvents(
+                on_open=self._on_replica_opened,
+                on_gone=self.topics.gone,
+                on_progress=self._on_progress,
+                on_transactional=lambda group, batches: self.transactions.committed(group, batches),
+                on_leader=self._leader_changed,
+                on_end=self._on_range_retired,
+            ),
             fatal=fatal,
             rpc=self.rpc,
         )

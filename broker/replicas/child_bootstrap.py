@@ -12,10 +12,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final, TypeVar
 
 from broker.metadata.records import RangeRecord, directory, first_segment
 from broker.peers.transfer import FetchFailed
+from broker.replicas.hosted import HostedReplica
 from broker.replicas.raft.range_fetch import SegmentFetch
 from raftish.net.rpc import RpcEndpoint
 from raftish.tasks import Signal, TaskScope, completion
@@ -24,9 +25,6 @@ from storage.io.disk import Disk
 from storage.log.replicated.ancestry import AncestorsAside, Ancestry, Parent
 from storage.log.replicated.replica_child import NewRange, complete_child, make_child
 from storage.segment.layout import LogConfig
-
-if TYPE_CHECKING:
-    from broker.replicas.manager import HostedReplica
 
 log = logging.getLogger("sealog")
 

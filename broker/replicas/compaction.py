@@ -19,7 +19,8 @@ from functools import partial
 
 from broker.metadata.records import directory
 from broker.replicas.compaction_queue import CompactionTurns, Turn, Worker
-from broker.replicas.manager import HostedReplica, ReplicaManager, Stage
+from broker.replicas.hosted import HostedReplica, Stage
+from broker.replicas.manager import ReplicaManager
 from broker.replicas.single.compactor import policy_of
 from broker.replicas.single.settled_files import settled_partitions
 from broker.replicas.topics import RangeTopics, ReplicatedTopic

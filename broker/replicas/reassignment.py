@@ -19,7 +19,8 @@ from broker.controller.member_changes import has_majority
 from broker.metadata.cluster_view import NO_NODE
 from broker.metadata.moves import is_done, next_change
 from broker.peers.ranges import MembershipQuery, NotAMember
-from broker.replicas.manager import HostedReplica, ReplicaManager, Stage
+from broker.replicas.hosted import HostedReplica, Stage
+from broker.replicas.manager import ReplicaManager
 from raftish.core.membership import Change, ChangeRefused, Step
 from raftish.core.raft import NotLeader, NotNow
 from raftish.host.host import GroupFailed

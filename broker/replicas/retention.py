@@ -10,8 +10,9 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 
+from broker.replicas.hosted import HostedReplica, Stage
 from broker.replicas.log_starts import LogStarts
-from broker.replicas.manager import HostedReplica, ReplicaManager, Stage
+from broker.replicas.manager import ReplicaManager
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from storage.cleanup.retention import Candidate, Policy, decide, newest_ms
 from storage.io.clock import Periodic, Scheduler

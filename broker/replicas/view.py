@@ -23,7 +23,8 @@ from broker.metadata.cluster_view import (
 from broker.metadata.leaders import Leaders
 from broker.metadata.read_replica import Replica
 from broker.peers.ranges import LeaderStatus
-from broker.replicas.manager import HostedReplica, ReplicaManager, Stage
+from broker.replicas.hosted import HostedReplica, Stage
+from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.min_insync import ReplicaWaiters, required_above_majority, too_few
 from broker.replicas.topics import RangeTopics
 from raftish.host.host import Group

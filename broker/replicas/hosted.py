@@ -1,0 +1,75 @@
+"""One replica of a range on this node, and the stages of its life."""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import Final
+
+from broker.metadata.records import RangeRecord
+from broker.replicas.raft.min_insync import ReplicaWaiters
+from broker.replicas.raft.range_group import RangeGroup
+from storage.log.replicated.log_start import ReplicaFront
+from storage.log.replicated.replica import RangeReplica
+from storage.log.replicated.replica_compaction import ReplicaCompaction
+
+
+class Stage(Enum):
+    MAKING = "being made or opened"
+    HERE = "here"
+    REMOVING = "being removed"
+    FAILED = "failed"
+
+
+TRANSITIONS: Final = {
+    Stage.MAKING: {Stage.HERE, Stage.FAILED},
+    Stage.HERE: {Stage.REMOVING, Stage.FAILED},
+    Stage.REMOVING: set[Stage](),
+    Stage.FAILED: {Stage.REMOVING},
+}
+
+
+class HostedReplica:
+    """A range's replica on this node. `number` is the id of its Raft group."""
+
+    def __init__(self, number: int, record: RangeRecord) -> None:
+        self.number = number
+        self.record = record
+        self.lsn = 0
+        """The metadata index of `record`."""
+        self.stage = Stage.MAKING
+        self.range: RangeGroup | None = None
+        self.replica_waiters: ReplicaWaiters | None = None
+        """Created by the first write whose `min.insync.replicas` is above the majority."""
+        self.front: ReplicaFront | None = None
+        self.compaction: ReplicaCompaction | None = None
+        self.led_since_ms = self.led_since_monotonic_ms = 0
+        """When the leader or the term last changed, on the wall clock and on the monotonic clock."""
+
+    def move(self, stage: Stage) -> None:
+        if stage not in TRANSITIONS[self.stage]:
+            raise AssertionError(
+                f"group {self.number}: invalid change from {self.stage.name} to {stage.name}"
+            )
+        self.stage = stage
+
+    def may_campaign(self, node_id: int) -> bool:
+        """Return whether the record lists this node as a voter.
+
+        A returning replica with an empty log replays the memberships of its earlier stay, so its own log cannot tell.
+        """
+        return node_id in self.record.replicas
+
+    def stop_cleanup(self) -> None:
+        """Stop retention and compaction of this replica."""
+        if self.front is not None:
+            self.front.close()
+        if self.compaction is not None:
+            self.compaction.close()
+
+    @property
+    def is_coming_up(self) -> bool:
+        return self.stage is Stage.MAKING
+
+    @property
+    def replica(self) -> RangeReplica | None:
+        return self.range.replica if self.range is not None else None

@@ -1,0 +1,344 @@
+"""Creates or opens the files of a replica, and connects the replica to its Raft group."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, Protocol
+
+from broker.metadata.fatal import Fatal
+from broker.metadata.records import RangeRecord, directory, first_segment
+from broker.replicas.child_bootstrap import ChildBootstrap
+from broker.replicas.hosted import HostedReplica, Stage
+from broker.replicas.raft.hard_states import HardStateTable
+from broker.replicas.raft.range_group import RangeGroup
+from broker.replicas.snapshot_installs import Restorable, Restores
+from raftish.core.entries import HardState
+from raftish.core.messages import SnapshotRequest
+from raftish.host.host import Done, Host
+from raftish.net.rpc import RpcEndpoint
+from storage.io.clock import Scheduler
+from storage.io.disk import Disk
+from storage.log.replicated.ancestry import is_whole
+from storage.log.replicated.install_snapshot import is_taking_over
+from storage.log.replicated.log_start import ReplicaFront
+from storage.log.replicated.replica import RangeReplica
+from storage.log.replicated.replica_compaction import ReplicaCompaction
+from storage.recovery.replica_recovery import create_replica, open_replica
+from storage.segment.cache import SegmentCache
+from storage.segment.files import delete_files
+from storage.segment.format import CorruptLog
+from storage.segment.layout import LogConfig, RangeHooks, RollEvent, TransactionalBatch
+from wire.errors import KafkaError
+
+log = logging.getLogger("sealog")
+
+CAMPAIGN_DELAYS_MS: Final = (0, 40, 120, 300)
+"""When the preferred leader of a new range campaigns. It repeats, because the other replicas may not exist yet."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReplicaEvents:
+    """How the rest of the node learns about its replicas. The first argument is always the Raft group id."""
+
+    on_open: Callable[[int], None]
+    """The replica can serve. Called again after a snapshot has replaced it."""
+    on_gone: Callable[[int], None]
+    """The replica has moved to another node. The range still exists."""
+    on_transactional: Callable[[int, list[TransactionalBatch]], None]
+    """These batches are committed. Called before the `on_progress` that makes them readable."""
+    on_progress: Callable[[int, Iterable[int]], None]
+    """The high watermarks of these partitions have moved."""
+    on_leader: Callable[[int], None]
+    """The leader or the term has changed."""
+    on_end: Callable[[int], None]
+    """A split or merge has ended the range's log."""
+
+
+class ReplicaOwner(Protocol):
+    """What the loader needs from the `ReplicaManager`."""
+
+    hosted: dict[int, HostedReplica]
+    cache: SegmentCache
+
+    def record(self, group: int) -> RangeRecord | None: ...
+
+    def replica_of(self, group: int) -> RangeReplica | None: ...
+
+    def remove(self, hosted: HostedReplica) -> None: ...
+
+    def leave(self, hosted: HostedReplica) -> None: ...
+
+
+class ReplicaLoader:
+    """Takes replicas from `Stage.MAKING` to `Stage.HERE`, and reopens them after a snapshot installation."""
+
+    def __init__(
+        self,
+        owner: ReplicaOwner,
+        disk: Disk,
+        scheduler: Scheduler,
+        host: Host,
+        hard_states: HardStateTable,
+        rpc: RpcEndpoint,
+        events: ReplicaEvents,
+        *,
+        log_config: Callable[[RangeRecord], LogConfig],
+        fatal: Callable[[Exception], None],
+    ) -> None:
+        self.restores = Restores(disk, scheduler, owner.replica_of, rpc)
+        self._owner = owner
+        self._node_id = rpc.node_id
+        self._disk = disk
+        self._scheduler = scheduler
+        self._host = host
+        self._hard_states = hard_states
+        self._events = events
+        self._log_config = log_config
+        self._fatal = fatal
+        self._child_bootstrap = ChildBootstrap(
+            rpc.node_id, disk, scheduler, owner.hosted.get, log_config, self._on_child_created, rpc
+        )
+        self._is_closed = False
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.restores.close()
+        self._child_bootstrap.close()
+
+    def cancel_bootstrap(self, hosted: HostedReplica) -> None:
+        """Give up a child replica that is no longer wanted, if it still waits for its data."""
+        if self._child_bootstrap.is_waiting(hosted):
+            self._give_up(hosted)
+
+    def _is_recorded(self, hosted: HostedReplica) -> bool:
+        return self._owner.record(hosted.number) is not None
+
+    def open(self, hosted: HostedReplica) -> None:
+        """Start opening or creating a replica whose slot in the hard state table is durable.
+
+        Raises:
+            OSError, CorruptLog: The files are unreadable or damaged.
+            Fatal: The files are missing although the replica has voted or acknowledged entries.
+        """
+        group, record = hosted.number, hosted.record
+        folder = directory(group)
+        if record.parents:
+            self._open_child(hosted)
+            return
+        made = [name for name in self._disk.list(folder) if name.endswith(".seg")]
+        if not self._is_new(hosted) and not self._hard_states.is_coming(group):
+            is_there = bool(made) or is_taking_over(self._disk, folder)
+            if not is_there and self._node_id not in record.holders:
+                # A restart interrupted the removal of this replica.
+                hosted.move(Stage.FAILED)
+                self._owner.remove(hosted)
+                return
+            if not is_there:
+                raise Fatal(
+                    f"the files of {record.topic} {record.first}-{record.last} are gone from {folder}"
+                )
+            self._join(hosted, self._open_existing(hosted))
+            return
+        # The replica is new, or returns to this node. An earlier attempt to create it may have left partial files.
+        delete_files(self._disk, folder)
+        create_replica(
+            self._disk,
+            self._scheduler,
+            partial(self._on_created, hosted),
+            directory=folder,
+            topic_id=record.id,
+            first=record.first,
+            last=record.last,
+            segment_id=first_segment(group),
+            created_ms=record.created_ms,
+            members=record.members,
+            hooks=self._hooks(hosted),
+            config=self._log_config(record),
+            cache=self._owner.cache,
+        )
+
+    def _open_child(self, hosted: HostedReplica) -> None:
+        """Open or bootstrap the child of a split or merge. An incomplete directory is not reused."""
+        is_coming = self._hard_states.is_coming(hosted.number)
+        if is_whole(self._disk, directory(hosted.number)) and not is_coming:
+            self._join(hosted, self._open_existing(hosted))
+        elif not self._is_recorded(hosted) or self._node_id not in hosted.record.holders:
+            self._give_up(hosted)
+        elif self._is_new(hosted) or is_coming:
+            self._child_bootstrap.begin(hosted)
+        else:
+            raise Fatal(f"the files of range group {hosted.number} are gone from {directory(hosted.number)}")
+
+    def _is_new(self, hosted: HostedReplica) -> bool:
+        """Return whether the replica has never voted or left its initial term."""
+        return self._hard_states.state(hosted.number) == HardState(hosted.record.base_term, None)
+
+    def _on_child_created(self, hosted: HostedReplica, error: OSError | None) -> None:
+        if self._is_closed:
+            return
+        replica = None
+        if error is None and self._is_recorded(hosted):
+            try:
+                replica = self._open_existing(hosted)
+            except (OSError, CorruptLog) as failure:
+                self._fatal(failure)
+                return
+        self._on_created(hosted, replica, error)
+
+    def _give_up(self, hosted: HostedReplica) -> None:
+        """Drop a child replica that has no data yet. Its term and vote from an earlier stay on this node are kept."""
+        self._child_bootstrap.forget(hosted)
+        hosted.move(Stage.FAILED)
+        if self._is_new(hosted) or not self._is_recorded(hosted):
+            self._owner.remove(hosted)
+        else:
+            self._owner.leave(hosted)
+
+    def _open_existing(self, hosted: HostedReplica) -> RangeReplica:
+        """Open and recover the replica's files. Raises OSError or CorruptLog."""
+        record = hosted.record
+        replica, report = open_replica(
+            self._disk,
+            self._scheduler,
+            directory=directory(hosted.number),
+            topic_id=record.id,
+            first=record.first,
+            last=record.last,
+            hooks=self._hooks(hosted),
+            config=self._log_config(record),
+            cache=self._owner.cache,
+        )
+        for tail in report.cuts:
+            log.warning("%s: a torn tail of %d bytes was cut at %d", tail.path, tail.dropped, tail.position)
+        return replica
+
+    def _on_created(self, hosted: HostedReplica, replica: RangeReplica | None, error: OSError | None) -> None:
+        if replica is None:
+            if error is not None:
+                log.error("cannot create the replica in %s: %s", directory(hosted.number), error)
+            hosted.move(Stage.FAILED)
+            if not self._is_recorded(hosted):
+                self._owner.remove(hosted)
+            return
+        if self._is_closed:
+            replica.close()
+            return
+        if not self._hard_states.is_coming(hosted.number):
+            self._join(hosted, replica)
+            return
+
+        def durable(error: Exception | None) -> None:
+            if error is not None:
+                self._fatal(error)
+            elif self._is_closed:
+                replica.close()
+            else:
+                self._join(hosted, replica)
+
+        # From now on a restart must keep this directory, because the replica may acknowledge entries.
+        self._hard_states.came_back(hosted.number)
+        self._hard_states.when_all_durable(durable)
+
+    def _join(self, hosted: HostedReplica, replica: RangeReplica) -> None:
+        group = hosted.number
+        hosted.range = RangeGroup(
+            self._node_id, replica, partial(self._restore, hosted), lambda: self._led(hosted)
+        )
+        self._attach_cleanup(hosted, replica)
+        hosted.move(Stage.HERE)
+        if not self._is_recorded(hosted):
+            self._owner.remove(hosted)
+            return
+        is_new = self._is_new(hosted)
+        joined = hosted.range.join(
+            self._host,
+            group,
+            self._hard_states.state(group),
+            is_new=is_new,
+            may_stand=hosted.may_campaign(self._node_id),
+        )
+        self._events.on_open(group)
+        self._child_bootstrap.check_soon()
+        if is_new and hosted.record.replicas[0] == self._node_id:
+            for delay_ms in CAMPAIGN_DELAYS_MS:
+                self._scheduler.call_later(delay_ms, self._campaign, hosted)
+        assert joined is hosted.range.group
+
+    def _attach_cleanup(self, hosted: HostedReplica, replica: RangeReplica) -> None:
+        if hosted.compaction is not None:
+            hosted.compaction.close()
+        hosted.front = ReplicaFront(self._disk, self._scheduler, replica)
+        hosted.compaction = ReplicaCompaction(
+            self._disk, self._scheduler, replica, hosted.front, self._owner.cache
+        )
+
+    def _restore(self, hosted: HostedReplica, request: SnapshotRequest, done: Done) -> None:
+        """Queue a snapshot installation, because the leader no longer has the entries that this replica needs."""
+        assert hosted.range is not None
+        assert hosted.front is not None
+
+        def opened(replica: RangeReplica) -> None:
+            self._attach_cleanup(hosted, replica)
+            replica.reconfigure(self._log_config(hosted.record))
+            self._events.on_open(hosted.number)
+            self._child_bootstrap.check_soon()
+
+        def failed(error: OSError) -> None:
+            log.error("cannot install a snapshot in %s: %s", directory(hosted.number), error)
+            replica, group = hosted.replica, self._host.groups.get(hosted.number)
+            if replica is not None:
+                replica.fail(error)
+            if hosted.stage is Stage.HERE:
+                hosted.move(Stage.FAILED)
+            if group is not None:
+                group.fail(error)
+
+        one = Restorable(
+            hosted.number, hosted.range, hosted.front, partial(self._open_existing, hosted), opened, failed
+        )
+        self.restores.begin(one, request, done)
+
+    def _led(self, hosted: HostedReplica) -> None:
+        hosted.led_since_ms = self._scheduler.now_ms()
+        hosted.led_since_monotonic_ms = self._scheduler.monotonic_ms()
+        self._events.on_leader(hosted.number)
+
+    def _campaign(self, hosted: HostedReplica) -> None:
+        group = hosted.range.group if hosted.range is not None else None
+        if hosted.stage is Stage.HERE and group is not None and group.failure is None:
+            group.stand()
+
+    def _hooks(self, hosted: HostedReplica) -> RangeHooks:
+        def allocate_segment_id() -> int:
+            # Ids are consecutive. A roll that was truncated leaves no file, so its id is free again.
+            replica = hosted.replica
+            assert replica is not None
+            return replica.active.segment_id + 1
+
+        def publish(event: RollEvent, done: Callable[[OSError | None], None]) -> None:
+            raise AssertionError("a replica rolls its segments through Raft entries")
+
+        def failed(error: KafkaError) -> None:
+            log.error("%s; this replica has stopped", error.message)
+            if hosted.stage is Stage.HERE:
+                hosted.move(Stage.FAILED)
+            if hosted.range is not None and hosted.range.group is not None:
+                # Otherwise its heartbeats would keep the others from electing a leader that can write.
+                self._scheduler.call_soon(hosted.range.group.fail, error)
+
+        return RangeHooks(
+            allocate_segment_id,
+            publish,
+            on_progress=lambda partitions: self._events.on_progress(hosted.number, partitions),
+            on_failed=failed,
+            on_sealed=lambda segment_id, ends: self._child_bootstrap.check_soon(),
+            on_rolled=lambda event: self._scheduler.call_soon(self._rolled, hosted),
+            on_transactional=lambda batches: self._events.on_transactional(hosted.number, batches),
+        )
+
+    def _rolled(self, hosted: HostedReplica) -> None:
+        if hosted.replica is not None and hosted.replica.is_retired:
+            self._events.on_end(hosted.number)
