@@ -11,6 +11,7 @@ from unittest import mock
 from broker.controller import replica_moves
 from broker.replicas.manager import ReplicaManager
 from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, Writer
+from wire.errors import ErrorCode
 
 STEPS = 130
 TOPICS = (("t", 4, 3), ("one", 2, 1))
@@ -134,12 +135,16 @@ def judge(cluster, writers):
         assert any(writer.step() for _ in range(500)), "no write is taken"
     cluster.whole()
     for writer in writers:
-        leader = -1
+        error, values = None, []
         for _ in range(500):
-            if leader not in cluster.members:
-                cluster.advance(20)
-                leader = cluster.leader(writer.topic, writer.partition)[0]
-        values = cluster.read(leader, writer.topic, writer.partition)[1]
+            # A node without a replica may still name the previous leader, as it may to any client.
+            leader = cluster.leader(writer.topic, writer.partition)[0]
+            if leader in cluster.members:
+                error, values, _ = cluster.read(leader, writer.topic, writer.partition)
+                if error is not ErrorCode.not_leader_or_follower:
+                    break
+            cluster.advance(20)
+        assert error is ErrorCode.none
         assert values == sorted(writer.acked, key=writer.acked.get)
         assert list(range(len(values))) == sorted(writer.acked.values())
 
