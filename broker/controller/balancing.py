@@ -1,11 +1,11 @@
-"""The policy of the layout where ranges have leaders of their own: it advises, or acts, on the controller.
+"""Automatic splits and merges in a cluster: applies `layout_policy` to the reported loads, or only logs its advice.
 
-What a change costs there is a new group on every member, and an election: so one at a time in the whole cluster, and
-none while another is under way, whoever asked for it, while a node is away, or while replicas move (`held_back`). Of a
-topic that a node has told nothing of nothing is decided. A topic keeps a range for each node, as it began with: fewer
-would take its load off nodes. What cannot be done is left alone for as long as a merge waits.
+A change creates Raft groups and needs elections, so the balancer runs one at a time in the whole cluster. It starts
+none while another change runs, a node is down, or replicas are moving. It makes no decision for a topic with an unknown
+load, and keeps at least one range per node, so that all nodes share the topic's load. After a failed change it leaves
+the topic alone for the merge cooldown.
 
-Only topics that may have something to change are looked at, so idle ones cost nothing, however many there are.
+Only busy topics and topics with more ranges than nodes are examined, so idle topics cost nothing.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ Advised = tuple[str, int, int, int]
 
 
 def held_back(ranges: Iterable[RangeRecord], away: Collection[int]) -> str:
-    """Why no range is changed without being asked for, at the moment; empty: it may be."""
+    """Return why no automatic change may start now, or an empty string if one may."""
     if away:
         return f"node {min(away)} is away"
     for one in ranges:
@@ -48,7 +48,14 @@ def held_back(ranges: Iterable[RangeRecord], away: Collection[int]) -> str:
 
 
 class RangeBalancer:
-    """Ends with the controller (`scheduler` does). `leader_of(group)` may be NOBODY; `nodes()`: how many there are."""
+    """Runs for one controller term.
+
+    Args:
+        leader_of: Returns the leader of a Raft group, or NO_NODE.
+        away: Returns the nodes that are down.
+        nodes: Returns the number of nodes.
+        automatic: Apply the decisions instead of logging them.
+    """
 
     def __init__(
         self,
@@ -72,13 +79,13 @@ class RangeBalancer:
         self.loads = loads.Loads(scheduler.now_ms, scheduler.monotonic_ms)
         self._is_changing = False
         self._not_before_ms: dict[str, int] = {}
-        """Topics that could not be changed, and until when they are left alone, by the monotonic clock."""
+        """For each topic whose last change failed, the monotonic time before which it is left alone."""
         self._advised: dict[str, set[Advised]] = {}
-        """What the log says already."""
+        """The advice that has been logged already, by topic."""
         self._periodic = Periodic(scheduler, interval_ms, self.reconcile)
 
     def advice(self, topic: ReplicatedTopic) -> list[Decision]:
-        """What the policy would do now, and why; and what it waits for."""
+        """Return the policy's current decisions for `topic`, each with its reason and what delays it."""
         reason = self._held_back() if self._automatic else ""
         return [
             replace(one, reason=f"{one.reason}; later: {reason}") if reason and one.action != "none" else one
@@ -92,7 +99,7 @@ class RangeBalancer:
         return held_back(self._topics.ranges.values(), self._down_nodes())
 
     def size_of(self, group: int) -> int | None:
-        """Of its log, in bytes, as its leader told it about; None where it has not."""
+        """Return the approximate size of a range's log in bytes, or None if its leader has not reported it."""
         leader = self._leader_of(group)
         told = self.loads.of(group, leader) if leader != NO_NODE else None
         return told[0].log_bytes if told is not None else None
@@ -179,7 +186,9 @@ class RangeBalancer:
     def _changed(self, name: str, result: Arranged | KafkaError) -> None:
         self._is_changing = False
         if isinstance(result, KafkaError):
-            log.warning("%s is left as it is for now: %s", name, result.message)
+            log.warning(
+                "the automatic split or merge of %s failed and is postponed: %s", name, result.message
+            )
             self._not_before_ms[name] = self._scheduler.monotonic_ms() + loads.POLICY.merge_cooldown_ms
 
     def close(self) -> None:

@@ -1,12 +1,12 @@
-"""A merge of ranges that are on different nodes, as its record has it: their replicas come together first. Pure.
+"""Plans the replica moves that bring ranges onto the same nodes before a merge. No I/O.
 
-    (none) --asked--> COMING TOGETHER --all are on the same nodes--> merged as any (`succession`); the record is gone
-                      COMING TOGETHER --a node is gone, a split is asked for--> GIVEN UP: the record says why, until
-                                                                                the topic's ranges are changed next
+The target nodes are those of one of the ranges, chosen so that the fewest bytes are copied. They stay fixed for the
+whole merge. Once all ranges are there, the merge continues as in `succession` and its record is deleted. If a target
+node is lost or a conflicting split is requested, the merge is given up. Its record then keeps the reason until the
+topic's ranges change again.
 
-The nodes are those of one of the ranges, so that the fewest bytes have to be copied, and stay the same until the end. A
-replica moves as ever: the new one is a voter that has all before an old one goes (`moves`). So whenever this is given
-up each range is whole, somewhere; placement puts right what is one too many.
+A new replica becomes a voter before an old one is removed, so every range is complete whenever the merge is given up.
+Placement later removes surplus replicas.
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ from broker.metadata.placement import AddReplica, Move, NodeView, RemoveReplica
 from broker.metadata.records import RangeRecord
 
 Parents = Mapping[int, RangeRecord]
-"""By group, in the order of their partitions."""
+"""By Raft group id, in partition order."""
 
 
 class NoPlace(Exception):
-    """The ranges cannot come together anywhere; says why."""
+    """No set of nodes can hold all the ranges. The message says why."""
 
 
 class NotNow(NoPlace):
-    """It may be otherwise in a moment."""
+    """The obstacle is temporary."""
 
 
 @dataclass(frozen=True, slots=True)
 class MergeRecord:
-    """Partitions `first` to `last` of a topic shall be one range, on `nodes`. `given_up`: why they will not."""
+    """A pending merge of partitions `first` to `last` on `nodes`. `given_up` is the reason if it was cancelled."""
 
     topic_id: bytes
     first: int
@@ -50,8 +50,14 @@ class MergeRecord:
 
 
 def choose(parents: Parents, nodes: Collection[NodeView], weight: Callable[[int], int]) -> tuple[int, ...]:
-    """The nodes where all of them shall be: those of one of them. `weight(group)` is what a copy of it costs. Raises
-    NoPlace, NotNow."""
+    """Return the nodes on which to gather the ranges.
+
+    Args:
+        weight: Returns the cost of copying one replica of a group.
+
+    Raises:
+        NoPlace, NotNow: No range's nodes can take the others.
+    """
     states = {node.id: node.state for node in nodes}
     failure = NoPlace("none of them has as many replicas as it should have")
     factor = max(len(one.replicas) for one in parents.values())
@@ -76,7 +82,7 @@ def choose(parents: Parents, nodes: Collection[NodeView], weight: Callable[[int]
 
 
 def unfit(home: Collection[int], states: Mapping[int, str]) -> str:
-    """Why nothing can come to these nodes; empty: it can."""
+    """Return why these nodes cannot take replicas, or an empty string if they can."""
     for node in sorted(home):
         state = states.get(node, "not there any more")
         if state != "up":
@@ -93,7 +99,7 @@ def _barred(home: Collection[int], parents: Collection[RangeRecord]) -> str:
 
 
 def are_whole(merge: MergeRecord, parents: Parents) -> bool:
-    """Whether they are ranges that begin and end where the merge does."""
+    """Return whether the ranges still begin and end at the merge's boundaries."""
     records = list(parents.values())
     return bool(records) and (records[0].first, records[-1].last) == (merge.first, merge.last)
 
@@ -107,7 +113,7 @@ def are_together(merge: MergeRecord, parents: Parents) -> bool:
 def next_moves(
     merge: MergeRecord, parents: Parents, up: Collection[int], room: int
 ) -> list[tuple[int, Move]]:
-    """What to order now, with the group of each: at most one for a range, and no more than `room` that begin."""
+    """Return the next (group, move) pairs: at most one per range, and at most `room` that start a new move."""
     found: list[tuple[int, Move]] = []
     begun = 0
     for group, one in parents.items():
@@ -120,7 +126,7 @@ def next_moves(
 
 
 def _going_back(one: RangeRecord, up: Collection[int]) -> Move | None:
-    """What was on its way to a node that is away is given up; it is begun anew if that comes back."""
+    """Cancel the addition of a replica on a node that is down. It starts again if the node returns."""
     for node in one.target:
         if node not in one.replicas and node not in up:
             return RemoveReplica(_name(one), node, f"node {node} is away, and was only catching up")
@@ -146,7 +152,7 @@ def _name(one: RangeRecord) -> str:
 
 
 def progress(merge: MergeRecord, parents: Parents) -> str:
-    """What people read of it."""
+    """Describe the state of the merge, for operators."""
     what = f"merge of {merge.first}-{merge.last}"
     if merge.given_up:
         return f"{what}: given up: {merge.given_up}"

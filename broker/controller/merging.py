@@ -1,7 +1,6 @@
-"""Merges of ranges that are on different nodes, carried out by the controller (`broker.controller.merges`).
+"""Executes the plans of `merges` on the controller.
 
-What is wanted is on record, so a successor goes on with it, whoever asked or has gone. Runs with the controller, and
-ends with it.
+Each pending merge is recorded in the metadata, so it continues under a new controller and after its client has gone.
 """
 
 from __future__ import annotations
@@ -24,15 +23,20 @@ from wire.errors import ErrorCode, KafkaError
 log = logging.getLogger("sealog")
 
 NODE_DOWN_TIMEOUT_MS: Final = 30_000
-"""A node that is away for longer is gone, as far as a merge goes. One that is started anew is back sooner."""
+"""A merge is given up if a target node is down for this long. A restart takes less."""
 STEP_TIMEOUT_MS: Final = 3_600_000
-"""So long no replica of a merge may have come or gone: what keeps one from coming, a full disk say, may last."""
+"""A merge is given up if no replica was added or removed for this long, for example because a disk is full."""
 MAX_MOVES: Final = 4
-"""Ranges on the move at a time, in the whole cluster; as `broker.controller.range_placement.REPLICA_MOVES`."""
+"""The number of concurrent replica moves in the cluster, as in `range_placement.REPLICA_MOVES`."""
 
 
 class Merging:
-    """`order(group, move)` as placement's moves are; `size_of(group)` in bytes, where it is known."""
+    """Brings the ranges of pending merges onto the same nodes.
+
+    Args:
+        order: Starts a replica move of a Raft group.
+        size_of: Returns the size of a range's log in bytes, if it is known.
+    """
 
     def __init__(
         self,
@@ -52,12 +56,12 @@ class Merging:
         self._size_of = size_of
         self._down_since_ms: dict[int, int] = {}
         self._steps: dict[str, tuple[object, int]] = {}
-        """By topic: how its ranges were, and since when; by the monotonic clock, as the above."""
+        """By topic: the last seen replicas of its ranges, and the monotonic time at which they last changed."""
 
-    # On record.
+    # Merge records.
 
     def of(self, topic: str) -> MergeRecord | None:
-        """The one that is under way, or was given up last."""
+        """Return the topic's pending merge, or the one that was last given up."""
         found = self._store.get(keys.merge(topic))
         return MergeRecord.of(found.value) if found is not None else None
 
@@ -70,8 +74,13 @@ class Merging:
     def begin(
         self, topic: str, topic_id: bytes, first: int, last: int, parents: dict[int, RangeRecord]
     ) -> None:
-        """Raises KafkaError: INVALID_REPLICA_ASSIGNMENT where they cannot come together. Raises NotNow,
-        MetaStoreError."""
+        """Choose the target nodes and record the merge.
+
+        Raises:
+            KafkaError: INVALID_REPLICA_ASSIGNMENT if the ranges cannot be brought together.
+            NotNow: They cannot be brought together yet.
+            MetaStoreError: The write failed.
+        """
         sizes = {group: self._size_of(group) for group in parents}
         known = {group: size for group, size in sizes.items() if size is not None}
         by_count = {group: one.last - one.first + 1 for group, one in parents.items()}
@@ -90,18 +99,18 @@ class Merging:
         log.warning("%s: %s", topic, merges.progress(merge, parents))
 
     def give_up(self, topic: str, merge: MergeRecord, reason: str) -> None:
-        """Raises MetaStoreError."""
+        """Record that the merge is cancelled. Raises MetaStoreError."""
         self._store.apply([Put(keys.merge(topic), replace(merge, given_up=reason).value())])
         log.warning("%s: the merge of %d-%d is given up: %s", topic, merge.first, merge.last, reason)
 
     def done_ops(self, topic: str) -> list[Op]:
-        """In the batch that changes the topic's ranges: what is on record of a merge is over, or of no interest."""
+        """Return the operations that delete the topic's merge record, for the write that changes its ranges."""
         return [Delete(keys.merge(topic))] if self.of(topic) is not None else []
 
-    # What others have to know.
+    # Queries.
 
     def groups(self) -> set[int]:
-        """Ranges whose replicas are no matter of placement now."""
+        """Return the ranges of pending merges. Placement must not move their replicas."""
         return {group for topic, merge in self.under_way() for group in self.parents(topic, merge)}
 
     def progress(self, topic: str) -> str:
@@ -109,7 +118,7 @@ class Merging:
         return merges.progress(merge, self.parents(topic, merge)) if merge is not None else ""
 
     def parents(self, topic: str, merge: MergeRecord) -> dict[int, RangeRecord]:
-        """The ranges that hold its partitions, by the newest records."""
+        """Return the ranges that overlap the merge, including uncommitted changes to their records."""
         named = self._topics.get(topic)
         found: dict[int, RangeRecord] = {}
         if named is None or named.id.bytes != merge.topic_id:
@@ -121,10 +130,10 @@ class Merging:
                 found[group] = one
         return found
 
-    # Going on.
+    # Reconciliation.
 
     def reconcile(self) -> list[tuple[str, MergeRecord, dict[int, RangeRecord]]]:
-        """Order what comes next. Those whose ranges have come together: they can be merged. Raises MetaStoreError."""
+        """Start the next moves, and return the merges whose ranges are on the same nodes. Raises MetaStoreError."""
         ready = []
         under_way = list(self.under_way())
         if not under_way:
@@ -153,7 +162,7 @@ class Merging:
         return ready
 
     def _states(self, views: Sequence[NodeView]) -> dict[int, str]:
-        """As the nodes are, but that one that is away for a moment counts as up."""
+        """Return the state of each node. A node that has been down only briefly counts as up."""
         now_ms = self._scheduler.monotonic_ms()
         away = {node.id for node in views if node.state == "away"}
         self._down_since_ms = {node: self._down_since_ms.get(node, now_ms) for node in away}

@@ -1,8 +1,8 @@
-"""Carries out what placement decides: on the node that takes changes, look, order the next moves, and look again.
+"""The reconciliation loop of placement: periodically asks `placement.decide` for moves and starts them.
 
-It keeps nothing that a successor would miss: every look begins with how things are. A move that was ordered and has not
-shown yet is not ordered again before `order_timeout_ms`: whoever was told may be gone. Doing one twice does no harm,
-since a leader refuses what is done already or makes no sense any more. A node that leaves and holds nothing is removed.
+Each pass starts from the current state, so a new controller needs nothing from the old one. A move that has had no
+effect is ordered again after `order_timeout_ms`. Repeating a move is harmless, because a leader refuses one that is
+done or obsolete.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ log = logging.getLogger("sealog")
 
 
 class PlacementContext(Protocol):
-    """What the driver needs of its node. No call waits."""
+    """What the driver needs from its node. No method blocks."""
 
     def in_charge(self) -> bool:
-        """Whether this node is the one that takes changes."""
+        """Return whether this node is the controller."""
         ...
 
     def nodes(self) -> Mapping[int, NodeRecord]: ...
@@ -33,16 +33,16 @@ class PlacementContext(Protocol):
     def ranges(self) -> Sequence[RangeView]: ...
 
     def order(self, move: Move) -> None:
-        """Tell the range's leader, wherever it is; lost or refused, it will show."""
+        """Start a move. If it is lost or refused, a later pass finds it undone."""
         ...
 
     def emptied(self, node: int) -> None:
-        """Note that a leaving node holds nothing any more."""
+        """Report that a leaving node holds no replicas any more."""
         ...
 
 
 class PlacementDriver:
-    """`policy` is asked for at each look, since settings change."""
+    """`policy` is called in each pass, because settings can change."""
 
     def __init__(
         self,
@@ -59,21 +59,21 @@ class PlacementDriver:
         self._interval_ms = interval_ms
         self._order_timeout_ms = order_timeout_ms
         self._ordered: dict[Move, int] = {}
-        """When, by the monotonic clock."""
+        """The monotonic time at which each pending move was ordered."""
         self._were_down: set[int] = set()
         self._back_ms: dict[int, int] = {}
-        """When a node was seen to be back, by the wall clock."""
+        """The wall-clock time at which each node came back up."""
         self._periodic = Periodic(scheduler, interval_ms, self.reconcile)
         self.plan = Plan()
-        """What the last look found, for people."""
+        """The plan of the last pass, for operators."""
 
     def close(self) -> None:
         self._periodic.close()
 
     def reconcile(self) -> None:
-        """Once; also to be called when something has changed."""
+        """Run one pass. May also be called when something has changed."""
         if not self._context.in_charge():
-            # Who comes into charge begins without what it knew long ago.
+            # A later term as controller must not start from stale state.
             self._ordered.clear()
             self._were_down.clear()
             self.plan = Plan()
@@ -103,7 +103,7 @@ class PlacementDriver:
                 self._context.order(move)
 
     def _views(self, nodes: Mapping[int, NodeRecord]) -> list[NodeView]:
-        """A node that was away counts as young: it gets leaders after its cooldown."""
+        """Return the node views. A node that came back starts its cooldown again before it gets leaderships."""
         away = set(self._context.down_nodes())
         now_ms = self._scheduler.now_ms()
         self._back_ms |= dict.fromkeys(self._were_down - away, now_ms)

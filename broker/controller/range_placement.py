@@ -1,8 +1,4 @@
-"""Replicas and leaders are spread over the nodes, and leave one that drains: a
-`broker.controller.placement_driver.Surroundings`.
-
-Runs with the controller, on its scheduler, and ends with it.
-"""
+"""Connects the `PlacementDriver` to the cluster: spreads replicas and leaders, and empties draining nodes."""
 
 from __future__ import annotations
 
@@ -23,12 +19,16 @@ from storage.io.clock import Scheduler
 from txn.store import MetaStore
 
 REPLICA_MOVES: Final = 4
-"""Ranges on the move at a time. Each is a copy of a whole log, which a leader's disk and network have to give beside
-what clients want; a few at a time keep several leaders busy, as the ranges of one topic have different ones."""
+"""The number of concurrent replica moves. Each copies a whole log, in competition with clients for the leader's disk
+and network. A few at a time keep several leaders busy."""
 
 
 class RangePlacement:
-    """`transfer_leadership(leader, group, target)`: that leader shall let the target lead, or it is lost."""
+    """The `PlacementContext` of one controller term.
+
+    Args:
+        transfer_leadership: Takes the current leader, the Raft group and the target node. The request may be lost.
+    """
 
     def __init__(
         self,
@@ -44,7 +44,7 @@ class RangePlacement:
         self._view = view
         self._transfer_leadership = transfer_leadership
         self.held: Callable[[], Collection[int]] = tuple
-        """Ranges whose replicas are somebody else's to move."""
+        """Returns the ranges whose replicas a merge is moving."""
         self.moves = ReplicaMoves(store, topics, scheduler, view.leader_status)
         self._driver = PlacementDriver(self, scheduler, self._policy)
 
@@ -52,7 +52,7 @@ class RangePlacement:
         self._driver.close()
 
     def _policy(self) -> Policy:
-        """Each range says how many replicas it should have."""
+        """The policy needs no replication factor, because each range has its own."""
         return Policy(max_replica_moves=REPLICA_MOVES)
 
     def in_charge(self) -> bool:
@@ -93,4 +93,4 @@ class RangePlacement:
                 self._transfer_leadership(move.source, group, move.target)
 
     def emptied(self, node: int) -> None:
-        """Noted where members of the metadata's group are changed (`member_changes`)."""
+        """Do nothing: `MemberChanges` marks the node as removed."""

@@ -1,6 +1,6 @@
-"""Writes what placement decides of replicas into the records of ranges, and takes in what their leaders report.
+"""Writes replica moves into the range records, and completes them when the leaders report them done.
 
-Runs with the controller, on its scheduler, and ends with it. It keeps nothing: a successor reads the same records.
+It keeps no state of its own, so a new controller continues from the records.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ RECONCILE_MS: Final = 200
 
 
 class ReplicaMoves:
-    """`led(group)`: what its leader says of it, this node included."""
+    """`led` returns the latest status of a Raft group's leader, which may be this node."""
 
     def __init__(
         self,
@@ -52,11 +52,11 @@ class ReplicaMoves:
         self._change(group, lambda record: forgotten(record, led.step, is_whole=led.all_have_membership))
 
     def dropped(self, group: int, node: int) -> None:
-        """Nothing of it is left on that node."""
+        """Record that `node` has deleted its replica of the range."""
         self._change(group, lambda record: dropped(record, node))
 
     def _change(self, group: int, change: Callable[[RangeRecord], RangeRecord | None]) -> None:
-        """By the newest record, committed or not: what is under way may be an earlier change of it."""
+        """Apply `change` to the latest record, committed or not, so that it builds on earlier pending changes."""
         key = keys.replicated_range(group)
         try:
             found = self._store.get(key)
@@ -64,4 +64,4 @@ class ReplicaMoves:
             if found is not None and changed is not None:
                 self._store.apply([Put(key, changed.value(), found.version)])
         except MetaStoreError as error:
-            log.info("range group %d is not moved now: %s", group, error)
+            log.info("cannot update the replica move of range group %d now: %s", group, error)

@@ -1,7 +1,7 @@
-"""Topics as the controller changes them: made, grown, configured, deleted, each by one batch of the store.
+"""Creates, grows, configures and deletes topics on the controller, each with one atomic metadata write.
 
-What is made counts once its batch is committed; each node makes its replicas then. Who created a topic hears of it when
-its ranges have leaders, or after `LEADERS_MS`: a client asks for leaders at once.
+The nodes create their replicas when the write is committed. A create request is answered when all ranges have leaders,
+or after `LEADERS_MS`, because clients ask for the leaders right away.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class _Creating:
 
 
 class ControllerTopics:
-    """The topics of the cluster on the node that changes them. It ends with its leadership (`scheduler` does)."""
+    """The cluster's topics, with the operations that change them. Lives for one controller term."""
 
     def __init__(
         self,
@@ -63,7 +63,7 @@ class ControllerTopics:
         self._uncommitted: dict[int, RangeRecord] = {}
         """New ranges that `topics` does not show yet. The next topic of the same request must be placed around them."""
 
-    # As every node has them.
+    # Reading.
 
     def __iter__(self) -> Iterator[ReplicatedTopic]:
         return iter(self._topics)
@@ -84,10 +84,10 @@ class ControllerTopics:
     def partition(self, topic: ReplicatedTopic | None, index: int) -> Partition:
         return self._topics.partition(topic, index)
 
-    # Making.
+    # Creating.
 
     def check_new(self, name: str, partitions: int, config: Mapping[str, str | None]) -> dict[str, str]:
-        """As `broker.replicas.single.topics.Topics.check_new`."""
+        """Validate a new topic and return its checked settings. Raises KafkaError."""
         topic_names.check_creatable(name)
         if self._store.get(keys.topic(name)) is not None or name in self._creating:
             raise KafkaError(ErrorCode.topic_already_exists, f"topic {name!r} already exists")
@@ -151,7 +151,7 @@ class ControllerTopics:
         self._store.when_durable(lsn, durable)
 
     def create_or_join(self, name: str, partitions: int, done: Created) -> None:
-        """As `create`, but where another request is creating it just now, its result is this one's too."""
+        """Like `create`, but share the result if another request is already creating the topic."""
         creating = self._creating.get(name)
         if creating is not None:
             creating.waiting.append(done)
@@ -192,7 +192,7 @@ class ControllerTopics:
         return self._uncommitted
 
     def new_group(self) -> int:
-        """A number for one more range. Raises StoreFailed."""
+        """Allocate the id of a new Raft group. Raises StoreFailed."""
         return self._numbers.allocate()[0] + FIRST_GROUP
 
     def _time_out(self, name: str, creating: _Creating) -> None:
@@ -200,12 +200,12 @@ class ControllerTopics:
         self.reconcile()
 
     def reconcile(self) -> None:
-        """A topic may have appeared, or a leader."""
+        """Answer the create requests whose topics have leaders or have timed out."""
         for name, creating in list(self._creating.items()):
             topic = self._topics.get_by_id(creating.topic_id) if creating.durable else None
             if topic is None:
                 if creating.timed_out:
-                    # Deleted meanwhile, as far as can be known.
+                    # The topic was presumably deleted in the meantime.
                     self._created(name, KafkaError(ErrorCode.unknown_topic_or_partition))
             elif creating.timed_out or all(
                 self._view.of_group(group).leader != NO_NODE for group, _ in topic.groups
@@ -227,7 +227,7 @@ class ControllerTopics:
         if count <= have:
             raise KafkaError(
                 ErrorCode.invalid_partitions,
-                f"topic {topic.name!r} has {have} partitions; {count} are not more",
+                f"topic {topic.name!r} has {have} partitions; the new count {count} must be higher",
             )
         self._check_room(count, count - have)
 
@@ -266,7 +266,7 @@ class ControllerTopics:
         return dict(record.value["config"]) if record is not None else dict(topic.config)
 
     def configure(self, topic: ReplicatedTopic, config: dict[str, str], done: Done) -> None:
-        """Replace a topic's settings by these checked ones."""
+        """Replace the topic's settings with `config`, which must have been validated."""
         record = self._store.get(keys.topic(topic.name))
         if record is None:
             done(KafkaError(ErrorCode.unknown_topic_or_partition, f"topic {topic.name!r} was deleted"))
@@ -275,7 +275,7 @@ class ControllerTopics:
         self._apply(topic, lambda: [Put(keys.topic(topic.name), changed, record.version)], done)
 
     def delete(self, topic: ReplicatedTopic, more_ops: Sequence[Op], done: Done) -> None:
-        """Its records go; every node removes its files when it hears that."""
+        """Delete the topic's records, in one write with `more_ops`. Each node then deletes its replicas."""
         ranges = [
             key
             for key, record in self._store.scan(keys.RANGES)

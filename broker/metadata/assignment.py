@@ -77,7 +77,11 @@ def assigned_ranges(first: int, assignment: Assignment) -> list[tuple[tuple[int,
 
 
 def replication_factor(wanted: int, nodes: int, default: int) -> int:
-    """-1: the default, or as many as there are nodes. Raises KafkaError: INVALID_REPLICATION_FACTOR."""
+    """Resolve a requested replication factor. -1 means `default`, but at most the number of nodes.
+
+    Raises:
+        KafkaError: INVALID_REPLICATION_FACTOR.
+    """
     if wanted == -1:
         return min(default, nodes)
     if 1 <= wanted <= nodes:
@@ -89,7 +93,7 @@ def replication_factor(wanted: int, nodes: int, default: int) -> int:
 
 
 def split_evenly(first: int, count: int, ranges: int) -> list[tuple[int, int]]:
-    """(first, last) of so many ranges, or fewer, that follow each other and hold these partitions."""
+    """Divide `count` partitions from index `first` into at most `ranges` consecutive (first, last) spans."""
     parts = max(1, min(ranges, count))
     ends = [first + count * number // parts for number in range(parts + 1)]
     return [(begin, end - 1) for begin, end in pairwise(ends)]
@@ -102,8 +106,14 @@ def assign(
     spans: Iterable[tuple[int, int]],
     factor: int,
 ) -> list[tuple[int, ...]]:
-    """The replicas of each new range, the one that should lead first. `leaders`: who leads which group now, where that
-    is known; of others the first replica is expected to. Raises KafkaError: INVALID_REPLICATION_FACTOR."""
+    """Return the replicas for each span, with the preferred leader first.
+
+    Args:
+        leaders: The current leader of each group, if known. Otherwise its first replica is assumed to lead.
+
+    Raises:
+        KafkaError: INVALID_REPLICATION_FACTOR if too few nodes are available.
+    """
     known = [
         RangeView(str(group), one.replicas, leaders.get(group, one.replicas[0]))
         for group, one in ranges.items()

@@ -1,5 +1,5 @@
-"""What ends a node."""
+"""The error that stops a node."""
 
 
 class Fatal(Exception):
-    """This node's disk has failed it: it cannot go on as a part of the cluster."""
+    """The node cannot continue in its cluster, for example because its files are missing or it was removed."""

@@ -1,10 +1,10 @@
-"""The settings of brokers that are changed while they run, where ranges have groups of their own.
+"""Applies the dynamic broker settings in the metadata to one node of a cluster.
 
-    /broker-config/all-brokers        what is set for all of them
-    /broker-config/node-<id>          for one node: the controller records both, as it was asked
+    /broker-config/all-brokers        the cluster-wide defaults
+    /broker-config/node-<id>          the settings of one node
 
-Every node follows the records and puts in force what they say of it, over what its own file says. What a node does not
-take (its file may say something that does not go with it, or it is an older program) it leaves out, and says so.
+They override the node's configuration file. A setting that the node cannot accept, because it conflicts with that file
+or is unknown to this release, is ignored with a warning.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ log = logging.getLogger("sealog")
 
 
 def record_of(level: Level, node_id: int) -> str:
-    """The key of what is set for all brokers, or for that one."""
+    """Return the metadata key of the cluster-wide settings or of one node's settings."""
     return keys.broker_config(level.value if level is Level.ALL_BROKERS else f"node-{node_id}")
 
 
 class FollowedSettings:
-    """Of one node. `in_force(config)` whenever something else is."""
+    """Watches the settings records. `in_force` is called with the new configuration after each change."""
 
     def __init__(self, config: BrokerConfig, in_force: Callable[[BrokerConfig], None]) -> None:
         self.settings = BrokerSettings(config)
@@ -41,7 +41,7 @@ class FollowedSettings:
     def _on_change(self, _: list[Event]) -> None:
         assert self._view is not None
         before = self.settings.current
-        # What was set goes first: one level is not checked against what the other was.
+        # Clear first, so that one level is not validated against the old values of the other.
         self.settings.clear()
         for level in (Level.ALL_BROKERS, Level.BROKER):
             record = self._view.get(record_of(level, self._node_id))

@@ -1,8 +1,8 @@
-"""When ranges are split and merged without being asked: one pure function over plain data (design, section 5).
+"""The policy for automatic splits and merges. A pure function over plain data.
 
-A range is split where its one file and one flush at a time are what producers wait for: it takes more bytes per second
-than a device shares out well, or its flushes have become slow. Neighbours that are nearly idle are merged again, since
-each range is a file, and a flush of its own in every commit that touches it.
+A range has one active file and one flush at a time. It is split when that becomes the bottleneck: its write rate is
+high, or its flushes are slow under load. Adjacent ranges that are nearly idle are merged, because each range costs a
+file, and a flush in every commit that touches it.
 """
 
 from __future__ import annotations
@@ -15,9 +15,15 @@ from typing import Literal
 
 @dataclass(frozen=True, slots=True)
 class RangeLoad:
-    """What one range carries: partitions `first`..`last`; bytes appended per second, over the policy's window, in all
-    and per partition; the median time of its flushes in ms; when it came to be, in ms since the epoch; the nodes that
-    hold it, where there are several."""
+    """The load of the range with partitions `first` to `last`.
+
+    Attributes:
+        bytes_per_s: The smoothed write rate.
+        flush_ms: The typical duration of a flush.
+        created_ms: When the range was created, on the wall clock.
+        per_partition: Each partition's share of the writes, in any unit.
+        nodes: The nodes with a replica; empty on a single broker.
+    """
 
     first: int
     last: int
@@ -30,14 +36,16 @@ class RangeLoad:
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """Limits of automatic changes. `split_bytes_per_s` and `merge_bytes_per_s` are per range; a cooldown holds for
-    ranges younger than it, `max_ranges` and `min_ranges` for the topic. A merge leaves room: the sum stays below half
-    of a split; and it moves no data: both ranges are on the same nodes."""
+    """The thresholds of automatic changes.
+
+    Rates are per range. A cooldown applies to ranges younger than it. `max_ranges` and `min_ranges` are per topic. Two
+    ranges are merged only if they are on the same nodes and their combined rate is below half of the split threshold.
+    """
 
     split_bytes_per_s: float = 64e6
     split_flush_ms: float = 250.0
     split_flush_bytes_per_s: float = 4e6
-    """Slow flushes split a range only if it carries this much: else the device is slow, not the range large."""
+    """Slow flushes cause a split only above this rate. Below it the device is slow, and a split would not help."""
     merge_bytes_per_s: float = 1e6
     split_cooldown_ms: int = 60_000
     merge_cooldown_ms: int = 600_000
@@ -46,13 +54,13 @@ class Policy:
 
     @property
     def busy_bytes_per_s(self) -> float:
-        """A range that carries less is not split, whatever else there is."""
+        """The rate below which a range is never split."""
         return min(self.split_bytes_per_s, self.split_flush_bytes_per_s)
 
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """One change, or none: `at` is where the second half of a split begins; a merge joins partitions first..last."""
+    """A split at partition `at`, a merge of partitions `first` to `last`, or the reason for leaving a range alone."""
 
     action: Literal["split", "merge", "none"]
     first: int
@@ -62,9 +70,10 @@ class Decision:
 
 
 def decide(ranges: Sequence[RangeLoad], policy: Policy, now_ms: int) -> list[Decision]:
-    """What to do now, the most urgent first: at most one change per range, and for every range the reason.
+    """Return a decision with its reason for every range, changes first.
 
-    `ranges` by first partition, covering the topic.
+    Args:
+        ranges: All ranges of one topic, in partition order.
     """
     decisions = [_split(load, len(ranges), policy, now_ms) for load in ranges]
     if any(decision.action == "split" for decision in decisions):
@@ -98,7 +107,7 @@ def _split(load: RangeLoad, count: int, policy: Policy, now_ms: int) -> Decision
 
 
 def _middle(load: RangeLoad) -> int:
-    """The partition from which on the second half of the bytes is written; both halves have one at least."""
+    """Return the split point that divides the writes most evenly. Each half keeps at least one partition."""
     half, carried = sum(load.per_partition.values()) / 2, 0.0
     best, best_gap = load.first + 1, float("inf")
     for partition in range(load.first, load.last):

@@ -1,19 +1,14 @@
-"""The moves of a range's replicas, as its record has them, and the next change that its group needs. Pure.
+"""The state machine of a replica move in a `RangeRecord`, and the next Raft membership change that it needs. No I/O.
 
-    AT REST --add n--> ADDING n --done--> AT REST         the target is one more; n gets the log as a learner first
-                       ADDING n --remove n--> GIVING UP n --done--> AT REST    the target is what there was
-            --remove n--> REMOVING n --done--> AT REST    the target is one less
+A move sets the record's `target`. Adding a node appends it, and the node joins as a learner first. Removing a node
+drops it. Removing a node that is still being added sets the target back to the current replicas. A range makes one move
+at a time. The move is done when the leader reports, for this `step`, a committed membership that equals the target and
+has no learners. A removal is never reverted before that, because the group may have dropped the node already.
 
-One move at a time. A move is done when the leader that acts on this step says that what its group has, committed, is
-the target and nothing else: no learner, nobody that goes. What is removed is not made up for by another target before
-that is so: the group may have let it go already.
-
-A node that was given up is not named any more, though the group may have it for a moment yet.
-
-Guarantee: a node that had a vote in the group comes back to it only when no replica is left, anywhere, by whose log it
-still has one: all that left have dropped what they had, and all that are members have the last change. Its own log is
-gone; by its word a member of an old membership could be elected once more, without what was committed since. For the
-same reason it does not stand for election before it is a voter by its own log (`Raft.may_stand`).
+A former voter is added again only when no log still lists it as a voter: all removed nodes have deleted their replicas,
+and all members have the latest membership. Otherwise its vote, now without a log behind it, could elect a member of an
+old membership that lacks committed entries. For the same reason a returning node does not campaign until it is a voter
+again.
 """
 
 from __future__ import annotations
@@ -27,20 +22,23 @@ from raftish.core.membership import Change, Membership, Step
 
 
 def may_hold(record: RangeRecord, node: int) -> bool:
-    """Whether the group may have that node as a member, so far as the record says."""
+    """Return whether the record allows that `node` is still a member of the Raft group."""
     return node in record.holders or (bool(record.target) and node in record.left)
 
 
 def dropped(record: RangeRecord, node: int) -> RangeRecord | None:
-    """The record when that node says that nothing of the range is left on it; None: that is no news."""
+    """Return the record after `node` has deleted its replica, or None if nothing changes."""
     if node not in record.left or node in record.dropped:
         return None
     return replace(record, dropped=(*record.dropped, node))
 
 
 def forgotten(record: RangeRecord, step: int, *, is_whole: bool) -> RangeRecord | None:
-    """The record when nobody is left who knows of a vote of those that left; None: that is not so, or no news.
-    `is_whole`: all members have the last change of members, durably."""
+    """Return the record without its former voters once no log lists them any more; otherwise None.
+
+    Args:
+        is_whole: All members have durably stored the latest membership change.
+    """
     if record.target or not record.left or step != record.step or not is_whole:
         return None
     if not set(record.left) <= set(record.dropped):
@@ -49,9 +47,9 @@ def forgotten(record: RangeRecord, step: int, *, is_whole: bool) -> RangeRecord 
 
 
 def ordered(record: RangeRecord, move: Move) -> RangeRecord | None:
-    """The record with a move of placement begun; None: it cannot be, or not now."""
+    """Return the record with `move` started, or None if the move is not possible now."""
     if record.becomes:
-        return None  # its children are what moves (`lineage`)
+        return None  # the range is being split or merged; its children can move later
     if isinstance(move, AddReplica):
         if record.target or move.node in record.replicas or move.node in record.left:
             return None
@@ -72,7 +70,7 @@ def _towards(record: RangeRecord, target: tuple[int, ...]) -> RangeRecord:
 
 
 def settled(record: RangeRecord, step: int, voters: Collection[int]) -> RangeRecord | None:
-    """The record when the leader says that `step` is done, and has these voters; None: that is not so, or no news."""
+    """Return the record with its move completed if the leader's `step` and `voters` show that; otherwise None."""
     if not record.target or step != record.step or set(voters) != set(record.target):
         return None
     gone = record.holders.difference(record.target)
@@ -80,7 +78,7 @@ def settled(record: RangeRecord, step: int, voters: Collection[int]) -> RangeRec
 
 
 def next_change(goal: Collection[int], members: Membership) -> Change | None:
-    """What the group does next to have the goal. Whom it has too few of comes before whom it has too many."""
+    """Return the next membership change towards `goal`, or None. Voters are added before others are removed."""
     wanted = set(goal)
     for node in sorted(members.learners - wanted):
         return Change(Step.REMOVE, node)

@@ -1,12 +1,10 @@
-"""The nodes of a cluster as records of the metadata store, `/nodes/<id>`: a plain state machine.
+"""The records of the cluster's nodes, stored under `/nodes/<id>`, and their state machine (`TRANSITIONS`).
 
-    (none) --add--> JOINING --start--> UP <--drain / undrain--> DRAINING
-    (none) --found--> UP                UP, DRAINING, JOINING --remove--> LEAVING --emptied--> REMOVED --add--> JOINING
+A founder is UP from the start. Any other node is added as JOINING before it starts; the "arrive" event records its
+directory id. A DRAINING node stays a member but gives up its leaderships and replicas. A LEAVING node does the same and
+then becomes REMOVED. That record is kept, so that a removed node cannot rejoin by itself.
 
-A node of a new cluster is there from the beginning (found); any other one is added before it starts. LEAVING gives up
-what it holds; REMOVED is remembered, so that a node that comes back does not take itself in again. A JOINING node that
-was heard arrives: it stays JOINING, and its folder is on record. Whether a node answers is no record: `views` is told
-who is away.
+Liveness is not recorded; the caller passes it to `views`.
 """
 
 from __future__ import annotations
@@ -56,7 +54,7 @@ REPEATS: Mapping[Event, Collection[NodeState]] = {
     "undrain": (NodeState.UP,),
     "remove": (NodeState.LEAVING, NodeState.REMOVED),
 }
-"""Where an event has happened already: it changes nothing, and is no error."""
+"""The states in which an event has already happened. Repeating it there succeeds and changes nothing."""
 
 STAYING = (NodeState.JOINING, NodeState.UP)
 
@@ -69,17 +67,16 @@ _PLACEMENT: Mapping[NodeState, State] = {
 
 @dataclass(frozen=True, slots=True)
 class NodeRecord:
-    """One node. `address` and `peer` are HOST:PORT, for clients and for nodes; "" until they are known."""
+    """One node. `address` (for clients) and `peer` (for nodes) are HOST:PORT, or empty while unknown."""
 
     state: str
     address: str = ""
     peer: str = ""
     rack: str = ""
     since_ms: int = 0
-    """When it came to be in this state."""
+    """When the node entered this state, on the wall clock."""
     folder: str = ""
-    """What the folder is known by with which it came, where ranges have groups of their own: a node that has promised
-    something comes back with this one or not at all."""
+    """The directory id with which the node joined. It may only ever run with that data directory."""
 
     @property
     def node_state(self) -> NodeState:
@@ -87,10 +84,13 @@ class NodeRecord:
 
 
 def after(record: NodeRecord | None, event: Event, now_ms: int, **changes: str) -> NodeRecord:
-    """The record after an event; `changes` are fields that become others. The same object: nothing changes.
+    """Return the record after `event`, or the same object if nothing changes.
+
+    Args:
+        changes: New values of fields.
 
     Raises:
-        KafkaError: INVALID_REQUEST: not in this state.
+        KafkaError: INVALID_REQUEST if the event is not possible in the node's state.
     """
     node_state = record.node_state if record is not None else None
     if record is not None and node_state in REPEATS.get(event, ()):
@@ -107,24 +107,25 @@ def after(record: NodeRecord | None, event: Event, now_ms: int, **changes: str) 
 
 
 class NodeRegistry:
-    """The records in a store. Changes are conditional: of two that meet, one fails and may be tried again."""
+    """Reads and changes the node records. Writes are conditional: of two concurrent ones, one fails and may be
+    retried."""
 
     def __init__(self, store: MetaStore, now_ms: Callable[[], int]) -> None:
         self._store = store
         self._now_ms = now_ms
 
     def all(self) -> dict[int, NodeRecord]:
-        """By number, those that were removed too."""
+        """Return all records by node id, including those of removed nodes."""
         return {
             keys.parse_cluster_node(key): NodeRecord(**record.value)
             for key, record in self._store.scan(keys.NODES)
         }
 
     def check(self, node_id: int, event: Event, **changes: str) -> tuple[NodeRecord | None, NodeRecord]:
-        """(the record now, the one that the event would leave).
+        """Return the node's current record and the record after `event`, without writing.
 
         Raises:
-            KafkaError: INVALID_REQUEST.
+            KafkaError: INVALID_REQUEST if the event is not possible, or would leave no node to hold replicas.
         """
         nodes = self.all()
         before = nodes.get(node_id)
@@ -136,11 +137,11 @@ class NodeRegistry:
         return before, changed
 
     def change(self, node_id: int, event: Event, **changes: str) -> int | None:
-        """The lsn at which the change is durable; None: there is nothing to change.
+        """Apply `event`. Return the index of the write, or None if nothing changed.
 
         Raises:
-            KafkaError: INVALID_REQUEST.
-            StoreFailed, Conflict: as from the store.
+            KafkaError: As in `check`.
+            StoreFailed, Conflict: The write failed.
         """
         before, changed = self.check(node_id, event, **changes)
         if changed is before:
@@ -152,7 +153,7 @@ class NodeRegistry:
 
 
 def views(nodes: Mapping[int, NodeRecord], away: Collection[int]) -> list[NodeView]:
-    """For placement: a node that leaves is leaving also where it is away; JOINING and REMOVED ones are not there."""
+    """Return the nodes as placement sees them, without JOINING and REMOVED ones. `away` are the nodes that are down."""
     found = []
     for number, record in sorted(nodes.items()):
         state = _PLACEMENT.get(record.node_state)

@@ -1,15 +1,15 @@
-"""Which nodes hold and lead which ranges: pure functions over plain data (design, section 7).
+"""The placement rules: which nodes hold and lead which ranges. Pure functions over plain data.
 
-`place` names the replicas of a new range. `decide` compares what is with what should be and names the next moves, each
-with its reason in words; it is called again when they are done, or when something changed. What it guarantees:
+`place` chooses the replicas of a new range. `decide` compares the current state with the wanted one and returns the
+next moves, each with a reason for operators. To add a rule, extend `_Decision.plan` for leaders or `placement_cost` for
+replicas.
 
-- Never two replicas of a range on one node; none is put on a node that is not up, but for `place`'s minority.
-- A range is moved replica by replica: the new one is added and has caught up before the old one goes. At most
-  `max_replica_moves` ranges are on the move at a time, and one range makes one move at a time.
-- No replica is removed if those that stay would have no majority on nodes that are up.
-- Every replica move lowers what `placement_cost` sums up, and every leader move for the sake of balance makes the
-  fuller of two nodes less full, so moves come to an end: nothing goes to and fro. Cooldowns keep a node that comes and
-  goes, and a range whose leader has just changed, from being moved for balance.
+- A node never holds two replicas of one range. Only `place` uses nodes that are down, and only for a minority.
+- A new replica catches up before the old one is removed. A range makes one move at a time, and at most
+  `max_replica_moves` ranges move at once.
+- No replica is removed if the remaining ones would lack a live majority.
+- Moves converge. Each replica move lowers the total cost, and each balancing leader move narrows the gap between two
+  nodes. Cooldowns exempt flapping nodes and new leaders from balancing.
 """
 
 from __future__ import annotations
@@ -22,50 +22,51 @@ from typing import Literal
 from broker.metadata.placement_cost import NOTHING, Cost, Costs, racks_of
 
 State = Literal["up", "draining", "leaving", "away"]
-"""draining: its leaders go, and its replicas where another node can take them. leaving: its replicas go in any case."""
+"""A draining node gives up its leaderships, and its replicas if other nodes can take them. A leaving node gives up
+its replicas in any case. "away" means down."""
 
 
 GIVING_UP: tuple[State, ...] = ("draining", "leaving")
 
 
 class NoPlace(Exception):
-    """There are not enough nodes for the replicas that were asked for; says how many there are."""
+    """Too few nodes are available for the requested number of replicas."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeView:
-    """A node as placement sees it. One that is in no list counts as leaving."""
+    """A node as placement sees it. A node without a view counts as leaving."""
 
     id: int
     rack: str | None = None
-    """None: a rack of its own."""
+    """None makes the node a rack of its own."""
     state: State = "up"
     since_ms: int = 0
-    """When it came to be in that state."""
+    """When the node entered this state, on the wall clock."""
 
 
 @dataclass(frozen=True, slots=True)
 class RangeView:
-    """A range as placement sees it: whatever is replicated as one log, the metadata too."""
+    """A Raft group as placement sees it: a range, or the metadata group."""
 
     name: str
-    """Unique; it is what people read in reasons."""
+    """A unique name, shown to operators."""
     replicas: tuple[int, ...]
     """Voters."""
     leader: int | None = None
     learners: tuple[int, ...] = ()
-    """Replicas that are catching up; they become voters by themselves."""
+    """Replicas that are catching up. Their leader promotes them without a further move."""
     current: frozenset[int] = frozenset()
-    """Voters that have nearly all of the log, so that they can take over at once."""
+    """The voters that are nearly caught up, and so can take over the leadership at once."""
     led_since_ms: int = 0
     wanted: int | None = None
-    """How many replicas it should have; None: as many as the policy says."""
+    """The replication factor, or None for the policy's."""
     barred: frozenset[int] = frozenset()
-    """Nodes that cannot be given a replica of it."""
+    """The nodes that may not be given a replica of this range."""
     is_fixed: bool = False
-    """Its replicas are no matter of placement; its leader is."""
+    """Placement may move the leader, but not the replicas."""
     is_moving: bool = False
-    """A change of its replicas is ordered and not done: no other one is decided but to give that one up."""
+    """A replica move is running. The only further move allowed is to cancel it."""
     preferred_leader: int | None = None
     """Set if a client assigned the replicas. Neither they nor the leader are then moved for balance."""
     is_metadata: bool = False
@@ -78,9 +79,9 @@ class Policy:
 
     replication_factor: int = 3
     leader_cooldown_ms: int = 30_000
-    """A leader that is younger is not moved for balance."""
+    """A leadership younger than this is not moved for balance."""
     return_cooldown_ms: int = 10_000
-    """A node that came up later than that gets no leaders for balance."""
+    """A node that has been up for less than this gets no leaderships for balance."""
     max_leader_moves: int = 8
     max_replica_moves: int = 1
 
@@ -123,30 +124,31 @@ class MoveLeader:
 
 
 Move = AddReplica | RemoveReplica | MoveLeader
-"""Two moves are equal if they do the same, for whatever reason."""
+"""Moves compare equal regardless of their reasons."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """`moves` may be made at the same time. `waiting` says in words what should be done and cannot be, and why."""
+    """`moves` may run concurrently. `waiting` describes the changes that are needed but not possible yet."""
 
     moves: tuple[Move, ...] = ()
     waiting: tuple[str, ...] = ()
 
     def lines(self) -> list[str]:
-        """The dry run: a line per move, then what waits."""
+        """Describe the plan for a dry run: one line per move, then one per change that waits."""
         if not self.moves and not self.waiting:
             return ["nothing to move: every range is where it should be"]
         return [str(move) for move in self.moves] + [f"waiting: {one}" for one in self.waiting]
 
 
 def place(nodes: Sequence[NodeView], ranges: Sequence[RangeView], replication_factor: int) -> tuple[int, ...]:
-    """The replicas of a new range, over as many racks as can be, on the nodes that hold least; the first should lead.
+    """Choose the replicas of a new range, with the preferred leader first.
 
-    A node that is away is named only where there are not enough others, and never for more than a minority.
+    Spreads them over racks, then prefers the nodes with the fewest replicas. A node that is down is used only if there
+    are too few others, and only for a minority.
 
     Raises:
-        NoPlace: fewer nodes than replicas can be had.
+        NoPlace: Too few nodes are available.
     """
     held = Counter(node for one in ranges for node in one.replicas + one.learners)
     led = Counter(one.leader for one in ranges)
@@ -168,7 +170,7 @@ def place(nodes: Sequence[NodeView], ranges: Sequence[RangeView], replication_fa
 
 
 def decide(nodes: Sequence[NodeView], ranges: Sequence[RangeView], policy: Policy, now_ms: int) -> Plan:
-    """The next moves, the most urgent first: at most one per range."""
+    """Return the next moves, the most urgent first and at most one per range."""
     return _Decision(nodes, ranges, policy, now_ms).plan()
 
 
@@ -178,7 +180,7 @@ def _majority(replicas: Iterable[int], up: set[int]) -> bool:
 
 
 class _Decision:
-    """The work of one `decide`."""
+    """The working state of one call of `decide`."""
 
     def __init__(
         self, nodes: Sequence[NodeView], ranges: Sequence[RangeView], policy: Policy, now_ms: int
@@ -189,7 +191,7 @@ class _Decision:
         self.now_ms = now_ms
         self.up = {node.id for node in nodes if node.state == "up"}
         self.led = Counter(one.leader for one in ranges if one.leader is not None and not one.is_metadata)
-        """Leaders per node, with the moves that were decided so far."""
+        """The leaderships per node, including the moves decided so far."""
         self.moves: list[Move] = []
         self.touched: set[str] = set()
         self.waiting: list[str] = []
@@ -226,14 +228,14 @@ class _Decision:
         return sum(isinstance(move, MoveLeader) for move in self.moves) < self.policy.max_leader_moves
 
     def _successors(self, one: RangeView) -> list[int]:
-        """Who could lead it instead: the least busy first."""
+        """Return the replicas that could take over the leadership, the least busy first."""
         able = [
             node for node in one.replicas if node in self.up and node in one.current and node != one.leader
         ]
         return sorted(able, key=lambda node: (self.led[node], node))
 
     def _drain_leaders(self) -> None:
-        """Off nodes that are draining: at once, whatever their age."""
+        """Move leaderships off draining and leaving nodes, regardless of cooldowns."""
         for one in self.ranges:
             if one.leader is None or not self._gives_up_leaders(one.leader):
                 continue
@@ -265,7 +267,7 @@ class _Decision:
         return self.now_ms - self.nodes[node_id].since_ms >= self.policy.return_cooldown_ms
 
     def _spread_leaders(self) -> None:
-        """From a node to another that leads at least two ranges less, until no such move is left or allowed."""
+        """Move leaderships to nodes that lead at least two fewer ranges, until no such move is left or allowed."""
         while self._room_for_leaders():
             widest: tuple[int, RangeView, int] | None = None
             for one in self.ranges:
@@ -281,7 +283,7 @@ class _Decision:
             self._move(MoveLeader(one.name, source, target, counts))
 
     def _lighter(self, one: RangeView) -> tuple[int, int] | None:
-        """(how many ranges less it leads, node) of the replica that the range's leader should move to for balance."""
+        """Return (gap in leaderships, node) for the replica that should lead this range for balance, if any."""
         if (
             one.is_metadata
             or one.preferred_leader is not None
@@ -319,7 +321,7 @@ class _Decision:
         return one.is_moving or bool(one.learners) or len(one.replicas) > self._wanted(one)
 
     def _go_on(self, one: RangeView, costs: Costs) -> None:
-        """What a range that is on the move needs next."""
+        """Decide the next step of a range whose replicas are moving."""
         for node_id in one.learners:
             if node_id not in self.up:
                 reason = f"{self._why_not(node_id)}, and was only catching up"
@@ -327,7 +329,7 @@ class _Decision:
                 return
         if one.learners or one.is_moving:
             return
-        # It has one more than it should: the one without which the whole is best.
+        # The range has a surplus replica. Remove the one whose removal lowers the total cost most.
         choices = [node for node in one.replicas if _majority(_less(one.replicas, node), self.up)]
         if not choices:
             self.waiting.append(
@@ -342,7 +344,7 @@ class _Decision:
         self._remove(one, min(choices, key=order))
 
     def _remove(self, one: RangeView, node_id: int) -> None:
-        """The leader hands over first."""
+        """Remove a replica. If it is the leader, move the leadership first."""
         node = self.nodes.get(node_id)
         if node is None or node.state != "up":
             reason = f"{self._why_not(node_id)}, and another node has taken its place"
@@ -358,7 +360,7 @@ class _Decision:
             self.waiting.append(f"{one.name}: the replica on node {node_id} goes, but no other can lead yet")
 
     def _next_replica_move(self, costs: Costs) -> AddReplica | RemoveReplica | None:
-        """The move of a range that is at rest that makes the whole best, or None: nothing gets better."""
+        """Return the new move that lowers the total cost most, or None if none lowers it."""
         best: tuple[Cost, str, int] | None = None
         found: AddReplica | RemoveReplica | None = None
         for one in self.ranges:
@@ -382,7 +384,7 @@ class _Decision:
         return found
 
     def _shrink(self, one: RangeView, lost: list[int]) -> RemoveReplica | None:
-        """No node is left to take a replica: a leaving node's goes all the same, a draining node keeps its own."""
+        """Handle a range for which no node is free: a leaving node's replica is removed, a draining node's stays."""
         for node in lost:
             rest = _less(one.replicas, node)
             if self._leaving(node) and node != one.leader and _majority(rest, self.up):

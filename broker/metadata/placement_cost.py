@@ -1,6 +1,6 @@
-"""How far replicas are from where they should be: what one change of a range's replicas makes better or worse.
+"""The cost function that replica placement minimizes.
 
-The whole is a sum over ranges and nodes, so a change is judged without looking at the other ranges.
+The total is a sum over ranges and nodes, so a change to one range can be scored without looking at the others.
 """
 
 from __future__ import annotations
@@ -9,22 +9,24 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 
 Cost = tuple[int, int, int, int]
-"""(replicas on nodes that go, replicas missing, pairs of one range in one rack, sum of squares of replicas per node).
-
-The earlier ones weigh more than all later ones together.
-"""
+"""(replicas on departing nodes, missing replicas, pairs of a range's replicas in one rack, sum of the squared
+replica counts of the nodes). Costs are compared lexicographically."""
 
 NOTHING: Cost = (0, 0, 0, 0)
 
 
 def racks_of(nodes: Iterable[tuple[int, str | None]]) -> dict[int, object]:
-    """The rack of each node; one that names none is a rack of its own."""
+    """Return the rack of each node. A node without a rack is a rack of its own."""
     return {node: ("of", node) if rack is None else rack for node, rack in nodes}
 
 
 class Costs:
-    """`staying`: the racks of the nodes that shall keep what they hold; every other node has to give it up.
-    `held`: replicas per node now."""
+    """Scores replica changes.
+
+    Args:
+        staying: The rack of each node that keeps its replicas. All other nodes must give theirs up.
+        held: The current number of replicas on each node.
+    """
 
     def __init__(
         self, staying: Mapping[int, str | None], held: Mapping[int, int], replication_factor: int
@@ -34,8 +36,11 @@ class Costs:
         self._wanted = replication_factor
 
     def change(self, before: Sequence[int], after: Sequence[int], wanted: int | None = None) -> Cost:
-        """What it adds to the whole if a range's replicas become others; below NOTHING: it gets better. `wanted`: how
-        many this range should have, where that is not what the others should."""
+        """Return the change in total cost if a range's replicas go from `before` to `after`. Below `NOTHING` is better.
+
+        Args:
+            wanted: The range's replication factor, if it differs from the default.
+        """
         wanted = self._wanted if wanted is None else wanted
         old, new = self._of_range(before, wanted), self._of_range(after, wanted)
         squares = 0

@@ -1,7 +1,7 @@
-"""Reading from a near replica (KIP-392): the leader's choice, and what a follower may answer. Pure.
+"""Fetching from the closest replica (KIP-392): the leader's choice of replica, and a follower's offset check. No I/O.
 
-A consumer that names its rack is sent to a replica there by the leader, once, and then asks that one. A follower shows
-what it knows to be committed, and nothing more; where the consumer is ahead of it, that is not an error of its offset.
+The leader redirects a consumer that names its rack to an in-sync replica in that rack. A follower serves only records
+that it knows to be committed.
 """
 
 from __future__ import annotations
@@ -12,12 +12,13 @@ from dataclasses import dataclass
 from wire.errors import ErrorCode
 
 NONE = -1
-"""In place of a preferred replica: read from the leader."""
+"""No preferred replica: the consumer keeps reading from the leader."""
 
 
 @dataclass(frozen=True, slots=True)
 class Replica:
-    """A follower as the leader knows it. Offsets of one partition; `in_sync`: it has nearly all, and answers."""
+    """A follower as its leader sees it, with the offsets of one partition. `in_sync` means live and nearly caught
+    up."""
 
     node: int
     rack: str | None
@@ -29,9 +30,9 @@ class Replica:
 def preferred(
     client_rack: str, leader_rack: str | None, followers: Iterable[Replica], fetch_offset: int
 ) -> int:
-    """The node in the client's rack to read from, or NONE: the leader is as near, or no other has that offset.
+    """Return the most advanced in-sync follower in the client's rack that has `fetch_offset`.
 
-    Of several the one that has most.
+    Returns NONE if there is none, or if the leader is in that rack.
     """
     if not client_rack or client_rack == leader_rack:
         return NONE
@@ -44,9 +45,9 @@ def preferred(
 
 
 def follower_error(fetch_offset: int, start_offset: int, end_offset: int) -> ErrorCode:
-    """How a follower answers a consumer's fetch from this offset; `none`: with what lies below its high watermark.
+    """Return a follower's error code for a fetch at `fetch_offset`.
 
-    Above its end it does not know: the consumer may well be right. OFFSET_NOT_AVAILABLE makes clients ask the leader.
+    An offset beyond the follower's end may be valid at the leader. OFFSET_NOT_AVAILABLE sends the client back there.
     """
     if fetch_offset > end_offset:
         return ErrorCode.offset_not_available

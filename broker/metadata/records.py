@@ -1,4 +1,4 @@
-"""What the metadata store says of a replicated range: `/range/<group>`."""
+"""The metadata record of a range, stored under `/range/<group>`. The field names are part of the storage format."""
 
 from __future__ import annotations
 
@@ -12,13 +12,16 @@ from raftish.core.membership import Membership
 from txn import keys
 
 FIRST_GROUP: Final = 16
-"""The numbers below are of groups that hold no range (`metadata_group.METADATA_GROUP`)."""
+"""The lowest Raft group id of a range. Lower ids are reserved, for example for the metadata group."""
 
 
 @dataclass(frozen=True, slots=True)
 class RangeRecord:
-    """Partitions `first` to `last` of a topic. `replicas`: the group's members, as its leader reported them last; of
-    a new one the first of them should lead. Changes: `broker.metadata.moves`."""
+    """A range: partitions `first` to `last` of a topic, replicated by one Raft group.
+
+    `replicas` are the group's voters as of the last completed move. In a new range the first of them campaigns first.
+    See `moves` and `succession` for the changes.
+    """
 
     topic: str
     topic_id: bytes
@@ -27,31 +30,28 @@ class RangeRecord:
     replicas: tuple[int, ...]
     created_ms: int
     began: tuple[int, ...] = ()
-    """The group's first members, where it has others now."""
+    """The group's initial members. Empty until the first replica move."""
     target: tuple[int, ...] = ()
-    """Whom the group should have; empty: it has them."""
+    """The members that a running move aims for. Empty if no move is running."""
     step: int = 0
-    """Grows with each target."""
+    """Incremented for each new target."""
     left: tuple[int, ...] = ()
-    """Nodes that may have had a vote and have none any more: none is made a member again before all of them have
-    `dropped` what they had (docs/raft.md, 8)."""
+    """Former or possible former voters. None of them is added again before all are in `dropped`."""
     dropped: tuple[int, ...] = ()
     becomes: tuple[tuple[int, int, int], ...] = ()
-    """(group, first, last) of the ranges that shall take over its partitions (`broker.metadata.succession`); of a
-    merge, with those of the other parents."""
+    """(group, first partition, last partition) of each child of a planned split or merge."""
     retired: bool = False
-    """They have: there are records of them, and this one holds no partitions any more."""
+    """The children have their own records, and this range no longer holds the partitions."""
     parents: tuple[int, ...] = ()
-    """Whose partitions it took over, in their order."""
+    """The groups that this range was split or merged from, in partition order."""
     before: tuple[int, ...] = ()
-    """The groups whose segments its log may begin with."""
+    """The ancestors whose segments the log may begin with."""
     wanted: int = 0
-    """How many replicas it should have; 0: as many as it began with."""
+    """The replication factor, or 0 for the number of initial members."""
     base_term: int = 0
-    """Its group begins in this term, so that leader epochs rise."""
+    """The group's initial term, chosen so that leader epochs keep rising across a split or merge."""
     lost: bool = False
-    """No replica of it is left anywhere (`broker.cli.offline.unsafe_recovery`): its group never has a leader again,
-    and what a transaction wrote there is gone."""
+    """An unsafe recovery found no replica. The group never has a leader again, and its records are lost."""
     assigned: bool = False
     """A client chose the replicas. They are not moved for balance, and the first one is the preferred leader."""
 
@@ -74,7 +74,7 @@ class RangeRecord:
 
     @property
     def holders(self) -> frozenset[int]:
-        """The nodes that have a replica, or are to have one."""
+        """The nodes that have a replica or are being given one."""
         return frozenset(self.replicas + self.target) if not self.lost else frozenset()
 
     @property
@@ -83,7 +83,7 @@ class RangeRecord:
 
     @property
     def factor(self) -> int:
-        """How many replicas it should have."""
+        """The replication factor."""
         return self.wanted or len(self.founders)
 
     @property
@@ -92,7 +92,7 @@ class RangeRecord:
 
     @property
     def members(self) -> bytes:
-        """As the group's first header block has them."""
+        """The initial membership, encoded for the header of the first segment."""
         return membership.encode(Membership(frozenset(self.founders)))
 
 
@@ -109,5 +109,5 @@ def first_segment(group: int) -> int:
 
 
 def directory(group: int) -> str:
-    """Where a node keeps its replica."""
+    """Return the directory of a replica, relative to the data directory."""
     return f"ranges/{group:010d}"

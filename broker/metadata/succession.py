@@ -1,10 +1,10 @@
-"""Ranges that are split and merged, as their records have it (docs/raft.md, section 8). Pure.
+"""The state machine of a split or merge in the range records. No I/O.
 
-    AT REST --wished--> RETIRING --succeeded--> RETIRED --(nobody needs it any more)--> its record is gone
-                                 with the records of its children
+    at rest  -- requested -->  retiring  -- succeeded -->  retired  -- is_over -->  deleted
 
-A split has one parent and several children, a merge several parents and one child: all have the same members, so that
-every node makes its replica of a child from its own of the parents. Each step is decided anew from the records.
+A split has one parent and several children; a merge has several parents and one child. All have the same members, so
+each node builds its replica of a child from its own replicas of the parents. See docs/internals/peer-protocol.md,
+"Split, merge and seal".
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ Span = tuple[int, int]
 """(first, last) partition."""
 
 EPOCHS_BETWEEN: Final = 100
-"""So far above its parents' last terms a child begins. Their groups go on meanwhile, and clients pass by whatever they
-hear of a lower leader epoch than they knew."""
+"""A child's first term is this far above the last terms of its parents. The parents' groups may still hold
+elections, and clients ignore metadata whose leader epoch is lower than one they have seen."""
 
 
 def is_at_rest(record: RangeRecord) -> bool:
-    """Whether it may be split or merged now."""
+    """Return whether the range may be split or merged now."""
     return not record.becomes and not record.target and not record.lost
 
 
 def cut(first: int, last: int, at: Iterable[int]) -> list[Span]:
-    """These partitions, with a range that begins at each of `at` among them."""
+    """Divide partitions `first` to `last` into spans, starting a new one at each index in `at`."""
     starts = sorted({first, *(partition for partition in at if first < partition <= last)})
     return [(begin, end - 1) for begin, end in pairwise([*starts, last + 1])]
 
@@ -41,13 +41,13 @@ def same_members(records: Collection[RangeRecord]) -> bool:
 
 
 def requested(record: RangeRecord, children: Sequence[tuple[int, int, int]]) -> RangeRecord:
-    """Its leader ends it as soon as it hears that."""
+    """Return the record with its planned children. The leader ends the log when it sees this record."""
     assert is_at_rest(record)
     return replace(record, becomes=tuple(children))
 
 
 def has_ended(record: RangeRecord, led: LeaderStatus | None) -> bool:
-    """Whether its leader says so, and that its members are those on record."""
+    """Return whether the leader reports that the log has ended and that the members match the record."""
     return (
         led is not None
         and led.is_retired
@@ -60,7 +60,7 @@ def has_ended(record: RangeRecord, led: LeaderStatus | None) -> bool:
 def succeeded(
     parents: Mapping[int, RangeRecord], leds: Mapping[int, LeaderStatus], now_ms: int
 ) -> tuple[dict[int, RangeRecord], dict[int, RangeRecord]]:
-    """The records of the parents and of their children, when all parents have ended."""
+    """Return the retired records of the parents and the new records of their children. All parents must have ended."""
     ordered = sorted(parents, key=lambda group: parents[group].first)
     retired = {group: replace(parents[group], retired=True) for group in ordered}
     base_term = max(leds[group].term for group in ordered) + EPOCHS_BETWEEN
@@ -91,8 +91,8 @@ def succeeded(
 def is_over(
     record: RangeRecord, ranges: Mapping[int, RangeRecord], leds: Mapping[int, LeaderStatus | None]
 ) -> bool:
-    """Whether every member of every child has its replica, so far as the children's leaders say; of one that is gone
-    itself, its own children have."""
+    """Return whether a retired range can be deleted: all members of each of its remaining children have their
+    replicas."""
     for child, _, _ in record.becomes:
         known = ranges.get(child)
         led = leds.get(child)
@@ -104,5 +104,5 @@ def is_over(
 
 
 def alive(ranges: Mapping[int, RangeRecord]) -> set[int]:
-    """The groups that have segments somewhere: in their own ranges, or in those that came of them."""
+    """Return the groups that may still have segments, in their own range or in its descendants."""
     return {one for group, record in ranges.items() for one in (group, *record.before)}
