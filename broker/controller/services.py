@@ -1,7 +1,6 @@
-"""What is built on the metadata store alone: the broker's settings, consumer groups and their offsets.
+"""The services that need only the metadata store: dynamic broker settings, consumer groups and their offsets.
 
-A broker by itself has them (`broker.app.node`), and so has the node of a cluster that leads the metadata
-(`broker.controller.controller`).
+Both the single broker (`Node`) and a cluster's `Controller` are built on them.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ log = logging.getLogger("sealog")
 
 
 class StoreServices:
-    """`topics` is whatever knows the topics."""
+    """The base class of `Node` and `Controller`. The subclass sets the attributes declared here."""
 
     store: MetaStore
     topics: Any
@@ -41,7 +40,7 @@ class StoreServices:
         self.scheduler = scheduler
         self.settings = BrokerSettings(config)
         self.config = config
-        """What is in force: it changes with the settings."""
+        """The effective configuration. It is replaced when dynamic settings change."""
         self._new_uuid = new_uuid
         self._group_timer: Timer | None = None
         self._group_timer_at_ms = 0
@@ -133,7 +132,7 @@ class StoreServices:
         self.config = self.settings.current
 
     def settings_of(self, name: str) -> tuple[Level, str]:
-        """The level and the record of what a broker resource of this name means; "" is all brokers.
+        """Return the level and the metadata key for a broker config resource. An empty name means all brokers.
 
         Raises:
             KafkaError: INVALID_REQUEST for another broker's id.
@@ -142,7 +141,7 @@ class StoreServices:
         return level, keys.broker_config(level.value)
 
     def stored_settings(self, record_key: str) -> dict[str, str]:
-        """What the next change on this record builds on: durable or not, it will be in force."""
+        """Return the stored settings, including writes that are not durable yet, as the base for the next change."""
         record = self.store.get(record_key)
         return dict(record.value) if record is not None else {}
 
@@ -153,7 +152,8 @@ class StoreServices:
         values: dict[str, str],
         done: Callable[[KafkaError | None], None],
     ) -> None:
-        """Replace what is set on a level by these checked values; in force, and `done`, when that is durable."""
+        """Replace the settings of one level with validated `values`. They take effect, and `done` is called, once
+        durable."""
         try:
             lsn = self.store.apply([Put(record_key, values)]).lsn
         except StoreFailed as failure:

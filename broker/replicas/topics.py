@@ -1,9 +1,8 @@
-"""The topics as every node sees them: the committed records, and this node's replicas where it has any.
+"""The topics as one cluster node sees them: the committed records, joined with the local replicas.
 
-A topic appears when its record and the ranges of all its partitions are there, and grows and goes in the same way. A
-partition of which this node has no replica is a name whose leader is elsewhere. Where ranges succeed others, partitions
-are the successors' from the turn on in which that is told, and are read from a predecessor's replica, which is
-complete, until the successor's is here.
+A topic appears, or grows, once its record and the ranges of all its partitions have been applied. A partition without a
+local replica is served by an `AbsentRange`. After a split or merge, a partition belongs to the child range at once, but
+is read from the parent's complete replica until the child's replica exists on this node.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from wire.errors import ErrorCode, KafkaError
 
 
 class AbsentRange(RangeReader):
-    """In place of a replica that is not here, or not yet. It is asked first who leads, so nobody appends."""
+    """An empty log that stands in for a missing replica. Handlers check leadership first, so it is never written."""
 
     term = -1
     directory = ""
@@ -46,14 +45,14 @@ class AbsentRange(RangeReader):
 
 @dataclass(slots=True, eq=False)
 class ReplicatedTopic:
-    """A topic of ranges with groups of their own. `groups` by their first partitions, each with its last one."""
+    """A topic in a cluster."""
 
     name: str
     id: UUID
     config: dict[str, str]
     rules: Rules
     groups: list[tuple[int, int]]
-    """(group, last partition)"""
+    """(Raft group id, last partition) of each range, in partition order."""
     partitions: list[Partition]
 
     @property
@@ -65,20 +64,20 @@ class ReplicatedTopic:
 
 
 class RangeTopics:
-    """By name and by id. `replica_of(group)`: what this node has of it, if anything."""
+    """All topics, by name and by id. `replica_of` returns this node's replica of a Raft group, if it has one."""
 
     def __init__(self, config: BrokerConfig, replica_of: Callable[[int], RangeReplica | None]) -> None:
         self.config = config
         self.on_served: Callable[[Partition], None] = lambda _: None
-        """A partition has a replica here now, or another one than before."""
+        """Called when a partition gets a local replica, or a different one."""
         self.on_absent: Callable[[Partition], None] = lambda _: None
-        """A partition has no replica here any more."""
+        """Called when a partition loses its local replica."""
         self.on_dropped: Callable[[Partition], None] = lambda _: None
-        """A partition's topic is gone."""
+        """Called when a partition's topic is deleted."""
         self.changes = 0
-        """Grows whenever a topic appears, goes or gets more partitions."""
+        """Incremented whenever a topic is created, deleted or grown."""
         self.ranges: dict[int, RangeRecord] = {}
-        """By group, as committed."""
+        """The committed range records, by Raft group id."""
         self.partition_count = 0
         self._ranges_of: dict[str, set[int]] = {}
         self._replica_of = replica_of
@@ -87,7 +86,7 @@ class RangeTopics:
         self._by_id: dict[UUID, ReplicatedTopic] = {}
         self._groups: dict[Partition, int] = {}
         self.changing: set[int] = set()
-        """Ranges that others are about to succeed, or have, as long as they are on record."""
+        """The ranges that are being split or merged, until their records are deleted."""
         self._touched: set[str] = set()
 
     def __iter__(self) -> Iterator[ReplicatedTopic]:
@@ -109,11 +108,11 @@ class RangeTopics:
         return topic.partitions[index]
 
     def group_of(self, partition: Partition) -> int | None:
-        """The number of its range's group; None where the topic is gone."""
+        """Return the Raft group of the partition's range, or None if the topic was deleted."""
         return self._groups.get(partition)
 
     def serving_group(self, partition: Partition) -> int | None:
-        """The group whose replica it is served from here: its range's, or a predecessor's; the first where of none."""
+        """Return the parent group whose replica serves the partition on this node, if any; otherwise `group_of`."""
         group = self._groups.get(partition)
         record = self.ranges.get(group) if group is not None else None
         for one in record.parents if record is not None else ():
@@ -122,11 +121,11 @@ class RangeTopics:
         return group
 
     def replica_of(self, group: int) -> RangeReplica | None:
-        """What is here of a range, also of one that others have succeeded."""
+        """Return this node's replica of a range, which may be retired."""
         return self._replica_of(group)
 
     def groups_with(self, name: str, index: int) -> list[int]:
-        """All ranges that have, or had, a partition and are on record still."""
+        """Return all ranges, including retired ones, that cover partition `index` of topic `name`."""
         return [
             group
             for group in self._ranges_of.get(name, ())
@@ -134,13 +133,13 @@ class RangeTopics:
         ]
 
     def log_config(self, record: RangeRecord) -> LogConfig:
-        """Of a range's replica."""
+        """Return the log settings for a replica of this range."""
         topic = self._records.get(record.topic)
         config = dict(topic["config"]) if topic is not None and topic["id"] == record.topic_id else {}
         return Rules.of(config, self.config).log_config(self.config)
 
     def knows_all(self, store: MetaStore) -> bool:
-        """Whether every topic that is on record in `store` is here as it is there, and every range."""
+        """Return whether this object already reflects all topics and ranges in `store`."""
         records = [(key[len(keys.TOPICS) :], record.value) for key, record in store.scan(keys.TOPICS)]
         told = {keys.replicated_range(group): one.retired for group, one in self.ranges.items()}
         if {key: RangeRecord.of(one.value).retired for key, one in store.scan(keys.RANGES)} != told:
@@ -152,7 +151,7 @@ class RangeTopics:
             for name, value in records
         )
 
-    # What the records say; `settle` after each round of them.
+    # Applying records. Call `settle` after each batch.
 
     def topic_is(self, name: str, value: dict[str, Any] | None) -> None:
         self._touched.add(name)
@@ -175,7 +174,7 @@ class RangeTopics:
                 self.changing.add(group)
 
     def settle(self) -> None:
-        """Make the topics what the records say."""
+        """Rebuild the topics whose records changed."""
         touched, self._touched = self._touched, set()
         for name in touched:
             record = self._records.get(name)
@@ -195,7 +194,7 @@ class RangeTopics:
             if (one := self.ranges[group]).topic_id == record["id"] and not one.retired
         )
         if sum(last - first + 1 for first, last, _ in groups) != record["partitions"]:
-            return  # the rest of it is about to be told
+            return  # the records of its other ranges are still to come
         config = dict(record["config"])
         if topic is None:
             topic_id = UUID(bytes=record["id"])
@@ -233,7 +232,7 @@ class RangeTopics:
                 self.on_served(partition)
 
     def _log_of(self, group: int, index: int) -> SequencedRange | None:
-        """What this node has of a partition."""
+        """Return the local replica of `group`, or else of a parent, that holds partition `index`."""
         for one in (group, *self.ranges[group].parents):
             record = self.ranges.get(one)
             replica = self._replica_of(one) if record is not None else None
@@ -242,7 +241,7 @@ class RangeTopics:
         return None
 
     def _serve(self, group: int) -> None:
-        """Its partitions from what is here of them, if they are not."""
+        """Point each partition of the range at its current local replica."""
         record = self.ranges[group]
         absent = cast(SequencedRange, AbsentRange(record.first, record.last))
         for partition in self.served_by(group):
@@ -267,10 +266,10 @@ class RangeTopics:
             self.on_dropped(partition)
             partition.wake()  # waiting fetches answer that the topic is gone
 
-    # What this node's replicas say.
+    # Events from local replicas.
 
     def served_by(self, group: int) -> list[Partition]:
-        """The partitions of a range, should its topic be known here."""
+        """Return the partitions of a range, or an empty list if its topic is unknown."""
         record = self.ranges.get(group)
         topic = self._by_name.get(record.topic) if record is not None else None
         if record is None or topic is None or topic.id.bytes != record.topic_id:
@@ -278,20 +277,20 @@ class RangeTopics:
         return topic.partitions[record.first : record.last + 1]
 
     def partitions_of(self, group: int) -> dict[int, Partition]:
-        """The same by their numbers."""
+        """Return the partitions of a range by index."""
         return {partition.index: partition for partition in self.served_by(group)}
 
     def opened(self, group: int) -> None:
-        """There is a replica of it here, or another one: serve from that from now on."""
+        """Serve from the replica of `group` that was just opened or replaced."""
         for one in self._successors(group):
             self._serve(one)
 
     def gone(self, group: int) -> None:
-        """There is no replica of it here any more."""
+        """Stop serving from the replica of `group`, which has left this node."""
         self.opened(group)
 
     def _successors(self, group: int) -> list[int]:
-        """Itself, or the ranges that have its partitions now."""
+        """Return `group` itself, or its children if it is retired."""
         record = self.ranges.get(group)
         if record is None:
             return []
@@ -308,12 +307,12 @@ class RangeTopics:
                     topic.partitions[index].wake()
 
     def wake(self, group: int) -> None:
-        """Whoever waits for its partitions looks again: another node leads."""
+        """Wake the requests that wait on the range's partitions, because its leader has changed."""
         for partition in self.served_by(group):
             partition.wake()
 
     def reconfigure(self, config: BrokerConfig) -> None:
-        """Other defaults of the broker are in force."""
+        """Apply changed broker defaults to all topics."""
         self.config = config
         for topic in self._by_name.values():
             topic.rules = Rules.of(topic.config, config)

@@ -1,8 +1,8 @@
-"""Up to which entry a log is known to be on the device, as a note beside it.
+"""A small file beside a log that records up to which index the log has been flushed.
 
-A log whose last file ends early was torn by a power cut, or was damaged later: the bytes do not tell. The note does,
-for what was flushed longer ago than it: an entry that it covers and that cannot be read is damage. It is not flushed
-itself but where entries it covers are cut off, so that it never speaks of more than there is.
+The bytes of a log that ends early do not show whether a power cut tore it or it was damaged later. The watermark does:
+an unreadable entry at or below it is damage. The watermark may lag but must never be too high, so it is flushed only
+before a truncation lowers it.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ _EVERY_MS: Final = 1000
 
 
 class DurableWatermark:
-    """Raises OSError."""
+    """The watermark of one log. `index` is 0 if the file is missing or invalid. The constructor raises OSError."""
 
     def __init__(self, disk: Disk, path: str, *, readonly: bool = False) -> None:
-        """`readonly`: it is only looked at, and not made where it is absent."""
+        """With `readonly`, the file is neither created nor written."""
         is_there = disk.exists(path)
         self._file = None if readonly else disk.open(path, create=not is_there)
         data = b""
@@ -37,14 +37,15 @@ class DurableWatermark:
         self._noted_ms = 0
 
     def durable(self, index: int, now_ms: int) -> None:
-        """So far it is on the device. Noted now and then, and without complaint: an older note is as true."""
+        """Raise the watermark, at most once per second. Write errors are ignored, because an older value is still
+        true."""
         if index > self.index and now_ms - self._noted_ms >= _EVERY_MS:
             self._noted_ms = now_ms
             with contextlib.suppress(OSError):
                 self._write(index)
 
     def lower(self, index: int) -> None:
-        """What comes after is about to be cut off; blocks until the note of it is durable."""
+        """Durably lower the watermark before the log is truncated after `index`. Blocks."""
         if index < self.index:
             self._write(index).flush()
 
