@@ -121,7 +121,9 @@ def _add(
             if settled is not None:
                 names[header.topic_id] = settled.owner.topic
             for partition, index in segment.partitions.items():
-                if index.end_offset > index.start_offset:
+                # After a split, each range's copy of a segment has a sidecar for that range's partitions only.
+                is_covered = settled is None or partition in settled.partitions
+                if is_covered and index.end_offset > index.start_offset:
                     topics.setdefault(header.topic_id, {}).setdefault(partition, []).append(
                         _Piece(
                             index.start_offset,
@@ -155,10 +157,10 @@ def _in_order(
         start = max(piece.start, log_start, position or 0)
         if piece.end <= start:
             continue
-        at = max(log_start, position) if position is not None else start
-        if start > at:
-            if any(one.start <= at < one.end for one in unsettled):
-                break  # from here on the outcomes are not known yet
+        at = max(log_start, position or 0)
+        if start > at and any(one.start < start and at < one.end for one in unsettled):
+            break  # The outcomes of earlier offsets are not known yet.
+        if start > at and position is not None:
             missing = f"{part}: offsets {at} to {start - 1} are in none of the files"
             if fail_on_data_loss:
                 raise DataLossError(

@@ -34,8 +34,7 @@ from broker.metadata.node_marker import HARD_STATES, METADATA_DIRECTORY, make_di
 from broker.metadata.records import RangeRecord
 from broker.peers.membership import KnownRecoveries, NodeHeartbeat, NodeRemoved, NodeStopping, PeerAddresses
 from broker.peers.ranges import AdvanceLogStarts, AllLeaders, ReplicaDropped
-from broker.replicas.compaction import RangeCompactor
-from broker.replicas.compaction_queue import Worker
+from broker.replicas.cleanup import ReplicaCleanup
 from broker.replicas.load_reports import LoadReports
 from broker.replicas.loader import ReplicaEvents
 from broker.replicas.log_starts import LogStarts
@@ -46,7 +45,6 @@ from broker.replicas.raft.peer_directory import ADVERTISE_MS, Address, Links, Pe
 from broker.replicas.raft.term_tasks import TermTasks
 from broker.replicas.reassignment import ReplicaReassigner
 from broker.replicas.record_watch import RecordWatch
-from broker.replicas.retention import RangeRetention
 from broker.replicas.seals import SealHandler
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
@@ -57,6 +55,7 @@ from raftish.host.host import Group, Host
 from raftish.net.datagram import Beat
 from raftish.net.envelope import PeerMessage
 from raftish.tasks import TaskScope, completion
+from storage.cleanup.compaction_job import Worker
 from storage.io.clock import Paced, Scheduler
 from storage.io.disk import Disk
 from storage.log.replicated.replica import RangeReplica
@@ -170,6 +169,7 @@ class ClusterNode:
                 on_gone=self.topics.gone,
                 on_progress=self._on_progress,
                 on_transactional=lambda group, batches: self.transactions.committed(group, batches),
+                on_sealed=lambda group: self.cleanup.changed(group),
                 on_leader=self._leader_changed,
                 on_end=self._on_range_retired,
             ),
@@ -182,14 +182,7 @@ class ClusterNode:
             self.replica_manager.replica_of,
             self.replica_manager.front_of,
             self._send_to_controller,
-            lambda: self.transactions.outcomes.resolved_told(),
-        )
-        self._retention = RangeRetention(
-            scheduler,
-            self.topics,
-            self.replica_manager,
-            self.log_starts,
-            interval_ms=config.retention_check_interval_ms,
+            self._log_starts_moved,
         )
         self.view = RangesView(
             node_id,
@@ -211,14 +204,14 @@ class ClusterNode:
         )
         SealHandler(scheduler, self.replica_manager, self.rpc, self._tasks)
         self._reconciles = Paced(scheduler, RECONCILE_MS, self._reconcile)
-        self._compactor = RangeCompactor(
+        self.cleanup = ReplicaCleanup(
+            disk,
             scheduler,
             self.topics,
             self.replica_manager,
+            self.log_starts,
             compaction_worker,
             self.transactions.outcomes.resolved,
-            interval_ms=config.compaction_interval_ms,
-            max_keys=config.limits.compaction_keys,
         )
         self.leaderships = Leaderships(
             node_id,
@@ -352,6 +345,7 @@ class ClusterNode:
     def _on_replica_opened(self, group: int) -> None:
         self.topics.opened(group)
         self.log_starts.opened(group)
+        self.cleanup.changed(group)
         self.reassigner.touch(group)
 
     def _on_range_retired(self, group: int) -> None:
@@ -362,6 +356,10 @@ class ClusterNode:
     def _on_progress(self, group: int, partitions: Iterable[int]) -> None:
         self.log_starts.progressed(group)
         self.topics.progressed(group, partitions)
+
+    def _log_starts_moved(self, group: int) -> None:
+        self.transactions.outcomes.resolved_told()
+        self.cleanup.changed(group)
 
     def _send_to_controller(self, message: PeerMessage) -> None:
         controller = self.view.controller()
@@ -574,8 +572,7 @@ class ClusterNode:
         self.transfer_all_leaderships(over)
 
     def _close(self, done: Callable[[], None]) -> None:
-        self._retention.close()
-        self._compactor.close()
+        self.cleanup.close()
         self._load_reports.close()
         self.log_starts.close()
         self._peer_directory.close()

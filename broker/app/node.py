@@ -21,20 +21,15 @@ from broker.metadata.layout_policy import Decision, Policy
 from broker.metadata.topic import Topic
 from broker.net.call import Call
 from broker.net.read_ahead import Budget
-from broker.replicas.compaction_queue import Worker
-from broker.replicas.single.compactor import Compactor
+from broker.replicas.single.cleanup import TopicCleanup
 from broker.replicas.single.durable_ends import DurableEnds
 from broker.replicas.single.durable_note import DurableNote
 from broker.replicas.single.layout_controller import LayoutController
 from broker.replicas.single.layout_load import LayoutBalancer
-from broker.replicas.single.log_start_files import LogStartFiles
-from broker.replicas.single.removals import Removals
-from broker.replicas.single.retention import Retention
-from broker.replicas.single.settled_files import SettledFiles
-from broker.replicas.single.settled_segments import SettledSegments
 from broker.replicas.single.topic_changes import TopicChanges
 from broker.replicas.single.topics import Topics
 from broker.replicas.single.view import SingleBrokerView
+from storage.cleanup.compaction_job import Worker
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
 from storage.recovery.range_recovery import RecoveryReport
@@ -91,11 +86,7 @@ class Node(StoreServices):
         self.changes: TopicChanges
         self.layouts: LayoutController
         self.balancer: LayoutBalancer
-        self.compactor: Compactor
-        self.retention: Retention
-        self.removals: Removals
-        self.settled_files: SettledFiles
-        self.log_start_files: LogStartFiles
+        self.cleanup: TopicCleanup
         self.durable_ends: DurableEnds
         self.cluster_id = ""
         self.term = 0
@@ -208,31 +199,14 @@ class Node(StoreServices):
             automatic=self.config.layout_automatic,
             on_decision=self._log_decision,
         )
-        settled = SettledSegments(settlement)
-        self.removals = Removals(self._disk, self.scheduler)
-        self.topics.remove_later = self.removals.remove_folder
-        self.settled_files = SettledFiles(self.topics, settled, self._disk, self.scheduler)
-        self.log_start_files = LogStartFiles(self.topics, self.changes.log_starts, self._disk, self.scheduler)
-        self.changes.on_log_start_moved = self.log_start_files.moved
-        self.compactor = Compactor(
-            self.topics,
-            self.store,
-            settled,
-            self.removals,
-            self._disk,
-            self.scheduler,
-            self._compaction_worker,
-            interval_ms=self.config.compaction_interval_ms,
-            max_keys=self.config.limits.compaction_keys,
-        )
-        self.retention = Retention(
+        self.cleanup = TopicCleanup(
             self.topics,
             self.changes,
             self.store,
-            settled,
-            self.removals,
+            settlement,
+            self._disk,
             self.scheduler,
-            interval_ms=self.config.retention_check_interval_ms,
+            self._compaction_worker,
         )
         self.durable_ends = DurableEnds(self.topics, self.store, self.scheduler, self._durable_note)
         lsn = self.store.apply([Put(keys.NODE, self._node_record)]).lsn
@@ -271,11 +245,7 @@ class Node(StoreServices):
         self.offset_expiry.close()
         self._settlement.close()
         self.balancer.close()
-        self.compactor.close()
-        self.retention.close()
-        self.settled_files.close()
-        self.log_start_files.close()
-        self.removals.close()
+        self.cleanup.close()
         self.durable_ends.close()
         self.layouts.stop()
         clean = self.topics.close()

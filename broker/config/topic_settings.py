@@ -133,8 +133,8 @@ DELETE_RETENTION_MS: Final = _define(
     "log.cleaner.delete.retention.ms", "delete_retention_ms")
 MAX_COMPACTION_LAG_MS: Final = _define(
     "max.compaction.lag.ms", values.int64(1), None,
-    "The longest time that a record stays ineligible for compaction, in milliseconds. It must not be below "
-    "`min.compaction.lag.ms`.",
+    "The longest time that a record stays ineligible for compaction, in milliseconds. The active segment is "
+    "rolled at this age. It must not be below `min.compaction.lag.ms`.",
     "log.cleaner.max.compaction.lag.ms", "max_compaction_lag_ms")
 MAX_MESSAGE_BYTES: Final = _define(
     "max.message.bytes", values.int32(0), None,
@@ -156,7 +156,7 @@ TIMESTAMP_TYPE: Final = _define(
     "log.message.timestamp.type")
 MIN_CLEANABLE_DIRTY_RATIO: Final = _define(
     "min.cleanable.dirty.ratio", values.ratio(), None,
-    "The share of the log that must be uncompacted before a compaction starts.",
+    "The share of a partition that must be uncompacted before a compaction starts.",
     "log.cleaner.min.cleanable.ratio", "min_cleanable_dirty_ratio")
 MIN_COMPACTION_LAG_MS: Final = _define(
     "min.compaction.lag.ms", values.int64(0), None,

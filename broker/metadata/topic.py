@@ -13,6 +13,7 @@ from uuid import UUID
 
 from broker.config import topic_settings as settings
 from broker.config.broker_config import BrokerConfig
+from storage.cleanup.policy import CleanupPolicy
 from storage.log.range_log import RangeLog
 from storage.segment.layout import LogConfig
 from storage.segment.segment_file import Segment
@@ -80,6 +81,22 @@ class Rules:
             min_compaction_lag_ms=settings.MIN_COMPACTION_LAG_MS.of(config, broker),
             max_compaction_lag_ms=settings.MAX_COMPACTION_LAG_MS.of(config, broker),
             min_cleanable_dirty_ratio=settings.MIN_CLEANABLE_DIRTY_RATIO.of(config, broker),
+        )
+
+    @property
+    def cleanup(self) -> CleanupPolicy:
+        """The settings that drive retention and compaction."""
+        return CleanupPolicy(
+            delete=self.deletes,
+            compact=self.keyed,
+            retention_ms=self.retention_ms,
+            retention_bytes=self.retention_bytes,
+            segment_bytes=self.segment_bytes,
+            segment_ms=self.segment_ms,
+            min_compaction_lag_ms=self.min_compaction_lag_ms,
+            max_compaction_lag_ms=self.max_compaction_lag_ms,
+            delete_retention_ms=self.delete_retention_ms,
+            min_dirty_ratio=self.min_cleanable_dirty_ratio,
         )
 
     def log_config(self, broker: BrokerConfig) -> LogConfig:

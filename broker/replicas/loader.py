@@ -51,6 +51,8 @@ class ReplicaEvents:
     """These batches are committed. Called before the `on_progress` that makes them readable."""
     on_progress: Callable[[int, Iterable[int]], None]
     """The high watermarks of these partitions have moved."""
+    on_sealed: Callable[[int], None]
+    """A segment has been sealed."""
     on_leader: Callable[[int], None]
     """The leader or the term has changed."""
     on_end: Callable[[int], None]
@@ -329,12 +331,16 @@ class ReplicaLoader:
                 # Otherwise its heartbeats would keep the others from electing a leader that can write.
                 self._scheduler.call_soon(hosted.range.group.fail, error)
 
+        def sealed(segment_id: int, ends: dict[int, int]) -> None:
+            self._child_bootstrap.check_soon()
+            self._events.on_sealed(hosted.number)
+
         return RangeHooks(
             allocate_segment_id,
             publish,
             on_progress=lambda partitions: self._events.on_progress(hosted.number, partitions),
             on_failed=failed,
-            on_sealed=lambda segment_id, ends: self._child_bootstrap.check_soon(),
+            on_sealed=sealed,
             on_rolled=lambda event: self._scheduler.call_soon(self._rolled, hosted),
             on_transactional=lambda batches: self._events.on_transactional(hosted.number, batches),
         )

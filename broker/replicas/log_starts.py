@@ -50,7 +50,7 @@ class LogStarts:
 
     Args:
         send: Sends a message to the controller. It may be lost.
-        on_moved: Called when log starts may have advanced.
+        on_moved: Called with the Raft group when its log starts may have advanced.
     """
 
     def __init__(
@@ -60,7 +60,7 @@ class LogStarts:
         replica_of: Callable[[int], RangeReplica | None],
         front_of: Callable[[int], ReplicaFront | None],
         send: Callable[[AdvanceLogStarts], None],
-        on_moved: Callable[[], None],
+        on_moved: Callable[[int], None],
     ) -> None:
         self._on_moved = on_moved
         self._scheduler = scheduler
@@ -132,7 +132,7 @@ class LogStarts:
                 served[index].advance_log_start(offset)
             else:
                 log_.advance_log_start(offset)
-        self._on_moved()
+        self._on_moved(group)
         front = self._front_of(group)
         if front is not None:
             dropped = front.drop()

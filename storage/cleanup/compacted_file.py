@@ -1,12 +1,12 @@
-"""The file that compaction writes in place of others: sealed, settled, and on the device when it is finished.
+"""Reads the segments that a cleanup job replaces, and writes the sealed file that replaces them.
 
-Of a replicated range it keeps its place in the log: the numbers that it stands for, their terms, the changes of
-members, and the roll that ends it. Its other entries have no numbers any more (docs/raft.md, section 7).
+In a replicated range the new file keeps the old ones' place in the Raft log: the index range, the terms, the membership
+changes and the final roll entry. Its other entries can no longer be read by Raft index.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from crc32c import crc32c
@@ -19,8 +19,8 @@ from storage.segment.format import (
     BATCH_PREFIX_BYTES,
     ENTRY_HEADER_BYTES,
     ENTRY_MAGIC,
-    HEADER_BLOCK_BYTES,
     ROLL_FLAG,
+    CorruptLog,
     encode_bare,
     encode_header_block,
     pack_crc,
@@ -31,6 +31,7 @@ from storage.segment.layout import LogConfig
 from storage.segment.scan import ScannedEntry, Scanner
 from storage.segment.segment_file import Segment
 from storage.segment.settled import Owner, SettledPartition, write_now
+from wire.records.batch import parse_header
 
 WRITE_BYTES: Final = 4 << 20
 RUN_BYTES: Final = LogConfig().run_bytes
@@ -38,7 +39,7 @@ STEP_BYTES: Final = LogConfig().footer_step_bytes
 
 
 def open_segment(disk: Disk, directory: str, one: JobSegment) -> Segment:
-    """With what counts of it. Raises CorruptLog, OSError."""
+    """Open a job's segment, restricted to the partitions that count. Raises CorruptLog, OSError."""
     segment = Segment.open(
         disk,
         directory,
@@ -53,10 +54,28 @@ def open_segment(disk: Disk, directory: str, one: JobSegment) -> Segment:
     return segment
 
 
-def entries_of(segment: Segment) -> Iterable[ScannedEntry]:
-    """Of the partitions that count."""
-    scanner = Scanner(segment.file(), segment.header, HEADER_BLOCK_BYTES, segment.end)
-    return (entry for entry in scanner if entry.partition in segment.indexes)
+def entries_of(segment: Segment, partitions: Iterable[int]) -> Iterator[ScannedEntry]:
+    """Yield the entries of these partitions in file order, without reading those of the others.
+
+    Raises:
+        CorruptLog: One of the entries is damaged.
+    """
+    runs: list[tuple[int, int]] = []
+    for partition in partitions:
+        index = segment.indexes[partition]
+        segment.load(index)
+        runs += zip(index.positions, index.sizes, strict=True)
+    spans: list[list[int]] = []
+    for position, size in sorted(runs):
+        if spans and spans[-1][1] == position:
+            spans[-1][1] += size
+        else:
+            spans.append([position, position + size])
+    for start, end in spans:
+        scanner = Scanner(segment.file(), segment.header, start, end)
+        yield from scanner
+        if scanner.position != end:
+            raise CorruptLog(segment.path, scanner.position, scanner.reason)
 
 
 def batch_of(segment: Segment, entry: ScannedEntry) -> bytes:
@@ -64,7 +83,7 @@ def batch_of(segment: Segment, entry: ScannedEntry) -> bytes:
 
 
 class CompactedFile:
-    """Another generation of the last of these segments, with the entries of all, in their order."""
+    """A new generation of the last of `olds`, which covers the offsets of all of them."""
 
     def __init__(self, disk: Disk, directory: str, olds: Sequence[Segment], generation: int) -> None:
         header = olds[-1].header
@@ -84,7 +103,7 @@ class CompactedFile:
         )
         self._disk = disk
         if disk.exists(self._path):
-            disk.remove(self._path)  # of a job that was cut short
+            disk.remove(self._path)  # Left by an interrupted job.
         file = disk.open(self._path, create=True)
         file.pwritev((block,), 0)
         file.close()
@@ -98,7 +117,12 @@ class CompactedFile:
         self._position = self.segment.end
         self._written = self.segment.end
 
-    def add(self, entry: ScannedEntry, batch: bytes, max_timestamp: int) -> None:
+    def close(self) -> None:
+        self.segment.close()
+
+    def add(self, entry: ScannedEntry, batch: bytes) -> None:
+        """Append `batch` in place of the old entry's. Both cover the same offsets."""
+        max_timestamp = parse_header(batch).max_timestamp
         guarded = (
             pack_entry_body(ENTRY_MAGIC, 0, len(batch), entry.partition, entry.term, entry.txn_seq, 0)
             + batch[:BATCH_PREFIX_BYTES]
@@ -116,19 +140,12 @@ class CompactedFile:
         if self._position - self._written >= WRITE_BYTES:
             self._write_out()
 
-    def copy(self, old: Segment, up_to: int | None = None) -> None:
-        """Everything of an old file, or what is before its entry at `up_to`, as it is."""
-        for entry in entries_of(old):
-            if entry.position == up_to:
-                return
-            self.add(entry, batch_of(old, entry), entry.header.max_timestamp)
-
     def _write_out(self) -> None:
         self.segment.file().pwritev(self._pending, self._written)
         self._pending, self._written = [], self._position
 
-    def finish(self, topic: str, outcomes: Iterable[tuple[int, SettledPartition]]) -> int:
-        """Seal it, and write down its outcomes beside it; its size. Raises OSError."""
+    def finish(self, topic: str, outcomes: Iterable[tuple[int, SettledPartition]] | None) -> int:
+        """Seal and flush the file, write its sidecar if `outcomes` are given, and return its size. Raises OSError."""
         segment = self.segment
         if segment.numbering is not None:
             self._keep_numbers()
@@ -151,13 +168,13 @@ class CompactedFile:
         segment.write_trailer()
         segment.file().flush()
         header = segment.header
-        if header.numbered is None:
+        if outcomes is not None:
             owner = Owner(topic, header.topic_id, header.segment_id, header.generation)
             write_now(self._disk, segment.path, segment.salt, owner, outcomes)
         return segment.file_size
 
     def _keep_numbers(self) -> None:
-        """Of the segments in the range's log, and the roll by which the last one ended."""
+        """Copy the Raft terms and membership changes, and the roll entry that ended the last segment."""
         numbering = self.segment.numbering
         assert numbering is not None
         for old in self._olds:

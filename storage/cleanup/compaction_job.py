@@ -1,72 +1,112 @@
-"""What a compaction is told and what it answers: plain data, as it goes to another process and back."""
+"""The request and the response of a cleanup job. Both are plain data, because the job runs in another process."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Literal, Protocol
 
 import msgspec
 
+from storage.log.replicated.compacted_names import Compacted
 from storage.segment.settled import SettledPartition
+
+Task = Literal["compact", "trim", "join"]
+"""`compact` keeps the last value of each key. `trim` only drops batches below the log start offsets, which every
+rewrite does. `join` makes one file of all the job's segments, under the id of the last."""
 
 
 class JobSegment(msgspec.Struct, frozen=True, kw_only=True):
-    """One segment of a job, with its outcomes per partition. `becomes`: the generation of the file that is made of it.
-
-    `recorded`: per partition, the offset below which outcomes are on record. Transactional batches from there on stay
-    as they are, for somebody may yet look for them. A partition that is not named: all outcomes are.
-
-    `is_ancestor`: it came before the range, and what counts of it are the partitions of `outcomes` alone."""
+    """One sealed segment of a job."""
 
     segment_id: int
     generation: int
     becomes: int
+    """The generation of the new file."""
     is_ancestor: bool = False
-    learn: bool
-    without_tombstones: bool
+    """It was inherited from a split or merge, and only the partitions in `outcomes` count."""
+    partitions: frozenset[int] = frozenset()
+    """The partitions to compact. The batches of the others are copied unchanged."""
+    dirty: frozenset[int] = frozenset()
+    """The partitions whose batches in this segment have never been compacted."""
+    cleaned_ms: int | None = None
+    tombstones: bool = False
+    pending: bool = False
+    """This and the two fields above are the segment's `Compacted` state before the job."""
+    without_tombstones: bool = False
+    """Remove the tombstones of those `partitions` that are not `dirty`."""
+    settled: bool = True
+    """`outcomes` is final for every partition, so the new file gets a sidecar."""
     outcomes: dict[int, SettledPartition]
-    recorded: dict[int, int] = {}
 
 
 class Job(msgspec.Struct, frozen=True, kw_only=True):
-    """What `rewrite` does. Segments in layout order; `max_keys` bounds its memory (about 150 bytes a key).
+    """The work for one call of `rewrite`. The offsets are by partition."""
 
-    `join`: nothing is learned or taken, the segments become one, under the last one's id."""
-
+    task: Task
     topic: str
     directory: str
     segments: list[JobSegment]
+    """In log order."""
     max_keys: int
-    join: bool = False
+    """Bounds the job's memory, at about 150 bytes per key."""
+    log_starts: dict[int, int] = {}
+    log_ends: dict[int, int] = {}
+    recorded: dict[int, int] = {}
+    """Transactional batches from this offset on stay unchanged, because a coordinator may still look for them."""
 
 
 class Rewritten(msgspec.Struct, frozen=True, kw_only=True):
-    """What became of one segment. `generation` is that of before where there was nothing to take from it. `pending`: it
-    holds batches of transactions whose outcome is not on record."""
+    """The result for one segment. `generation` equals `before` if there was nothing to remove."""
 
     segment_id: int
     before: int
     generation: int
-    pending: bool = False
     size_before: int
     size_bytes: int
-    records_before: int
-    records: int
-    tombstones: bool
+    cleaned_ms: int | None
+    restarts_clock: bool = False
+    """`delete.retention.ms` counts from the moment this result is published, instead of from `cleaned_ms`."""
+    tombstones: bool = False
+    pending: bool = False
+    dirty: tuple[int, ...] = ()
 
     @property
     def is_new(self) -> bool:
-        """Whether a file was written of it."""
+        """Whether the job wrote a new file."""
         return self.generation != self.before
+
+    def state(self, now_ms: int) -> Compacted:
+        """Return the state to record if the result is published at `now_ms`."""
+        cleaned_ms = now_ms if self.restarts_clock else self.cleaned_ms
+        dirty = self.dirty if cleaned_ms is not None else ()
+        return Compacted(self.generation, cleaned_ms, self.tombstones, self.pending, dirty)
+
+
+class BadBatch(msgspec.Struct, frozen=True):
+    """A stored batch that has a valid checksum but cannot be decoded."""
+
+    partition: int
+    base_offset: int
+    last_offset: int
+    reason: str
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
-    """What a job did. `learned`: the segments that were learned from; the others had too many keys for one job."""
+    """The result of a job. It lacks the segments that did not fit into `max_keys`."""
 
     segments: list[Rewritten]
-    learned: list[int]
     joined: list[int] = []
-    """The segments whose content the one in `segments` has taken over; they go."""
+    """The ids of the segments whose content has moved into the one in `segments`."""
+    bad_batches: list[BadBatch] = []
+    postponed: bool = False
+    """Some partition stays dirty until the outcome of a transaction has been recorded."""
 
 
-JobDone = Callable[[Outcome | None], None]
-"""Called on the loop: the outcome, or None where the job failed, which has been logged."""
+JobDone = Callable[[Outcome | str], None]
+"""Called on the event loop with the outcome, or with the reason why the job failed."""
+
+
+class Worker(Protocol):
+    """Runs jobs, one at a time."""
+
+    def run(self, job: Job, done: JobDone) -> None: ...

@@ -1,53 +1,58 @@
-"""Sealed segments written anew with the last value of every key only.
+"""Runs a cleanup job: writes new files for sealed segments, beside the old ones.
 
-Guarantees: offsets stay; a record goes only where a later one of its key is there, committed and durable, and a mark of
-deletion only when its time is over; the last batch of each partition of a segment stays, emptied if need be, so that
-every offset below the end can be read towards; producers and the ends of partitions are as before. A new file counts
-only when it and its sidecar are whole and on the device, and its layout says so; the old one is removed after that.
+Guarantees:
 
-`rewrite` reads and writes files and decodes records: it is meant for another process
-(`storage.cleanup.compaction_worker`), which is handed a `Job` as plain data. What is in the job was decided in
-`storage.cleanup.compaction`.
+- Offsets, leader epochs and producer state do not change.
+- A record at or above the log start offset is removed only if it was aborted, if a later committed record has the same
+  key, or if it is a tombstone whose `delete.retention.ms` has passed.
+- The last batch of each live extent stays, empty if need be, so that readers can reach the end of the extent.
+- Damage in an old file fails the job. It never shortens the new file.
+
+`rewrite` blocks and decodes records, so it runs in another process (`storage.cleanup.compaction_worker`). The
+caller publishes the new files and then removes the old ones.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, closing
 from typing import Any, Final
 
 from storage.cleanup.compacted_file import CompactedFile, batch_of, entries_of, open_segment
-from storage.cleanup.compaction_job import Job, JobSegment, Outcome, Rewritten
+from storage.cleanup.compaction_job import BadBatch, Job, JobSegment, Outcome, Rewritten
 from storage.io.disk import Disk
 from storage.segment.scan import ScannedEntry
+from storage.segment.segment_file import Segment
 from storage.segment.settled import SettledPartition
+from wire.errors import KafkaError
 from wire.records.batch import COMPRESSION_MASK, pack_batch
 from wire.records.encoding import Record, build_batch, iterate_records
 
-Keys = dict[int, dict[bytes, int]]
 MAX_OFFSET: Final = (1 << 63) - 1
 
 
 def rewrite(disk: Disk, job: Job) -> Outcome:
-    """Write the job's segments anew beside the old ones, whole and on the device. Blocks; safe to be killed anywhere.
+    """Write the job's new files and flush them. The process may be killed at any point.
 
-    Raises CorruptLog, KafkaError (records that cannot be decoded), OSError. Files of a job that failed are orphans: the
-    next start, or the next job, removes them.
+    The files of a failed job are orphans, which the next job or the next start removes.
+
+    Raises:
+        CorruptLog: An old file is damaged.
+        KafkaError: A batch that was compacted before cannot be decoded any more.
+        OSError: A read or write failed.
     """
-    if job.join:
-        return _join(disk, job)
-    keys: Keys = {}
-    learned: list[int] = []
-    last = -1
-    for number, one in enumerate(job.segments):
-        if one.learn:
-            if learned and sum(map(len, keys.values())) >= job.max_keys:
-                break
-            _learn(disk, job.directory, one, keys)
-            learned.append(one.segment_id)
-        last = number
-    done = [_rewrite_one(disk, job, one, keys) for one in job.segments[: last + 1]]
+    outcome = _join(disk, job) if job.task == "join" else _Compaction(disk, job).run()
     disk.flush_dir(job.directory)
-    return Outcome(segments=done, learned=learned)
+    return outcome
+
+
+def _live_entries(job: Job, segment: Segment, partitions: Collection[int]) -> Iterator[ScannedEntry]:
+    """Yield the entries of these partitions that reach their log start offset."""
+    starts = job.log_starts
+    live = [number for number in partitions if segment.indexes[number].end_offset > starts.get(number, 0)]
+    for entry in entries_of(segment, live):
+        if entry.header.last_offset >= starts.get(entry.partition, 0):
+            yield entry
 
 
 def _is_aborted(one: JobSegment) -> Callable[[ScannedEntry], bool]:
@@ -66,117 +71,181 @@ def _is_aborted(one: JobSegment) -> Callable[[ScannedEntry], bool]:
     return aborted
 
 
-def _learn(disk: Disk, directory: str, one: JobSegment, keys: Keys) -> None:
-    segment = open_segment(disk, directory, one)
-    try:
+class _Compaction:
+    """A `compact` or `trim` job: first learn the last offset of each key, then filter each segment."""
+
+    def __init__(self, disk: Disk, job: Job) -> None:
+        self._disk = disk
+        self._job = job
+        self._latest: dict[int, dict[bytes, int]] = {}
+        """By partition and key, the offset of the last committed record."""
+        self._bad_batches: dict[int, BadBatch] = {}
+        self._postponed: set[int] = set()
+        """Partitions in which a superseded record had to stay for now. From there on they remain dirty. Otherwise a
+        later tombstone would expire and the value in that batch would come back."""
+
+    def run(self) -> Outcome:
+        scopes: list[tuple[JobSegment, frozenset[int]]] = []
+        has_learned = False
+        for one in self._job.segments:
+            to_learn = (one.partitions & one.dirty).difference(self._bad_batches)
+            if to_learn:
+                if has_learned and sum(map(len, self._latest.values())) >= self._job.max_keys:
+                    break
+                self._learn(one, to_learn)
+                has_learned = True
+            scopes.append((one, one.partitions.difference(self._bad_batches)))
+        return Outcome(
+            segments=[self._filter(one, scope) for one, scope in scopes],
+            bad_batches=list(self._bad_batches.values()),
+            postponed=bool(self._postponed),
+        )
+
+    def _learn(self, one: JobSegment, partitions: frozenset[int]) -> None:
         aborted = _is_aborted(one)
-        for entry in entries_of(segment):
-            if aborted(entry) or not entry.header.record_count:
-                continue
-            latest = keys.setdefault(entry.partition, {})
-            for record in iterate_records(batch_of(segment, entry)):
-                if record.key is not None:
-                    latest[record.key] = record.offset
-    finally:
-        segment.close()
+        with closing(open_segment(self._disk, self._job.directory, one)) as segment:
+            for entry in _live_entries(self._job, segment, partitions):
+                header = entry.header
+                if entry.partition in self._bad_batches or aborted(entry) or not header.record_count:
+                    continue
+                try:
+                    records = list(iterate_records(batch_of(segment, entry)))
+                except KafkaError as error:
+                    self._bad_batches[entry.partition] = BadBatch(
+                        entry.partition, header.base_offset, header.last_offset, str(error)
+                    )
+                    continue
+                latest = self._latest.setdefault(entry.partition, {})
+                latest.update((record.key, record.offset) for record in records if record.key is not None)
+
+    def _filter(self, one: JobSegment, scope: frozenset[int]) -> Rewritten:
+        job = self._job
+        with ExitStack() as files:
+            old = files.enter_context(closing(open_segment(self._disk, job.directory, one)))
+            batches = _BatchFilter(job, one, old, scope, self._latest)
+            # The `pending` flag can only be cleared by looking at every partition.
+            inspected = _live_entries(job, old, old.indexes if one.pending else scope)
+            changes = job.task == "trim" or any(not batches.apply(entry)[1] for entry in inspected)
+            size_bytes = old.file_size
+            if changes:
+                new = files.enter_context(
+                    closing(CompactedFile(self._disk, job.directory, [old], one.becomes))
+                )
+                for entry in _live_entries(job, old, old.indexes):
+                    batch, _ = batches.apply(entry)
+                    if batch is not None:
+                        new.add(entry, batch)
+                size_bytes = new.finish(job.topic, one.outcomes.items() if one.settled else None)
+        self._postponed |= batches.postponed
+        cleaned = (scope & one.dirty) - self._postponed
+        dirty = one.dirty - cleaned
+        unseen = {
+            number
+            for number, index in old.indexes.items()
+            if index.runs and index.end_offset > job.log_starts.get(number, 0)
+        }.difference(scope, dirty)
+        return Rewritten(
+            segment_id=one.segment_id,
+            before=one.generation,
+            generation=one.becomes if changes else one.generation,
+            size_before=old.file_size,
+            size_bytes=size_bytes,
+            cleaned_ms=one.cleaned_ms,
+            restarts_clock=bool(cleaned if one.cleaned_ms is None else cleaned & batches.with_tombstones),
+            tombstones=bool(batches.with_tombstones - dirty) or (one.tombstones and bool(unseen)),
+            pending=batches.pending,
+            dirty=tuple(sorted(dirty)),
+        )
 
 
-def _rewrite_one(disk: Disk, job: Job, one: JobSegment, keys: Keys) -> Rewritten:
-    directory = job.directory
-    old = open_segment(disk, directory, one)
-    writer: CompactedFile | None = None
-    before = after = 0
-    tombstones = pending = False
-    try:
-        aborted = _is_aborted(one)
-        for entry in entries_of(old):
-            header = entry.header
-            before += header.record_count
-            batch = batch_of(old, entry)
-            if header.is_transactional and header.base_offset >= one.recorded.get(
-                entry.partition, MAX_OFFSET
+class _BatchFilter:
+    """Decides what becomes of each batch of one segment, and notes what it has seen."""
+
+    def __init__(
+        self,
+        job: Job,
+        one: JobSegment,
+        segment: Segment,
+        scope: frozenset[int],
+        latest: dict[int, dict[bytes, int]],
+    ) -> None:
+        self._job = job
+        self._segment = segment
+        self._scope = scope
+        self._latest = latest
+        self._aborted = _is_aborted(one)
+        self._expire_tombstones = scope - one.dirty if one.without_tombstones else frozenset()
+        self.with_tombstones: set[int] = set()
+        self.postponed: set[int] = set()
+        self.pending = False
+
+    def apply(self, entry: ScannedEntry) -> tuple[bytes | None, bool]:
+        """Return the batch to write, or None to drop it, and whether that is the stored batch unchanged."""
+        header, partition = entry.header, entry.partition
+        batch = batch_of(self._segment, entry)
+        if header.is_transactional and header.base_offset >= self._job.recorded.get(partition, MAX_OFFSET):
+            self.pending = True
+            is_committed = partition in self._scope and header.record_count and not self._aborted(entry)
+            if is_committed and any(
+                self._is_superseded(partition, record) for record in iterate_records(batch)
             ):
-                pending = True
-                after += header.record_count
-                if writer is not None:
-                    writer.add(entry, batch, header.max_timestamp)
-                continue
-            records: list[Record] = []
-            if header.record_count and not aborted(entry):
-                latest = keys.get(entry.partition, {})
-                records = [
-                    record
-                    for record in iterate_records(batch)
-                    if _stays(record, latest, without_tombstones=one.without_tombstones)
-                ]
-            after += len(records)
-            tombstones = tombstones or any(
-                record.value is None and record.key is not None for record in records
-            )
-            is_last = header.last_offset + 1 == old.indexes[entry.partition].end_offset
-            if len(records) == header.record_count and (records or is_last):
-                if writer is not None:
-                    writer.add(entry, batch, header.max_timestamp)
-                continue
-            if writer is None:
-                writer = CompactedFile(disk, directory, [old], one.becomes)
-                writer.copy(old, entry.position)
-            if records:
-                writer.add(entry, *_shorter(entry, records))
-            elif is_last:
-                writer.add(entry, _empty(entry), header.max_timestamp)
-        size = old.file_size
-        if writer is not None:
-            size = writer.finish(job.topic, one.outcomes.items())
-    finally:
-        old.close()
-        if writer is not None:
-            writer.segment.close()
-    return Rewritten(
-        segment_id=one.segment_id,
-        before=one.generation,
-        generation=one.becomes if writer is not None else one.generation,
-        pending=pending,
-        size_before=old.file_size,
-        size_bytes=size,
-        records_before=before,
-        records=after,
-        tombstones=tombstones,
-    )
+                self.postponed.add(partition)
+            return batch, True
+        if partition not in self._scope:
+            return batch, True
+        records = []
+        if header.record_count and not self._aborted(entry):
+            records = [record for record in iterate_records(batch) if self._keeps(partition, record)]
+        is_last = header.last_offset + 1 == self._segment.indexes[partition].end_offset
+        if len(records) == header.record_count and (records or is_last):
+            return batch, True
+        if records:
+            return _shorter(entry, records), False
+        return _empty(entry) if is_last else None, False
+
+    def _is_superseded(self, partition: int, record: Record) -> bool:
+        latest = self._latest.get(partition)
+        return latest is not None and record.key is not None and latest.get(record.key, -1) > record.offset
+
+    def _keeps(self, partition: int, record: Record) -> bool:
+        if record.key is None:
+            return True  # Written before the topic was compacted; nothing replaces it.
+        if self._is_superseded(partition, record):
+            return False
+        if record.value is not None:
+            return True
+        if partition in self._expire_tombstones:
+            # A log must end with a record: kafka-go and kafkajs cannot move their position past an empty end. In Kafka
+            # the last record stays too, because it lies in the active segment.
+            return record.offset + 1 == self._job.log_ends.get(partition)
+        self.with_tombstones.add(partition)
+        return True
 
 
 def _join(disk: Disk, job: Job) -> Outcome:
-    """The segments of the job, which were compacted before and follow each other, become one."""
     *others, last = job.segments
-    olds = [open_segment(disk, job.directory, one) for one in job.segments]
-    writer = CompactedFile(disk, job.directory, olds, last.becomes)
-    records = 0
-    try:
+    with ExitStack() as files:
+        olds = [files.enter_context(closing(open_segment(disk, job.directory, one))) for one in job.segments]
+        new = files.enter_context(closing(CompactedFile(disk, job.directory, olds, last.becomes)))
         for old in olds:
-            for entry in entries_of(old):
+            for entry in _live_entries(job, old, old.indexes):
                 header = entry.header
-                ends = olds[-1].indexes[entry.partition].end_offset
-                if header.record_count or header.last_offset + 1 == ends:
-                    records += header.record_count
-                    writer.add(entry, batch_of(old, entry), header.max_timestamp)
-                # Else it was kept, empty, as the last one of its segment, which it is no more.
-        size = writer.finish(job.topic, _joined_outcomes(job.segments).items())
-    finally:
-        writer.segment.close()
-        for old in olds:
-            old.close()
-    disk.flush_dir(job.directory)
-    one = Rewritten(
+                # An empty batch is needed only at the end of the joined extent.
+                if (
+                    header.record_count
+                    or header.last_offset + 1 == olds[-1].indexes[entry.partition].end_offset
+                ):
+                    new.add(entry, batch_of(old, entry))
+        size_bytes = new.finish(job.topic, _joined_outcomes(job.segments).items())
+    joined = Rewritten(
         segment_id=last.segment_id,
         before=last.generation,
         generation=last.becomes,
         size_before=sum(old.file_size for old in olds),
-        size_bytes=size,
-        records_before=records,
-        records=records,
-        tombstones=False,
+        size_bytes=size_bytes,
+        cleaned_ms=max((one.cleaned_ms for one in job.segments if one.cleaned_ms is not None), default=None),
     )
-    return Outcome(segments=[one], learned=[], joined=[one.segment_id for one in others])
+    return Outcome(segments=[joined], joined=[one.segment_id for one in others])
 
 
 def _joined_outcomes(segments: Sequence[JobSegment]) -> dict[int, SettledPartition]:
@@ -187,35 +256,25 @@ def _joined_outcomes(segments: Sequence[JobSegment]) -> dict[int, SettledPartiti
             if before is None:
                 found[partition] = own
             else:
-                # Where the log start lies in this one, nothing is known of what is before it.
+                # If the log starts inside this segment, the earlier outcomes have been forgotten.
                 first = before.first if own.first == before.end else own.first
                 found[partition] = SettledPartition(first, own.end, before.aborted + own.aborted)
     return found
 
 
-def _stays(record: Record, latest: dict[bytes, int], *, without_tombstones: bool) -> bool:
-    if record.key is None:
-        return True  # written before the topic was compacted: nothing replaces it
-    if latest.get(record.key, record.offset) > record.offset:
-        return False
-    return not (without_tombstones and record.value is None)
-
-
-def _shorter(entry: ScannedEntry, records: list[Record]) -> tuple[bytes, int]:
+def _shorter(entry: ScannedEntry, records: list[Record]) -> bytes:
     header = entry.header
-    batch = build_batch(
+    return build_batch(
         records,
         compression=header.compression,
         keep_offsets=True,
         last_offset=header.last_offset,
         **_identity(entry),
     )
-    return batch, max(record.timestamp for record in records)
 
 
 def _empty(entry: ScannedEntry) -> bytes:
-    """No record, and still the offsets of the batch: readers get past them. Nothing is not compressed: librdkafka takes
-    an empty payload that claims to be for damage."""
+    """Return an uncompressed batch that covers the entry's offsets and has no records."""
     header = entry.header
     identity = _identity(entry)
     identity["attributes"] &= ~COMPRESSION_MASK

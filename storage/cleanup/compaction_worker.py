@@ -1,8 +1,7 @@
-"""The process that compacts: `python -m storage.cleanup.compaction_worker ROOT` reads a job and answers with its
-outcome.
+"""Runs one cleanup job: `python -m storage.cleanup.compaction_worker DATA_DIRECTORY`.
 
-A process of its own keeps the decoding of records off the broker's loop; it is nice to others, and ends with its job.
-Both ways are msgpack. Exit code 1: it failed, and says why on stderr.
+A separate, low-priority process keeps record decoding off the broker's event loop. It reads a msgpack `Job` from stdin
+and writes the `Outcome` to stdout. On failure it prints the reason to stderr and exits with status 1.
 """
 
 from __future__ import annotations

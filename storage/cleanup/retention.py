@@ -1,91 +1,78 @@
-"""Which segments go by age and by size: one pure function (design, section 11).
+"""The retention policy: where each partition's log starts, and when an active segment is rolled.
 
-Whole sealed segments go, oldest first along the chains. Size is counted over the topic, as a segment holds records of
-many partitions: so much per partition, times their number. So a topic never takes more than that and what has not been
-sealed, while a partition that takes more than its share leaves less to the others.
+Every partition is judged by its own size and age, as in Kafka, although partitions share segment files. Retention
+only moves log start offsets. Disk space follows: a segment without live records is deleted, and one that is mostly
+expired is rewritten (`storage.cleanup.compaction`). See docs/concepts/retention-and-compaction.md.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
-
+from storage.cleanup.log import CleanupLog, extents_of
+from storage.cleanup.policy import CleanupPolicy
 from storage.segment.segment_file import Segment
 
 
-@dataclass(frozen=True, slots=True)
-class Policy:
-    """A topic's settings, -1: no limit. `delete` is whether cleanup.policy has it: else only what lies below the log
-    starts goes."""
+def new_log_starts(log: CleanupLog, now_ms: int) -> dict[int, int]:
+    """Return the log start offsets that `retention.ms` and `retention.bytes` ask for.
 
-    delete: bool
-    retention_ms: int
-    retention_bytes: int
-    """Of the whole topic."""
-
-
-@dataclass(frozen=True, slots=True)
-class Candidate:
-    """One segment of a topic. Sizes in bytes, times in ms since the epoch."""
-
-    segment_id: int
-    parents: tuple[int, ...]
-    size_bytes: int
-    newest_ms: int
-    """The largest timestamp of its records; where they have none, when the segment was made."""
-    ready: bool
-    """It is settled: sealed, and none of its records has an open outcome, or one that is not recorded for good."""
-    hidden: bool
-    """Everything in it is below the log starts."""
-    needed: bool
-    """It goes on with an active segment that a start could not open rightly without it."""
+    Only partitions whose log start offset moves are listed. No offset is above its partition's last stable offset.
+    """
+    policy = log.policy()
+    if not policy.deletes_by_age and not policy.deletes_by_size:
+        return {}
+    starts = {number: _log_start(log, number, policy, now_ms) for number in log.partition_numbers()}
+    return {
+        number: offset for number, offset in starts.items() if offset > log.partition(number).log_start_offset
+    }
 
 
-@dataclass(frozen=True, slots=True)
-class Verdict:
-    """`hide`: readers shall not see these any more; `remove`: of those, whose files go. `reasons` by segment id."""
-
-    hide: tuple[int, ...]
-    remove: tuple[int, ...]
-    reasons: dict[int, str]
-
-
-def newest_ms(segment: Segment) -> int:
-    """As `Candidate.newest_ms`."""
-    newest = max((index.max_timestamp for index in segment.indexes.values() if index.runs), default=-1)
-    return newest if newest >= 0 else segment.header.created_ms
-
-
-def decide(candidates: Sequence[Candidate], policy: Policy, now_ms: int) -> Verdict:
-    """What goes now. `candidates`: all segments of the topic, parents before children."""
-    known = {one.segment_id for one in candidates}
-    left_bytes = sum(one.size_bytes for one in candidates)
-    hidden: set[int] = set()
-    removed: list[int] = []
-    reasons: dict[int, str] = {}
-    for one in candidates:
-        if not one.ready or any(parent in known and parent not in hidden for parent in one.parents):
+def _log_start(log: CleanupLog, number: int, policy: CleanupPolicy, now_ms: int) -> int:
+    partition = log.partition(number)
+    start = partition.log_start_offset
+    stable = log.last_stable_offset(number)
+    newer_bytes = partition.size_bytes if policy.deletes_by_size else 0
+    for extent in partition.indexes:
+        newer_bytes -= extent.size_bytes
+        if extent.end_offset <= start:
             continue
-        reason = _reason(one, policy, left_bytes, now_ms)
-        if reason is None:
-            continue
-        hidden.add(one.segment_id)
-        reasons[one.segment_id] = reason
-        left_bytes -= one.size_bytes
-        if not one.needed and all(parent in removed for parent in one.parents if parent in known):
-            removed.append(one.segment_id)
-    return Verdict(
-        tuple(one.segment_id for one in candidates if one.segment_id in hidden), tuple(removed), reasons
-    )
+        too_old = policy.deletes_by_age and now_ms - log.newest_ms(extent, now_ms) > policy.retention_ms
+        # As in Kafka, an extent goes only if the partition still fills its budget without it.
+        too_large = policy.deletes_by_size and newer_bytes >= policy.retention_bytes
+        if extent.end_offset > stable or not (too_old or too_large):
+            break
+        start = extent.end_offset
+    return start
 
 
-def _reason(one: Candidate, policy: Policy, left_bytes: int, now_ms: int) -> str | None:
-    if one.hidden:
-        return "everything in it was deleted"
-    if not policy.delete:
-        return None
-    if 0 <= policy.retention_ms < now_ms - one.newest_ms:
-        return f"its newest record is {(now_ms - one.newest_ms) // 1000} s old"
-    if policy.retention_bytes >= 0 and left_bytes - one.size_bytes >= policy.retention_bytes:
-        return f"there are {left_bytes - one.size_bytes} newer bytes"
-    return None
+def roll_old_segments(log: CleanupLog, now_ms: int) -> bool:
+    """Roll the active segments that have reached `segment.ms` or `max.compaction.lag.ms`; return whether any had."""
+    policy = log.policy()
+    # Only sealed segments are compacted, so the compaction deadline limits the active segment's age too.
+    max_age_ms = min(policy.segment_ms, policy.max_compaction_lag_ms) if policy.compact else policy.segment_ms
+    due = [
+        roll
+        for segment, roll in log.active_segments()
+        if now_ms - segment.header.created_ms >= max_age_ms and any(extents_of(segment))
+    ]
+    for roll in due:
+        roll()
+    return bool(due)
+
+
+def roll_expired_segments(log: CleanupLog) -> None:
+    """Roll the active segments that are mostly expired, so that their space can be freed."""
+    for segment, roll in log.active_segments():
+        expired_bytes = sum(extent.size_bytes for extent in extents_of(segment) if log.is_expired(extent))
+        total_bytes = sum(extent.size_bytes for extent in extents_of(segment))
+        if is_mostly_expired(expired_bytes, total_bytes - expired_bytes):
+            roll()
+
+
+def is_mostly_expired(expired_bytes: int, live_bytes: int) -> bool:
+    """Whether a segment is worth rewriting: the copy must free at least as many bytes as it writes."""
+    return expired_bytes > 0 and expired_bytes >= live_bytes
+
+
+def has_live_records(log: CleanupLog, segment: Segment) -> bool:
+    """Whether any partition has batches in the segment at or above its log start offset."""
+    return not all(log.is_expired(extent) for extent in extents_of(segment))

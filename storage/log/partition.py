@@ -81,17 +81,12 @@ class PartitionLog:
         self.starts.pop()
         self.indexes.pop()
 
-    def replace_segment(self, old: Segment, new: Segment) -> None:
-        """The same offsets in another file."""
-        for number, index in enumerate(self.indexes):
-            if index.segment is old:
-                self.indexes[number] = new.indexes[self.partition]
-
-    def join_segments(self, olds: Sequence[Segment], new: Segment) -> None:
-        """The offsets of several files, which follow each other, in one."""
+    def replace_segments(self, olds: Sequence[Segment], new: Segment) -> None:
+        """Read from `new` what was in the consecutive segments `olds`. It may lack what is below the log start."""
         gone = [number for number, index in enumerate(self.indexes) if index.segment in olds]
         if gone:
-            self.indexes[gone[0] : gone[-1] + 1] = [new.indexes[self.partition]]
+            replacement = new.indexes[self.partition]
+            self.indexes[gone[0] : gone[-1] + 1] = [replacement] if replacement.runs else []
             self.starts[:] = [index.start_offset for index in self.indexes]
 
     def drop_segment(self, segment: Segment) -> None:

@@ -251,19 +251,13 @@ class RangeChain(RangeReader):
 
     # Compaction and retention.
 
-    def replace_segment(self, old: Segment, new: Segment) -> None:
-        """Compaction has written a sealed segment anew. The caller closes the old one."""
-        self._segments[self._segments.index(old)] = new
-        for log in self._partitions:
-            log.replace_segment(old, new)
-
-    def join_segments(self, olds: Sequence[Segment], new: Segment) -> None:
-        """Compaction has made one of several segments that follow each other. The caller closes the old ones."""
+    def replace_segments(self, olds: Sequence[Segment], new: Segment) -> None:
+        """Switch from consecutive sealed segments to the file that was made of them. The caller closes the old ones."""
         self._segments[self._segments.index(olds[-1])] = new
         for old in olds[:-1]:
             self._segments.remove(old)
         for log in self._partitions:
-            log.join_segments(olds, new)
+            log.replace_segments(olds, new)
 
     def drop_segment(self, segment: Segment) -> None:
         """A sealed segment is no part of the log any more. The caller has moved the log starts past it, and closes

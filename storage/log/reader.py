@@ -20,7 +20,7 @@ from msgspec.structs import astuple
 from storage.log.partition import PartitionLog
 from storage.segment.format import ENTRY_AND_BATCH, ENTRY_HEADER_BYTES, ENTRY_MAGIC, CorruptLog
 from wire.errors import ErrorCode, KafkaError
-from wire.records.batch import TRANSACTIONAL_BIT
+from wire.records.batch import BATCH_HEADER_SIZE, TRANSACTIONAL_BIT
 
 Skip = Callable[[int, int], bool]
 """(producer id, base offset) of a transactional batch -> whether readers must not see it."""
@@ -114,7 +114,8 @@ def read(
     last_skipped: StoredBatch | None = None
     for batch in walk(log, offset, limit_offset, max_bytes):
         size = len(batch.data)
-        if (
+        # Compaction leaves batches without records. kafka-go and kafkajs cannot get past one, so none is returned.
+        if size == BATCH_HEADER_SIZE or (
             skip is not None
             and batch.attributes & TRANSACTIONAL_BIT
             and skip(batch.producer_id, batch.base_offset)

@@ -164,7 +164,9 @@ class SealedSegment:
             raise NotSettled(
                 f"{self.path}: which of its transactions were committed is not written down beside it yet"
             )
-        first = settled.partitions[partition].first if partition in settled.partitions else 0
+        if partition not in settled.partitions:
+            raise NotSettled(f"{self.path}: the sidecar does not cover partition {partition}")
+        first = settled.partitions[partition].first
         skip = skip_aborted(settled, partition)
         for batch in self.batches(partition, max(from_offset, first)):
             if batch.is_transactional and skip(batch.producer_id, batch.base_offset):
@@ -191,11 +193,10 @@ class SealedSegment:
         skip: Skip | None = None
         if committed:
             settled = self.settled
-            if settled is None:
-                raise NotSettled(f"{self.path}: its outcomes are not written down beside it yet")
+            if settled is None or partition not in settled.partitions:
+                raise NotSettled(f"{self.path}: no sidecar covers partition {partition} yet")
             skip = skip_aborted(settled, partition)
-            if partition in settled.partitions:
-                log.log_start_offset = settled.partitions[partition].first
+            log.log_start_offset = settled.partitions[partition].first
         try:
             for batch in timestamps.at_or_after(log, timestamp_ms, log.end_offset):
                 if batch is None or (

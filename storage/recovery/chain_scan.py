@@ -201,6 +201,9 @@ class ChainScan:
             )
         if index.runs:
             log.add_index(index)
+        elif index.start_offset < index.end_offset:
+            # A rewrite dropped these offsets, which it does only below the log start.
+            log.log_start_offset = index.end_offset
         log.end_offset = index.end_offset
 
     def _scan(self, found: Found) -> None:

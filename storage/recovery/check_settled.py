@@ -48,7 +48,9 @@ class SettledCheck:
             raise self._wrong("there are outcomes of a segment that is not sealed")
         if settled.owner[1:] != (header.topic_id, header.segment_id, header.generation):
             raise self._wrong("it names another segment")
-        if settled.partitions.keys() != segment.indexes.keys():
+        # A range that inherited the segment from a split knows the outcomes of its own partitions only.
+        named, held = settled.partitions.keys(), segment.indexes.keys()
+        if not named <= held or (header.numbered is None and named != held):
             raise self._wrong("it has other partitions than its segment")
         for partition, found in settled.partitions.items():
             index = segment.indexes[partition]

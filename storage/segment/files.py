@@ -19,6 +19,7 @@ from storage.segment.format import (
     TAKING_OVER_NAME,
     TEMPORARY_SUFFIX,
     parse_name,
+    settled_path,
 )
 
 _OF_THE_FOLDER = tuple(
@@ -47,6 +48,12 @@ def start_dir_chain(disk: Disk, directory: str, done: Callable[[OSError | None],
     for path in paths:
         disk.start_flush_dir(path, done)
     return len(paths)
+
+
+def files_of(disk: Disk, segment_path: str) -> list[str]:
+    """Return the paths to remove with a sealed segment, in order: its sidecar if it has one, then the segment."""
+    sidecar = settled_path(segment_path)
+    return [sidecar, segment_path] if disk.exists(sidecar) else [segment_path]
 
 
 def remove_orphans(

@@ -36,6 +36,7 @@ class PartitionIndex:
         "blob_position",
         "end_offset",
         "epochs",
+        "has_untimed",
         "max_timestamp",
         "partition",
         "positions",
@@ -45,6 +46,7 @@ class PartitionIndex:
         "sizes",
         "start_offset",
         "timestamps",
+        "untimed_seen_ms",
     )
 
     def __init__(self, segment: Segment, partition: int, start_offset: int) -> None:
@@ -54,6 +56,10 @@ class PartitionIndex:
         """The first offset that the segment can hold of the partition."""
         self.end_offset = start_offset
         self.max_timestamp = NO_TIMESTAMP
+        self.has_untimed = False
+        """Some batch has no timestamp, so `max_timestamp` does not tell the age of the records."""
+        self.untimed_seen_ms: int | None = None
+        """A time by which all such batches had been appended. Set by retention, and not stored."""
         self.epochs: list[tuple[int, int]] = []
         """(term, first offset written under it), in order."""
         self.runs = 0
@@ -73,6 +79,8 @@ class PartitionIndex:
         bytes)."""
         if timestamp > self.max_timestamp:
             self.max_timestamp = timestamp
+        elif timestamp < 0:
+            self.has_untimed, self.untimed_seen_ms = True, None
         self.end_offset = end_offset
         self.size_bytes += size
         sizes = self.sizes
@@ -148,14 +156,16 @@ class PartitionIndex:
             self.blob_position,
             self.blob_crc,
             [[term, offset] for term, offset in self.epochs],
+            *([True] if self.has_untimed else []),
         ]
 
     @classmethod
     def from_summary(cls, segment: Segment, summary: list[Any]) -> PartitionIndex:
-        partition, start, end, max_timestamp, runs, size_bytes, blob_position, blob_crc, epochs = summary
+        partition, start, end, max_timestamp, runs, size_bytes, blob_position, blob_crc, epochs = summary[:9]
         index = cls(segment, partition, start)
         index.end_offset = end
         index.max_timestamp = max_timestamp
+        index.has_untimed = len(summary) > 9 or (runs > 0 and max_timestamp < 0)
         index.runs = runs
         index.size_bytes = size_bytes
         index.blob_position = blob_position

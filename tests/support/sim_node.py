@@ -13,6 +13,7 @@ from broker.config.broker_config import BrokerConfig
 from broker.net.session import Session
 from storage.cleanup.compaction_job import Job, JobDone
 from storage.cleanup.compaction_rewrite import rewrite
+from storage.segment.format import CorruptLog
 from tests.support.sim_disk import SimDisk
 from tests.support.sim_loop import SimScheduler
 from wire import codec
@@ -88,7 +89,15 @@ class InlineCompaction:
         self._scheduler = scheduler
 
     def run(self, job: Job, done: JobDone) -> None:
-        self._scheduler.call_later(1, lambda: done(rewrite(self._disk, job)))
+        self._scheduler.call_later(1, self._work, job, done)
+
+    def _work(self, job: Job, done: JobDone) -> None:
+        try:
+            outcome = rewrite(self._disk, job)
+        except (OSError, CorruptLog) as error:
+            done(str(error))
+        else:
+            done(outcome)
 
 
 class SimNode:

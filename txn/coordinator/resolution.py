@@ -9,7 +9,7 @@ keeps that order.
 from __future__ import annotations
 
 import math
-from collections import Counter, defaultdict
+from collections import defaultdict
 
 from msgspec import Struct
 
@@ -45,14 +45,14 @@ class Resolution:
         """No pass has seen them."""
         self._held: Backlog[_Finished] = Backlog()
         """By the first offset that is not settled."""
-        self._held_in: Counter[int] = Counter()
-        """By segment, how many of their writes lie there."""
         self._enough = PASS_TRANSACTIONS
         self._timer: Timer | None = None
 
-    def unsettled_segments(self) -> set[int]:
-        """Segments with records of finished transactions whose outcome is not recorded for good yet."""
-        return set(self._held_in).union(*(ids for one in self._queue for ids in one.writes.values()))
+    def settled_offset(self, partition: Partition) -> int:
+        """Return the offset below which the outcome of every transaction is recorded under its segment."""
+        unrecorded = [span(one.writes[partition])[0] for one in self._queue if one.writes.get(partition)]
+        held = self._held.lowest(partition)
+        return min([partition.last_stable_offset, *unrecorded, *([] if held is None else [held])])
 
     def finished(self, transaction: Transaction, *, has_header: bool = True) -> None:
         """A transaction reached its end. Without a header (lost in a crash): its batches are aborted, by T3."""
@@ -70,7 +70,7 @@ class Resolution:
         """The partition's topic is deleted: nothing of it needs settling."""
         for finished in self._queue:
             finished.writes.pop(partition, None)
-        for finished in self._release(partition, math.inf):
+        for finished in self._held.take(partition, math.inf):
             del finished.writes[partition]
             if not finished.writes:
                 self._queue.append(finished)
@@ -99,7 +99,7 @@ class Resolution:
         for partition, arrived in new.items():
             # Never at or above the high watermark: what a crash cuts off gets its offsets used again (T8).
             limit = partition.last_stable_offset
-            for finished in self._release(partition, limit) + arrived:
+            for finished in self._held.take(partition, limit) + arrived:
                 left: WritesBySegment = {}
                 for segment_id, write in finished.writes.pop(partition).items():
                     if write.first < limit:
@@ -129,13 +129,6 @@ class Resolution:
     def _hold(self, finished: _Finished, partition: Partition, left: WritesBySegment) -> None:
         finished.writes[partition] = left
         self._held.add(partition, span(left)[0], finished)
-        self._held_in.update(left.keys())
-
-    def _release(self, partition: Partition, below: float) -> list[_Finished]:
-        due = self._held.take(partition, below)
-        if due:
-            self._held_in -= Counter(segment_id for one in due for segment_id in one.writes[partition])
-        return due
 
     def close(self) -> None:
         if self._timer is not None:

@@ -33,6 +33,11 @@ class Backlog(Generic[T]):
     def add(self, partition: Partition, offset: int, item: T) -> None:
         heappush(self._heaps.setdefault(partition, []), (offset, next(self._order), item))
 
+    def lowest(self, partition: Partition) -> int | None:
+        """Return the lowest offset at which an item waits in the partition."""
+        heap = self._heaps.get(partition)
+        return heap[0][0] if heap else None
+
     def take(self, partition: Partition, below: float = math.inf) -> list[T]:
         """What waits at lower offsets than that, in their order; it waits no more."""
         heap = self._heaps.get(partition)

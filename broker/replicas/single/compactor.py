@@ -1,20 +1,24 @@
-"""When and what is compacted, and how the new files take the old ones' place (design, section 5)."""
+"""Publishes the results of cleanup jobs on a single broker.
+
+One conditional write to the topic's layout names all new files of a job. Readers switch when that write is durable,
+and the old files are removed afterwards. After a crash, recovery removes whichever files the layout does not name.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import logging
+from collections.abc import Callable, Iterator
 from functools import partial
+from typing import Final
 
-from broker.metadata.topic import Rules, Topic
-from broker.replicas.compaction_queue import CompactionTurns, Turn, Worker
+from broker.metadata.topic import Topic
 from broker.replicas.single import layouts
+from broker.replicas.single.cleanup_log import TopicLog
 from broker.replicas.single.removals import Removals
-from broker.replicas.single.settled_files import settled_partitions
-from broker.replicas.single.settled_segments import SettledSegments
 from broker.replicas.single.topics import Topics
-from storage.cleanup.compaction import Candidate, Choice, Policy, choose
-from storage.cleanup.compaction_job import Job, JobSegment, Outcome, Rewritten
+from storage.cleanup.compaction_job import Job, Outcome, Rewritten
+from storage.cleanup.settled_files import SettledFiles
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
 from storage.segment.format import CorruptLog, segment_name, settled_name
@@ -23,238 +27,112 @@ from storage.segment.segment_file import Segment
 from txn.coordinator.outcomes import forget_segments, merge_resolved
 from txn.store import MetaStore
 
-log = logging.getLogger("sealog")
+logger = logging.getLogger("sealog")
+
+OPEN_AGAIN_MS: Final = 1_000
 
 
-def policy_of(rules: Rules) -> Policy:
-    return Policy(
-        rules.min_compaction_lag_ms,
-        rules.max_compaction_lag_ms,
-        rules.delete_retention_ms,
-        rules.min_cleanable_dirty_ratio,
-        rules.segment_bytes,
-    )
-
-
-class Compactor:
-    """Compacts one topic after another, every `interval_ms`, and goes on at once where there is more to do."""
+class LayoutPublisher:
+    """The single broker's `storage.cleanup.cleaner.Publisher`."""
 
     def __init__(
         self,
         topics: Topics,
+        log_of: Callable[[Topic], TopicLog],
         store: MetaStore,
-        settled: SettledSegments,
         removals: Removals,
+        settled_files: SettledFiles,
         disk: Disk,
         scheduler: Scheduler,
-        worker: Worker,
-        *,
-        interval_ms: int,
-        max_keys: int,
     ) -> None:
         self._topics = topics
+        self._log_of = log_of
         self._store = store
-        self._layout_store = topics.layout_store
-        self._settled = settled
         self._removals = removals
+        self._settled_files = settled_files
         self._disk = disk
         self._scheduler = scheduler
-        self._max_keys = max_keys
-        self._cache = topics.cache
-        self._unread: dict[Topic, tuple[Job, Outcome]] = {}
-        """The layout names new files that could not be opened. They must not be written anew meanwhile, as the next job
-        would do: it gives its files the same names."""
-        self._turns = CompactionTurns(
-            scheduler, worker, self._next, interval_ms=interval_ms, before_sweep=self._read_again
-        )
+        self._unopened: set[Topic] = set()
+        """Topics whose layout names new files that could not be opened yet. Another job would overwrite those."""
+        self._is_closed = False
 
     def close(self) -> None:
-        self._turns.close()
+        self._is_closed = True
 
-    def run(self) -> None:
-        """Begin the next compaction, if there is one to do and none is under way."""
-        self._turns.run()
+    def logs(self) -> Iterator[TopicLog]:
+        return (self._log_of(topic) for topic in self._topics if topic not in self._unopened)
 
-    def _read_again(self) -> None:
-        unread, self._unread = self._unread, {}
-        for topic, (job, outcome) in unread.items():
-            self._take_over(topic, job, outcome)
+    def begin(self, log: TopicLog) -> None:
+        """Nothing is locked: if retention deletes one of the job's segments, the layout write fails."""
 
-    def _next(self) -> Turn | None:
-        for topic in self._topics:
-            left_alone = self._turns.is_left_alone(topic) or topic in self._unread
-            choice = None if left_alone else self._choose(topic)
-            if choice is not None:
-                log.info("compacting %s: %s", topic.name, choice.reason)
-                job = self._job(topic, choice)
-                return Turn(topic, job, partial(self._done, topic, job))
-        return None
+    def abandon(self, log: TopicLog) -> None:
+        """The next job, or the next start, removes what the job has written."""
 
-    # -- what
-
-    def _choose(self, topic: Topic) -> Choice | None:
-        if not topic.rules.keyed:
-            return None
-        layout = self._layout_store.get(topic.name)
-        if layout is None:
-            return None
-        policy = policy_of(topic.rules)
-        is_settled = self._settled.look()
-        segments = self._segments(topic)
-        candidates = []
-        for record in layout["segments"]:
-            segment = segments.get(record["id"])
-            if segment is None:
-                continue
-            candidates.append(
-                Candidate(
-                    segment.segment_id,
-                    tuple(record["parents"]),
-                    segment.file_size,
-                    max((index.max_timestamp for index in segment.indexes.values()), default=-1),
-                    is_settled(topic, segment),
-                    record["cleaned_ms"],
-                    record["tombstones"],
-                    record["first"],
-                    record["last"],
-                )
-            )
-        return choose(candidates, policy, self._scheduler.now_ms())
-
-    @staticmethod
-    def _segments(topic: Topic) -> dict[int, Segment]:
-        return {number: one for number, one in topic.segments().items() if one.state == "SEALED"}
-
-    def _job(self, topic: Topic, choice: Choice) -> Job:
-        segments = self._segments(topic)
-        return Job(
-            topic=topic.name,
-            directory=layouts.directory(topic.name, topic.id),
-            segments=[
-                JobSegment(
-                    segment_id=segment_id,
-                    generation=segments[segment_id].header.generation,
-                    becomes=segments[segment_id].header.generation + 1,
-                    learn=segment_id in choice.dirty,
-                    without_tombstones=segment_id in choice.without_tombstones,
-                    outcomes=dict(settled_partitions(topic.partitions, segments[segment_id])),
-                )
-                for segment_id in choice.segments
-            ],
-            max_keys=self._max_keys,
-            join=choice.join,
-        )
-
-    # -- the new files
-
-    def _done(self, topic: Topic, job: Job, outcome: Outcome | None) -> None:
-        if outcome is None or self._topics.get(topic.name) is not topic:
-            self._turns.over(topic, failed=True)
-            return
-        rewritten = outcome.segments
+    def publish(
+        self, log: TopicLog, job: Job, outcome: Outcome, done: Callable[[Exception | None], None]
+    ) -> None:
         now_ms = self._scheduler.now_ms()
+        rewritten = outcome.segments
+
+        def change(layout: layouts.Layout) -> layouts.Layout:
+            if outcome.joined:
+                generations = {one.segment_id: one.generation for one in job.segments}
+                return layouts.with_joined(layout, generations, rewritten[0], now_ms)
+            return layouts.with_compacted(layout, rewritten, now_ms)
 
         def published(error: Exception | None) -> None:
-            if self._turns.is_closed:
+            if self._is_closed:
                 return
             if error is None:
-                self._take_over(topic, job, outcome)
-            else:
-                log.warning("compaction of %s: %s", topic.name, error)
-                if isinstance(error, LayoutChanged):
-                    # Else the layout may name the new files; a restart finds out.
-                    self._remove(topic, rewritten)
-            self._turns.over(topic, failed=error is not None)
+                self._switch(log, outcome)
+            elif isinstance(error, LayoutChanged):
+                # After any other error the layout may name the new files.
+                self._discard(log, rewritten)
+            done(error)
 
-        def changed(current: layouts.Layout) -> layouts.Layout:
-            if job.join:
-                return layouts.with_joined(
-                    current, {one.segment_id: one.generation for one in job.segments}, rewritten[0]
-                )
-            return layouts.with_compacted(current, rewritten, now_ms)
-
-        more_ops = merge_resolved(self._store, outcome.joined, rewritten[0].segment_id) if job.join else []
-        self._layout_store.change(topic.name, changed, published, more_ops=more_ops)
-
-    def _take_over(self, topic: Topic, job: Job, outcome: Outcome) -> None:
-        """The layout durably names the new files: readers go there from this turn on, or once they can be opened."""
-        if self._topics.get(topic.name) is not topic:
-            return
-        try:
-            if job.join:
-                self._switch_joined(topic, outcome)
-            else:
-                self._switch(topic, outcome.segments)
-        except (OSError, CorruptLog) as error:
-            log.warning("compaction of %s: its files are read as they were, for now: %s", topic.name, error)
-            self._unread[topic] = (job, outcome)
-
-    def _switch(self, topic: Topic, rewritten: list[Rewritten]) -> None:
-        """Does nothing anew where it is called again."""
-        directory = layouts.directory(topic.name, topic.id)
-        segments = self._segments(topic)
-        for one in rewritten:
-            old = segments.get(one.segment_id)
-            if old is None or old.header.generation == one.generation:
-                continue
-            new = Segment.open(
-                self._disk, directory, one.segment_id, self._cache, generation=one.generation, readonly=True
-            )
-            for ranges in topic.ranges:
-                if old in ranges.segments:
-                    ranges.replace_segment(old, new)
-            old.close()
-            self._removals.remove_segment(old.path, partial(log.info, "%s is deleted", old.path))
-            log.info(
-                "%s: segment %d compacted from %d to %d bytes, from %d to %d records",
-                topic.name,
-                one.segment_id,
-                one.size_before,
-                one.size_bytes,
-                one.records_before,
-                one.records,
-            )
-
-    def _switch_joined(self, topic: Topic, outcome: Outcome) -> None:
-        """As `_switch`: one file has taken the place of several."""
-        (one,) = outcome.segments
-        segments = self._segments(topic)
-        olds = [segments[segment_id] for segment_id in (*outcome.joined, one.segment_id)]
-        new = Segment.open(
-            self._disk,
-            layouts.directory(topic.name, topic.id),
-            one.segment_id,
-            self._cache,
-            generation=one.generation,
-            readonly=True,
+        more_ops = (
+            merge_resolved(self._store, outcome.joined, rewritten[0].segment_id) if outcome.joined else []
         )
-        for ranges in topic.ranges:
-            if olds[-1] in ranges.segments:
-                ranges.join_segments(olds, new)
+        self._topics.layout_store.change(log.topic, change, published, more_ops=more_ops)
+
+    def _switch(self, log: TopicLog, outcome: Outcome) -> None:
+        """Move readers to the new files, which the layout now names. Repeats until all could be opened."""
+        self._unopened.discard(log.owner)
+        if self._is_closed or not log.is_open:
+            return
+        segments = log.owner.segments()
+        try:
+            for one in outcome.segments:
+                old = segments.get(one.segment_id)
+                if old is not None and old.generation != one.generation:
+                    joined = [segments[number] for number in outcome.joined if number in segments]
+                    self._replace(log, [*joined, old], one)
+        except (OSError, CorruptLog) as error:
+            logger.warning(
+                "%s: cannot open a rewritten segment, still reading the old: %s", log.directory, error
+            )
+            self._unopened.add(log.owner)
+            self._scheduler.call_later(OPEN_AGAIN_MS, self._switch, log, outcome)
+            return
         forget_segments(self._store, self._scheduler, outcome.joined)
+        self._settled_files.check(log)
+
+    def _replace(self, log: TopicLog, olds: list[Segment], one: Rewritten) -> None:
+        cache = self._topics.cache
+        new = Segment.open(
+            self._disk, log.directory, one.segment_id, cache, generation=one.generation, readonly=True
+        )
+        for chain in log.owner.ranges:
+            if olds[-1] in chain.segments:
+                chain.replace_segments(olds, new)
         for old in olds:
             old.close()
-            self._removals.remove_segment(old.path, partial(log.info, "%s is deleted", old.path))
-        log.info(
-            "%s: %d segments joined in segment %d, from %d to %d bytes",
-            topic.name,
-            len(olds),
-            one.segment_id,
-            one.size_before,
-            one.size_bytes,
-        )
+            self._removals.remove_segment(old.path, partial(logger.info, "%s is deleted", old.path))
 
-    def _remove(self, topic: Topic, rewritten: list[Rewritten]) -> None:
-        directory = layouts.directory(topic.name, topic.id)
-        current = {
-            segment.segment_id: segment.header.generation for segment in self._segments(topic).values()
-        }
+    def _discard(self, log: TopicLog, rewritten: list[Rewritten]) -> None:
         for one in rewritten:
-            if current.get(one.segment_id) != one.generation:
-                # Not tried again: the next job, which gives its files these names, removes what is left.
-                for name in (
-                    settled_name(one.segment_id, one.generation),
-                    segment_name(one.segment_id, one.generation),
-                ):
+            if one.is_new:
+                for name_of in (settled_name, segment_name):
+                    # No retry: the next job uses the same names, and removes what is left under them.
                     with contextlib.suppress(OSError):
-                        self._disk.remove(f"{directory}/{name}")
+                        self._disk.remove(f"{log.directory}/{name_of(one.segment_id, one.generation)}")

@@ -12,6 +12,7 @@ from typing import Any
 from uuid import UUID
 
 from storage.cleanup.compaction_job import Rewritten
+from storage.log.replicated.compacted_names import Compacted
 from storage.segment.layout import LayoutChanged, RollEvent, SegmentInfo, tails
 
 Layout = dict[str, Any]
@@ -95,6 +96,28 @@ def with_sealed(layout: Layout, segment_id: int, end_offsets: Mapping[int, int])
     )
 
 
+def compaction_states(layout: Layout) -> dict[int, Compacted]:
+    """Return what cleanup jobs have recorded, by segment id."""
+    return {
+        record["id"]: Compacted(
+            record["generation"],
+            record["cleaned_ms"],
+            record["tombstones"],
+            dirty=tuple(record.get("dirty", ())),
+        )
+        for record in layout["segments"]
+    }
+
+
+def _state_fields(state: Compacted) -> dict[str, Any]:
+    return {
+        "generation": state.generation,
+        "cleaned_ms": state.cleaned_ms,
+        "tombstones": state.tombstones,
+        "dirty": list(state.dirty),
+    }
+
+
 def with_compacted(layout: Layout, rewritten: Sequence[Rewritten], now_ms: int) -> Layout:
     """Sealed segments have other files, with the same offsets.
 
@@ -110,21 +133,14 @@ def with_compacted(layout: Layout, rewritten: Sequence[Rewritten], now_ms: int) 
             continue
         if segment["generation"] not in (one.generation, one.generation - 1):
             raise LayoutChanged(f"segment {segment['id']} was compacted by another")
-        segments.append(
-            {
-                **segment,
-                "generation": one.generation,
-                "cleaned_ms": segment["cleaned_ms"] or now_ms,
-                "tombstones": one.tombstones,
-            }
-        )
+        segments.append(segment | _state_fields(one.state(now_ms)))
     if changes:
         raise LayoutChanged(f"segments {sorted(changes)} are gone")
     return _next(layout, segments)
 
 
-def with_joined(layout: Layout, generations: Mapping[int, int], joined: Rewritten) -> Layout:
-    """Compacted segments that follow each other have become one, which has the id and the children of the last.
+def with_joined(layout: Layout, generations: Mapping[int, int], joined: Rewritten, now_ms: int) -> Layout:
+    """Rewritten segments that follow each other have become one, which has the id and the children of the last.
 
     `generations` are those of the segments that were joined, the last one's included, in their order.
 
@@ -138,12 +154,7 @@ def with_joined(layout: Layout, generations: Mapping[int, int], joined: Rewritte
     first, *_, last = chain
     assert last["id"] == joined.segment_id
     assert all(after["parents"] == [before["id"]] for before, after in pairwise(chain))
-    one = {
-        **last,
-        "parents": first["parents"],
-        "generation": joined.generation,
-        "cleaned_ms": max(segment["cleaned_ms"] for segment in chain),
-    }
+    one = last | {"parents": first["parents"]} | _state_fields(joined.state(now_ms))
     return _next(
         layout,
         [

@@ -191,13 +191,6 @@ class TopicChanges:
 
         self._apply(topic, ops, in_force, done)
 
-    def log_starts(self, topic: Topic) -> dict[int, int]:
-        """What of it is in force, by partition; empty where nothing was ever deleted."""
-        record = self._store.get(keys.log_starts(topic.name))
-        if record is None:
-            return {}
-        return {index: topic.partitions[index].log_start_offset for index in record.value}
-
     def _aborted_below(self, topic: Topic, offsets: Mapping[int, int]) -> Iterator[str]:
         for index, offset in offsets.items():
             for segment_id in topic.partitions[index].segments_below(offset):

@@ -202,6 +202,7 @@ def _of_both(one: Compacted | None, other: Compacted | None) -> Compacted | None
         max(one.cleaned_ms, other.cleaned_ms),
         one.tombstones or other.tombstones,
         one.pending or other.pending,
+        tuple(sorted({*one.dirty, *other.dirty})),
     )
 
 
@@ -211,7 +212,11 @@ def _within(spans: Iterable[Span], first: int, last: int) -> tuple[Span, ...]:
 
 
 def _has_any(segment: Segment, spans: Sequence[Span]) -> bool:
-    return any(index.runs and counts(spans, partition) for partition, index in segment.indexes.items())
+    """Offsets count even if their batches were trimmed: recovery requires each partition's offsets to have no gap."""
+    return any(
+        index.start_offset < index.end_offset and counts(spans, partition)
+        for partition, index in segment.indexes.items()
+    )
 
 
 def counts(spans: Iterable[Span], partition: int) -> bool:

@@ -5,7 +5,7 @@ that its range wrote, generation 0, or, of what came before the range, the file 
 file changes as one, by its name; what it says is believed only if its CRC holds.
 
     compacted    CRC32C, then msgpack: [[segment id, generation, when it was first compacted or nil, marks, pending,
-                 generation in `ancestors`], ...]
+                 generation in `ancestors`, dirty partition, ...], ...]
 """
 
 from __future__ import annotations
@@ -30,11 +30,13 @@ class Compacted(NamedTuple):
     generation: int
     """Of the file that counts. 0: there was nothing to take from what its range wrote."""
     cleaned_ms: int | None
-    """When it was first compacted here; None: it came from another replica as it is."""
+    """The time from which `delete.retention.ms` is counted. None: this node has not compacted any of it."""
     tombstones: bool
-    """It holds marks of deletion still."""
+    """Its compacted partitions contain tombstones."""
     pending: bool = False
     """When it was looked at last, it held batches of transactions whose outcome was not on record."""
+    dirty: tuple[int, ...] = ()
+    """The partitions that have not been compacted in it, although others have."""
 
 
 Slot = tuple[int, int]
@@ -50,8 +52,8 @@ def read_names(disk: Disk, directory: str) -> Names:
         return {}
     names: Names = {}
     for segment_id, generation, cleaned_ms, tombstones, *rest in found:
-        pending, listed = rest or (False, 0)
-        names[segment_id, listed] = Compacted(generation, cleaned_ms, tombstones, pending)
+        pending, listed, *dirty = rest or (False, 0)
+        names[segment_id, listed] = Compacted(generation, cleaned_ms, tombstones, pending, tuple(dirty))
     return names
 
 
@@ -61,7 +63,12 @@ def generation_of(names: Mapping[Slot, Compacted], segment_id: int, listed: int 
 
 
 def packed_names(names: Mapping[Slot, Compacted]) -> bytes:
-    return packed([[segment_id, *one, listed] for (segment_id, listed), one in sorted(names.items())])
+    return packed(
+        [
+            [segment_id, one.generation, one.cleaned_ms, one.tombstones, one.pending, listed, *one.dirty]
+            for (segment_id, listed), one in sorted(names.items())
+        ]
+    )
 
 
 # Small files that change as one.

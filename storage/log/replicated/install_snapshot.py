@@ -258,7 +258,7 @@ def take_over(disk: Disk, directory: str, config: LogConfig) -> bool:
             disk.rename(f"{directory}/{copy}", f"{directory}/{name}")
     # When they were compacted is not known here: they are looked at again, and marks of deletion stay until then.
     compacted = {
-        (segment_id, 0): Compacted(generation, None, True)
+        (segment_id, 0): Compacted(generation, None, tombstones=True, pending=True)
         for segment_id, generation in chain.own
         if generation
     }

@@ -19,6 +19,7 @@ from storage.io.clock import Scheduler
 from storage.io.disk import Disk
 from storage.io.flusher import Outcome, tell_all
 from storage.log.replicated.replica import RangeReplica
+from storage.segment.files import files_of
 from storage.segment.segment_file import Segment
 
 State = Literal["IDLE", "REMOVING", "FLUSHING", "HELD", "CLOSED"]
@@ -81,7 +82,7 @@ class ReplicaFront:
         for segment in dropped:
             replica.drop_segment(segment)
             segment.close()
-            self._paths.append(segment.path)
+            self._paths.extend(files_of(self._disk, segment.path))
         if self.is_idle:
             self._next()
         return [segment.segment_id for segment in dropped]

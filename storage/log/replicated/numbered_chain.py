@@ -216,12 +216,8 @@ class NumberedChain(SequencedRange):
         ancestry = self.ancestry.now(names)
         self._take_ancestry(ancestry.with_segments(one for one in ancestry.segments if one.file in there))
 
-    def replace_segment(self, old: Segment, new: Segment) -> None:
-        super().replace_segment(old, new)
-        self._find_numbered()
-
-    def join_segments(self, olds: Sequence[Segment], new: Segment) -> None:
-        super().join_segments(olds, new)
+    def replace_segments(self, olds: Sequence[Segment], new: Segment) -> None:
+        super().replace_segments(olds, new)
         self._find_numbered()
 
     def drop_segment(self, segment: Segment) -> None:

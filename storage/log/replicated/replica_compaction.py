@@ -23,10 +23,11 @@ from typing import Final, Literal
 from storage.cleanup.compaction_job import Rewritten
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
-from storage.log.replicated.compacted_names import Compacted, Names, name_durably, packed_names, write_aside
+from storage.log.replicated.compacted_names import Names, name_durably, packed_names, write_aside
 from storage.log.replicated.log_start import ReplicaFront
 from storage.log.replicated.replica import RangeReplica
 from storage.segment.cache import SegmentCache
+from storage.segment.files import files_of
 from storage.segment.format import COMPACTED_NAME, SEGMENT_SUFFIX, CorruptLog, parse_name, segment_name
 from storage.segment.segment_file import Segment
 
@@ -107,7 +108,9 @@ class ReplicaCompaction:
         self._move("WORKING")
 
     def close(self) -> None:
-        """The replica's life ends, or this one does: nothing is told any more, and a start takes what is named."""
+        """Stop. The next start takes whichever files are named. A caller of `adopt` that still waits gets an error."""
+        if self._state in ("WRITING", "NAMING", "REMOVING"):
+            self._scheduler.call_soon(self._done, OSError(f"{self._directory} was closed"))
         if self._state != "CLOSED":
             self._move("CLOSED")
             for _, segment in self._opened:
@@ -124,8 +127,10 @@ class ReplicaCompaction:
         """Nothing becomes of it. What cannot be removed is removed by the next job, or a start."""
         for one in rewritten:
             if one.is_new:
+                path = f"{self._directory}/{segment_name(one.segment_id, one.generation)}"
                 with contextlib.suppress(OSError):
-                    self._disk.remove(f"{self._directory}/{segment_name(one.segment_id, one.generation)}")
+                    for file in files_of(self._disk, path):
+                        self._disk.remove(file)
         self._move("IDLE")
         self._front.release()
 
@@ -228,14 +233,7 @@ class ReplicaCompaction:
             names.pop(replica.slot_of(self._segment(*file)), None)
         for one in rewritten:
             slot = replica.slot_of(self._segment(one.segment_id, one.before))
-            before = names.get(slot)
-            cleaned_ms = before.cleaned_ms if before is not None else None
-            names[slot] = Compacted(
-                one.generation,
-                cleaned_ms if cleaned_ms is not None else now_ms,
-                one.tombstones,
-                one.pending,
-            )
+            names[slot] = one.state(now_ms)
         return names
 
     def _named(self, error: OSError | None) -> None:
@@ -244,18 +242,16 @@ class ReplicaCompaction:
         if error is not None:
             # Nobody knows which files a start would take, so none of them may be changed any more.
             self._replica.fail(error)
-            self._done(error)
+            done, self._done = self._done, lambda _: None
+            done(error)
             return
         replica = self._replica
         parts = [self._segment(*file) for file in self._joined]
         for old, new in self._opened:
-            if parts:
-                replica.join_segments([*parts, old], new)
-            else:
-                replica.replace_segment(old, new)
+            replica.replace_segments([*parts, old], new)
             for one in (*parts, old):
                 one.close()
-                self._paths.append(one.path)
+                self._paths.extend(files_of(self._disk, one.path))
         replica.compacted(self._names)
         self._opened.clear()
         self._move("REMOVING")

@@ -9,7 +9,7 @@ import pytest
 
 from broker.metadata.records import directory
 from broker.peers.transfer import ListSegmentsRequest
-from broker.replicas.compaction import needed_from
+from broker.replicas.cleanup_log import needed_from
 from tests.simulation.cluster.harness.sim_compaction import (
     SETTINGS,
     SMALL,

@@ -167,8 +167,8 @@ def test_what_is_too_much_goes():
     for one in cluster.members.values():
         for hosted in one.replica_manager.hosted.values():
             sealed = [segment for segment in hosted.replica.segments if segment.state == "SEALED"]
-            partitions = hosted.record.last - hosted.record.first + 1
-            assert sum(segment.file_size for segment in sealed[1:]) <= 20_000 * partitions
+            for partition in range(hosted.record.first, hosted.record.last + 1):
+                assert sum(segment.indexes[partition].size_bytes for segment in sealed[1:]) <= 20_000
 
 
 def gone_for(cluster, away, writer, topic="t"):

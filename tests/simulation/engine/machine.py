@@ -41,8 +41,8 @@ class Worker:
     def _finish(self, job: Any, done: Callable[[Any], None]) -> None:
         try:
             outcome = rewrite(self._disk, job)
-        except (OSError, CorruptLog):
-            outcome = None  # the worker's process ended with an error
+        except (OSError, CorruptLog) as error:
+            outcome = str(error)
         self._process.call_later(50 * self._random.random(), done, outcome)
 
 

@@ -189,9 +189,19 @@ def _reader_skips_a_parent() -> list[Change]:
 
 def _retention_before_log_start() -> list[Change]:
     """Segments go before it is durable that they are hidden, and readers are not told at all."""
-    from broker.replicas.single.retention import Retention
+    from broker.replicas.single import retention
 
-    return [(Retention, "_hide", lambda self, topic, verdict: self._take_out(topic, verdict))]
+    def past_log_starts(log: Any, segment: Any) -> bool:
+        starts = log.log_starts() | new_log_starts(log, 1 << 62)
+        return any(
+            one.runs and one.end_offset > starts.get(one.partition, 0) for one in segment.indexes.values()
+        )
+
+    new_log_starts = retention.new_log_starts
+    return [
+        (retention, "new_log_starts", lambda log, now_ms: {}),
+        (retention, "has_live_records", past_log_starts),
+    ]
 
 
 def _compaction_keeps_aborted() -> list[Change]:
@@ -203,9 +213,9 @@ def _compaction_keeps_aborted() -> list[Change]:
 
 def _compaction_of_undecided() -> list[Change]:
     """Compaction takes segments whose transactions are not over: what is undecided counts as the last value."""
-    from broker.replicas.single.settled_segments import SettledSegments
+    from broker.replicas.single.cleanup_log import TopicLog
 
-    return [(SettledSegments, "look", lambda self: lambda topic, segment: segment.state == "SEALED")]
+    return [(TopicLog, "cleanable_offset", lambda self, number: self.partition(number).high_watermark)]
 
 
 def _group_commit_with_a_loser() -> list[Change]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,8 +14,10 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from kafka import KafkaConsumer
 from kafka import TopicPartition as KafkaPythonPartition
 
+from broker.app.compaction_process import CompactionProcess
 from broker.cli.client import LayoutClient
 from broker.cli.main import main
+from storage.cleanup.compaction_job import Job, Outcome
 from tests.support.broker_process import BrokerProcess
 
 KEYS = 50
@@ -108,3 +111,27 @@ def test_a_table_of_the_last_values(server: BrokerProcess, compression: str) -> 
     assert result.exit_code == 0, result.output
     server.start()
     assert dict(read_with_librdkafka(server.address)) == expected
+
+
+async def test_the_worker_ignores_modules_in_the_working_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A single broker and a cluster node start the same worker."""
+    for name in ("storage", "msgspec"):
+        (tmp_path / f"{name}.py").write_text("raise ImportError('a module of the user')")
+    monkeypatch.chdir(tmp_path)
+    assert await run_empty_job(tmp_path) == Outcome(segments=[])
+
+
+async def test_a_worker_that_cannot_start_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sys.executable", str(tmp_path / "missing"))
+    assert "cannot run the worker process" in await run_empty_job(tmp_path)
+
+
+async def run_empty_job(data: Path) -> Outcome | str:
+    result = asyncio.get_running_loop().create_future()
+    job = Job(task="trim", topic="t", directory="", segments=[], max_keys=1)
+    CompactionProcess(str(data)).run(job, result.set_result)
+    return await asyncio.wait_for(result, 60)

@@ -79,7 +79,7 @@ def test_a_reader_behind_retention_is_told_where_the_log_starts(tmp_path: Path) 
             ConfigResource.Type.TOPIC,
             "t",
             incremental_configs=[
-                ConfigEntry("retention.bytes", "8000", incremental_operation=AlterConfigOpType.SET)
+                ConfigEntry("retention.bytes", "150", incremental_operation=AlterConfigOpType.SET)
             ],
         )
         for future in admin.incremental_alter_configs([resource]).values():

@@ -7,12 +7,15 @@ from typing import Any
 
 from storage.cleanup.compaction_job import Job, JobSegment, Outcome
 from storage.cleanup.compaction_rewrite import rewrite
+from storage.cleanup.planner import NEVER_CLEANED
+from storage.log.replicated.compacted_names import Compacted
 from storage.log.replicated.log_start import ReplicaFront
 from storage.log.replicated.replica import RangeReplica
 from storage.log.replicated.replica_compaction import Generations, ReplicaCompaction
 from storage.segment.cache import SegmentCache
 from storage.segment.numbering import NORMAL, Entry
 from storage.segment.payloads import Roll, encode_batch, encode_roll
+from storage.segment.segment_file import Segment
 from storage.segment.settled import SettledPartition
 from tests.support.sim_disk import SimDisk
 from tests.support.sim_loop import SimScheduler
@@ -85,7 +88,12 @@ def job_of(
 ) -> Job:
     """`dirty`, `over`: segment ids. `join`: the ids of those that are to become one."""
     becomes = Generations(replica)
+
+    def state(segment: Segment) -> Compacted:
+        return replica.names.get(replica.slot_of(segment), NEVER_CLEANED)
+
     return Job(
+        task="join" if join else "compact",
         topic="t",
         directory=replica.directory,
         segments=[
@@ -94,19 +102,22 @@ def job_of(
                 generation=one.generation,
                 becomes=becomes.next(one.segment_id),
                 is_ancestor=replica.is_ancestor(one),
-                learn=not join and (dirty is None or one.segment_id in dirty),
+                partitions=frozenset(one.indexes),
+                dirty=frozenset(one.indexes if dirty is None or one.segment_id in dirty else ()),
+                cleaned_ms=state(one).cleaned_ms,
+                tombstones=state(one).tombstones,
+                pending=state(one).pending,
                 without_tombstones=one.segment_id in over,
                 outcomes={
                     number: SettledPartition(index.start_offset, index.end_offset, list(aborted))
                     for number, index in one.indexes.items()
                 },
-                recorded=recorded or {},
             )
             for one in replica.segments
             if one.state == "SEALED" and (not join or one.segment_id in join)
         ],
         max_keys=max_keys,
-        join=bool(join),
+        recorded=recorded or {},
     )
 
 
@@ -116,7 +127,7 @@ def compact(chain: Any, **more: Any) -> Outcome:
     job = job_of(chain.replica, **more)
     outcome = rewrite(chain.disk, job)
     told: list[Any] = []
-    joined = [(one.segment_id, one.generation) for one in job.segments[:-1]] if job.join else []
+    joined = [(one.segment_id, one.generation) for one in job.segments[:-1]] if job.task == "join" else []
     chain.compaction.adopt(outcome.segments, told.append, joined=joined)
     chain.scheduler.run_until(lambda: bool(told), max_ms=1000)
     assert told == [None]
@@ -133,10 +144,11 @@ def records(replica: Any) -> dict[int, list[tuple[int, bytes | None, bytes | Non
             read = replica.read(
                 partition, at, limit_offset=log.high_watermark, max_bytes=400, at_least_one=True
             )
-            assert read.batches, f"nothing gets past offset {at}"
+            last = read.last_skipped or (read.batches[-1] if read.batches else None)
+            assert last is not None, f"nothing gets past offset {at}"
             for batch in read.batches:
                 mine += [(one.offset, one.key, one.value) for one in iterate_records(batch.data)]
-            at = read.batches[-1].last_offset + 1
+            at = last.last_offset + 1
     return found
 
 

@@ -71,9 +71,9 @@ class SimCompaction:
     def _work(self, job, done):
         try:
             outcome = rewrite(self.disk, job)
-        except (OSError, CorruptLog):
-            outcome = None  # the replica is gone from here meanwhile
-        self.cluster.jobs[outcome is not None] += 1
+        except (OSError, CorruptLog) as error:
+            outcome = str(error)  # The replica has been removed meanwhile.
+        self.cluster.jobs[not isinstance(outcome, str)] += 1
         self._later(done, outcome)
 
 

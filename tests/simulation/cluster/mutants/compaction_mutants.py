@@ -5,13 +5,12 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import sys
 from collections.abc import Iterator
 from unittest import mock
 
-from broker.replicas.compaction import RangeCompactor
-from storage.cleanup import compaction_rewrite
+from broker.replicas.cleanup_log import ReplicaLog
+from storage.cleanup import compaction, compaction_rewrite
 from storage.log.replicated import ancestry, compacted_names, install_snapshot, replica_compaction
 from storage.log.replicated.install_snapshot import ChainAside
 from storage.log.replicated.numbered_chain import NumberedChain
@@ -21,17 +20,15 @@ from tests.simulation.cluster.harness.sim_compaction import run, run_with_reshap
 from tests.simulation.cluster.mutants.planted import Planted, survey
 from txn.participant.partition import Partition
 
-candidate = RangeCompactor._candidate
-
 
 @contextlib.contextmanager
 def before_it_is_stable() -> Iterator[None]:
     """Segments with records of open transactions take part."""
 
-    def ready(*about):  # type: ignore[no-untyped-def]
-        return dataclasses.replace(candidate(*about), ready=True)
+    def high_watermark(log, number):  # type: ignore[no-untyped-def]
+        return log.partition(number).high_watermark
 
-    with mock.patch.object(RangeCompactor, "_candidate", staticmethod(ready)):
+    with mock.patch.object(ReplicaLog, "cleanable_offset", high_watermark):
         yield
 
 
@@ -102,10 +99,11 @@ def taken_over_unnamed() -> Iterator[None]:
 def beyond_what_must_not_be() -> Iterator[None]:
     """A segment takes part whatever comes of those before it."""
 
-    def by_itself(*about):  # type: ignore[no-untyped-def]
-        return dataclasses.replace(candidate(*about), parents=())
+    def each_by_itself(candidates, *more):  # type: ignore[no-untyped-def]
+        return [pair for one in candidates for pair in prefixes([one], *more)]
 
-    with mock.patch.object(RangeCompactor, "_candidate", staticmethod(by_itself)):
+    prefixes = compaction._cleanable_prefixes
+    with mock.patch.object(compaction, "_cleanable_prefixes", each_by_itself):
         yield
 
 

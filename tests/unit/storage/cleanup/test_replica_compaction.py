@@ -246,6 +246,34 @@ def test_what_is_committed_is_found_in_its_place_until_that_is_on_record() -> No
     assert [value for _, key, value in records(chain.replica)[0] if key == b"k"] == [b"four"]
 
 
+def test_a_tombstone_stays_dirty_while_the_value_that_it_deletes_must_stay() -> None:
+    """Otherwise the tombstone would expire and the value would come back."""
+    chain = KeyedChain(1)
+    first = chain.ends[0]
+    chain.replica.write(None, [chain.keyed(0, b"k", b"value", 500, 0, TRANSACTIONAL_BIT)])
+    chain.roll(3)
+    chain.replica.write(None, [chain.keyed(0, b"k", None, -1, 0)])
+    chain.roll(4)
+    chain.settle()
+    outcome = compact(chain, recorded={0: first})
+    assert outcome.postponed
+    assert [0 in one.dirty for one in outcome.segments] == [False, True, True]
+    outcome = compact(chain, recorded={0: first + 1})
+    assert not outcome.postponed
+    assert [value for _, key, value in records(chain.replica)[0] if key == b"k"] == [None]
+
+
+def test_closing_during_adoption_tells_the_caller() -> None:
+    """The node runs one job at a time, so a caller that waited for ever would stop all compaction."""
+    chain = KeyedChain(3)
+    chain.compaction.begin()
+    errors: list[Exception | None] = []
+    chain.compaction.adopt(rewrite(chain.disk, job_of(chain.replica)).segments, errors.append)
+    chain.compaction.close()
+    chain.scheduler.advance(100)
+    assert [type(error) for error in errors] == [OSError]
+
+
 def test_what_is_aborted_goes_when_that_is_on_record() -> None:
     chain = KeyedChain(1)
     first = chain.ends[0]

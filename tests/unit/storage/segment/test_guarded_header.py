@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 import pytest
 
-from storage.cleanup.compacted_file import CompactedFile
+from storage.cleanup.compacted_file import CompactedFile, batch_of, entries_of
 from storage.log.partition import PartitionLog
 from storage.log.range_reader import RangeReader
 from storage.segment.cache import SegmentCache
@@ -226,7 +226,8 @@ def test_what_compaction_writes_is_guarded_as_well() -> None:
     owner.open()
     old = owner.log.segments[0]
     writer = CompactedFile(owner.disk, DIRECTORY, [old], 1)
-    writer.copy(old)
+    for stored in entries_of(old, old.indexes):
+        writer.add(stored, batch_of(old, stored))
     writer.finish("t", [])
     new = Segment.open(owner.disk, DIRECTORY, old.segment_id, SegmentCache(), generation=1)
     assert (old.header.version, new.header.version) == (1, 2)

@@ -65,7 +65,7 @@ def test_deleting_the_records(world: SimNode) -> None:
 
 
 def test_retention(world: SimNode) -> None:
-    assert change(world.client(), TOPIC, "t", [("retention.bytes", SET, "1")])[0] is ErrorCode.none
+    assert change(world.client(), TOPIC, "t", [("retention.bytes", SET, "0")])[0] is ErrorCode.none
     world.scheduler.advance(3_000)
     assert list_offset(world.client(), "t", at=-2) == ABORTS
     # The producers are forgotten at last, and with them goes the segment that remembers them for a start.

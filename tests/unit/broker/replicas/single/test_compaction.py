@@ -9,12 +9,19 @@ from collections.abc import Mapping
 import pytest
 
 from broker.config.broker_config import Limits
-from storage.cleanup.compaction import Candidate, Choice, Policy, choose
 from storage.segment.format import segment_name
 from tests.support.sim_admin import run_turns
 from tests.support.sim_layout import files_on_disk, seal
 from tests.support.sim_node import SimClient, SimNode
-from tests.support.sim_producer import Producer, batches, create_topic, fetch_one, list_offset, produce_fields
+from tests.support.sim_producer import (
+    Producer,
+    batches,
+    create_topic,
+    fetch_one,
+    list_offset,
+    produce_fields,
+    read_all,
+)
 from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -125,7 +132,7 @@ def test_the_last_value_of_each_key_stays_at_its_offset(ending: str) -> None:
     assert generations(world) == [2, 0, 0, 0]
 
 
-def test_the_last_offset_of_a_segment_stays_readable_when_its_record_goes() -> None:
+def test_readers_get_past_a_segment_whose_last_record_was_removed() -> None:
     world = world_with_topic()
     data = build_batch([Record(b"a", b"1", timestamp=world.scheduler.now_ms())], compression=4)
     world.client().ask(ApiKey.PRODUCE, 9, **produce_fields("t", {0: data}))
@@ -134,25 +141,22 @@ def test_the_last_offset_of_a_segment_stays_readable_when_its_record_goes() -> N
     seal(world)
     compacted(world)
     assert read(world.client()) == {1: (b"a", b"2")}
-    one = fetch_one(world.client(), "t", 0)
-    first, *_ = batches(one.records)
-    header = parse_header(first)
-    assert (header.base_offset, header.last_offset, header.record_count) == (0, 0, 0), "emptied, not gone"
-    assert header.compression == 0
+    fetched = [parse_header(data) for data in batches(fetch_one(world.client(), "t", 0).records)]
+    assert [(one.base_offset, one.record_count) for one in fetched] == [(1, 1)], "the empty batch is not sent"
     assert list_offset(world.client(), "t", at=-2) == 0
 
 
-def test_marks_of_deletion_go_when_their_time_is_over() -> None:
+def test_tombstones_are_removed_after_delete_retention_ms() -> None:
     world = world_with_topic(configs={**COMPACT, "delete.retention.ms": "60000"})
-    write(world, (b"a", b"1"), (b"b", b"1"))
-    write(world, (b"a", None))
+    write(world, (b"a", b"1"))
+    write(world, (b"a", None), (b"b", b"1"))
     seal(world)
     compacted(world)
-    assert read(world.client()) == {1: (b"b", b"1"), 2: (b"a", None)}
+    assert read(world.client()) == {1: (b"a", None), 2: (b"b", b"1")}
     world.scheduler.advance(50_000)
-    assert read(world.client()) == {1: (b"b", b"1"), 2: (b"a", None)}, "readers in between must hear of it"
+    assert read(world.client()) == {1: (b"a", None), 2: (b"b", b"1")}, "slow readers must still see it"
     world.scheduler.advance(20_000)
-    assert read(world.client()) == {1: (b"b", b"1")}
+    assert read(world.client()) == {2: (b"b", b"1")}
 
 
 def test_aborted_records_go_and_never_hide_an_older_value() -> None:
@@ -167,8 +171,7 @@ def test_aborted_records_go_and_never_hide_an_older_value() -> None:
     seal(world)
     compacted(world)
     assert read(world.client()) == {0: (b"a", b"committed")}
-    everything = fetch_one(world.client(), "t", 0, committed=False)
-    assert [r.value for data in batches(everything.records) for r in iterate_records(data)] == [b"committed"]
+    assert read_all(world.client(), "t", committed=False) == ([b"committed"], 3)
     for ending in ("kill", "cut_power"):
         getattr(world, ending)()
         assert read(world.client()) == {0: (b"a", b"committed")}
@@ -264,7 +267,7 @@ def world_that_compacts() -> SimNode:
     for number in range(3):
         write(world, *[(b"%d" % key, b"%d" % number) for key in range(3)])
         seal(world)
-    world.node.compactor.run()
+    world.node.cleanup.cleaner.run()
     return world
 
 
@@ -308,7 +311,7 @@ def test_a_new_file_that_cannot_be_read_is_taken_over_later_and_never_written_an
     for _ in range(6):
         compacted(world)
         assert read(world.client()).items() >= {6 + key: (b"%d" % key, b"2") for key in range(3)}.items()
-    assert "its files are read as they were, for now" in caplog.text, "the fault met the switch"
+    assert "cannot open a rewritten segment" in caplog.text, "the fault met the switch"
     assert generations(world)[0] == 1
     world.kill()
     assert read(world.client()) == {6 + key: (b"%d" % key, b"2") for key in range(3)}
@@ -365,50 +368,3 @@ def check(world: SimNode, table: list[dict[bytes, bytes | None]]) -> None:
         assert {k: v for k, v in seen.items() if v is not None} == {
             k: v for k, v in wanted.items() if v is not None
         }
-
-
-NOW = 1_000_000
-POLICY = Policy(min_lag_ms=0, max_lag_ms=500_000, delete_retention_ms=60_000, min_dirty_ratio=0.5)
-
-
-def one(number: int, *parents: int, cleaned_ms: int | None = None, **more: object) -> Candidate:
-    defaults = {"size_bytes": 100, "max_timestamp_ms": NOW - 10, "ready": True, "tombstones": False}
-    return Candidate(number, parents, cleaned_ms=cleaned_ms, **(defaults | more))  # type: ignore[arg-type]
-
-
-CASES = {
-    "nothing there": ([], None),
-    "all dirty": ([one(1), one(2, 1)], ((1, 2), (1, 2), ())),
-    "a third is dirty": ([one(1, cleaned_ms=NOW), one(2, 1, cleaned_ms=NOW), one(3, 2)], None),
-    "half is dirty": ([one(1, cleaned_ms=NOW), one(2, 1)], ((1, 2), (2,), ())),
-    "old, a third is dirty": (
-        [one(1, cleaned_ms=NOW, size_bytes=900), one(2, 1, max_timestamp_ms=NOW - 500_000)],
-        ((1, 2), (2,), ()),
-    ),
-    "an open transaction stops all behind it": (
-        [one(1), one(2, 1, ready=False), one(3, 2)],
-        ((1,), (1,), ()),
-    ),
-    "but not a neighbour's": (
-        [one(1), one(2, 1, ready=False), one(3, 1), one(4, 2, 3)],
-        ((1, 3), (1, 3), ()),
-    ),
-    "a parent that is gone": ([one(5, 4)], ((5,), (5,), ())),
-    "marks of deletion, in time": ([one(1, cleaned_ms=NOW - 59_000, tombstones=True)], None),
-    "marks of deletion, over": ([one(1, cleaned_ms=NOW - 60_000, tombstones=True)], ((1,), (), (1,))),
-}
-
-
-@pytest.mark.parametrize("case", CASES)
-def test_choose(case: str) -> None:
-    candidates, expected = CASES[case]
-    found = choose(candidates, POLICY, NOW)
-    assert found is None or isinstance(found, Choice)
-    assert (found and (found.segments, found.dirty, found.without_tombstones)) == expected
-    assert found is None or found.reason
-
-
-def test_choose_leaves_young_records_alone() -> None:
-    policy = Policy(min_lag_ms=1_000, max_lag_ms=1 << 60, delete_retention_ms=0, min_dirty_ratio=0.0)
-    assert choose([one(1)], policy, NOW) is None
-    assert choose([one(1, max_timestamp_ms=NOW - 1_000)], policy, NOW) is not None

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-import pytest
-
 from broker.replicas.single.layout_controller import Arranged
-from storage.cleanup.compaction import JOIN_AT_LEAST, Candidate, Policy, choose
+from storage.cleanup.compaction import JOIN_AT_LEAST
 from storage.log.sealed import SealedSegment
 from storage.recovery.check import check_directory
 from tests.support.sim_admin import delete_records, run_turns
@@ -91,7 +89,7 @@ def expected(count: int = JOIN_AT_LEAST + 1, partition: int = 0) -> dict[int, tu
 
 def compact(world: SimNode, ms: int = 3_000) -> None:
     """As many jobs, one after another, as there are to do."""
-    world.node.compactor.run()
+    world.node.cleanup.cleaner.run()
     world.scheduler.advance(ms)
 
 
@@ -160,7 +158,7 @@ def test_a_power_cut_at_every_change_of_the_disk() -> None:
         world = world_with_topic()
         write_segments(world)
         world.scheduler.advance(4_000)
-        world.node.compactor.run()
+        world.node.cleanup.cleaner.run()
         # The compaction first, until its layout is durable: the joining alone is cut here.
         topic = world.node.topics.get("t")
         assert topic is not None
@@ -174,7 +172,7 @@ def test_a_power_cut_at_every_change_of_the_disk() -> None:
         if not over:
             world.kill() if change % 5 == 0 else world.cut_power(keep=("none", "sectors")[change % 2])
         assert_whole(world)
-        world.node.compactor.run()
+        world.node.cleanup.cleaner.run()
         world.disk.stop_after(1 << 40)
         world.scheduler.advance(4_000)
         assert_whole(world)
@@ -225,43 +223,3 @@ def test_log_start_and_deletion_go_on_as_before() -> None:
     world.scheduler.advance(25 * 3_600_000 // 100)
     assert read(world) == {}
     assert (list_offset(world.client(), "t"), list_offset(world.client(), "t", 1)) == end
-
-
-NOW = 1_000_000
-POLICY = Policy(
-    min_lag_ms=0, max_lag_ms=1 << 40, delete_retention_ms=60_000, min_dirty_ratio=0.5, segment_bytes=1_000
-)
-
-
-def one(number: int, size: int = 100, *parents: int, **more: object) -> Candidate:
-    defaults = {"max_timestamp_ms": 0, "ready": True, "cleaned_ms": 0, "first": 0, "last": 3}
-    return Candidate(number, parents or (number - 1,), size, **(defaults | more))  # type: ignore[arg-type]
-
-
-CASES: dict[str, tuple[list[Candidate], tuple[int, ...]]] = {
-    "four": ([one(n) for n in range(1, 5)], (1, 2, 3, 4)),
-    "three are not worth it": ([one(n) for n in range(1, 4)], ()),
-    "as many as fit": ([one(n) for n in range(1, 15)], tuple(range(1, 11))),
-    "none beside a large one": ([one(1, 900), one(2, 20), one(3, 20), one(4, 20)], ()),
-    "small ones behind a large one": ([one(1, 900), *[one(n, 20) for n in range(2, 6)]], (2, 3, 4, 5)),
-    "small ones before a large one": ([*[one(n, 20) for n in range(1, 5)], one(5, 900)], (1, 2, 3, 4)),
-    "one that is not compacted yet": ([one(1), one(2), one(3, cleaned_ms=None), one(4), one(5)], ()),
-    "marks of deletion": ([one(1), one(2), one(3, tombstones=True, cleaned_ms=NOW), one(4), one(5)], ()),
-    "an open transaction": ([one(1), one(2), one(3), one(4, ready=False)], ()),
-    "outcomes that are not on record": ([one(1), one(2), one(3, pending=True), one(4), one(5)], ()),
-    "what does not continue the one before": ([one(1), one(2), one(3, continues=False), one(4), one(5)], ()),
-    "from what does not continue the one before": (
-        [one(1), one(2, continues=False), *[one(n) for n in range(3, 6)]],
-        (2, 3, 4, 5),
-    ),
-    "not over a split": ([one(1), one(2), one(3, 100, 2, last=1), one(4, 100, 2, first=2)], ()),
-    "not over a merge": ([one(1, last=1), one(2, 100, 0, first=2), one(3, 100, 1, 2), one(4), one(5)], ()),
-}
-
-
-@pytest.mark.parametrize("case", CASES)
-def test_choose(case: str) -> None:
-    candidates, wanted = CASES[case]
-    choice = choose(candidates, POLICY, NOW)
-    assert (choice.segments if choice is not None else ()) == wanted
-    assert choice is None or (choice.join and not choice.dirty)

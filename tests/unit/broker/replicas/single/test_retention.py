@@ -7,7 +7,6 @@ import logging
 
 import pytest
 
-from storage.cleanup.retention import Candidate, Policy, decide
 from storage.segment.format import settled_path
 from tests.support.sim_admin import (
     APPEND,
@@ -108,21 +107,15 @@ def test_a_segment_is_sealed_at_its_age() -> None:
     assert read_all(world.client(), "t")[0] == [b"a"]
 
 
-def test_what_is_too_much_goes() -> None:
+def test_segments_beyond_retention_bytes_are_deleted() -> None:
     world = world_with_topic(**{"retention.bytes": "10000"})
     for number in range(10):
         write(world, b"%d" % number + bytes(9_000), number % 2)
         seal(world)
     world.scheduler.advance(5_000)
-    topic = world.node.topics.get("t")
-    assert topic is not None
-    left = sum(segment.file_size or segment.end for segment in topic.ranges[0].segments)
-    largest = max(segment.file_size for segment in topic.ranges[0].segments)
-    assert 30_000 <= left <= 30_000 + largest, (
-        "so much per partition, times three, and the last one beyond it"
-    )
-    kept = read_all(world.client(), "t", 0)[0] + read_all(world.client(), "t", 1)[0]
-    assert {value[:1] for value in kept} == {b"%d" % number for number in range(10 - len(kept), 10)}
+    kept = [[value[:1] for value in read_all(world.client(), "t", partition)[0]] for partition in (0, 1)]
+    assert kept == [[b"6", b"8"], [b"7", b"9"]], "each partition keeps at least its budget"
+    assert len(files_on_disk(world)) == 5
 
 
 def test_an_open_transaction_holds_its_segment_until_its_timeout() -> None:
@@ -220,13 +213,13 @@ def world_that_begins_to_delete() -> SimNode:
     producer = Producer(world.client(), "p")
     producer.init()
     for number in range(3):
-        producer.send("t", {0: [b"%d" % number + bytes(2_000)], 1: [b"%d" % number]})
+        producer.send("t", {0: [b"%d" % number + bytes(2_000)], 1: [b"%d" % number + bytes(2_000)]})
         producer.end(commit=number != 1)
         world.scheduler.advance(100)
         seal(world)
     topic = world.node.topics.get("t")
     assert topic is not None
-    world.node.retention.sweep(topic)
+    world.node.cleanup.retention.sweep(topic)
     return world
 
 
@@ -294,7 +287,7 @@ def test_a_file_that_cannot_be_removed_is_tried_again(part: str, caplog: pytest.
     failed = old if part == ".seg" else settled_path(old)
     said = [record.getMessage() for record in caplog.records if failed in record.getMessage()]
     assert len(segment_paths(world)) == 1
-    assert sidecars(world) == world.node.removals.waiting == []
+    assert sidecars(world) == world.node.cleanup.removals.waiting == []
     assert [line.split(", tried again in ")[-1][:3] for line in said[:3]] == ["1 s", "2 s", "4 s"]
     assert "is removed at last" in said[3]
     order = [record.getMessage() for record in caplog.records]
@@ -309,7 +302,7 @@ def test_a_removal_that_a_stop_interrupts_is_done_by_the_next_start() -> None:
     world.disk.fail("remove", ".seg", error=errno.EBUSY, times=1_000)
     world.scheduler.advance(HOUR_MS + 10_000)
     assert len(files_on_disk(world)) == 2
-    assert len(world.node.removals.waiting) == 1
+    assert len(world.node.cleanup.removals.waiting) == 1
     world.restart()
     assert files_on_disk(world) == files_named(world)
     assert len(files_on_disk(world)) == 1
@@ -367,7 +360,7 @@ def test_the_brokers_settings_are_those_of_topics_that_set_nothing() -> None:
         assert list_offset(world.client(), "t", at=-2) == 1
         assert list_offset(world.client(), "own", at=-2) == 0
     client = world.client()
-    for name, value in (("log.retention.bytes", "6000"), ("log.roll.ms", "1000")):
+    for name, value in (("log.retention.bytes", "50"), ("log.roll.ms", "1000")):
         assert change(client, BROKER, "", [(name, SET, value)])[0] is ErrorCode.none
     world.scheduler.advance(5_000)
     data = {0: batch(b"new", timestamp=world.scheduler.now_ms())}
@@ -423,39 +416,3 @@ def test_kafkas_names_of_what_retention_and_compaction_go_by() -> None:
     topic = world.node.topics.get("t")
     assert topic is not None
     assert topic.rules.keyed
-
-
-NOW = 10_000_000
-KEEP = Policy(delete=True, retention_ms=-1, retention_bytes=-1)
-BY_AGE = Policy(delete=True, retention_ms=1_000, retention_bytes=-1)
-BY_SIZE = Policy(delete=True, retention_ms=-1, retention_bytes=250)
-COMPACT_ONLY = Policy(delete=False, retention_ms=1_000, retention_bytes=0)
-
-
-def one(number: int, *parents: int, **more: object) -> Candidate:
-    defaults = {"size_bytes": 100, "newest_ms": NOW, "ready": True, "hidden": False, "needed": False}
-    return Candidate(number, parents, **(defaults | more))  # type: ignore[arg-type]
-
-
-OLD = {"newest_ms": NOW - 1_001}
-CASES = {
-    "nothing to do": (KEEP, [one(1, **OLD), one(2, 1)], (), ()),
-    "old": (BY_AGE, [one(1, **OLD), one(2, 1)], (1,), (1,)),
-    "old, to the millisecond": (BY_AGE, [one(1, newest_ms=NOW - 1_000), one(2, 1)], (), ()),
-    "old behind a young one": (BY_AGE, [one(1), one(2, 1, **OLD), one(3, 2)], (), ()),
-    "old behind an open transaction": (BY_AGE, [one(1, ready=False, **OLD), one(2, 1, **OLD)], (), ()),
-    "old and needed": (BY_AGE, [one(1, **OLD), one(2, 1, needed=True, **OLD), one(3, 2)], (1, 2), (1,)),
-    "too much": (BY_SIZE, [one(n, n - 1) for n in range(1, 6)], (1, 2), (1, 2)),
-    "enough": (BY_SIZE, [one(1), one(2, 1)], (), ()),
-    "hidden, whatever the policy": (COMPACT_ONLY, [one(1, hidden=True), one(2, 1, **OLD)], (1,), (1,)),
-    "a merge waits for both": (BY_AGE, [one(1, **OLD), one(2), one(3, 1, 2, **OLD)], (1,), (1,)),
-    "a parent that went before": (BY_AGE, [one(7, 6, **OLD), one(8, 7)], (7,), (7,)),
-}
-
-
-@pytest.mark.parametrize("case", CASES)
-def test_decide(case: str) -> None:
-    policy, candidates, hide, remove = CASES[case]
-    verdict = decide(candidates, policy, NOW)
-    assert (verdict.hide, verdict.remove) == (hide, remove)
-    assert set(verdict.reasons) == set(hide)

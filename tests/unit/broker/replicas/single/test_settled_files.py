@@ -195,7 +195,7 @@ def test_a_power_cut_at_every_change_while_retention_removes_both() -> None:
         assert all_settled(world)
         topic = world.node.topics.get("t")
         assert topic is not None
-        world.node.retention.sweep(topic)
+        world.node.cleanup.retention.sweep(topic)
         if not cut_at(world, change):
             break
         cuts += 1
@@ -232,7 +232,7 @@ def test_a_power_cut_at_every_change_of_a_compaction() -> None:
             seal(world)
         world.scheduler.advance(4_000)
         assert all_settled(world)
-        world.node.compactor.run()
+        world.node.cleanup.cleaner.run()
         came = cut_at(world, change)
         world.scheduler.advance(6_000)
         assert all_settled(world), sidecars(world)
@@ -276,7 +276,7 @@ def test_a_start_writes_what_is_missing_and_removes_what_is_left_over() -> None:
     world.scheduler.advance(3_000)
     assert sidecars(world) == [first, second, third]
     assert_files_say_what_consumers_see(world)
-    assert world.node.settled_files._timer is None, "nothing is looked for any more"
+    assert world.node.cleanup.settled_files._timer is None, "nothing is looked for any more"
 
 
 @pytest.mark.parametrize("kind", ["create", "write", "flush", "rename", "flush_dir"])

@@ -1,0 +1,149 @@
+"""One replica of a range, as retention and compaction see it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from itertools import pairwise
+
+from broker.replicas.hosted import HostedReplica, Stage
+from broker.replicas.manager import ReplicaManager
+from broker.replicas.topics import RangeTopics, ReplicatedTopic
+from broker.replicas.view import SILENT_TIMEOUTS
+from raftish.core.progress import Stage as Sending
+from storage.cleanup.log import ActiveSegment, CleanupLog
+from storage.cleanup.policy import CleanupPolicy
+from storage.log.partition import PartitionLog
+from storage.log.replicated.compacted_names import Compacted
+from storage.log.replicated.replica_compaction import Generations
+from storage.segment.segment_file import Segment
+from txn.participant.partition import Partition
+
+
+class ReplicaLog(CleanupLog):
+    """The replica that `hosted` has open now.
+
+    Args:
+        resolved: Returns the offset below which all of a partition's transaction outcomes are recorded.
+    """
+
+    def __init__(
+        self,
+        hosted: HostedReplica,
+        topic: ReplicatedTopic,
+        replica_manager: ReplicaManager,
+        topics: RangeTopics,
+        resolved: Callable[[Partition], int],
+    ) -> None:
+        assert hosted.compaction is not None
+        self.hosted = hosted
+        self.owner = topic
+        self.compaction = hosted.compaction
+        self.replica = hosted.compaction.replica
+        super().__init__(topic.name, topic.id, self.replica.directory)
+        self._replica_manager = replica_manager
+        self._topics = topics
+        self._resolved = resolved
+
+    @property
+    def is_open(self) -> bool:
+        # Transaction outcomes are tracked only for the replica that serves the partitions.
+        replica = self.replica
+        return (
+            self.hosted.stage is Stage.HERE
+            and replica.state == "OPEN"
+            and self._topics.get(self.topic) is self.owner
+            and replica.last < len(self.owner.partitions)
+            and all(self.owner.partitions[number].log is replica for number in self.partition_numbers())
+        )
+
+    @property
+    def leads(self) -> bool:
+        """Whether this node leads the range and has committed an entry in its term."""
+        group = self.hosted.range
+        return (
+            group is not None
+            and group.leads
+            and group.has_committed_in_term
+            and not self.hosted.record.retired
+        )
+
+    @property
+    def may_rewrite(self) -> bool:
+        restores, number = self._replica_manager.restores, self.hosted.number
+        # The successors of a split or merge are about to link to the files, or another node is copying them.
+        is_shared = bool(self.hosted.record.becomes) or self.replica.is_retired or restores.is_served(number)
+        return self.compaction.may_begin and not is_shared and not restores.is_replacing(number)
+
+    def policy(self) -> CleanupPolicy:
+        return self.owner.rules.cleanup
+
+    def partition_numbers(self) -> range:
+        return range(self.replica.first, self.replica.last + 1)
+
+    def partition(self, number: int) -> PartitionLog:
+        return self.replica.partition(number)
+
+    def last_stable_offset(self, number: int) -> int:
+        return self.owner.partitions[number].last_stable_offset
+
+    def aborted_within(self, number: int, first: int, last: int) -> list[tuple[int, int, int]]:
+        return self.owner.partitions[number].transactions.aborted_within(first, last)
+
+    def recorded_offsets(self) -> dict[int, int]:
+        return {number: self._resolved(self.owner.partitions[number]) for number in self.partition_numbers()}
+
+    def segments(self) -> Sequence[Segment]:
+        return self.replica.segments
+
+    def active_segments(self) -> Sequence[ActiveSegment]:
+        return [ActiveSegment(self.replica.active, self.replica.roll)] if self.leads else []
+
+    def compaction_states(self) -> Mapping[Segment, Compacted]:
+        names = self.replica.names
+        slots = ((segment, self.replica.slot_of(segment)) for segment in self.replica.segments)
+        return {segment: names[slot] for segment, slot in slots if slot in names}
+
+    def join_parents(self) -> Mapping[Segment, Segment]:
+        replica = self.replica
+        return {
+            segment: parent
+            for parent, segment in pairwise(replica.segments)
+            if segment.header.parents == (parent.segment_id,)
+            and (parent.header.first, parent.header.last) == (segment.header.first, segment.header.last)
+            and replica.spans_of(segment) == replica.spans_of(parent)
+        }
+
+    def next_generations(self, segments: Sequence[Segment]) -> list[int]:
+        generations = Generations(self.replica)
+        return [generations.next(segment.segment_id) for segment in segments]
+
+    def pinned_segments(self) -> set[Segment]:
+        """A rewritten segment leaves the Raft log, so a follower that still needed it would need a snapshot."""
+        needed = needed_from(self.hosted)
+        return {
+            segment
+            for segment in self.replica.own_segments
+            if needed is not None and segment.numbering is not None and segment.numbering.last_index >= needed
+        }
+
+    def is_ancestor(self, segment: Segment) -> bool:
+        return self.replica.is_ancestor(segment)
+
+
+def needed_from(hosted: HostedReplica) -> int | None:
+    """Return the first Raft index that a responsive follower still needs. None if this node does not lead the range."""
+    group = hosted.range.group if hosted.range is not None else None
+    if group is None or group.raft.leadership is None:
+        return None
+    raft = group.raft
+    silent_ms = SILENT_TIMEOUTS * raft.config.election_timeout_ms
+    return min(
+        (
+            progress.match + 1
+            for node, progress in group.raft.leadership.progress.items()
+            if node != raft.node_id
+            and progress.stage is not Sending.SNAPSHOT
+            and raft.now_ms - progress.heard_ms < silent_ms
+        ),
+        default=None,
+    )

@@ -1,0 +1,191 @@
+"""Describes a log to the compaction policy, and turns the policy's choice into a `Job`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import cache
+from typing import Final, NamedTuple
+
+from storage.cleanup.compaction import Candidate, Choice, Extent, choose, is_clean, tombstones_expired
+from storage.cleanup.compaction_job import Job, JobSegment
+from storage.cleanup.log import CleanupLog, extents_of
+from storage.cleanup.policy import CleanupPolicy
+from storage.cleanup.retention import has_live_records
+from storage.log.replicated.compacted_names import Compacted
+from storage.segment.format import HEADER_BLOCK_BYTES
+from storage.segment.segment_file import Segment
+
+NEVER_CLEANED: Final = Compacted(0, None, False)
+SMALL_SHARE: Final = 16
+"""A range copies its part out of an inherited segment if the file is this many times larger than that part."""
+MIN_FOREIGN_BYTES: Final = 64 << 10
+
+
+class Plan(NamedTuple):
+    """A job, and the reason for it in words for the log."""
+
+    job: Job
+    reason: str
+
+
+def plan_job(log: CleanupLog, now_ms: int, *, max_keys: int, bad_offsets: Mapping[int, int]) -> Plan | None:
+    """Return the next job for a log, or None if there is nothing to do. Does no I/O.
+
+    Args:
+        max_keys: The number of keys that one job may hold in memory.
+        bad_offsets: By partition, the offset of a batch that cannot be decoded. Compaction stops before its segment.
+    """
+    policy = log.policy()
+    segments = log.segments() if policy.compact else _trim_or_join_candidates(log, policy)
+    if not segments:
+        return None
+    candidates = _describe(log, segments, policy, now_ms, bad_offsets)
+    choice = choose(candidates, policy, now_ms)
+    if choice is None:
+        return None
+    job = Job(
+        task=choice.task,
+        topic=log.topic,
+        directory=log.directory,
+        segments=_job_segments(log, segments, candidates, choice, now_ms),
+        max_keys=max_keys,
+        log_starts=log.log_starts(),
+        log_ends={number: log.partition(number).high_watermark for number in log.partition_numbers()},
+        recorded=log.recorded_offsets(),
+    )
+    return Plan(job, choice.reason)
+
+
+def _trim_or_join_candidates(log: CleanupLog, policy: CleanupPolicy) -> list[Segment]:
+    """Return the few segments of an uncompacted topic that could need work, without visiting every extent."""
+    partly_expired: set[Segment] = set()
+    for number in log.partition_numbers():
+        partition = log.partition(number)
+        for extent in partition.indexes:
+            if extent.end_offset > partition.log_start_offset:
+                break
+            partly_expired.add(extent.segment)
+    has_limits = policy.deletes_by_age or policy.deletes_by_size
+    return [
+        segment
+        for segment in log.segments()
+        if segment in partly_expired
+        or segment.generation
+        or (segment.state == "SEALED" and not segment.runs)
+        or (has_limits and log.is_ancestor(segment))
+    ]
+
+
+def _describe(
+    log: CleanupLog,
+    segments: Sequence[Segment],
+    policy: CleanupPolicy,
+    now_ms: int,
+    bad_offsets: Mapping[int, int],
+) -> list[Candidate]:
+    @cache
+    def cleanable_offset(partition: int) -> int:
+        offset = log.cleanable_offset(partition)
+        return min(offset, bad_offsets.get(partition, offset))
+
+    states, parents = log.compaction_states(), log.join_parents()
+    unavailable = log.pinned_segments() | _about_to_be_deleted(log)
+    numbers = {segment: number for number, segment in enumerate(segments)}
+    candidates = []
+    for segment, number in numbers.items():
+        state = states.get(segment, NEVER_CLEANED)
+        dirty = set(state.dirty)
+        live = [extent for extent in extents_of(segment) if not log.is_expired(extent)]
+        own_bytes = sum(extent.size_bytes for extent in extents_of(segment))
+        live_bytes = sum(extent.size_bytes for extent in live)
+        is_ancestor = log.is_ancestor(segment)
+        foreign_bytes = _foreign_bytes(segment, own_bytes, live_bytes, policy) if is_ancestor else 0
+        joinable = (
+            (segment.generation > 0 or state.cleaned_ms is not None or not segment.runs)
+            and not (state.pending and live)
+            and log.is_settled(segment)
+            # Aborted ranges are recorded under the segment's id. Only compaction removes their batches.
+            and (policy.compact or not any(log.aborted_in(extent) for extent in live))
+        )
+        extents = [
+            Extent(
+                partition=extent.partition,
+                size_bytes=extent.size_bytes,
+                newest_ms=log.newest_ms(extent, now_ms),
+                dirty=state.cleaned_ms is None or extent.partition in dirty,
+                cleanable=extent.end_offset <= cleanable_offset(extent.partition),
+            )
+            for extent in live
+        ]
+        candidates.append(
+            Candidate(
+                number=number,
+                size_bytes=own_bytes if is_ancestor else segment.file_size,
+                created_ms=segment.header.created_ms,
+                extents=extents,
+                available=segment.state == "SEALED" and segment not in unavailable,
+                expired_bytes=own_bytes - live_bytes + foreign_bytes,
+                cleaned_ms=state.cleaned_ms,
+                tombstones=state.tombstones,
+                joinable=joinable,
+                parent=numbers.get(parents[segment]) if segment in parents else None,
+            )
+        )
+    return candidates
+
+
+def _about_to_be_deleted(log: CleanupLog) -> set[Segment]:
+    """Return the leading segments without live records. Retention deletes them, so a rewrite would be wasted.
+
+    The newest sealed segment is not among them: it may stay for the producer state in its footer.
+    """
+    segments = log.segments()
+    continued = {
+        parent for segment in segments if segment.state == "SEALED" for parent in segment.header.parents
+    }
+    found = set()
+    for segment in segments:
+        if segment.segment_id not in continued or has_live_records(log, segment):
+            break
+        found.add(segment)
+    return found
+
+
+def _foreign_bytes(segment: Segment, own_bytes: int, live_bytes: int, policy: CleanupPolicy) -> int:
+    """Return the bytes of other ranges in an inherited segment, if this range's small share could keep them on disk.
+
+    Those ranges usually still link to the file. A larger share is therefore left alone, or every split would copy the
+    whole topic.
+    """
+    foreign_bytes = segment.end - HEADER_BLOCK_BYTES - own_bytes
+    is_small = foreign_bytes >= max(MIN_FOREIGN_BYTES, (SMALL_SHARE - 1) * live_bytes)
+    return foreign_bytes if is_small and (policy.deletes_by_age or policy.deletes_by_size) else 0
+
+
+def _job_segments(
+    log: CleanupLog, segments: Sequence[Segment], candidates: Sequence[Candidate], choice: Choice, now_ms: int
+) -> list[JobSegment]:
+    policy, states = log.policy(), log.compaction_states()
+    generations = log.next_generations([segments[number] for number in choice.segments])
+    # A join of anything but clean segments counts as never compacted.
+    keeps_state = choice.task != "join" or all(is_clean(candidates[number]) for number in choice.segments)
+    found = []
+    for (number, partitions), generation in zip(choice.segments.items(), generations, strict=True):
+        segment, candidate = segments[number], candidates[number]
+        found.append(
+            JobSegment(
+                segment_id=segment.segment_id,
+                generation=segment.generation,
+                becomes=generation,
+                is_ancestor=log.is_ancestor(segment),
+                partitions=partitions,
+                dirty=frozenset(extent.partition for extent in candidate.extents if extent.dirty),
+                cleaned_ms=candidate.cleaned_ms if keeps_state else None,
+                tombstones=candidate.tombstones,
+                pending=states.get(segment, NEVER_CLEANED).pending,
+                without_tombstones=tombstones_expired(candidate, policy, now_ms),
+                settled=log.is_settled(segment),
+                outcomes=dict(log.outcomes(segment)),
+            )
+        )
+    return found
