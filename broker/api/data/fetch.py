@@ -267,7 +267,8 @@ class _Fetch:
         except KafkaError as refused:
             result = FetchPartitionResult(one.partition, refused.code)
             if refused.code in leader_hints.OF_FETCH and self._call.version >= FIRST_WITH_ENDPOINTS:
-                leader_hints.name_leader(self._view, partition, result)
+                stale_epoch = refused.code is ErrorCode.fenced_leader_epoch
+                leader_hints.name_leader(self._view, partition, result, even_self=stale_epoch)
             return _Read(result, 0, None, False)
 
     def _fetch(self, wanted: Wanted, left: int, *, first: bool) -> Slice:

@@ -25,10 +25,20 @@ class Hinted(Protocol):
     leader_epoch: int
 
 
-def name_leader(view: ClusterView, partition: Partition | None, result: Hinted) -> None:
-    """Put the leader into the result, where this node knows one other than itself."""
+def name_leader(
+    view: ClusterView, partition: Partition | None, result: Hinted, *, even_self: bool = False
+) -> None:
+    """Put the current leader and its epoch into the result, if one is known.
+
+    Args:
+        view: This node's view of the cluster.
+        partition: The partition that the result is for.
+        result: The result to complete.
+        even_self: Also name this node. That helps a client whose epoch is stale, but after NOT_LEADER_OR_FOLLOWER it
+            would make the client retry here without a backoff.
+    """
     known = view.leadership(partition)
-    if known.leader not in (NO_NODE, view.node_id):
+    if known.leader != NO_NODE and (even_self or known.leader != view.node_id):
         result.leader_id, result.leader_epoch = known.leader, known.epoch
 
 

@@ -71,6 +71,16 @@ def test_assigned_ranges_are_not_rebalanced_and_return_to_their_preferred_leader
         assert three.replicas(topic["name"]) == [list(topic["assignments"][0]["broker_ids"])]
 
 
+def test_an_assigned_replica_still_leaves_a_draining_node(three: Deployment) -> None:
+    node = (three.controller + 1) % 3
+    three.create("t", assignment=[[node]])
+    three.cluster.drain(node)
+    three.advance(6_000)
+    (replicas,) = three.replicas("t")
+    assert len(replicas) == 1
+    assert node not in replicas
+
+
 @pytest.mark.parametrize("factor", [1, -1])
 def test_the_topics_of_one_request_are_spread(brokers: Deployment, factor: int) -> None:
     names = [f"t{number}" for number in range(9)]

@@ -49,7 +49,7 @@ def _runs_by_default(item: pytest.Item, params: dict[str, object]) -> bool:
         return True
     if item.name.startswith(EVERY_CLIENT_ON_THREE_NODES) and params.get("crash") == "abort":
         return True
-    return params.get("clients") is Confluent
+    return params.get("clients") is Confluent or item.name.startswith("test_an_illegal_topic_name")
 
 
 @pytest.fixture(params=[ONE_NODE] if "SEALOG_TEST_BOOTSTRAP" in os.environ else [ONE_NODE, THREE_NODES])

@@ -10,6 +10,7 @@ from kafka.structs import TopicPartition
 
 from tests.support.raw_kafka import RawKafka
 from tests.system.clients.fixtures import Broker
+from tests.system.clients.scenario_tools import eventually
 
 
 def filled(broker: Broker, topic: str, group: str, records: int = 10) -> None:
@@ -98,3 +99,33 @@ def test_kafka_python(
         assert group not in str(admin.list_groups())
     finally:
         admin.close()
+
+
+def test_an_idempotent_producer_continues_in_a_recreated_topic(
+    broker: Broker, raw: RawKafka, topic: Callable[..., str]
+) -> None:
+    name = topic()
+    # Shorter than the 60 s for which a new leader waits for a producer's earlier batches.
+    settings = {"enable.idempotence": True, "delivery.timeout.ms": 30_000}
+    producer = confluent_kafka.Producer({"bootstrap.servers": broker.bootstrap, **settings})
+    errors: list[confluent_kafka.KafkaError | None] = []
+
+    def send() -> None:
+        producer.produce(name, b"value", partition=0, on_delivery=lambda error, _: errors.append(error))
+        producer.flush()
+
+    send()
+    raw.call("delete_topics", 5, topic_names=[name], timeout=15_000)
+    eventually(
+        lambda: (
+            raw.call("metadata", 9, topics=[{"name": name}], allow_auto_topic_creation=False)
+            .topics[0]
+            .error_code
+            != 0
+        ),
+        "the deletion",
+    )
+    raw.create_topic(name)
+    send()
+    assert errors == [None, None]
+    assert raw.list_offset(name, 0, -1) == 1

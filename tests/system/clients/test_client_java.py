@@ -212,3 +212,10 @@ def test_what_a_member_gives_away_when_another_comes(
     settle([first], [PARTITIONS])
     expected = [("revoked", 2), ("assigned", PARTITIONS)] if kind == "classic" else [("assigned", 2)]
     assert told(first) == expected
+
+
+def test_an_illegal_topic_name_is_an_error_for_a_consumer(java: Opened) -> None:
+    consumer = java.consumer()
+    with pytest.raises(DriverRefused, match="InvalidTopicException"):  # noqa: PT012  (either call may notice)
+        consumer.assign([("with space", 0)])
+        take(consumer, 1)

@@ -173,21 +173,6 @@ _FETCH = (
         sealog=0,
         case="fetch_sessions.*",
     ),
-    *(
-        Difference(
-            reason="the leader is the one broker there is, so that a stale client has nobody else to go to",
-            api="fetch",
-            field=field,
-            kafka=ANY,
-            sealog=sealog,
-            case="fetch_with_leader_epochs.*",
-        )
-        for field, sealog in (
-            ("current_leader.leader_id", -1),
-            ("current_leader.leader_epoch", -1),
-            ("node_endpoints", MISSING),
-        )
-    ),
 )
 
 _LIST_OFFSETS = tuple(
