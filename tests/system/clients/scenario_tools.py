@@ -4,6 +4,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 
+from tests.support.routing_kafka import RoutingKafka
 from tests.system.clients.adapters.adapter_base import Consumer, Partition, Producer, Record
 from tests.system.clients.fixtures import Opened
 
@@ -23,6 +24,13 @@ def eventually(
             time.sleep(0.02)
         else:
             step()
+
+
+def expect_last_stable_offset(raw: RoutingKafka, topic: str, offset: int, partition: int = 0) -> None:
+    """After EndTxn: a single broker must show the offset at once, and a cluster once the leader learns the outcome."""
+    if raw.is_cluster:
+        eventually(lambda: raw.list_offset(topic, partition, -1, committed=True) >= offset, "the outcome")
+    assert raw.list_offset(topic, partition, -1, committed=True) == offset
 
 
 def take(consumer: Consumer, count: int) -> list[Record]:

@@ -16,7 +16,7 @@ from tests.support.raw_batches import HEADER, HEADER_SIZE, batch, parse
 from tests.support.raw_kafka import RawKafka
 from tests.support.raw_transactions import RawTransactions
 from tests.system.clients.fixtures import Broker
-from tests.system.clients.scenario_tools import eventually
+from tests.system.clients.scenario_tools import eventually, expect_last_stable_offset
 
 TopicFactory = Callable[..., str]
 Unique = Callable[[str], str]
@@ -139,6 +139,7 @@ def test_an_aborted_tail_is_one_control_batch(
     sealog_only("it stands where Apache Kafka sends the aborted records themselves and their markers")
     name = topic()
     write(producer, name, [b"kept", b"kept"], commit=True)
+    expect_last_stable_offset(raw, name, 2)
     leader_epoch = next(parse(raw.fetch(name, 0, 0).records)).leader_epoch
     for size in (3, 1, 2):
         write(producer, name, [b"no"] * size, commit=False)
@@ -157,6 +158,7 @@ def test_an_aborted_tail_is_one_control_batch(
     assert raw.fetch(name, 0, 8).records == b""
 
     write(producer, name, [b"kept too"], commit=True)
+    expect_last_stable_offset(raw, name, 9)
     batches = list(parse(raw.fetch(name, 0, 0).records))
     assert [each.values for each in batches] == [[b"kept", b"kept"], [b"kept too"]]
     inside = list(parse(raw.fetch(name, 0, 4).records))
@@ -173,6 +175,7 @@ def test_read_uncommitted_gets_the_log_as_it_is(
     producer.produce(name, [b"c"])
     # Inside a transaction the answer comes before the record is durable, which it must be to be shown.
     eventually(lambda: raw.list_offset(name, 0, -1) == 3, "the open record is durable")
+    expect_last_stable_offset(raw, name, 2)
     got = raw.fetch(name, 0, 0, committed=False)
     assert [each.values for each in parse(got.records)] == [[b"a"], [b"b"], [b"c"]]
     assert not got.aborted_transactions

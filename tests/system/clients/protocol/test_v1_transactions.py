@@ -10,6 +10,7 @@ from kio.schema.errors import ErrorCode
 
 from tests.support.raw_kafka import RawKafka
 from tests.support.raw_transactions import RawTransactions, committed_offset, read_committed, settled_offset
+from tests.system.clients.scenario_tools import expect_last_stable_offset
 
 TopicFactory = Callable[..., str]
 Unique = Callable[[str], str]
@@ -208,4 +209,4 @@ def test_commits_add_no_offsets(
         for partition in range(3):
             assert raw.list_offset(name, partition, -2) == 0
             assert raw.list_offset(name, partition, -1) == number + 1
-            assert raw.list_offset(name, partition, -1, committed=True) == number + 1
+            expect_last_stable_offset(raw, name, number + 1, partition)
