@@ -179,8 +179,9 @@ class Call:
     def answer(self, **fields: Any) -> None:
         """Respond with these fields.
 
-        An array may be a generator if all arrays that enclose it are generators too. Generators are consumed depth
-        first, over as many event-loop iterations as they need. They may yield None for an item that is left out.
+        An array may be a generator if each array that encloses it is a generator too, or a list among `fields`.
+        Generators are consumed depth first, over as many event-loop iterations as they need. They may yield None for
+        an item that is left out.
         """
         if (
             self._has_deferred
@@ -211,7 +212,7 @@ class Call:
     def _consume(self, fields: dict[str, Any]) -> Steps[None]:
         """Replace the generators among `fields` by tuples of built messages."""
         for name, value in fields.items():
-            if type(value) is not GeneratorType:
+            if type(value) not in (GeneratorType, list):
                 continue
             items = []
             for item in value:
@@ -257,11 +258,15 @@ def stepwise(
     return handle
 
 
-def unique(items: Iterable[T], key: Callable[[T], Hashable] | None = None) -> Iterator[T]:
-    """Yield the first of equal items, so that repeating an item in a request does not repeat its cost."""
+def once_each(
+    items: Iterable[T], build: Callable[[T], Any], key: Callable[[T], Hashable] | None = None
+) -> Iterator[Any]:
+    """An array for `Call.answer` with `build(item)` for the first of equal items, so that repeating one is cheap."""
     seen: set[Hashable] = set()
     for item in items:
         identity = item if key is None else key(item)
-        if identity not in seen:
+        if identity in seen:
+            yield None
+        else:
             seen.add(identity)
-            yield item
+            yield build(item)

@@ -27,6 +27,8 @@ Skip = Callable[[int, int], bool]
 
 EXTENT_BYTES: Final = 1 << 20
 SMALLEST_EXTENT_BYTES: Final = 32 << 10
+MAX_READ_BATCHES: Final = 5_000
+"""One read visits no more batches than this, skipped ones included: small batches cost by number, not by size."""
 NEAR_BYTES: Final = 16 << 10
 """Runs with less than that between them are asked for as one: a device reads what is between them sooner than it
 begins anew."""
@@ -112,7 +114,7 @@ def read(
     total = 0
     skipped = 0
     last_skipped: StoredBatch | None = None
-    for batch in walk(log, offset, limit_offset, max_bytes):
+    for visited, batch in enumerate(walk(log, offset, limit_offset, max_bytes), 1):
         size = len(batch.data)
         # Compaction leaves batches without records. kafka-go and kafkajs cannot get past one, so none is returned.
         if size == BATCH_HEADER_SIZE or (
@@ -122,7 +124,7 @@ def read(
         ):
             last_skipped = batch
             skipped += size
-            if skipped >= skip_scan_bytes:
+            if skipped >= skip_scan_bytes or visited >= MAX_READ_BATCHES:
                 return ReadResult(batches, batch.meta, total, batch.last_offset + 1 >= limit_offset)
             continue
         if total + size > max_bytes and (batches or not at_least_one):
@@ -130,7 +132,7 @@ def read(
         last_skipped = None
         batches.append(batch)
         total += size
-        if total >= max_bytes:
+        if total >= max_bytes or visited >= MAX_READ_BATCHES:
             # Nothing more fits; what follows is the next read's question.
             return ReadResult(batches, None, total, batch.last_offset + 1 >= limit_offset)
     return ReadResult(batches, last_skipped.meta if last_skipped is not None else None, total, True)

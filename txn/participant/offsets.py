@@ -16,6 +16,8 @@ from txn.transaction import PendingOffset, TopicPartition, Transaction
 GroupPartition = tuple[str, str, int]
 """(group id, topic, partition)."""
 
+_PAGE_KEYS = 500
+
 
 class GroupOffsets:
     """Reads the store, writes nothing itself: callers put the operations it builds into their own batches."""
@@ -36,6 +38,21 @@ class GroupOffsets:
         for key, record in self._store.scan(prefix):
             topic, partition = key[len(prefix) :].rsplit("/", 1)
             yield (topic, int(partition)), PendingOffset(*record.value[:3])
+
+    def committed_partitions(self, group_id: str) -> Iterator[TopicPartition]:
+        """Yield the partitions with a committed offset. The store may change between items: it is read in pages."""
+        prefix = keys.group_offsets(group_id)
+        after = None
+        while page := [key for key, _ in self._store.scan(prefix, after, limit=_PAGE_KEYS)]:
+            for key in page:
+                topic, partition = key[len(prefix) :].rsplit("/", 1)
+                yield topic, int(partition)
+            after = page[-1]
+
+    @property
+    def pending_count(self) -> int:
+        """The number of offsets that open transactions hold, in all groups."""
+        return len(self._held)
 
     def is_pending(self, group_id: str, topic: str, partition: int) -> bool:
         """Whether an open transaction holds an offset here: UNSTABLE_OFFSET_COMMIT under require_stable (KIP-447)."""

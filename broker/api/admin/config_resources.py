@@ -15,11 +15,14 @@ from broker.api.context import AdminContext, NodeContext
 from broker.config import topic_names, topic_settings
 from broker.config.value_types import ConfigType
 from broker.metadata.topic import TopicView
-from broker.net.call import Call
+from broker.net.call import Call, Steps, stepwise
 from wire.errors import ErrorCode, KafkaError
 
 TOPIC_RESOURCE: Final = 2
 BROKER_RESOURCE: Final = 4
+MAX_SETTINGS: Final = 1_000
+"""Per resource in one request. No resource has that many settings."""
+_ALTER_COST_US: Final = 500
 
 Done = Callable[[KafkaError | None], None]
 
@@ -109,9 +112,10 @@ def find_topic(node: NodeContext, name: str) -> TopicView:
     return topic
 
 
+@stepwise
 def alter(
     node: AdminContext, call: Call, request: Any, changed: Callable[[Resource, Any], dict[str, str | None]]
-) -> None:
+) -> Steps[None]:
     """Alter every resource of a request. `changed` says what is to be set on a resource afterwards."""
     times = Counter((wanted.resource_type, wanted.resource_name) for wanted in request.resources)
     results: list[Any] = []
@@ -136,6 +140,7 @@ def alter(
         arrived()
 
     for wanted in request.resources:
+        yield 10 + 5 * len(wanted.configs)
         waiting += 1
         try:
             if times[wanted.resource_type, wanted.resource_name] > 1:
@@ -150,10 +155,15 @@ def alter(
             report(wanted, None)
         else:
             resource.replace(values, partial(report, wanted))
+            yield _ALTER_COST_US
     arrived()
 
 
 def _check_names(wanted: Any) -> None:
+    if len(wanted.configs) > MAX_SETTINGS:
+        raise KafkaError(
+            ErrorCode.invalid_request, f"at most {MAX_SETTINGS} settings may be named per resource"
+        )
     names = [config.name for config in wanted.configs]
     if len(set(names)) < len(names):
         raise KafkaError(ErrorCode.invalid_request, "each setting may be named once")

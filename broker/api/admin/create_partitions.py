@@ -7,14 +7,16 @@ from functools import partial
 from typing import Any
 
 from broker.api.admin import assignments
+from broker.api.admin.create_topics import CREATE_TOPIC_COST_US
 from broker.api.context import AdminContext
 from broker.metadata.assignment import Assignment
 from broker.metadata.topic import TopicView
-from broker.net.call import Call
+from broker.net.call import Call, Steps, stepwise
 from wire.errors import ErrorCode, KafkaError
 
 
-def handle(node: AdminContext, call: Call, request: Any) -> None:
+@stepwise
+def handle(node: AdminContext, call: Call, request: Any) -> Steps[None]:
     results: dict[str, Any] = {}
     waiting = 1
     times = Counter(wanted.name for wanted in request.topics)
@@ -23,7 +25,7 @@ def handle(node: AdminContext, call: Call, request: Any) -> None:
         nonlocal waiting
         waiting -= 1
         if not waiting:
-            call.answer(results=tuple(results[name] for name in times))
+            call.answer(results=(results[name] for name in times))
 
     def report(name: str, error: KafkaError | None) -> None:
         results[name] = call.build(
@@ -35,6 +37,7 @@ def handle(node: AdminContext, call: Call, request: Any) -> None:
         arrived()
 
     for wanted in {wanted.name: wanted for wanted in request.topics}.values():
+        yield 10
         waiting += 1
         name = wanted.name
         try:
@@ -52,6 +55,7 @@ def handle(node: AdminContext, call: Call, request: Any) -> None:
             report(name, None)
         else:
             node.changes.grow(topic, wanted.count, partial(report, name), assignment)
+            yield CREATE_TOPIC_COST_US + 10 * wanted.count
     arrived()
 
 

@@ -11,11 +11,14 @@ from broker.api.admin.describe_configs import topic_entries
 from broker.api.context import AdminContext
 from broker.metadata.assignment import Assignment
 from broker.metadata.topic import TopicView
-from broker.net.call import Call
+from broker.net.call import Call, Steps, stepwise
 from wire.errors import ErrorCode, KafkaError
 
+CREATE_TOPIC_COST_US = 1_000
 
-def handle(node: AdminContext, call: Call, request: Any) -> None:
+
+@stepwise
+def handle(node: AdminContext, call: Call, request: Any) -> Steps[None]:
     results: list[Any] = []
     waiting = 1
     times = Counter(topic.name for topic in request.topics)
@@ -24,7 +27,7 @@ def handle(node: AdminContext, call: Call, request: Any) -> None:
         nonlocal waiting
         waiting -= 1
         if not waiting:
-            call.answer(topics=tuple(results))
+            call.answer(topics=results)
 
     def created(name: str, result: TopicView | KafkaError) -> None:
         results.append(
@@ -33,6 +36,7 @@ def handle(node: AdminContext, call: Call, request: Any) -> None:
         arrived()
 
     for name, wanted in {topic.name: topic for topic in request.topics}.items():
+        yield 20 + 5 * len(wanted.configs)
         try:
             if times[name] > 1:
                 raise KafkaError(ErrorCode.invalid_request, f"topic {name!r} is named more than once")
@@ -54,6 +58,7 @@ def handle(node: AdminContext, call: Call, request: Any) -> None:
             continue
         waiting += 1
         node.topics.create(name, partitions, settings, partial(created, name), factor, assignment)
+        yield CREATE_TOPIC_COST_US + 10 * max(partitions, 0)
     arrived()
 
 
@@ -98,7 +103,7 @@ def _result(
         error_code=ErrorCode.none,
         num_partitions=partitions,
         replication_factor=replication_factor,
-        configs=tuple(
+        configs=(
             call.build(
                 "CreatableTopicConfigs",
                 name=entry.name,

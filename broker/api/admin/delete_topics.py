@@ -9,11 +9,13 @@ from uuid import UUID
 
 from broker.api.context import AdminContext
 from broker.metadata.topic import TopicView
-from broker.net.call import Call
+from broker.net.call import Call, Steps, stepwise
+from broker.net.pacing import BUDGET_US
 from wire.errors import ErrorCode, KafkaError
 
 
-def handle(node: AdminContext, call: Call, request: Any) -> None:
+@stepwise
+def handle(node: AdminContext, call: Call, request: Any) -> Steps[None]:
     if call.version >= 6:
         wanted = [(state.name, state.topic_id) for state in request.topics]
     else:
@@ -39,9 +41,15 @@ def handle(node: AdminContext, call: Call, request: Any) -> None:
         )
         arrived()
 
-    times = Counter(_known_as(node, *one) for one in wanted)
-    for name, topic_id in dict.fromkeys(wanted):
-        if times[_known_as(node, name, topic_id)] > 1 or (name is None) is (topic_id is None):
+    times: Counter[str | UUID | None] = Counter()
+    known_as = {}
+    for one in wanted:
+        known_as[one] = _known_as(node, *one)
+        times[known_as[one]] += 1
+        yield 3
+    for (name, topic_id), key in known_as.items():
+        yield 5
+        if times[key] > 1 or (name is None) is (topic_id is None):
             waiting += 1
             report(
                 name, topic_id, KafkaError(ErrorCode.invalid_request, "a topic once, by its name or its id")
@@ -54,6 +62,7 @@ def handle(node: AdminContext, call: Call, request: Any) -> None:
             report(name, topic_id, KafkaError(code))
         else:
             _delete(node, topic, partial(report, topic.name, topic.id))
+            yield BUDGET_US  # finding the topic's committed offsets can take long
     arrived()
 
 

@@ -10,12 +10,17 @@ from broker.api.context import NodeContext
 from broker.config import topic_settings
 from broker.config.broker_settings import Entry, Level, Source, broker_level
 from broker.config.topic_settings import Setting
-from broker.net.call import Call
+from broker.net.call import Call, once_each
 from wire.errors import ErrorCode, KafkaError
 
 
 def handle(node: NodeContext, call: Call, request: Any) -> None:
-    call.answer(results=tuple(_resource(node, call, request, resource) for resource in request.resources))
+    results = once_each(
+        request.resources,
+        lambda resource: _resource(node, call, request, resource),
+        key=lambda resource: (resource.resource_type, resource.resource_name, resource.configuration_keys),
+    )
+    call.answer(results=results)
 
 
 def _resource(node: NodeContext, call: Call, request: Any, resource: Any) -> Any:
@@ -30,7 +35,8 @@ def _resource(node: NodeContext, call: Call, request: Any, resource: Any) -> Any
             resource_name=resource.resource_name,
             configs=(),
         )
-    names = resource.configuration_keys
+    call.meter.spent_us += 5 * len(entries)
+    names = frozenset(resource.configuration_keys or ())
     return call.build(
         "DescribeConfigsResult",
         error_code=ErrorCode.none,

@@ -2,36 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from broker.api.context import NodeContext
+from broker.metadata.topic import TopicView
 from broker.net.call import Call
+from txn.participant.partition import Partition
 from wire.errors import ErrorCode
 
 
 def handle(node: NodeContext, call: Call, request: Any) -> None:
     """Sizes are of the partitions' entries; segments are shared by the partitions of a range, preallocated space and
     indexes are nobody's. Free space is not reported."""
-    if request.topics is None:
-        wanted = [(topic, topic.partitions) for topic in node.topics]
-    else:
-        wanted = []
-        for one in request.topics:
-            topic = node.topics.get(one.topic)
-            if topic is not None:
-                count = len(topic.partitions)
-                partitions = [topic.partitions[index] for index in one.partitions if 0 <= index < count]
-                wanted.append((topic, partitions))
-    view = node.cluster
-    wanted = [
-        (topic, [one for one in partitions if view.node_id in view.leadership(one).replicas])
-        for topic, partitions in wanted
-    ]
-    topics = tuple(
+    topics = (
         call.build(
             "DescribeLogDirsTopic",
             name=topic.name,
-            partitions=tuple(
+            partitions=(
                 call.build(
                     "DescribeLogDirsPartition",
                     partition_index=partition.index,
@@ -42,12 +30,13 @@ def handle(node: NodeContext, call: Call, request: Any) -> None:
                 for partition in partitions
             ),
         )
-        for topic, partitions in wanted
-        if partitions
+        if topic is not None and partitions
+        else None
+        for topic, partitions in _wanted(node, request)
     )
     call.answer(
         error_code=ErrorCode.none,
-        results=(
+        results=[
             call.build(
                 "DescribeLogDirsResult",
                 error_code=ErrorCode.none,
@@ -56,5 +45,16 @@ def handle(node: NodeContext, call: Call, request: Any) -> None:
                 total_bytes=-1,
                 usable_bytes=-1,
             ),
-        ),
+        ],
     )
+
+
+def _wanted(node: NodeContext, request: Any) -> Iterator[tuple[TopicView | None, Sequence[Partition]]]:
+    if request.topics is None:
+        yield from ((topic, topic.partitions) for topic in list(node.topics))
+        return
+    for one in request.topics:
+        topic = node.topics.get(one.topic)
+        partitions = topic.partitions if topic is not None else []
+        count = len(partitions)
+        yield topic, [partitions[index] for index in dict.fromkeys(one.partitions) if 0 <= index < count]

@@ -9,20 +9,21 @@ from broker.api.data.metadata import leadership
 from broker.api.operations import TOPIC, allowed
 from broker.config import topic_names
 from broker.metadata.topic import TopicView
-from broker.net.call import Call
+from broker.net.call import Call, Steps, stepwise
 from wire.errors import ErrorCode
 
 MAX_PARTITIONS = 2_000
 """Per answer, whatever is asked for (Kafka's max.request.partition.size.limit)."""
 
 
-def handle(node: NodeContext, call: Call, request: Any) -> None:
+@stepwise
+def handle(node: NodeContext, call: Call, request: Any) -> Steps[None]:
     cursor = request.cursor
     start = (cursor.topic_name, cursor.partition_index) if cursor is not None else ("", 0)
     named = {topic.name for topic in request.topics}
     if cursor is not None and (start[1] < 0 or (named and start[0] not in named)):
         call.answer(
-            topics=tuple(_refused(call, topic.name, ErrorCode.invalid_request) for topic in request.topics)
+            topics=(_refused(call, topic.name, ErrorCode.invalid_request) for topic in request.topics)
         )
         return
     names = sorted(named or (topic.name for topic in node.topics))
@@ -30,6 +31,7 @@ def handle(node: NodeContext, call: Call, request: Any) -> None:
     found: list[Any] = []
     next_cursor = None
     for name in names:
+        yield 2
         if name < start[0]:
             continue
         first = start[1] if name == start[0] else 0
@@ -48,7 +50,7 @@ def handle(node: NodeContext, call: Call, request: Any) -> None:
         if first + len(partitions) < len(topic.partitions):
             next_cursor = call.build("Cursor", topic_name=name, partition_index=first + len(partitions))
             break
-    call.answer(topics=tuple(found), next_cursor=next_cursor)
+    call.answer(topics=found, next_cursor=next_cursor)
 
 
 def _topic(node: NodeContext, call: Call, topic: TopicView, partitions: Any) -> Any:
@@ -58,10 +60,10 @@ def _topic(node: NodeContext, call: Call, topic: TopicView, partitions: Any) -> 
         error_code=ErrorCode.none,
         name=topic.name,
         topic_id=topic.id,
-        partitions=tuple(
+        partitions=(
             call.build(
                 "DescribeTopicPartitionsResponsePartition",
-                **leadership(node, partition, down),
+                **leadership(node, call, partition, down),
                 eligible_leader_replicas=(),
                 last_known_elr=(),
             )

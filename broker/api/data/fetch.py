@@ -8,6 +8,7 @@ is refused.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 from msgspec import Struct
@@ -17,7 +18,8 @@ from broker.api.data import leader_hints
 from broker.metadata import read_replica
 from broker.metadata.cluster_view import NO_NODE
 from broker.metadata.topic import TopicView
-from broker.net.call import Call
+from broker.net.call import Call, Steps, stepwise
+from broker.net.pacing import BUDGET_US
 from broker.net.read_ahead import Wanted
 from storage.io.clock import Timer
 from txn.participant.partition import Partition, Slice
@@ -36,9 +38,14 @@ LATE_MS = 4
 UNSURE_MS = 5
 FULL_FETCH, BEGIN_SESSION = -1, 0
 _READ_COMMITTED = 1
+_PARTITION_COST_US = 10
+_READ_COST_US = 30
+_SKIP_COST_US = 1_000
+"""Charged for a read that may have passed over aborted batches, which its result does not show."""
 
 
-def handle(node: DataContext, call: Call, request: Any) -> None:
+@stepwise
+def handle(node: DataContext, call: Call, request: Any) -> Steps[None]:
     # Other epochs begin or end a session, whatever its id: what they ask for is a full fetch.
     if getattr(request, "session_epoch", FULL_FETCH) not in (FULL_FETCH, BEGIN_SESSION):
         call.answer_raw(
@@ -47,7 +54,7 @@ def handle(node: DataContext, call: Call, request: Any) -> None:
             )
         )
         return
-    _Fetch(node, call, request).start()
+    yield from _Fetch(node, call, request).start()
 
 
 class _Read(Struct, frozen=True):
@@ -66,6 +73,10 @@ class _Fetch:
     __slots__ = (
         "_call",
         "_committed",
+        "_is_expired",
+        "_is_finished",
+        "_is_reading",
+        "_is_stale",
         "_is_unsure",
         "_max_bytes",
         "_min_bytes",
@@ -100,66 +111,89 @@ class _Fetch:
         self._woken = False
         self._is_unsure = False
         """At the last reading some partition's leader did not know its end: that passes, so the answer waits."""
-        by_id = call.version >= TOPIC_ID_VERSION
-        self._topics: list[tuple[TopicView | None, Any]] = [
-            (node.topics.get_by_id(wanted.topic_id) if by_id else node.topics.get(wanted.topic), wanted)
-            for wanted in request.topics
-        ]
-        self._order = [
-            (at, number)
-            for at, (_, wanted) in enumerate(self._topics)
-            for number in range(len(wanted.partitions))
-        ]
+        self._is_reading = False
+        self._is_stale = False
+        """A partition may have grown since the last read visited it, because that read was paused."""
+        self._is_expired = self._is_finished = False
+        self._topics: list[tuple[TopicView | None, Any, list[Any]]] = []
+        """Each topic, its name or id as in the request, and its partitions' entries. A partition appears once."""
+        self._order: list[tuple[int, int]] = []
         self._next: list[Wanted] = []
         """Where the next fetch goes on, if there is anything to read there: first what this one has no room for."""
-        self._rotates = self._max_bytes < allowed and len(self._order) > 1
+        self._rotates = self._max_bytes < allowed
+
+    def start(self) -> Steps[None]:
+        by_id = self._call.version >= TOPIC_ID_VERSION
+        find_topic = self._node.topics.get_by_id if by_id else self._node.topics.get
+        seen: set[tuple[Any, int]] = set()
+        for at, wanted in enumerate(self._request.topics):
+            key = wanted.topic_id if by_id else wanted.topic
+            entries: list[Any] = []
+            for one in wanted.partitions:
+                if (key, one.partition) not in seen:
+                    seen.add((key, one.partition))
+                    self._order.append((at, len(entries)))
+                    entries.append(one)
+                yield 2
+            self._topics.append((find_topic(key), key, entries))
+            yield 2
+        self._rotates = self._rotates and len(self._order) > 1
         if self._rotates:
             # The client would take more than it gets: no partition may always be the first one.
-            start = call.correlation_id % len(self._order)
+            start = self._call.correlation_id % len(self._order)
             self._order = self._order[start:] + self._order[:start]
+        yield from self._read_or_wait()
 
-    def start(self) -> None:
-        results, size, final = self._read()
+    def _read_or_wait(self) -> Steps[None]:
+        results, size, final = yield from self._read()
         if self._is_unsure and self._wait_ms > 0:
             self._wait_ms -= UNSURE_MS
-            self._node.scheduler.call_later(UNSURE_MS, self.start)
+            self._node.scheduler.call_later(UNSURE_MS, self._call.run, self._read_or_wait())
             return
         if final or size >= self._min_bytes or self._wait_ms <= 0:
             self._answer(results)
             return
-        for topic, wanted in self._topics:
-            for one in wanted.partitions:
-                partition = self._node.topics.partition(topic, one.partition)
+        for topic, _, entries in self._topics:
+            for one in entries:
+                assert topic is not None, "an unknown topic makes the result final"
+                partition = topic.partitions[one.partition]
                 partition.add_waiter(self._wake)
                 self._watched.append(partition)
         self._timer = self._node.scheduler.call_later(self._wait_ms + LATE_MS, self._expired)
+        if self._is_stale:
+            self._wake()  # no waiter was registered during the pauses
 
     def _wake(self) -> None:
-        """Look again at the end of this turn, once, however many partitions moved in it."""
-        if not self._woken:
+        """Read again in the next event-loop iteration, once, however many partitions have grown."""
+        if self._is_reading:
+            self._is_stale = True
+        elif not self._woken:
             self._woken = True
             self._node.scheduler.call_soon(self._look_again)
 
-    def _look_again(self) -> None:
-        self._woken = False
-        if self._call.answered:
-            return
-        if self._call.abandoned:
-            self._stop()
-            return
-        results, size, final = self._read()
-        if self._is_unsure:
-            self._woken = True
-            self._node.scheduler.call_later(UNSURE_MS, self._look_again)
-        elif final or size >= self._min_bytes:
-            self._stop()
-            self._answer(results)
-
     def _expired(self) -> None:
         self._timer = None
+        self._is_expired = True
         self._stop()
-        if not self._call.answered:
-            self._answer(self._read()[0])
+        self._look_again()
+
+    def _look_again(self) -> None:
+        self._woken = False
+        if self._call.abandoned:
+            self._stop()
+        elif not self._is_reading and not self._is_finished:
+            self._call.run(self._read_again())
+
+    def _read_again(self) -> Steps[None]:
+        results, size, final = yield from self._read()
+        if self._is_expired or (not self._is_unsure and (final or size >= self._min_bytes)):
+            self._stop()
+            self._answer(results)
+        elif self._is_unsure:
+            self._woken = True
+            self._node.scheduler.call_later(UNSURE_MS, self._look_again)
+        elif self._is_stale:
+            self._wake()
 
     def _stop(self) -> None:
         if self._timer is not None:
@@ -169,17 +203,23 @@ class _Fetch:
             partition.remove_waiter(self._wake)
         self._watched.clear()
 
-    def _read(self) -> tuple[list[FetchTopicResult], int, bool]:
+    def _read(self) -> Steps[tuple[list[FetchTopicResult], int, bool]]:
         """(results, bytes of records, whether an error makes it final)."""
         left = self._max_bytes
         size = 0
-        final = self._is_unsure = False
+        final = self._is_unsure = self._is_stale = False
+        self._is_reading = True
+        meter = self._call.meter
         found: dict[tuple[int, int], FetchPartitionResult] = {}
         unread: list[Wanted] = []
         read: list[Wanted] = []
         for at, number in self._read_first():
-            topic, wanted = self._topics[at]
-            one = self._read_one(topic, wanted.partitions[number], left, first=size == 0)
+            meter.spent_us += _PARTITION_COST_US
+            if meter.spent_us >= BUDGET_US:
+                self._is_stale = self._is_stale or not self._watched
+                yield 0
+            topic, _, entries = self._topics[at]
+            one = self._read_one(topic, entries[number], left, first=size == 0)
             result = found[at, number] = one.result
             redirected = result.preferred_read_replica != NO_NODE
             final = final or redirected or result.error is not ErrorCode.none
@@ -191,13 +231,13 @@ class _Fetch:
         self._next = unread + read
         by_id = self._call.version >= TOPIC_ID_VERSION
         topics: list[FetchTopicResult] = []
-        for at, (_, wanted) in enumerate(self._topics):
-            partitions = [found[at, number] for number in range(len(wanted.partitions))]
-            topics.append(
-                FetchTopicResult("", wanted.topic_id, partitions)
-                if by_id
-                else FetchTopicResult(wanted.topic, None, partitions)
-            )
+        for at, (_, key, entries) in enumerate(self._topics):
+            partitions = [found[at, number] for number in range(len(entries))]
+            topics.append(FetchTopicResult("" if by_id else key, key if by_id else None, partitions))
+            if at % 256 == 255:
+                self._is_stale = self._is_stale or not self._watched
+                yield 512
+        self._is_reading = False
         return topics, size, final or not topics
 
     def _read_first(self) -> Sequence[tuple[int, int]]:
@@ -207,8 +247,8 @@ class _Fetch:
             return self._order
 
         def is_kept(place: tuple[int, int]) -> bool:
-            topic, wanted = self._topics[place[0]]
-            index = wanted.partitions[place[1]].partition
+            topic, _, entries = self._topics[place[0]]
+            index = entries[place[1]].partition
             return (
                 topic is not None and 0 <= index < len(topic.partitions) and topic.partitions[index] in ahead
             )
@@ -278,9 +318,13 @@ class _Fetch:
             kept = ahead.take(wanted._replace(max_bytes=allowed))
             if kept is not None:
                 return kept
-        return wanted.partition.fetch(
+        found = wanted.partition.fetch(
             wanted.offset, read_committed=wanted.read_committed, max_bytes=allowed, at_least_one=first
         )
+        self._call.meter.spent_us += _READ_COST_US + 2 * len(found.records) + found.size_bytes // 2048
+        if wanted.read_committed and wanted.partition.transactions.aborted_count:
+            self._call.meter.spent_us += min(_SKIP_COST_US, max(0, found.next_offset - wanted.offset))
+        return found
 
     def _replica_for(self, partition: Partition, fetch_offset: int) -> int:
         """The replica that the client should rather ask (KIP-392), or NOBODY: it is answered here.
@@ -305,9 +349,11 @@ class _Fetch:
         call = self._call
         hinted = [one for topic in results for one in topic.partitions if one.leader_id != NO_NODE]
         endpoints = leader_hints.endpoints(self._view.brokers(), hinted) if hinted else ()
-        call.answer_raw(
-            encode_fetch_response(call.version, call.correlation_id, results, node_endpoints=endpoints)
+        self._is_finished = True
+        encode = partial(
+            encode_fetch_response, call.version, call.correlation_id, results, node_endpoints=endpoints
         )
+        call.answer_encoded(encode, len(results) + len(self._order))
         if call.read_ahead is not None:
             call.read_ahead.plan(
                 self._next, self._node.config.limits.fetch_answer_bytes, self._node.read_ahead_budget

@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from functools import partial
 from typing import Any
 from uuid import UUID
 
+from broker.api.admin.create_topics import CREATE_TOPIC_COST_US
 from broker.api.context import AdminContext, NodeContext, TopicAdmin
 from broker.api.operations import CLUSTER, TOPIC, allowed
 from broker.config import topic_names
 from broker.metadata.cluster_view import NO_NODE
 from broker.metadata.topic import TopicView
-from broker.net.call import Call
+from broker.net.call import Call, Steps, stepwise
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
 
 TOPIC_ID_VERSION = 12
 """Versions 10 and 11 have the field already; there a topic still goes by its name."""
+_LEADERSHIP_COST_US = 20
 
 
 def handle(node: AdminContext, call: Call, request: Any) -> None:
@@ -26,22 +28,23 @@ def handle(node: AdminContext, call: Call, request: Any) -> None:
     describe(node, call, request, node.topics if may_create else None)
 
 
-def describe(node: NodeContext, call: Call, request: Any, creator: TopicAdmin | None = None) -> None:
+@stepwise
+def describe(node: NodeContext, call: Call, request: Any, creator: TopicAdmin | None = None) -> Steps[None]:
     """Answer from this node's view. A missing topic is created by `creator`, or reported as unknown."""
     wanted = request.topics
     asked = getattr(request, "include_topic_authorized_operations", False)
     cluster_asked = getattr(request, "include_cluster_authorized_operations", False)
     if wanted is None or (not wanted and call.version == 0):
-        _answer(node, call, [_topic(node, call, topic, asked) for topic in node.topics], cluster_asked)
+        _answer(node, call, (_topic(node, call, topic, asked) for topic in list(node.topics)), cluster_asked)
         return
     if call.version < TOPIC_ID_VERSION and any(
         one.name is None or getattr(one, "topic_id", None) is not None for one in wanted
     ):
-        refused = [
+        refused = (
             _absent(call, one.name, getattr(one, "topic_id", None), ErrorCode.invalid_request)
             for one in wanted
-        ]
-        call.answer(brokers=(), cluster_id=None, controller_id=-1, topics=tuple(refused))
+        )
+        call.answer(brokers=(), cluster_id=None, controller_id=-1, topics=refused)
         return
     found: list[Any] = []
     waiting = 1
@@ -60,7 +63,12 @@ def describe(node: NodeContext, call: Call, request: Any, creator: TopicAdmin | 
         arrived()
 
     # A topic that has an id goes by it, whatever it is called.
-    for topic_id, name in dict.fromkeys(_named(one) for one in wanted):
+    seen = set()
+    for topic_id, name in map(_named, wanted):
+        yield 5
+        if (topic_id, name) in seen:
+            continue
+        seen.add((topic_id, name))
         topic = node.topics.get(name) if name is not None else node.topics.get_by_id(topic_id)
         if topic is not None:
             found.append(_topic(node, call, topic, asked))
@@ -71,6 +79,7 @@ def describe(node: NodeContext, call: Call, request: Any, creator: TopicAdmin | 
         elif creator is not None:
             waiting += 1
             creator.create_or_join(name, node.config.num_partitions, partial(created, name))
+            yield CREATE_TOPIC_COST_US
         else:
             found.append(_absent(call, name, None, ErrorCode.unknown_topic_or_partition))
     arrived()
@@ -81,8 +90,9 @@ def _named(one: Any) -> tuple[UUID | None, str | None]:
     return (topic_id, None) if topic_id is not None else (None, one.name)
 
 
-def leadership(node: NodeContext, partition: Partition, down: Collection[int]) -> dict[str, Any]:
+def leadership(node: NodeContext, call: Call, partition: Partition, down: Collection[int]) -> dict[str, Any]:
     """Return a partition's fields for Metadata and DescribeTopicPartitions. `down` are the unreachable nodes."""
+    call.meter.spent_us += _LEADERSHIP_COST_US
     known = node.cluster.leadership(partition)
     return {
         "error_code": ErrorCode.none if known.leader != NO_NODE else ErrorCode.leader_not_available,
@@ -102,8 +112,8 @@ def _topic(node: NodeContext, call: Call, topic: TopicView, asked: bool) -> Any:
         error_code=ErrorCode.none,
         name=topic.name,
         topic_id=topic.id,
-        partitions=tuple(
-            call.build("MetadataResponsePartition", **leadership(node, partition, down))
+        partitions=(
+            call.build("MetadataResponsePartition", **leadership(node, call, partition, down))
             for partition in topic.partitions
         ),
         topic_authorized_operations=allowed(TOPIC, asked),
@@ -116,7 +126,7 @@ def _absent(call: Call, name: str | None, topic_id: Any, code: ErrorCode) -> Any
     return call.build("MetadataResponseTopic", error_code=code, name=name, topic_id=topic_id, partitions=())
 
 
-def _answer(node: NodeContext, call: Call, topics: list[Any], asked: bool) -> None:
+def _answer(node: NodeContext, call: Call, topics: Iterable[Any], asked: bool) -> None:
     view = node.cluster
     call.answer(
         brokers=tuple(
@@ -125,6 +135,6 @@ def _answer(node: NodeContext, call: Call, topics: list[Any], asked: bool) -> No
         ),
         cluster_id=node.cluster_id,
         controller_id=view.controller(),
-        topics=tuple(topics),
+        topics=topics,
         cluster_authorized_operations=allowed(CLUSTER, asked),
     )

@@ -39,11 +39,11 @@ def handle(node: NodeContext, call: Call, request: Any) -> None:
         )
 
     call.answer(
-        topics=tuple(
+        topics=(
             call.build(
                 "OffsetForLeaderTopicResult",
                 topic=topic.topic,
-                partitions=tuple(one(topic.topic, wanted) for wanted in topic.partitions),
+                partitions=(one(topic.topic, wanted) for wanted in topic.partitions),
             )
             for topic in request.topics
         )

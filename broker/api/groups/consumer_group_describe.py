@@ -7,7 +7,7 @@ from typing import Any
 from broker.api.context import CoordinatorContext
 from broker.api.operations import GROUP, allowed
 from broker.groups import ConsumerMemberDescription
-from broker.net.call import Call
+from broker.net.call import Call, once_each
 from wire.errors import ErrorCode
 
 _CLASSIC, _CONSUMER = 0, 1
@@ -16,7 +16,7 @@ _CLASSIC, _CONSUMER = 0, 1
 
 def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
     asked = request.include_authorized_operations
-    call.answer(groups=tuple(_group(node, call, group_id, asked) for group_id in request.group_ids))
+    call.answer(groups=once_each(request.group_ids, lambda group_id: _group(node, call, group_id, asked)))
 
 
 def _group(node: CoordinatorContext, call: Call, group_id: str, asked: bool) -> Any:
@@ -36,7 +36,7 @@ def _group(node: CoordinatorContext, call: Call, group_id: str, asked: bool) -> 
         group_epoch=group.epoch,
         assignment_epoch=group.assignment_epoch,
         assignor_name=group.assignor,
-        members=tuple(_member(node, call, member) for member in group.members),
+        members=(_member(node, call, member) for member in group.members),
         authorized_operations=allowed(GROUP, asked),
     )
 

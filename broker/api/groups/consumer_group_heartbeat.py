@@ -62,10 +62,9 @@ def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
 def _owned(topics: Any) -> dict[UUID, frozenset[int]] | None:
     if topics is None:
         return None
-    owned: dict[UUID, frozenset[int]] = {}
+    owned: dict[UUID, set[int]] = {}
     for topic in topics:
-        # The topic id of all zeros, which is None here, is nobody's.
+        # The topic id of all zeros, which is None here, names no topic.
         if topic.topic_id is not None and topic.partitions:
-            known = owned.get(topic.topic_id, frozenset())
-            owned[topic.topic_id] = known | frozenset(topic.partitions)
-    return owned
+            owned.setdefault(topic.topic_id, set()).update(topic.partitions)
+    return {topic_id: frozenset(partitions) for topic_id, partitions in owned.items()}

@@ -7,12 +7,15 @@ from typing import Any
 
 from broker.api.context import CoordinatorContext
 from broker.groups import group_views
-from broker.net.call import Call
+from broker.net.call import Call, Steps, stepwise
 from txn.store import StoreFailed
 from wire.errors import ErrorCode
 
+_DELETE_COST_US = 1_000
 
-def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
+
+@stepwise
+def handle(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
     results: dict[str, ErrorCode] = {}
     waiting = 1
 
@@ -21,7 +24,7 @@ def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
         waiting -= 1
         if not waiting:
             call.answer(
-                results=tuple(
+                results=(
                     call.build("DeletableGroupResult", group_id=group_id, error_code=code)
                     for group_id, code in results.items()
                 )
@@ -34,6 +37,7 @@ def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
     for group_id in dict.fromkeys(request.groups_names):
         waiting += 1
         delete_group(node, group_id, partial(report, group_id))
+        yield 10 if results.get(group_id) is ErrorCode.group_id_not_found else _DELETE_COST_US
     arrived()
 
 

@@ -7,7 +7,7 @@ from typing import Any
 from broker.api.context import CoordinatorContext
 from broker.api.operations import GROUP, allowed
 from broker.groups import CLASSIC_TYPE, GroupState, group_views
-from broker.net.call import Call
+from broker.net.call import Call, once_each
 from wire.errors import ErrorCode
 
 NOT_FOUND_VERSION = 6
@@ -15,7 +15,7 @@ NOT_FOUND_VERSION = 6
 
 def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
     asked = getattr(request, "include_authorized_operations", False)
-    call.answer(groups=tuple(_group(node, call, group_id, asked) for group_id in request.groups))
+    call.answer(groups=once_each(request.groups, lambda group_id: _group(node, call, group_id, asked)))
 
 
 def _group(node: CoordinatorContext, call: Call, group_id: str, asked: bool) -> Any:
@@ -38,7 +38,7 @@ def _group(node: CoordinatorContext, call: Call, group_id: str, asked: bool) -> 
         group_state=group.state.value,
         protocol_type=group.protocol_type,
         protocol_data=group.protocol_name,
-        members=tuple(
+        members=(
             call.build(
                 "DescribedGroupMember",
                 member_id=member.member_id,

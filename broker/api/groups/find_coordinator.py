@@ -34,9 +34,7 @@ def handle(node: NodeContext, call: Call, request: Any) -> None:
 
     if call.version >= BATCHED_VERSION:
         call.answer(
-            coordinators=tuple(
-                call.build("Coordinator", key=key, **find(key)) for key in request.coordinator_keys
-            )
+            coordinators=(call.build("Coordinator", key=key, **find(key)) for key in request.coordinator_keys)
         )
     else:
         call.answer(**find(request.key))

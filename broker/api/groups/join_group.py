@@ -8,10 +8,13 @@ from broker.api.context import CoordinatorContext
 from broker.groups import JoinRequest, JoinResult
 from broker.net.call import Call
 from wire.codec.building import to_ms
+from wire.errors import ErrorCode
 
 KNOWN_MEMBER_VERSION = 4
 NULLABLE_PROTOCOL_VERSION = 7
 SKIP_ASSIGNMENT_VERSION = 9
+MAX_PROTOCOLS = 100
+"""Clients offer a few assignors. Every rebalance compares the lists of all members."""
 
 
 def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
@@ -38,6 +41,9 @@ def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
             ),
         )
 
+    if len(request.protocols) > MAX_PROTOCOLS:
+        reply(JoinResult(error=ErrorCode.invalid_request, member_id=request.member_id))
+        return
     rebalance_timeout = getattr(request, "rebalance_timeout", None)
     node.groups.join(
         JoinRequest(

@@ -5,36 +5,41 @@ from __future__ import annotations
 from typing import Any
 
 from broker.api.context import CoordinatorContext
-from broker.groups import LeaveRequest, LeavingMember
-from broker.net.call import Call
+from broker.groups import LeaveRequest, LeaveResult, LeavingMember
+from broker.net.call import Call, Steps, stepwise
 
 BATCHED_VERSION = 3
+MEMBERS_PER_STEP = 500
 
 
-def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
+@stepwise
+def handle(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
+    def leave(members: list[LeavingMember]) -> LeaveResult:
+        leaving = LeaveRequest(group_id=request.group_id, members=members)
+        result = node.groups.leave(leaving, node.scheduler.monotonic_ms())
+        node.arm_group_timer()
+        return result
+
     if call.version < BATCHED_VERSION:
-        members = [LeavingMember(member_id=request.member_id)]
-    else:
-        members = [
-            LeavingMember(member_id=one.member_id, group_instance_id=one.group_instance_id)
-            for one in request.members
-        ]
-    result = node.groups.leave(
-        LeaveRequest(group_id=request.group_id, members=members), node.scheduler.monotonic_ms()
-    )
-    if call.version < BATCHED_VERSION:
-        call.answer(error_code=result.single_error)
-    else:
-        call.answer(
-            error_code=result.error,
-            members=tuple(
-                call.build(
-                    "MemberResponse",
-                    member_id=one.member_id,
-                    group_instance_id=one.group_instance_id,
-                    error_code=one.error,
-                )
-                for one in result.members
-            ),
+        call.answer(error_code=leave([LeavingMember(member_id=request.member_id)]).single_error)
+        return
+    left: list[Any] = []
+    for start in range(0, len(request.members) or 1, MEMBERS_PER_STEP):
+        part = request.members[start : start + MEMBERS_PER_STEP]
+        result = leave(
+            [LeavingMember(member_id=one.member_id, group_instance_id=one.group_instance_id) for one in part]
         )
-    node.arm_group_timer()
+        left += result.members
+        yield 10 * len(part)
+    call.answer(
+        error_code=result.error,
+        members=(
+            call.build(
+                "MemberResponse",
+                member_id=one.member_id,
+                group_instance_id=one.group_instance_id,
+                error_code=one.error,
+            )
+            for one in left
+        ),
+    )

@@ -15,7 +15,7 @@ def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
     types = {kind.strip().lower() for kind in getattr(request, "types_filter", ())}
     call.answer(
         error_code=ErrorCode.none,
-        groups=tuple(
+        groups=(
             call.build(
                 "ListedGroup",
                 group_id=group.group_id,

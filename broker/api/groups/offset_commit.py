@@ -7,7 +7,8 @@ from typing import Any
 from uuid import UUID
 
 from broker.api.context import CoordinatorContext
-from broker.net.call import Call
+from broker.metadata.topic import TopicView
+from broker.net.call import Call, Steps, stepwise
 from txn.store import StoreFailed
 from txn.transaction import PendingOffset, TopicPartition
 from wire.errors import ErrorCode
@@ -16,7 +17,9 @@ MEMBER_EPOCH_VERSION = 9
 TOPIC_ID_VERSION = 10
 
 
-def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
+@stepwise
+def handle(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
+    checked = yield from check_offsets(node, request.topics)
     generation = getattr(request, "generation_id_or_member_epoch", -1)
     refused = node.groups.validate_offset_commit(
         request.group_id,
@@ -25,12 +28,12 @@ def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
         getattr(request, "group_instance_id", None),
         now_ms=node.scheduler.monotonic_ms(),
         transactional=False,
-        partitions=named_partitions(node, request.topics),
+        partitions=checked.partitions(),
         knows_epochs=call.version >= MEMBER_EPOCH_VERSION,
     )
     node.arm_group_timer()
     refused = of_an_empty_group(node, request.group_id, refused)
-    codes, offsets = check_offsets(node, request.topics, refused)
+    codes, offsets = checked.accepted(node, refused)
     if not offsets:
         _answer(call, request, codes)
         return
@@ -71,32 +74,56 @@ def of_an_empty_group(node: CoordinatorContext, group_id: str, refused: ErrorCod
     return ErrorCode.unknown_member_id if holds_offsets else refused
 
 
-def named_partitions(node: CoordinatorContext, topics: Any) -> Iterator[tuple[UUID, int]]:
-    """The partitions that a request names, of topics that exist: looked up when somebody asks for them."""
-    for topic in topics:
-        key = topic_key(topic)
-        known = node.topics.get_by_id(key) if isinstance(key, UUID) else node.topics.get(key or "")
-        if known is not None:
-            for one in topic.partitions:
-                yield known.id, one.partition_index
+class CheckedOffsets:
+    """The offsets of a commit request, each partition once.
+
+    Attributes:
+        codes: The error of each partition, by its topic as the request names it.
+        topics: The topics that exist.
+        offsets: The offsets that passed the checks.
+    """
+
+    def __init__(self) -> None:
+        self.codes: Codes = {}
+        self.topics: dict[str | UUID | None, TopicView] = {}
+        self.offsets: dict[TopicPartition, PendingOffset] = {}
+
+    def partitions(self) -> Iterator[tuple[UUID, int]]:
+        """The partitions of existing topics that the request names."""
+        return ((self.topics[key].id, index) for key, index in self.codes if key in self.topics)
+
+    def accepted(
+        self, node: CoordinatorContext, refused: ErrorCode
+    ) -> tuple[Codes, dict[TopicPartition, PendingOffset]]:
+        """Return the codes and the offsets to commit now. `refused` is the group's verdict on the request."""
+        if refused is not ErrorCode.none:
+            return dict.fromkeys(self.codes, refused), {}
+        # The checks may have paused. An offset must not outlive a topic that was deleted meanwhile.
+        deleted = {key: one.name for key, one in self.topics.items() if node.topics.get_by_id(one.id) is None}
+        if deleted:
+            for key, index in self.codes:
+                if key in deleted:
+                    self.codes[key, index] = ErrorCode.unknown_topic_or_partition
+                    self.offsets.pop((deleted[key], index), None)
+        return self.codes, self.offsets
 
 
-def check_offsets(
-    node: CoordinatorContext, topics: Any, refused: ErrorCode
-) -> tuple[Codes, dict[TopicPartition, PendingOffset]]:
-    """The code for each partition, and the offsets that may be committed."""
-    codes: Codes = {}
-    offsets: dict[TopicPartition, PendingOffset] = {}
+def check_offsets(node: CoordinatorContext, topics: Any) -> Steps[CheckedOffsets]:
+    """Check that each partition exists and that its metadata is within the limit."""
+    checked = CheckedOffsets()
+    codes = checked.codes
     limit = node.config.limits.offset_metadata_bytes
     for topic in topics:
         key = topic_key(topic)
-        known = node.topics.get_by_id(key) if isinstance(key, UUID) else node.topics.get(key or "")
+        known = checked.topics.get(key) or (
+            node.topics.get_by_id(key) if isinstance(key, UUID) else node.topics.get(key or "")
+        )
+        if known is not None:
+            checked.topics[key] = known
         for one in topic.partitions:
             at = (key, one.partition_index)
             metadata = one.committed_metadata or ""
-            if refused is not ErrorCode.none:
-                codes[at] = refused
-            elif known is None and not isinstance(key, str):
+            if known is None and not isinstance(key, str):
                 codes[at] = ErrorCode.unknown_topic_id
             elif known is None or not 0 <= one.partition_index < len(known.partitions):
                 codes[at] = ErrorCode.unknown_topic_or_partition
@@ -104,10 +131,12 @@ def check_offsets(
                 codes[at] = ErrorCode.offset_metadata_too_large
             else:
                 codes[at] = ErrorCode.none
-                offsets[(known.name, one.partition_index)] = PendingOffset(
+                checked.offsets[known.name, one.partition_index] = PendingOffset(
                     int(one.committed_offset), int(getattr(one, "committed_leader_epoch", -1)), metadata
                 )
-    return codes, offsets
+            yield 5
+        yield 5
+    return checked
 
 
 def _fail(call: Call, request: Any, codes: Codes) -> None:
@@ -124,11 +153,11 @@ def _fail(call: Call, request: Any, codes: Codes) -> None:
 def _answer(call: Call, request: Any, codes: Codes) -> None:
     by_id = call.version >= TOPIC_ID_VERSION
     call.answer(
-        topics=tuple(
+        topics=(
             call.build(
                 "OffsetCommitResponseTopic",
                 **({"topic_id": topic.topic_id} if by_id else {"name": topic.name}),
-                partitions=tuple(
+                partitions=(
                     call.build(
                         "OffsetCommitResponsePartition",
                         partition_index=one.partition_index,

@@ -6,16 +6,28 @@ from typing import Any
 
 from broker.api.context import CoordinatorContext
 from broker.groups import group_views
-from broker.net.call import Call
+from broker.net.call import Call, Steps, stepwise
 from txn.store import StoreFailed
 from txn.transaction import TopicPartition
 from wire.errors import ErrorCode
 
 
-def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
+@stepwise
+def handle(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
     if not request.group_id:
         call.answer(error_code=ErrorCode.invalid_group_id, topics=())
         return
+    codes: dict[TopicPartition, ErrorCode] = {}
+    for topic in request.topics:
+        known = node.topics.get(topic.name)
+        for one in topic.partitions:
+            exists = known is not None and 0 <= one.partition_index < len(known.partitions)
+            codes[topic.name, one.partition_index] = (
+                ErrorCode.none if exists else ErrorCode.unknown_topic_or_partition
+            )
+            yield 2
+        yield 2
+    # No pause from here on: the group must not change between the check and the deletion.
     group = group_views.describe(node, request.group_id)
     if group is None:
         call.answer(error_code=ErrorCode.group_id_not_found, topics=())
@@ -24,18 +36,10 @@ def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
         call.answer(error_code=ErrorCode.non_empty_group, topics=())
         return
     subscribed = group_views.subscribed_topics(group) if group.members else frozenset()
-    codes: dict[TopicPartition, ErrorCode] = {}
-    for topic in request.topics:
-        for one in topic.partitions:
-            at = (topic.name, one.partition_index)
-            known = node.topics.get(topic.name)
-            if known is None or not 0 <= one.partition_index < len(known.partitions):
-                codes[at] = ErrorCode.unknown_topic_or_partition
-            elif subscribed is None or topic.name in subscribed:
-                # Members that do not say what they read may read anything.
-                codes[at] = ErrorCode.group_subscribed_to_topic
-            else:
-                codes[at] = ErrorCode.none
+    for at, code in codes.items():
+        # Members that do not say what they read may read anything.
+        if code is ErrorCode.none and (subscribed is None or at[0] in subscribed):
+            codes[at] = ErrorCode.group_subscribed_to_topic
     unread = [at for at, code in codes.items() if code is ErrorCode.none]
     try:
         lsn = node.store.apply(node.offsets.delete_ops(request.group_id, unread)).lsn
@@ -55,11 +59,11 @@ def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
 def _answer(call: Call, request: Any, codes: dict[TopicPartition, ErrorCode]) -> None:
     call.answer(
         error_code=ErrorCode.none,
-        topics=tuple(
+        topics=(
             call.build(
                 "OffsetDeleteResponseTopic",
                 name=topic.name,
-                partitions=tuple(
+                partitions=(
                     call.build(
                         "OffsetDeleteResponsePartition",
                         partition_index=one.partition_index,

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from typing import Any
 from uuid import UUID
 
 from broker.api.context import CoordinatorContext
-from broker.net.call import Call
+from broker.net.call import Call, once_each
 from txn.transaction import TopicPartition
 from wire.errors import ErrorCode
 
@@ -14,11 +15,21 @@ TOP_ERROR_VERSION = 2
 BATCHED_VERSION = 8
 TOPIC_ID_VERSION = 10
 
+_Seen = set[tuple[str, str | UUID | None, int]]
+"""The (group, topic, partition) entries that the response already has. Each can hold kilobytes of metadata."""
+
 
 def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
     stable = getattr(request, "require_stable", False)
+    seen: _Seen = set()
     if call.version >= BATCHED_VERSION:
-        call.answer(groups=tuple(_group(node, call, group, stable) for group in request.groups))
+        # A group is listed in full only once, whatever else its entries say.
+        groups = once_each(
+            request.groups,
+            lambda group: _group(node, call, group, stable, seen),
+            key=lambda group: group.group_id if group.topics is None else id(group),
+        )
+        call.answer(groups=groups)
     else:
         unavailable = _unavailable(node)
         # Version 1 has no error of the whole: there each offset says so.
@@ -26,7 +37,9 @@ def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
         topics = (
             ()
             if refused
-            else _topics(node, call, request.group_id, request.topics, stable, "OffsetFetchResponseTopic")
+            else _topics(
+                node, call, request.group_id, request.topics, stable, seen, "OffsetFetchResponseTopic"
+            )
         )
         call.answer(topics=topics, error_code=unavailable)
 
@@ -37,67 +50,69 @@ def _unavailable(node: CoordinatorContext) -> ErrorCode:
     return ErrorCode.coordinator_not_available if node.store.failure is not None else ErrorCode.none
 
 
-def _group(node: CoordinatorContext, call: Call, group: Any, stable: bool) -> Any:
+def _group(node: CoordinatorContext, call: Call, group: Any, stable: bool, seen: _Seen) -> Any:
     refused = node.groups.validate_offset_fetch(
         group.group_id, getattr(group, "member_id", None), getattr(group, "member_epoch", -1)
     )
     if refused is ErrorCode.none:
         refused = _unavailable(node)
-    topics: tuple[Any, ...] = ()
+    topics: Iterable[Any] = ()
     if refused is ErrorCode.none:
-        topics = _topics(node, call, group.group_id, group.topics, stable, "OffsetFetchResponseTopics")
+        topics = _topics(node, call, group.group_id, group.topics, stable, seen, "OffsetFetchResponseTopics")
     return call.build("OffsetFetchResponseGroup", group_id=group.group_id, topics=topics, error_code=refused)
 
 
 def _topics(
-    node: CoordinatorContext, call: Call, group_id: str, wanted: Any, stable: bool, name: str
-) -> tuple[Any, ...]:
+    node: CoordinatorContext, call: Call, group_id: str, wanted: Any, stable: bool, seen: _Seen, name: str
+) -> Iterator[Any]:
+    by_id = call.version >= TOPIC_ID_VERSION
     partition_name = name.replace("Topic", "Partition")
 
-    def build(key: str | UUID | None, partitions: list[tuple[int, Any]]) -> Any:
-        return call.build(
-            name,
-            **({"topic_id": key} if call.version >= TOPIC_ID_VERSION else {"name": key}),
-            partitions=tuple(
-                call.build(partition_name, partition_index=index, **fields) for index, fields in partitions
-            ),
-        )
+    def partitions(key: Any, topic_name: str | None, indexes: Iterable[int]) -> Iterator[Any]:
+        for index in indexes:
+            if wanted is not None and (group_id, key, index) in seen:
+                yield None
+                continue
+            if wanted is not None:
+                seen.add((group_id, key, index))
+            if topic_name is None:
+                fields = _nothing(ErrorCode.unknown_topic_id)
+            else:
+                fields = _offset(node, group_id, (topic_name, index), stable)
+            yield call.build(partition_name, partition_index=index, **fields)
+
+    def topic(key: Any, topic_name: str | None, indexes: Iterable[int]) -> Any:
+        identity = {"topic_id" if by_id else "name": key}
+        return call.build(name, **identity, partitions=partitions(key, topic_name, indexes))
 
     if wanted is None:
-        return tuple(build(key, found) for key, found in _everything(node, call, group_id, stable).items())
-    answer = []
-    for topic in wanted:
-        by_id = call.version >= TOPIC_ID_VERSION
-        key = topic.topic_id if by_id else topic.name
-        known = node.topics.get_by_id(topic.topic_id) if by_id else None
-        if by_id and known is None:
-            answer.append(
-                build(key, [(i, _nothing(ErrorCode.unknown_topic_id)) for i in topic.partition_indexes])
+        committed: dict[str, set[int]] = {}
+        for topic_name, index in _all_partitions(node, call, group_id, stable):
+            committed.setdefault(topic_name, set()).add(index)
+            yield None
+        for topic_name in sorted(committed):
+            known = node.topics.get(topic_name)
+            yield known and topic(
+                known.id if by_id else topic_name, topic_name, sorted(committed[topic_name])
             )
-            continue
-        topic_name = known.name if known is not None else topic.name
-        answer.append(
-            build(
-                key, [(i, _offset(node, group_id, (topic_name, i), stable)) for i in topic.partition_indexes]
-            )
-        )
-    return tuple(answer)
+    elif by_id:
+        for one in wanted:
+            known = node.topics.get_by_id(one.topic_id)
+            yield topic(one.topic_id, known.name if known is not None else None, one.partition_indexes)
+    else:
+        for one in wanted:
+            yield topic(one.name, one.name, one.partition_indexes)
 
 
-def _everything(
+def _all_partitions(
     node: CoordinatorContext, call: Call, group_id: str, stable: bool
-) -> dict[str | UUID | None, list[tuple[int, Any]]]:
-    """All that the group has committed, and what is pending for it where the caller wants only stable offsets."""
-    at = {where for where, _ in node.offsets.all_committed(group_id)}
+) -> Iterator[TopicPartition]:
+    """The partitions with a committed offset, and with `stable` also those with one in an open transaction."""
+    # Pending offsets come first: one that is committed while this pauses is then in at least one of the two.
     if stable:
-        at |= set(node.offsets.pending_partitions(group_id))
-    found: dict[str | UUID | None, list[tuple[int, Any]]] = {}
-    for topic_name, index in sorted(at):
-        topic = node.topics.get(topic_name)
-        if topic is not None:
-            key = topic.id if call.version >= TOPIC_ID_VERSION else topic_name
-            found.setdefault(key, []).append((index, _offset(node, group_id, (topic_name, index), stable)))
-    return found
+        call.meter.spent_us += node.offsets.pending_count // 16
+        yield from node.offsets.pending_partitions(group_id)
+    yield from node.offsets.committed_partitions(group_id)
 
 
 def _offset(node: CoordinatorContext, group_id: str, at: TopicPartition, stable: bool) -> dict[str, Any]:

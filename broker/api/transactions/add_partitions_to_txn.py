@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
 from broker.api.context import CoordinatorContext
 from broker.api.transactions.txn_errors import code_for
-from broker.net.call import Call
+from broker.net.call import Call, Steps, stepwise
 from wire.errors import ErrorCode, KafkaError
 
 BATCHED_VERSION = 4
 
 
-def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
+@stepwise
+def handle(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
     if call.version < BATCHED_VERSION:
 
         def reply(codes: dict[tuple[str, int], ErrorCode]) -> None:
             call.answer(results_by_topic_v3_and_below=_results(call, request.v3_and_below_topics, codes))
 
-        _add(
+        yield from _add(
             node,
             call,
             request.v3_and_below_transactional_id,
@@ -36,7 +38,7 @@ def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
         nonlocal waiting
         waiting -= 1
         if not waiting:
-            call.answer(error_code=ErrorCode.none, results_by_transaction=tuple(results))
+            call.answer(error_code=ErrorCode.none, results_by_transaction=results)
 
     def report(transaction: Any, codes: dict[tuple[str, int], ErrorCode]) -> None:
         results.append(
@@ -50,7 +52,7 @@ def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
 
     for one in request.transactions:
         waiting += 1
-        _add(
+        yield from _add(
             node,
             call,
             one.transactional_id,
@@ -75,7 +77,7 @@ def refuse_all(call: Call, request: Any, code: ErrorCode) -> None:
         return
     call.answer(
         error_code=ErrorCode.none,
-        results_by_transaction=tuple(
+        results_by_transaction=(
             call.build(
                 "AddPartitionsToTxnResult",
                 transactional_id=one.transactional_id,
@@ -96,9 +98,17 @@ def _add(
     reply: Any,
     *,
     verify_only: bool = False,
-) -> None:
-    wanted = [(topic.name, index) for topic in topics for index in topic.partitions]
-    unknown = {at for at in wanted if not _exists(node, at)}
+) -> Steps[None]:
+    exists: dict[tuple[str, int], bool] = {}
+    yield 30
+    for topic in topics:
+        for index in topic.partitions:
+            exists[topic.name, index] = _exists(node, (topic.name, index))
+            yield 4
+        yield 2
+    wanted = list(exists)
+    # A topic may have been deleted while the request was paused, so the known partitions are checked again.
+    unknown = {at for at in wanted if not (exists[at] and _exists(node, at))}
     if unknown:
         # All or nothing, as in Kafka: the known ones hear that they were not tried.
         reply(
@@ -126,12 +136,12 @@ def _exists(node: CoordinatorContext, at: tuple[str, int]) -> bool:
     return topic is not None and 0 <= at[1] < len(topic.partitions)
 
 
-def _results(call: Call, topics: Any, codes: dict[tuple[str, int], ErrorCode]) -> tuple[Any, ...]:
-    return tuple(
+def _results(call: Call, topics: Any, codes: dict[tuple[str, int], ErrorCode]) -> Iterator[Any]:
+    return (
         call.build(
             "AddPartitionsToTxnTopicResult",
             name=topic.name,
-            results_by_partition=tuple(
+            results_by_partition=(
                 call.build(
                     "AddPartitionsToTxnPartitionResult",
                     partition_index=index,

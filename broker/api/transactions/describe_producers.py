@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 from broker.api.context import NodeContext
@@ -13,7 +14,12 @@ _NONE = -1
 
 
 def handle(node: NodeContext, call: Call, request: Any) -> None:
+    seen: set[tuple[str, int]] = set()
+
     def one(name: str, index: int) -> Any:
+        if (name, index) in seen:
+            return None
+        seen.add((name, index))
         try:
             partition = node.topics.partition(node.topics.get(name), index)
             if node.cluster.node_id not in node.cluster.leadership(partition).replicas:
@@ -26,24 +32,24 @@ def handle(node: NodeContext, call: Call, request: Any) -> None:
             "PartitionResponse",
             partition_index=index,
             error_code=ErrorCode.none,
-            active_producers=tuple(_producers(call, partition)),
+            active_producers=_producers(call, partition),
         )
 
     call.answer(
-        topics=tuple(
+        topics=(
             call.build(
                 "TopicResponse",
                 name=topic.name,
-                partitions=tuple(one(topic.name, index) for index in topic.partition_indexes),
+                partitions=(one(topic.name, index) for index in topic.partition_indexes),
             )
             for topic in request.topics
         )
     )
 
 
-def _producers(call: Call, partition: Partition) -> list[Any]:
+def _producers(call: Call, partition: Partition) -> Iterator[Any]:
     open_offsets = {key[0]: first for key, first in partition.transactions.open_transactions()}
-    return [
+    return (
         call.build(
             "ProducerState",
             producer_id=producer_id,
@@ -54,5 +60,5 @@ def _producers(call: Call, partition: Partition) -> list[Any]:
             coordinator_epoch=_NONE,
             current_txn_start_offset=open_offsets.get(producer_id, _NONE),
         )
-        for producer_id, state in partition.producers.states.items()
-    ]
+        for producer_id, state in partition.producers.states.copy().items()
+    )

@@ -6,14 +6,16 @@ from typing import Any
 
 from broker.api.context import CoordinatorContext
 from broker.api.transactions.transaction_states import state_name
-from broker.net.call import Call
+from broker.net.call import Call, once_each
 from wire.errors import ErrorCode
 
 _NO_TIME = -1
 
 
 def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
-    call.answer(transaction_states=tuple(_state(node, call, name) for name in request.transactional_ids))
+    call.answer(
+        transaction_states=once_each(request.transactional_ids, lambda name: _state(node, call, name))
+    )
 
 
 def _state(node: CoordinatorContext, call: Call, name: str) -> Any:
@@ -31,6 +33,7 @@ def _state(node: CoordinatorContext, call: Call, name: str) -> Any:
     partitions: dict[str, list[int]] = {}
     if held.open is not None:
         written = {(partition.topic, partition.index) for partition in held.open.writes}
+        call.meter.spent_us += len(held.open.partitions) + len(written)
         for topic, index in sorted(held.open.partitions | written):
             partitions.setdefault(topic, []).append(index)
     return call.build(
@@ -42,7 +45,7 @@ def _state(node: CoordinatorContext, call: Call, name: str) -> Any:
         transaction_start_time=held.open.created_ms if held.open is not None else _NO_TIME,
         producer_id=held.producer_id,
         producer_epoch=held.epoch,
-        topics=tuple(
+        topics=(
             call.build("TopicData", topic=topic, partitions=tuple(indexes))
             for topic, indexes in partitions.items()
         ),

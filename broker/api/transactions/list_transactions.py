@@ -7,13 +7,14 @@ from typing import Any
 from broker.api.context import CoordinatorContext
 from broker.api.transactions.transaction_states import KNOWN, state_name
 from broker.groups.patterns import compile_pattern
-from broker.net.call import Call
+from broker.net.call import Call, Steps, stepwise
 from wire.errors import ErrorCode, KafkaError
 
 _NO_DURATION = -1
 
 
-def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
+@stepwise
+def handle(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
     """The duration is that of a running transaction: an id without one is longer than nothing."""
     states, producer_ids = set(request.state_filters), set(request.producer_id_filters)
     longer_than_ms = getattr(request, "duration_filter", _NO_DURATION)
@@ -26,7 +27,8 @@ def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
         return
     now_ms = node.scheduler.now_ms()
     found = []
-    for held in node.coordinator.transactional_ids():
+    for held in list(node.coordinator.transactional_ids()):
+        yield 2 if pattern is None else 10 + len(held.name) // 8
         state = state_name(held)
         if states and state not in states:
             continue

@@ -5,16 +5,18 @@ from __future__ import annotations
 from typing import Any
 
 from broker.api.context import CoordinatorContext
-from broker.api.groups.offset_commit import Codes, check_offsets, named_partitions, of_an_empty_group
+from broker.api.groups.offset_commit import Codes, check_offsets, of_an_empty_group
 from broker.api.transactions.txn_errors import code_for
-from broker.net.call import Call
+from broker.net.call import Call, Steps, stepwise
 from wire.errors import ErrorCode, KafkaError
 
 IMPLICIT_ADD_VERSION = 5
 MEMBER_VERSION = 3
 
 
-def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
+@stepwise
+def handle(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
+    checked = yield from check_offsets(node, request.topics)
     refused = ErrorCode.none if request.group_id else ErrorCode.invalid_group_id
     if refused is ErrorCode.none and call.version >= MEMBER_VERSION:
         refused = node.groups.validate_offset_commit(
@@ -24,11 +26,11 @@ def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
             request.group_instance_id,
             now_ms=node.scheduler.monotonic_ms(),
             transactional=True,
-            partitions=named_partitions(node, request.topics),
+            partitions=checked.partitions(),
         )
         node.arm_group_timer()
         refused = of_an_empty_group(node, request.group_id, refused)
-    codes, offsets = check_offsets(node, request.topics, refused)
+    codes, offsets = checked.accepted(node, refused)
     if not offsets:
         _answer(call, request, codes)
         return
@@ -68,11 +70,11 @@ def refuse_all(call: Call, request: Any, code: ErrorCode) -> None:
 
 def _answer(call: Call, request: Any, codes: Codes) -> None:
     call.answer(
-        topics=tuple(
+        topics=(
             call.build(
                 "TxnOffsetCommitResponseTopic",
                 name=topic.name,
-                partitions=tuple(
+                partitions=(
                     call.build(
                         "TxnOffsetCommitResponsePartition",
                         partition_index=one.partition_index,

@@ -10,12 +10,13 @@ from functools import partial
 from typing import Any
 
 from broker.api.context import DataContext
-from broker.net.call import Call
+from broker.net.call import Call, Steps, stepwise
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
 
 
-def handle(node: DataContext, call: Call, request: Any) -> None:
+@stepwise
+def handle(node: DataContext, call: Call, request: Any) -> Steps[None]:
     codes: dict[tuple[int, str, int], ErrorCode] = {}
     view = node.cluster
     waiting = 1
@@ -35,6 +36,7 @@ def handle(node: DataContext, call: Call, request: Any) -> None:
         open_in: list[tuple[int, str, int]] = []
         for topic in marker.topics:
             for index in topic.partition_indexes:
+                yield 10
                 at = (number, topic.name, index)
                 try:
                     partition = node.topics.partition(node.topics.get(topic.name), index)
@@ -43,14 +45,26 @@ def handle(node: DataContext, call: Call, request: Any) -> None:
                     if marker.transaction_result:
                         raise KafkaError(ErrorCode.invalid_request, "only the producer itself can commit")
                     codes[at] = ErrorCode.none
+                    call.meter.spent_us += len(partition.producers) // 8
                     if _is_open(partition, marker):
                         open_in.append(at)
                 except KafkaError as refused:
                     codes[at] = refused.code
-        if open_in:
+            yield 2
+        yield 2
+        # The request may have paused since a partition was checked, and the producer may have a newer epoch by now.
+        if open_in and _is_still_open(node, open_in[0], marker):
             waiting += 1
             node.coordinator.open.abort_by_administrator(marker.producer_id, partial(ended, open_in))
+            yield 200
     arrived()
+
+
+def _is_still_open(node: DataContext, at: tuple[int, str, int], marker: Any) -> bool:
+    try:
+        return _is_open(node.topics.partition(node.topics.get(at[1]), at[2]), marker)
+    except KafkaError:
+        return False  # the topic or the marker's transaction is gone, so there is nothing to abort
 
 
 def _is_open(partition: Partition, marker: Any) -> bool:
@@ -72,15 +86,15 @@ def _is_open(partition: Partition, marker: Any) -> bool:
 
 def _answer(call: Call, request: Any, codes: dict[tuple[int, str, int], ErrorCode]) -> None:
     call.answer(
-        markers=tuple(
+        markers=(
             call.build(
                 "WritableTxnMarkerResult",
                 producer_id=marker.producer_id,
-                topics=tuple(
+                topics=(
                     call.build(
                         "WritableTxnMarkerTopicResult",
                         name=topic.name,
-                        partitions=tuple(
+                        partitions=(
                             call.build(
                                 "WritableTxnMarkerPartitionResult",
                                 partition_index=index,
