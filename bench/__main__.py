@@ -12,7 +12,7 @@ from pathlib import Path
 
 import click
 
-from bench import machine, render
+from bench import baseline, machine, render
 from bench.figures import FIGURES
 from bench.report import Result
 from bench.setting import SEALOG, SYSTEMS, Setting
@@ -121,6 +121,18 @@ def _write(
             render.png(plot, out / file)
     (out / "report.md").write_text(render.markdown_page(PAGE, where, command, results), encoding="utf-8")
     (out / "report.html").write_text(render.html_page(PAGE, where, command, results), encoding="utf-8")
+
+
+@main.command("baseline")
+@click.argument("checkout", type=click.Path(path_type=Path, file_okay=False, exists=True, resolve_path=True))
+@click.option("--megabytes", default=150, show_default=True, help="Of each run.")
+@click.option("--rounds", default=5, show_default=True)
+@folder_option
+def against_baseline(checkout: Path, megabytes: int, rounds: int, data: Path | None) -> None:
+    """Bulk produce against another CHECKOUT of sealog, such as one made by `git worktree add`."""
+    with tempfile.TemporaryDirectory(prefix="sealog-bench-", dir=data) as place:
+        result = baseline.run(Path(place).resolve(), checkout, megabytes=megabytes, rounds=rounds)
+    click.echo(render.markdown(result))
 
 
 def _figure(name: str) -> click.Command:

@@ -37,7 +37,7 @@ _KAFKA_SETTINGS = {
     "log.segment.delete.delay.ms": "100",
     "log.initial.task.delay.ms": "100",
     # As Kafka has them; tests use shorter ones.
-    "broker.net.session.timeout.ms": "9000",
+    "broker.session.timeout.ms": "9000",
     "broker.heartbeat.interval.ms": "2000",
 }
 

@@ -5,7 +5,17 @@ from __future__ import annotations
 
 from types import ModuleType
 
-from bench.figures import commits, failover, fetch_sealed, many_topics, profile, ranges, restart, splits
+from bench.figures import (
+    bystander,
+    commits,
+    failover,
+    fetch_sealed,
+    many_topics,
+    profile,
+    ranges,
+    restart,
+    splits,
+)
 
 FIGURES: dict[str, ModuleType] = {
     "many-topics": many_topics,
@@ -16,4 +26,5 @@ FIGURES: dict[str, ModuleType] = {
     "failover": failover,
     "profile": profile,
     "restart": restart,
+    "bystander": bystander,
 }

@@ -143,7 +143,7 @@ class KafkaCluster(Cluster):
                 "transaction.state.log.replication.factor": count,
                 "transaction.state.log.min.isr": str(size // 2 + 1),
                 "min.insync.replicas": str(size // 2 + 1),
-                "broker.net.session.timeout.ms": "9000",
+                "broker.session.timeout.ms": "9000",
                 "broker.heartbeat.interval.ms": "2000",
                 "log.segment.bytes": str(1 << 30),
             } | dict(settings or {})

@@ -88,7 +88,7 @@ class KafkaProcess(ServerProcess):
             "transaction.state.log.num.partitions": "4",
             "group.initial.rebalance.delay.ms": "0",
             # A killed broker is let in again only when its last session has run out.
-            "broker.net.session.timeout.ms": "1000",
+            "broker.session.timeout.ms": "1000",
             "broker.heartbeat.interval.ms": "200",
             "auto.create.topics.enable": "false",
         } | self.settings
