@@ -10,8 +10,8 @@ from pyspark.sql.datasource import WriterCommitMessage
 from pyspark.sql.types import StructType
 
 from pyspark_sealog.data_source import DefaultSource
-from pyspark_sealog.sink_options import SinkOptions, sink_options
-from pyspark_sealog.writers import BatchWriter
+from pyspark_sealog.sink.options import SinkOptions, sink_options
+from pyspark_sealog.sink.writers import BatchWriter
 
 
 class TimedSink(DefaultSource):

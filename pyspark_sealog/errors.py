@@ -1,15 +1,23 @@
-"""What goes wrong, in words for the person whose query fails."""
+"""Exceptions raised by the connector. Each message says what failed and what to do about it."""
 
 from __future__ import annotations
 
 
 class SealogError(Exception):
-    """A query cannot go on; the message says why and what to do."""
+    """Base class of the connector's errors."""
 
 
 class OptionError(SealogError, ValueError):
-    """An option that does not exist, does not fit, or contradicts another."""
+    """An option or a column is unknown, has an invalid value, or conflicts with another one."""
 
 
 class DataLossError(SealogError):
-    """Records that should be read are gone, or a topic or partition with them."""
+    """Records that the query has to read were deleted, possibly together with their topic."""
+
+
+class UnknownTopicError(SealogError):
+    """The controller confirms that a topic or partition does not exist."""
+
+
+class BatchConflictError(SealogError):
+    """The batch id is already committed, and the sink cannot prove that it was committed with this batch."""

@@ -94,8 +94,8 @@ def _options(system: ServerProcess) -> dict[str, str]:
 
 
 def _create(system: ServerProcess, topic: str, partitions: int) -> None:
-    from pyspark_sealog.cluster import Cluster
-    from pyspark_sealog.settings import client_settings
+    from pyspark_sealog.client.cluster import Cluster
+    from pyspark_sealog.client.settings import client_settings
 
     with Cluster(client_settings(_options(system))) as cluster:
         cluster._checked = True  # Apache Kafka, too

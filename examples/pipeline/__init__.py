@@ -1,1 +1,1 @@
-"""`./run pipeline`: a year of real flights through Spark and sealog, killed in the middle, checked to the last one."""
+"""`./run pipeline`: streams a year of flights through Spark and sealog, kills both, and checks every result."""

@@ -1,5 +1,7 @@
-"""`python -m examples.pipeline`: the flights of 2013 through Spark and sealog, killed twice. Exit code 1 if a total
-is wrong."""
+"""`python -m examples.pipeline`: streams the flights of 2013 through Spark and sealog, and kills both on the way.
+
+Needs Java 17 or newer. The exit code is 1 if a result differs from the one that pandas computes.
+"""
 
 from __future__ import annotations
 
@@ -25,30 +27,37 @@ from examples.pipeline.queries import CLEAN, DELAYS, RAW
 from examples.pipeline.screen import Screen
 from examples.pipeline.tables import END, END_TIME, FLIGHTS, expected_delays, flights, table, write_lines
 
-LEAST_FLIGHTS = 1_000
-MOST_FAILURES = 3
-"""How often the job may end by itself: a machine under load can be too slow for Spark's own timeouts."""
+MIN_FLIGHTS = 1_000
+MAX_FAILURES = 3
+"""How often the job may fail without being killed. A busy machine can exceed Spark's own timeouts."""
 
 
 class PipelineFailed(RuntimeError):
-    """The job ended when nobody killed it."""
+    """The Spark job failed too often without being killed."""
 
 
 @click.command()
 @click.option(
-    "--flights", "count", type=click.IntRange(LEAST_FLIGHTS, FLIGHTS), default=FLIGHTS, show_default=True
+    "--flights", "count", type=click.IntRange(MIN_FLIGHTS, FLIGHTS), default=FLIGHTS, show_default=True
 )
-@click.option("--folder", type=click.Path(path_type=Path), help="Where everything is put, and kept.")
+@click.option(
+    "--folder", type=click.Path(path_type=Path), help="Keep all data, checkpoints and logs in this directory."
+)
 @click.option("--plot", type=click.Path(path_type=Path), default=Path("delays.png"), show_default=True)
 def main(count: int, folder: Path | None, plot: Path) -> None:
-    """Clean, enrich and count a year of flights in three streaming queries; kill Spark and the broker on the way."""
+    """Clean, enrich and aggregate a year of flights in three streaming queries, and check the results.
+
+    Spark and the broker are each killed once on the way. Needs Java 17 or newer, for Spark.
+    """
+    if shutil.which("java") is None and not os.environ.get("JAVA_HOME"):
+        raise click.ClickException("Spark needs Java 17 or newer: put `java` on the PATH, or set JAVA_HOME")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     where = folder or Path(tempfile.mkdtemp(prefix="sealog-pipeline-"))
     where.mkdir(parents=True, exist_ok=True)
     started = time.monotonic()
     server = Server(where / "broker")
     try:
-        holds = run(server, where, flights(count), plot)
+        passed = run(server, where, flights(count), plot)
     except (PipelineFailed, BrokerFailed) as error:
         click.echo(f"the pipeline could not finish: {error}", err=True)
         sys.exit(1)
@@ -56,30 +65,39 @@ def main(count: int, folder: Path | None, plot: Path) -> None:
         server.end()
         if folder is None:
             shutil.rmtree(where, ignore_errors=True)
-    click.echo(f"{'all holds' if holds else 'BROKEN'}, in {time.monotonic() - started:.0f} s")
-    sys.exit(0 if holds else 1)
+    click.echo(
+        f"{'All checks passed' if passed else 'Some checks FAILED'} in {time.monotonic() - started:.0f} s"
+    )
+    sys.exit(0 if passed else 1)
 
 
 def run(server: Server, folder: Path, frame: pd.DataFrame, plot: Path) -> bool:
     flown = len(frame.dropna(subset=["dep_delay", "arr_delay"]))
-    totals = {"enrich": len(frame) + 1, "delays": flown + 1, "archive": len(expected_delays(frame))}
+    totals = {"enrich": len(frame), "delays": flown, "archive": len(expected_delays(frame))}
     write_lines(frame, folder / "flights.json", END | {"time_hour": END_TIME})
     for name in ("airlines", "airports", "weather"):
         table(name).to_csv(folder / f"{name}.csv", index=False)
     server.start()
     with Screen(totals) as screen:
-        screen.tell(f"{len(frame):,} flights through {RAW}, {CLEAN} and {DELAYS} on {server.bootstrap}")
+        screen.tell(
+            f"Three Spark queries (Spark needs Java 17 or newer) and a sealog broker at {server.bootstrap}:\n"
+            f"  1. reads {len(frame):,} scheduled flights from topic {RAW}, drops {len(frame) - flown:,} that were "
+            f"cancelled or diverted, and writes the other {flown:,} to topic {CLEAN}\n"
+            f"  2. sums the delays of those {flown:,} flights into {totals['archive']:,} rows, one per week, airline "
+            f"and airport, in topic {DELAYS}\n"
+            f"  3. copies those {totals['archive']:,} rows to Parquet"
+        )
         stream(server, folder, screen, len(frame))
     checks = audit(frame, folder)
     for check in checks:
-        click.echo(f"{'holds' if check.holds else 'BROKEN':7} {check.text}")
+        click.echo(f"{'ok' if check.passed else 'FAILED':7} {check.text}")
     plot_delays(pd.read_parquet(folder / "delays.parquet"), table("airlines"), plot)
-    click.echo(f"the delays as a picture: {plot.resolve()}")
-    return all(check.holds for check in checks)
+    click.echo(f"Plot of the delays: {plot.resolve()}")
+    return all(check.passed for check in checks)
 
 
 def stream(server: Server, folder: Path, screen: Screen, count: int) -> None:
-    """Run the job until it is through: killed once, and the broker under it once; started again after every end."""
+    """Run the job until it finishes, restarting it whenever it ends early. Kills Spark once and the broker once."""
     spark_killed = broker_killed = False
     failures = 0
     while True:
@@ -87,14 +105,14 @@ def stream(server: Server, folder: Path, screen: Screen, count: int) -> None:
         try:
             for report in job.reports():
                 if report.done is None:
-                    screen.tell(f"Spark is {report.stage}")
+                    screen.tell(f"Spark: {report.stage}")
                     continue
                 screen.show(report.done)
                 enriched = report.done["enrich"]
                 if not spark_killed and enriched > count // 5:
                     job.kill()
                     spark_killed = True
-                    screen.tell("Spark killed (SIGKILL) in the middle of three queries")
+                    screen.tell("Spark killed (SIGKILL) while the three queries are running")
                 elif spark_killed and not broker_killed and enriched > count // 4:
                     server.kill()
                     broker_killed = True
@@ -106,20 +124,20 @@ def stream(server: Server, folder: Path, screen: Screen, count: int) -> None:
             return
         if not job.killed:
             failures += 1
-            if failures > MOST_FAILURES:
-                raise PipelineFailed(f"the Spark job ended by itself:\n{job.log_tail()}")
-            screen.tell("Spark ended by itself; it is started again")
+            if failures > MAX_FAILURES:
+                raise PipelineFailed(f"the Spark job failed:\n{job.log_tail()}")
+            screen.tell("Spark failed; restarting it")
 
 
 class Report(NamedTuple):
-    """What the job says: the stage it is in, or how many records each query has taken."""
+    """One line of the job's output: its stage, or how many records each query has read."""
 
     stage: str
     done: dict[str, int] | None
 
 
 class Job:
-    """The Spark job in processes of its own: its reports, and its end."""
+    """The Spark job, in its own process group."""
 
     def __init__(self, server: Server, folder: Path, flights: int) -> None:
         self.finished = self.killed = False
@@ -142,17 +160,17 @@ class Job:
             )
 
     def reports(self) -> Iterator[Report]:
-        """What it says, until it ends."""
+        """Yield the job's reports until it exits."""
         assert self._process.stdout is not None
         for line in self._process.stdout:
             if line.startswith("{"):
-                said = json.loads(line)
-                self.finished = said.get("stage") == "done"
-                yield Report(said.get("stage", ""), said.get("done"))
+                fields = json.loads(line)
+                self.finished = fields.get("stage") == "done"
+                yield Report(fields.get("stage", ""), fields.get("done"))
         self.finished = self._process.wait() == 0 and self.finished
 
     def kill(self) -> None:
-        """The driver, its JVM and its Python workers, at once."""
+        """Kill the driver, its JVM and its Python workers together."""
         if self._process.poll() is None and not self.finished:
             self.killed = True
         try:

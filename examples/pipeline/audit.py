@@ -1,4 +1,4 @@
-"""What came out, against pandas over the same flights."""
+"""Compares the pipeline's output with what pandas computes from the same flights."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from examples.pipeline.tables import END, expected_clean, expected_delays
 
 
 class Check(NamedTuple):
-    holds: bool
+    passed: bool
     text: str
 
 
 def audit(flights: pd.DataFrame, folder: Path) -> list[Check]:
     clean: pd.DataFrame = pd.read_pickle(folder / "clean.pickle")
     delays: pd.DataFrame = pd.read_pickle(folder / "delays.pickle")
-    return judge(flights, clean, delays, pd.read_parquet(folder / "delays.parquet"))
+    return compare(flights, clean, delays, pd.read_parquet(folder / "delays.parquet"))
 
 
-def judge(
+def compare(
     flights: pd.DataFrame, clean: pd.DataFrame, topic: pd.DataFrame, parquet: pd.DataFrame
 ) -> list[Check]:
-    """The cleaned flights as read from their topic; the delays as read from theirs, and from the Parquet table."""
+    """Check the cleaned flights (`clean`), and the weekly delays as read from their `topic` and from `parquet`."""
     clean = clean[clean["id"] != END["id"]]
     expected = expected_clean(flights)
     found = {
@@ -35,22 +35,30 @@ def judge(
     }
     wanted_ids = set(flights.dropna(subset=["dep_delay", "arr_delay"])["id"])
     lost, doubled = len(wanted_ids - set(clean["id"])), len(clean) - clean["id"].nunique()
-    wanted = _shape(expected_delays(flights))
+    wanted = _normalized(expected_delays(flights))
     return [
-        Check(lost == 0 and doubled == 0, f"flights lost {lost}, doubled {doubled}, of {len(wanted_ids):,}"),
-        Check(found == expected, f"cleaned and enriched: {found}, as pandas has it"),
         Check(
-            _shape(topic).equals(wanted), f"{len(wanted):,} weekly delays in the topic, each as pandas has it"
+            lost == 0 and doubled == 0,
+            f"{lost} flights lost and {doubled} duplicated, of {len(wanted_ids):,}",
         ),
         Check(
-            _shape(parquet).equals(wanted),
-            f"{len(parquet):,} weekly delays in Parquet, each as pandas has it",
+            found == expected,
+            f"{found['with airport']:,} flights have a known destination airport and {found['with weather']:,} have "
+            f"weather data; pandas counts {expected['with airport']:,} and {expected['with weather']:,}",
+        ),
+        Check(
+            _normalized(topic).equals(wanted),
+            f"{len(topic):,} weekly rows in the topic, compared with {len(wanted):,} from pandas",
+        ),
+        Check(
+            _normalized(parquet).equals(wanted),
+            f"{len(parquet):,} weekly rows in Parquet, compared with {len(wanted):,} from pandas",
         ),
     ]
 
 
-def _shape(delays: pd.DataFrame) -> pd.DataFrame:
-    """In one order and with the same types, wherever it was read from."""
+def _normalized(delays: pd.DataFrame) -> pd.DataFrame:
+    """Sort the rows and unify the column types, which differ between pandas, JSON and Parquet."""
     delays = delays.copy()
     if not pd.api.types.is_integer_dtype(delays["week"]):
         week = pd.to_datetime(delays["week"], utc=True)

@@ -1,8 +1,6 @@
-"""The pipeline's Spark job: a process that is killed and started again. python -m examples.pipeline.job BOOTSTRAP
-FOLDER
-FLIGHTS
+"""The pipeline's Spark job: `python -m examples.pipeline.job BOOTSTRAP FOLDER FLIGHTS`.
 
-Says on its output, in lines of JSON, how far the queries are.
+It reports its progress as JSON lines on standard output. It may be killed and restarted at any point.
 """
 
 from __future__ import annotations
@@ -27,31 +25,39 @@ from examples.pipeline.queries import (
     session,
 )
 
+MAX_STARTS = 5
 
-def tell(**what: object) -> None:
-    print(json.dumps(what), flush=True)
+
+def emit(**fields: object) -> None:
+    print(json.dumps(fields), flush=True)
 
 
 def report(queries: list[StreamingQuery], ended: threading.Event) -> None:
     while not ended.wait(0.5):
-        tell(done={query.name: rows_done(query.lastProgress) for query in queries})
+        emit(done={query.name: rows_done(query.lastProgress) for query in queries})
 
 
 def started(start: Callable[[], StreamingQuery]) -> StreamingQuery:
-    """One after the other: Spark gives each query's Python process ten seconds to come up."""
-    query = start()
-    while query.isActive and "nitializing" in query.status["message"]:
-        time.sleep(0.1)
+    """Start a query and wait until it is initialized.
+
+    Spark gives the source's Python process only ten seconds to connect. A busy machine can miss that, so retry.
+    """
+    for _ in range(MAX_STARTS):
+        query = start()
+        while query.isActive and "nitializing" in query.status["message"]:
+            time.sleep(0.1)
+        if "failed to connect back" not in str(query.exception()):
+            break
     return query
 
 
 def main(bootstrap: str, folder: Path, flights: int) -> None:
     spark = session(folder)
     pipeline = Pipeline(spark, bootstrap, folder)
-    tell(stage="feeding")
+    emit(stage="loading the flights")
     pipeline.make_topics()
     pipeline.feed()
-    tell(stage="streaming")
+    emit(stage="streaming")
     queries = [
         started(query)
         for query in (lambda: pipeline.enrich(batch_size(flights)), pipeline.delays, pipeline.archive)
@@ -59,18 +65,18 @@ def main(bootstrap: str, folder: Path, flights: int) -> None:
     ended = threading.Event()
     reporter = threading.Thread(target=report, args=(queries, ended), daemon=True)
     reporter.start()
-    # All three run at once; each is through when the one before it is and nothing is left.
+    # The queries run concurrently. Each is finished once its predecessor is and it has no input left.
     for query in queries:
         query.processAllAvailable()
     ended.set()
     reporter.join()
-    tell(done={query.name: rows_done(query.lastProgress) for query in queries})
+    emit(done={query.name: rows_done(query.lastProgress) for query in queries})
     for query in queries:
         query.stop()
-    tell(stage="reading back")
+    emit(stage="reading the results back")
     pipeline.read(CLEAN, CLEAN_SCHEMA).toPandas().to_pickle(folder / "clean.pickle")
     pipeline.read(DELAYS, DELAYS_SCHEMA).toPandas().to_pickle(folder / "delays.pickle")
-    tell(stage="done")
+    emit(stage="done")
     spark.stop()
 
 

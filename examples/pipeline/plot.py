@@ -1,4 +1,4 @@
-"""The delays as a picture."""
+"""Plots the pipeline's result."""
 
 from __future__ import annotations
 
@@ -6,9 +6,13 @@ from pathlib import Path
 
 import pandas as pd
 
+# The two panels share no colour, so each colour has one meaning in the whole figure.
+AIRPORT_COLORS = {"EWR": "#0072B2", "JFK": "#E69F00", "LGA": "#009E73"}
+DELAY_COLORS = {"at departure": "#404040", "at arrival": "#B8B8B8"}
+
 
 def plot_delays(delays: pd.DataFrame, airlines: pd.DataFrame, path: Path) -> None:
-    """Mean delay at departure by week and airport, and by airline; `delays` are the weekly sums."""
+    """Plot mean delays by week and airport, and by airline, from the weekly sums in `delays`."""
     import matplotlib
 
     matplotlib.use("Agg")
@@ -17,7 +21,12 @@ def plot_delays(delays: pd.DataFrame, airlines: pd.DataFrame, path: Path) -> Non
     figure, (left, right) = pyplot.subplots(1, 2, figsize=(14, 6), width_ratios=[3, 2])
     weekly = delays.groupby(["week", "origin"], as_index=False)[["flights", "dep_delay"]].sum()
     for origin, of_airport in weekly.groupby("origin"):
-        left.plot(of_airport["week"], of_airport["dep_delay"] / of_airport["flights"], label=str(origin))
+        left.plot(
+            of_airport["week"],
+            of_airport["dep_delay"] / of_airport["flights"],
+            label=str(origin),
+            color=AIRPORT_COLORS[str(origin)],
+        )
     left.set(title="Mean delay at departure, by week", ylabel="minutes")
     left.legend(title="airport")
     left.grid(alpha=0.3)
@@ -26,7 +35,7 @@ def plot_delays(delays: pd.DataFrame, airlines: pd.DataFrame, path: Path) -> Non
     means = sums[["dep_delay", "arr_delay"]].div(sums["flights"], axis=0).sort_values("dep_delay")
     means.index = pd.Index([names.get(carrier, carrier) for carrier in means.index])
     means.columns = pd.Index(["at departure", "at arrival"])
-    means.plot.barh(ax=right, width=0.8)
+    means.plot.barh(ax=right, width=0.8, color=DELAY_COLORS)
     right.set(title="Mean delay, by airline", xlabel="minutes", ylabel="")
     right.grid(axis="x", alpha=0.3)
     figure.tight_layout()

@@ -1,4 +1,4 @@
-"""The three streaming queries of the pipeline, and what feeds them. Every arrow is exactly once:
+"""The three streaming queries of the pipeline, and the batch write that feeds them. Every step is exactly once:
 
 flights.json -> flights-raw -> [clean, enrich] -> flights -> [delays per week, carrier, airport] -> delays -> Parquet
 """
@@ -15,8 +15,8 @@ from pyspark.sql import functions as F
 from pyspark.sql.streaming import StreamingQuery
 
 from examples.pipeline.tables import WINDOW_DAYS
-from pyspark_sealog.cluster import Cluster
-from pyspark_sealog.settings import client_settings
+from pyspark_sealog.client.cluster import Cluster
+from pyspark_sealog.client.settings import client_settings
 
 RAW: Final = "flights-raw"
 CLEAN: Final = "flights"
@@ -34,26 +34,25 @@ DELAYS_SCHEMA: Final = (
     "week timestamp, carrier string, origin string, flights bigint, dep_delay bigint, arr_delay bigint"
 )
 PARTITIONS: Final = 4
-EVERY: Final = "1 second"
-"""How often a query looks for more."""
-MOST_BATCHES: Final = 6
-LEAST_BATCHES: Final = 3
-"""In how many batches the flights are enriched: there must be a middle to be killed in."""
+TRIGGER_INTERVAL: Final = "1 second"
+MAX_BATCHES: Final = 6
+MIN_BATCHES: Final = 3
+"""The flights are enriched in several batches, so that the job can be killed halfway."""
 
 
 def batch_size(flights: int) -> int:
-    """How many flights a batch takes: each batch costs seconds, whatever is in it."""
-    return flights // min(max(LEAST_BATCHES, flights // 50_000), MOST_BATCHES) + 1
+    """Return the number of flights per batch. Every batch costs seconds regardless of its size, so use few."""
+    return flights // min(max(MIN_BATCHES, flights // 50_000), MAX_BATCHES) + 1
 
 
 def session(folder: Path) -> SparkSession:
-    """A small Spark on this machine."""
+    """Start a small local Spark session."""
     spark: SparkSession = (
         SparkSession.builder.master("local[2]")
         .appName("sealog pipeline")
         .config("spark.ui.enabled", "false")
         .config("spark.driver.memory", "1g")
-        # A job of minutes: the time that the thorough compiler takes would not come back.
+        # The job is too short for the JVM's optimizing compiler to pay off.
         .config("spark.driver.extraJavaOptions", "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC")
         .config("spark.sql.shuffle.partitions", "2")
         .config("spark.sql.session.timeZone", "UTC")
@@ -65,7 +64,7 @@ def session(folder: Path) -> SparkSession:
 
 
 class Pipeline:
-    """The queries on one broker; `folder` has the files that go in and out, and the checkpoints."""
+    """The queries. `folder` holds the input files, the Parquet output and the checkpoints."""
 
     def __init__(self, spark: SparkSession, bootstrap: str, folder: Path) -> None:
         self._spark = spark
@@ -78,13 +77,13 @@ class Pipeline:
                 cluster.create_topic(topic, PARTITIONS)
 
     def feed(self) -> None:
-        """All raw flights at once: visible in one instant. The name of the write makes it one that happens once."""
+        """Write all raw flights atomically. With `sinkId` and `batchId`, a restarted job does not write them again."""
         lines = self._spark.read.text(str(self._folder / "flights.json")).coalesce(1)
-        once = {"topic": RAW, "sinkId": "pipeline-feed", "batchId": "0", "newCheckpoint": "skip"}
+        once = {"topic": RAW, "sinkId": "pipeline-feed", "batchId": "0"}
         lines.write.format("sealog").options(**self._broker, **once).mode("append").save()
 
     def enrich(self, flights_per_batch: int) -> StreamingQuery:
-        """Flights that took place, with the names of airline and airport and the weather at their start."""
+        """Keep completed flights, and add the airline, the destination airport and the weather at departure."""
         flights = self._topic(RAW, RAW_SCHEMA, maxOffsetsPerTrigger=str(flights_per_batch)).alias("f")
         airlines = self._csv("airlines").select("carrier", F.col("name").alias("airline"))
         airports = self._csv("airports").select(F.col("faa").alias("dest"), F.col("name").alias("airport"))
@@ -115,10 +114,10 @@ class Pipeline:
         return self._to_topic(clean, CLEAN, "enrich")
 
     def delays(self) -> StreamingQuery:
-        """Sums per week, carrier and airport of departure, when event time has passed the week.
+        """Sum the delays per week, carrier and departure airport. A week is emitted once the watermark passes it.
 
-        A batch of the query before is seen whole or not at all, so time never goes back by more than one flight's
-        hour, however many tasks wrote it: a watermark of a day is ample.
+        This query sees each batch of `enrich` completely or not at all, however many tasks wrote it. Event time
+        therefore hardly goes back between batches, and a watermark of one day is enough.
         """
         sums = (
             self._topic(CLEAN, CLEAN_SCHEMA)
@@ -134,14 +133,14 @@ class Pipeline:
         return self._to_topic(sums, DELAYS, "delays", key="concat(carrier, '-', origin)")
 
     def archive(self) -> StreamingQuery:
-        """The weekly delays as a Parquet table."""
+        """Copy the weekly delays to a Parquet table."""
         return (
             self._topic(DELAYS, DELAYS_SCHEMA)
             .writeStream.format("parquet")
             .option("path", str(self._folder / "delays.parquet"))
             .option("checkpointLocation", str(self._folder / "checkpoints" / "archive"))
             .queryName("archive")
-            .trigger(processingTime=EVERY)
+            .trigger(processingTime=TRIGGER_INTERVAL)
             .start()
         )
 
@@ -149,9 +148,10 @@ class Pipeline:
         return (
             self._spark.readStream.format("sealog")
             .options(**self._broker, **more)
-            .options(subscribe=topic, startingOffsets="earliest", valueFormat="json", valueSchema=schema)
+            .options(subscribe=topic, startingOffsets="earliest")
             .option("columns", "value")
             .load()
+            .select(F.from_json(F.col("value").cast("string"), schema).alias("value"))
             .select("value.*")
         )
 
@@ -163,7 +163,7 @@ class Pipeline:
             .option("topic", topic)
             .option("checkpointLocation", str(self._folder / "checkpoints" / name))
             .queryName(name)
-            .trigger(processingTime=EVERY)
+            .trigger(processingTime=TRIGGER_INTERVAL)
             .start()
         )
 
@@ -171,20 +171,21 @@ class Pipeline:
         return self._spark.read.csv(str(self._folder / f"{name}.csv"), header=True)
 
     def read(self, topic: str, schema: str) -> DataFrame:
-        """The whole topic as a table."""
+        """Read a whole topic as a DataFrame."""
         return (
             self._spark.read.format("sealog")
             .options(**self._broker)
-            .options(subscribe=topic, valueFormat="json", valueSchema=schema, columns="value")
+            .options(subscribe=topic, columns="value")
             .load()
+            .select(F.from_json(F.col("value").cast("string"), schema).alias("value"))
             .select("value.*")
         )
 
 
 def rows_done(progress: Mapping[str, object] | None) -> int:
-    """How many records a query has taken from its topic, by the offsets of its last batch."""
+    """Return how many records a query has read, from the end offsets of its last batch."""
     if not progress:
         return 0
     source = progress["sources"][0]  # type: ignore[index]
     offsets = json.loads(source["endOffset"] or "{}")
-    return sum(sum(partitions.values()) for partitions in offsets.values())
+    return sum(sum(partitions.values()) for topic, partitions in offsets.items() if not topic.startswith("$"))

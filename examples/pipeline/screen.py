@@ -1,4 +1,4 @@
-"""What the pipeline shows: bars on a terminal, plain lines anywhere else."""
+"""Shows the pipeline's progress: as bars on a terminal, and as plain lines otherwise."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
 LABELS: Final = {
-    "enrich": "flights cleaned and enriched",
-    "delays": "flights counted into weeks",
-    "archive": "weekly delays to Parquet",
+    "enrich": "1. scheduled flights read",
+    "delays": "2. completed flights summed",
+    "archive": "3. weekly rows in Parquet",
 }
 
 
 class Screen:
     def __init__(self, totals: dict[str, int]) -> None:
-        """`totals`: how many records each query has to take."""
+        """`totals`: how many records each query has to read."""
         self._console = Console(highlight=False, soft_wrap=True)
         self._totals = totals
-        self._said = dict.fromkeys(totals, 0)
+        self._printed = dict.fromkeys(totals, 0)
         self._progress = Progress(
             TextColumn("{task.description:30}"),
             BarColumn(),
@@ -44,8 +44,9 @@ class Screen:
         self._console.print(text, markup=False)
 
     def show(self, done: dict[str, int]) -> None:
-        for name, count in done.items():
+        for name, offsets in done.items():
+            count = min(offsets, self._totals[name])  # The END marker is a record, but not a flight.
             self._progress.update(self._tasks[name], completed=count)
-            if not self._console.is_terminal and count > self._said[name]:
-                self._said[name] = count
+            if not self._console.is_terminal and count > self._printed[name]:
+                self._printed[name] = count
                 self.tell(f"{LABELS[name]}: {count:,} of {self._totals[name]:,}")

@@ -37,6 +37,7 @@ class GroupOutcome:
     attempt: str
     members: int
     repeated: bool
+    fingerprint: str = ""
 
 
 @dataclass(frozen=True, slots=True)

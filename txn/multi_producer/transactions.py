@@ -89,7 +89,9 @@ class GroupTransactions:
         if record is None:
             return None
         value = record.value
-        return GroupOutcome(value["batch"], value["attempt"], value["members"], True)
+        return GroupOutcome(
+            value["batch"], value["attempt"], value["members"], True, value.get("fingerprint", "")
+        )
 
     def forget_member(self, transaction: Transaction) -> None:
         """A member was aborted by itself: by its producer, a newer one, or its own deadline."""
@@ -261,8 +263,11 @@ class GroupTransactions:
         winners: Sequence[Winner],
         offsets: dict[str, dict[TopicPartition, PendingOffset]],
         reply: OutcomeReply,
+        fingerprint: str = "",
     ) -> None:
         """Commit exactly these members, with offsets of consumer groups, in one conditional write.
+
+        `fingerprint` is stored in the same write, and returned to every later request for this batch or an older one.
 
         Errors: PRODUCER_FENCED for a superseded attempt, INVALID_TXN_STATE where a winner has not voted or there is no
         such group, INVALID_REQUEST where one is named twice.
@@ -271,7 +276,9 @@ class GroupTransactions:
             return
         group = self._groups.get((sink, batch))
         if group is not None and group.busy:
-            group.waiting.append(partial(self.commit, sink, batch, attempt, winners, offsets, reply))
+            group.waiting.append(
+                partial(self.commit, sink, batch, attempt, winners, offsets, reply, fingerprint)
+            )
             return
         with refusals(reply):
             if group is None and not winners:
@@ -284,7 +291,7 @@ class GroupTransactions:
             self._store.check()
             group.winners = list(winners)
             group.move(GroupState.COMMITTED)
-            lsn = self._apply_commit(group, len(chosen), offsets)
+            lsn = self._apply_commit(group, len(chosen), offsets, fingerprint)
             self._finish_commit(group, chosen, lsn, reply)
 
     def _finish_commit(
@@ -320,10 +327,20 @@ class GroupTransactions:
         return group
 
     def _apply_commit(
-        self, group: GroupTransaction, members: int, offsets: dict[str, dict[TopicPartition, PendingOffset]]
+        self,
+        group: GroupTransaction,
+        members: int,
+        offsets: dict[str, dict[TopicPartition, PendingOffset]],
+        fingerprint: str,
     ) -> int:
         now_ms = self._scheduler.now_ms()
-        done = {"batch": group.batch, "attempt": group.attempt, "members": members, "done_ms": now_ms}
+        done = {
+            "batch": group.batch,
+            "attempt": group.attempt,
+            "members": members,
+            "fingerprint": fingerprint,
+            "done_ms": now_ms,
+        }
         batch: list[Op] = [Put(keys.sink(group.sink), done)]
         for group_id, of_group in offsets.items():
             batch += GroupOffsets.put_ops(group_id, of_group, now_ms)

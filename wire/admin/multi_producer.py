@@ -10,6 +10,7 @@ from wire.admin.private_answer import Answer
 
 Name = Annotated[str, Meta(min_length=1, max_length=249)]
 Batch = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
+Fingerprint = Annotated[str, Meta(max_length=256)]
 Milliseconds = Annotated[int, Meta(ge=1, lt=1 << 53)]
 
 
@@ -51,6 +52,8 @@ class Commit(_Request, frozen=True, kw_only=True, tag="commit"):
 
     members: tuple[Member, ...]
     offsets: tuple[Offset, ...] = ()
+    fingerprint: Fingerprint = ""
+    """Stored with the outcome and never interpreted. A client uses it to tell a replay from a reused batch id."""
 
 
 class Abort(_Request, frozen=True, kw_only=True, tag="abort"):
@@ -88,3 +91,5 @@ class Response(Answer, frozen=True, kw_only=True):
     members: int = 0
     repeated: bool = False
     undecided: tuple[Undecided, ...] = ()
+    fingerprint: str = ""
+    """If `repeated` is set: the fingerprint that the sink's last batch was committed with."""

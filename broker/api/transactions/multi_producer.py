@@ -19,7 +19,11 @@ def handle(node: CoordinatorContext, call: Call, request: messages.Request) -> N
         _answer(
             call,
             messages.Response(
-                batch=result.batch, attempt=result.attempt, members=result.members, repeated=result.repeated
+                batch=result.batch,
+                attempt=result.attempt,
+                members=result.members,
+                repeated=result.repeated,
+                fingerprint=result.fingerprint,
             ),
         )
 
@@ -34,7 +38,9 @@ def handle(node: CoordinatorContext, call: Call, request: messages.Request) -> N
             except KafkaError as refused:
                 reply(refused)
                 return
-            groups.commit(*at, [_winner(member) for member in request.members], offsets, reply)
+            groups.commit(
+                *at, [_winner(member) for member in request.members], offsets, reply, request.fingerprint
+            )
         case messages.Abort():
             groups.abort(*at, reply)
         case messages.Extend():
@@ -85,6 +91,7 @@ def _describe(node: CoordinatorContext, call: Call, sink: str) -> None:
                 members=last.members,
                 repeated=True,
                 undecided=undecided,
+                fingerprint=last.fingerprint,
             ),
         )
 

@@ -1,4 +1,4 @@
-# A declarative pipeline between topics and tables: `spark-pipelines run` in this folder (docs/spark.md).
+# A declarative pipeline between topics and tables. Run `spark-pipelines run` here; see docs/guides/spark.md.
 name: sealog-orders
 storage: storage-root
 libraries:

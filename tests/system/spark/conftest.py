@@ -1,9 +1,8 @@
-"""One broker and one small Spark session for all tests here: a session takes seconds to start.
+"""One broker and one small Spark session, shared by all tests here because a session takes seconds to start.
 
-Without Java or PySpark these tests are left out, and listed; under SEALOG_REQUIRE_TOOLCHAINS=1 they fail.
+Without Java or PySpark the tests are skipped and listed. With SEALOG_REQUIRE_TOOLCHAINS=1 they fail instead.
 """
 
-import importlib.util
 import os
 import shutil
 import sys
@@ -13,30 +12,31 @@ from pathlib import Path
 import pytest
 
 from tests.support.broker_process import CHECKOUT, BrokerProcess
+from tests.support.spark_packages import missing_spark_packages
 from tests.support.toolchains import require_program
+from tests.system.cluster.harness.brokers import Brokers
 
-NEEDED = ("pyspark", "pyarrow", "pandas")
-MISSING = [name for name in NEEDED if importlib.util.find_spec(name) is None]
-
-# Without them nothing here can even be imported; one test stays and says so.
-collect_ignore_glob: list[str] = []
-if MISSING:
-    collect_ignore_glob = [
-        path.name for path in Path(__file__).parent.glob("test_*.py") if path.name != "test_spark_is_here.py"
+if missing_spark_packages():
+    collect_ignore = [
+        path.name for path in Path(__file__).parent.glob("test_*.py") if path.name != "test_dependencies.py"
     ]
 else:
     from pyspark.sql import SparkSession
 
     from bench.systems.spark import connector_jars
-    from tests.system.spark.spark_world import Topics, make_session
+    from tests.system.spark.session import make_session
+    from tests.system.spark.topics import Topics
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """In a run of several processes, what shares the session is in one of them."""
+    """Under pytest-xdist, keep the tests that share an expensive fixture in one process."""
     for item in items:
-        if "spark" in getattr(item, "fixturenames", ()):
+        fixtures = getattr(item, "fixturenames", ())
+        if "spark" in fixtures:
             item.add_marker(pytest.mark.xdist_group("spark"))
+        elif "spark_bootstrap" in fixtures:
+            item.add_marker(pytest.mark.xdist_group("spark-without-jvm"))
 
 
 @pytest.fixture(scope="session")
@@ -45,12 +45,38 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerProcess]:
         yield server
 
 
+@pytest.fixture
+def own_broker(tmp_path: Path) -> Iterator[BrokerProcess]:
+    """A broker for one test, which may kill it or use fixed topic names."""
+    with BrokerProcess(tmp_path / "data") as server:
+        yield server
+
+
+@pytest.fixture(scope="module", params=["one node", "three nodes"])
+def spark_bootstrap(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[str]:
+    """The bootstrap servers of a single broker, then of a cluster."""
+    if request.param == "one node":
+        yield request.getfixturevalue("broker").address
+    else:
+        with Brokers(tmp_path_factory.mktemp("spark-cluster")) as cluster:
+            yield cluster.bootstrap
+
+
+@pytest.fixture
+def admin(spark_bootstrap: str) -> "Iterator[Topics]":
+    """Like `topics`, but runs the test on one node and on three."""
+    with Topics(spark_bootstrap) as topics:
+        yield topics
+
+
 @pytest.fixture(scope="session")
 def spark(tmp_path_factory: pytest.TempPathFactory) -> "Iterator[SparkSession]":
     require_program("java", "Spark cannot be tested")
     os.environ["PYSPARK_PYTHON"] = sys.executable
     os.environ["PYTHONPATH"] = os.pathsep.join([str(CHECKOUT), os.environ.get("PYTHONPATH", "")])
-    # The stock connector's jars are there from the start where they can be got: its tests share this session.
+    # Jars cannot be added later, and the Kafka connector's tests share this session.
     jars = ",".join(map(str, connector_jars())) if shutil.which("mvn") else ""
     session = make_session("local[2,4]", tmp_path_factory.mktemp("warehouse"), spark__jars=jars)
     yield session
@@ -64,12 +90,6 @@ def topics(broker: BrokerProcess) -> "Iterator[Topics]":
 
 
 @pytest.fixture
-def sealog(broker: BrokerProcess) -> Callable[..., dict[str, str]]:
-    """The options that every source and sink needs, and more: sealog(subscribe="t")."""
-
-    def options(**more: object) -> dict[str, str]:
-        return {"kafka.bootstrap.servers": broker.address} | {
-            name: str(value) for name, value in more.items()
-        }
-
-    return options
+def sealog(topics: "Topics") -> Callable[..., dict[str, str]]:
+    """Builds the options of a source or sink on the shared broker: `sealog(subscribe="t")`."""
+    return topics.options

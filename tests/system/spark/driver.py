@@ -1,8 +1,6 @@
-"""One Spark driver in a process of its own, so that a test can let it be killed: python -m
-tests.system.spark.driver ORDERS.
+"""A Spark driver in its own process, so that a test can kill it: `python -m tests.system.spark.driver PLAN`.
 
-ORDERS is JSON: master, conf, folder, and the queries to run one after the other, as arguments of `sink_world`.
-Ends with 0 when all queries ended well.
+PLAN is JSON with `master`, `conf`, `folder` and `queries`. The queries run in order; the exit code is 0 if all succeed.
 """
 
 import json
@@ -12,15 +10,15 @@ import traceback
 from pathlib import Path
 
 from tests.system.spark.faults import FaultySource
-from tests.system.spark.sink_world import run, stream
-from tests.system.spark.spark_world import make_session
+from tests.system.spark.session import make_session
+from tests.system.spark.sink_queries import run, stream
 
 
 def main() -> None:
-    orders = json.loads(sys.argv[1])
-    spark = make_session(orders["master"], Path(orders["folder"]) / "warehouse", **orders["conf"])
+    plan = json.loads(sys.argv[1])
+    spark = make_session(plan["master"], Path(plan["folder"]) / "warehouse", **plan["conf"])
     spark.dataSource.register(FaultySource)
-    for query in orders["queries"]:
+    for query in plan["queries"]:
         frame = stream(spark, query["address"], query["source"], query["tasks"])
         folder = Path(query["folder"])
         folder.mkdir(exist_ok=True)
@@ -32,7 +30,7 @@ if __name__ == "__main__":
     try:
         main()
     except BaseException:  # noqa: BLE001
-        # At once: where the JVM was killed, Py4J's threads would wait for it.
+        # Exit at once, because Py4J's threads would wait forever for a JVM that was killed.
         traceback.print_exc()
         sys.stderr.flush()
         os._exit(1)

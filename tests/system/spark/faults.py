@@ -1,7 +1,7 @@
-"""`format("sealog_faulty")`: the sink, with a fault that is really made at a place that the test names.
+"""`format("sealog_faulty")`: the unchanged sink, with a real fault injected before, between or after its steps.
 
-Option `fault` is NAME or NAME:ARGUMENT, option `fault_file` a file that exists once the fault was made, once alone.
-Nothing of the sink itself is changed: the faults happen before, between and behind its own steps.
+The option `fault` is NAME or NAME:ARGUMENT. The option `fault_file` names a file that is created when the fault fires,
+so that it fires only once across all processes.
 """
 
 import os
@@ -17,8 +17,8 @@ from pyspark.sql.datasource import WriterCommitMessage
 from pyspark.sql.types import StructType
 
 from pyspark_sealog.data_source import DefaultSource
-from pyspark_sealog.sink_options import SinkOptions, sink_options
-from pyspark_sealog.writers import BatchWriter, StreamWriter
+from pyspark_sealog.sink.options import SinkOptions, sink_options
+from pyspark_sealog.sink.writers import BatchWriter, StreamWriter
 
 
 class FaultySource(DefaultSource):
@@ -40,14 +40,14 @@ class FaultySource(DefaultSource):
 
 
 class Fault:
-    """The fault that was ordered, and whether it was made already."""
+    """The requested fault."""
 
-    def __init__(self, order: str, file: Path) -> None:
-        self.name, _, self.argument = order.partition(":")
+    def __init__(self, spec: str, file: Path) -> None:
+        self.name, _, self.argument = spec.partition(":")
         self.file = file
 
     def due(self, name: str) -> bool:
-        """Whether this is the place, for the first time. Exactly one process is told so."""
+        """Return whether to inject the fault `name` now. Only one caller ever gets True."""
         if self.name != name:
             return False
         try:
@@ -57,14 +57,14 @@ class Fault:
         return True
 
     def in_task(self, iterator: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        """The task's rows in small batches, with the fault behind the first that holds any, so that some is written."""
+        """Yield the task's rows in small batches, and inject the fault after the first one was written."""
         pieces = (batch.slice(start, 20) for batch in iterator for start in range(0, batch.num_rows, 20))
         for number, piece in enumerate(pieces):
             if number == 1:
-                self._strike()
+                self._inject()
             yield piece
 
-    def _strike(self) -> None:
+    def _inject(self) -> None:
         context = TaskContext.get()
         assert context is not None
         if self.due("raise"):
@@ -75,8 +75,8 @@ class Fault:
             os.kill(os.getpid(), signal.SIGKILL)
         if self.due("kill-executor"):
             os.kill(executor_pid(), signal.SIGKILL)
-        if self.due("twin"):
-            # So slow that Spark starts a speculative twin, which wins; this one then writes on.
+        if self.due("straggler"):
+            # Stall until Spark's speculative copy has won and the batch is committed, then continue writing.
             wait_for(self.file.with_suffix(".committed"), 600.0)
             self.file.with_suffix(".writes-on").touch()
 
@@ -90,14 +90,14 @@ class FaultyStreamWriter(StreamWriter):
         try:
             return super().write(self.fault.in_task(iterator))
         except Exception as error:
-            if self.fault.name == "twin":
+            if self.fault.name == "straggler":
                 self.fault.file.with_suffix(f".refused{os.getpid()}").write_text(str(error))
             raise
 
     def commit(self, messages: Sequence[WriterCommitMessage | None], batchId: int) -> None:
         fault = self.fault
         if fault.due("kill-driver-before-commit"):
-            kill_and_wait(driver_pid())
+            kill_driver(driver_pid())
         if fault.due("hold-commit"):
             wait_for(fault.file.with_suffix(".go"), 900.0)
         if fault.due("kill-broker-in-commit"):
@@ -106,9 +106,9 @@ class FaultyStreamWriter(StreamWriter):
         super().commit(messages, batchId)
         fault.file.with_suffix(".committed").touch()
         if fault.due("raise-after-commit"):
-            raise RuntimeError("the commit's answer is lost")
+            raise RuntimeError("the commit response is lost")
         if fault.due("kill-driver-after-commit"):
-            kill_and_wait(driver_pid())
+            kill_driver(driver_pid())
 
 
 class FaultyBatchWriter(BatchWriter):
@@ -129,12 +129,12 @@ def wait_for(file: Path, timeout_s: float) -> None:
     deadline = time.monotonic() + timeout_s
     while not file.exists():
         if time.monotonic() > deadline:
-            raise TimeoutError(f"{file} did not come")
+            raise TimeoutError(f"{file} was not created")
         time.sleep(0.02)
 
 
 def executor_pid() -> int:
-    """The Java process above this Python worker, which must not be the test's own."""
+    """Return the pid of the JVM that started this Python worker. Never use it in the shared session."""
     return _java_above(os.getpid())
 
 
@@ -146,9 +146,9 @@ def _java_above(pid: int) -> int:
         pid = int(Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[1])
         if Path(f"/proc/{pid}/comm").read_text().strip() == "java":
             return pid
-    raise RuntimeError("no Java process above")
+    raise RuntimeError("no ancestor process is a JVM")
 
 
-def kill_and_wait(pid: int) -> None:
+def kill_driver(pid: int) -> None:
     os.kill(pid, signal.SIGKILL)
-    time.sleep(60)
+    os._exit(1)  # This process must not go on to commit.

@@ -1,4 +1,4 @@
-"""The Spark workload of bench/ runs, at the smallest size, and reports what it promises."""
+"""Runs the Spark benchmark at its smallest size, and checks that its report is complete."""
 
 import json
 from contextlib import nullcontext
@@ -14,9 +14,11 @@ from tests.support.shim import require
 from tests.support.toolchains import require_program
 
 
-def test_the_workload(spark: SparkSession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_benchmark_reports_rates_and_commit_times(
+    spark: SparkSession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     require("slowflush")
-    require_program("mvn", "the Kafka connector cannot be got")
+    require_program("mvn", "the Kafka connector's jars cannot be fetched")
     monkeypatch.setattr(workload, "session", lambda: nullcontext(spark))
     result = workload.run(Setting(tmp_path, (SEALOG,), lambda _: None), **workload.TINY)
     rates, *commits = result.tables

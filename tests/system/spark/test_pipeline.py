@@ -1,4 +1,4 @@
-"""The pipeline finds what it looks for, and runs, kills included."""
+"""The example pipeline runs through its two kills, and its audit detects wrong results."""
 
 import re
 import subprocess
@@ -8,15 +8,17 @@ from pathlib import Path
 
 import pandas as pd
 import pytest
+from click.testing import CliRunner
 
-from examples.pipeline.audit import judge
+from examples.pipeline.__main__ import main
+from examples.pipeline.audit import compare
 from examples.pipeline.tables import END, expected_delays, flights, table
 from tests.support.broker_process import CHECKOUT
 from tests.support.toolchains import require_program
 
 
-def honest(count: int = 1_000) -> tuple[pd.DataFrame, pd.DataFrame, pd.DataFrame, pd.DataFrame]:
-    """What a pipeline without a fault comes to: flights, cleaned flights, delays, delays in Parquet."""
+def correct_results(count: int = 1_000) -> tuple[pd.DataFrame, pd.DataFrame, pd.DataFrame, pd.DataFrame]:
+    """Return the flights, and the correct cleaned flights, delays in the topic and delays in Parquet."""
     frame = flights(count)
     clean = frame.dropna(subset=["dep_delay", "arr_delay"])
     airports = table("airports")[["faa", "name"]].rename(columns={"faa": "dest", "name": "airport"})
@@ -27,8 +29,8 @@ def honest(count: int = 1_000) -> tuple[pd.DataFrame, pd.DataFrame, pd.DataFrame
     return frame, clean, delays, delays.copy()
 
 
-def test_an_honest_run_holds() -> None:
-    assert all(check.holds for check in judge(*honest()))
+def test_correct_results_pass_the_audit() -> None:
+    assert all(check.passed for check in compare(*correct_results()))
 
 
 def lose_a_flight(clean: pd.DataFrame, topic: pd.DataFrame, parquet: pd.DataFrame) -> list[pd.DataFrame]:
@@ -52,13 +54,20 @@ def a_wrong_sum(clean: pd.DataFrame, topic: pd.DataFrame, parquet: pd.DataFrame)
 
 
 @pytest.mark.parametrize("fault", [lose_a_flight, double_a_flight, lose_a_week, double_a_week, a_wrong_sum])
-def test_a_fault_is_found(fault: Callable[..., list[pd.DataFrame]]) -> None:
-    frame, *found = honest()
-    assert not all(check.holds for check in judge(frame, *fault(*found)))
+def test_a_wrong_result_fails_the_audit(fault: Callable[..., list[pd.DataFrame]]) -> None:
+    frame, *found = correct_results()
+    assert not all(check.passed for check in compare(frame, *fault(*found)))
+
+
+def test_a_missing_java_is_reported_before_anything_starts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", "")
+    monkeypatch.delenv("JAVA_HOME", raising=False)
+    result = CliRunner().invoke(main)
+    assert (result.exit_code, "Spark needs Java 17" in result.output) == (1, True)
 
 
 @pytest.mark.timeout(1_500)
-def test_the_whole_pipeline_runs_killed_twice_and_its_totals_hold(tmp_path: Path) -> None:
+def test_the_pipeline_passes_its_audit_after_two_kills(tmp_path: Path) -> None:
     require_program("java", "Spark cannot be tested")
     picture = tmp_path / "delays.png"
     options = ["--flights", "1500", "--folder", str(tmp_path / "run"), "--plot", str(picture)]
@@ -72,5 +81,5 @@ def test_the_whole_pipeline_runs_killed_twice_and_its_totals_hold(tmp_path: Path
     assert run.returncode == 0, run.stdout + run.stderr
     assert "Spark killed (SIGKILL)" in run.stdout
     assert "broker killed (SIGKILL)" in run.stdout
-    assert len(re.findall("^holds ", run.stdout, re.MULTILINE)) == 4
+    assert len(re.findall("^ok ", run.stdout, re.MULTILINE)) == 4
     assert picture.read_bytes().startswith(b"\x89PNG")

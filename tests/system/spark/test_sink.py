@@ -1,21 +1,23 @@
-"""The sink's failure matrix, each fault really made: exactly once, and each batch whole or not at all at every moment.
+"""The sink in a real Spark session, with injected faults: every row exactly once, and every batch atomically.
 
-Faults that need executors or drivers of their own are in test_sink_processes.py.
+See test_sink_processes.py for killed drivers and executors, and test_sink_without_jvm.py for the commit rules.
 """
 
+import shutil
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
-from pyspark.sql import SparkSession
+from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from tests.support.broker_process import BrokerProcess
 from tests.system.spark.faults import FaultySource
-from tests.system.spark.sink_world import PARTITIONS, Watcher, numbers_seen, run, stream
-from tests.system.spark.spark_world import Topics, wait_until
+from tests.system.spark.session import run_to_end
+from tests.system.spark.sink_queries import PARTITIONS, batches_stay_atomic, run, stream
+from tests.system.spark.topics import Topics, wait_until
 
 Sealog = Callable[..., dict[str, str]]
 
@@ -28,72 +30,97 @@ def _faults(spark: SparkSession) -> None:
 
 
 @pytest.fixture
-def ends(topics: Topics) -> tuple[str, str]:
-    """One batch of input in a topic, and an empty topic."""
+def source_and_target(topics: Topics) -> tuple[str, str]:
+    """A topic with one batch of input, and an empty topic."""
     source, target = topics.create(1, "in"), topics.create(PARTITIONS, "out")
-    topics.numbers(source, range(100))
+    topics.append_numbers(source, range(100))
     return source, target
 
 
-def test_a_batch_is_written_once_and_its_replay_changes_nothing(
-    spark: SparkSession, broker: BrokerProcess, topics: Topics, ends: tuple[str, str], tmp_path: Path
+def test_a_replay_is_skipped_but_new_rows_under_a_restored_checkpoint_are_not_dropped(
+    spark: SparkSession,
+    broker: BrokerProcess,
+    topics: Topics,
+    source_and_target: tuple[str, str],
+    tmp_path: Path,
 ) -> None:
-    source, target = ends
-    topics.numbers(source, range(100, 200))
-    with Watcher(broker.address, target) as watcher:
-        run(stream(spark, broker.address, source), broker.address, target, tmp_path)
-    assert watcher.looks > 2
-    assert numbers_seen(topics, target) == [*range(200)]
-    # What a crash between the sink's commit and Spark's own leaves: the last batch has no commit file.
-    commits = sorted((tmp_path / "checkpoint" / "commits").glob("[0-9]"))
-    commits[-1].unlink()
-    (commits[-1].parent / f".{commits[-1].name}.crc").unlink(missing_ok=True)
-    run(stream(spark, broker.address, source, tasks=3), broker.address, target, tmp_path)
-    assert numbers_seen(topics, target) == [*range(200)]
+    source, target = source_and_target
+    checkpoint = tmp_path / "checkpoint"
+    # The random key makes the rows differ on every run, so only Spark's offset log can identify the replay.
+    frame = stream(spark, broker.address, source, per_batch=1_000).selectExpr("uuid() AS key", "value")
+    with batches_stay_atomic(broker.address, target):
+        run(frame, broker.address, target, tmp_path)
+        # A crash between the sink's commit and Spark's own leaves the batch without a commit file.
+        for path in (checkpoint / "commits").iterdir():
+            path.unlink()
+        run(frame, broker.address, target, tmp_path)
+        assert topics.numbers(target) == [*range(100)]
+
+        shutil.copytree(checkpoint, tmp_path / "backup")
+        topics.append_numbers(source, range(100, 200))
+        run(frame, broker.address, target, tmp_path)
+    shutil.rmtree(checkpoint)
+    shutil.copytree(tmp_path / "backup", checkpoint)
+    topics.append_numbers(source, range(200, 300))
+    with pytest.raises(Exception, match=r"batch 1 was not written.*it had different rows"):
+        run(frame, broker.address, target, tmp_path)
+    assert topics.numbers(target) == [*range(200)]
+    run(frame, broker.address, target, tmp_path, sinkId="after-restore")
+    assert topics.numbers(target) == sorted([*range(300), *range(100, 200)])
 
 
-@pytest.mark.parametrize("fault", ["raise", "kill-worker"])
-def test_a_task_that_fails_in_the_middle_leaves_no_trace(
+@pytest.mark.parametrize("fault", [pytest.param("raise", marks=pytest.mark.soak), "kill-worker"])
+def test_the_rows_of_a_failed_task_are_never_visible(
     fault: str,
     spark: SparkSession,
     broker: BrokerProcess,
     topics: Topics,
-    ends: tuple[str, str],
+    source_and_target: tuple[str, str],
     tmp_path: Path,
 ) -> None:
-    source, target = ends
-    with Watcher(broker.address, target):
+    source, target = source_and_target
+    with batches_stay_atomic(broker.address, target):
         run(stream(spark, broker.address, source), broker.address, target, tmp_path, fault)
     assert (tmp_path / "fault").exists()
-    assert numbers_seen(topics, target) == [*range(100)]
+    assert topics.numbers(target) == [*range(100)]
 
 
-def test_retries_exhausted_then_a_restart(
-    spark: SparkSession, broker: BrokerProcess, topics: Topics, ends: tuple[str, str], tmp_path: Path
+@pytest.mark.soak
+def test_a_query_whose_task_always_fails_can_be_restarted(
+    spark: SparkSession,
+    broker: BrokerProcess,
+    topics: Topics,
+    source_and_target: tuple[str, str],
+    tmp_path: Path,
 ) -> None:
-    source, target = ends
-    with Watcher(broker.address, target):
+    source, target = source_and_target
+    with batches_stay_atomic(broker.address, target):
         with pytest.raises(Exception, match="the task fails every time"):
             run(stream(spark, broker.address, source), broker.address, target, tmp_path, "always-raise")
-        assert numbers_seen(topics, target) == []
+        assert topics.numbers(target) == []
         run(stream(spark, broker.address, source, tasks=1), broker.address, target, tmp_path)
-    assert numbers_seen(topics, target) == [*range(100)]
+    assert topics.numbers(target) == [*range(100)]
 
 
-def test_the_answer_to_a_commit_is_lost_and_spark_aborts_what_is_committed(
-    spark: SparkSession, broker: BrokerProcess, topics: Topics, ends: tuple[str, str], tmp_path: Path
+@pytest.mark.soak
+def test_an_abort_after_a_lost_commit_response_keeps_the_batch(
+    spark: SparkSession,
+    broker: BrokerProcess,
+    topics: Topics,
+    source_and_target: tuple[str, str],
+    tmp_path: Path,
 ) -> None:
-    source, target = ends
-    topics.numbers(source, range(100, 200))
-    with Watcher(broker.address, target):
-        with pytest.raises(Exception, match="the commit's answer is lost"):
+    source, target = source_and_target
+    topics.append_numbers(source, range(100, 200))
+    with batches_stay_atomic(broker.address, target):
+        with pytest.raises(Exception, match="the commit response is lost"):
             run(stream(spark, broker.address, source), broker.address, target, tmp_path, "raise-after-commit")
-        assert numbers_seen(topics, target) == [*range(100)]
+        assert topics.numbers(target) == [*range(100)]
         run(stream(spark, broker.address, source, tasks=3), broker.address, target, tmp_path)
-    assert numbers_seen(topics, target) == [*range(200)]
+    assert topics.numbers(target) == [*range(200)]
 
 
-def start_again_when_killed(broker: BrokerProcess) -> None:
+def restart_when_killed(broker: BrokerProcess) -> None:
     process = broker.process
     assert process is not None
     wait_until("the broker is killed", lambda: process.poll() is not None, 300.0)
@@ -101,43 +128,49 @@ def start_again_when_killed(broker: BrokerProcess) -> None:
     broker.start()
 
 
-def test_the_broker_is_killed_inside_commits(
+@pytest.mark.soak
+def test_a_commit_survives_a_killed_broker(
     spark: SparkSession, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    """Once before the commit can have arrived, and once a little later, when it may be anywhere."""
+    """The first kill comes before the commit request arrives. The second comes at some point during the commit."""
     with BrokerProcess(tmp_path / "data") as broker, Topics(broker.address) as topics:
         source, target = topics.create(1, "in"), topics.create(PARTITIONS, "out")
-        topics.numbers(source, range(100))
-        # The query runs in this thread: Spark finds a session's own sources in the thread that the session belongs to.
-        with Watcher(broker.address, target), ThreadPoolExecutor() as pool:
-            for turn, delay_ms in enumerate((0.0, 4.0)):
+        topics.append_numbers(source, range(100))
+        # The query must run in this thread, because Spark finds Python data sources through the active session.
+        with batches_stay_atomic(broker.address, target), ThreadPoolExecutor() as pool:
+            for round_, delay_ms in enumerate((0.0, 4.0)):
                 assert broker.process is not None
-                folder = tmp_path_factory.mktemp("turn")
+                folder = tmp_path_factory.mktemp("round_")
                 (folder / "checkpoint").symlink_to(tmp_path / "checkpoint")
                 (tmp_path / "checkpoint").mkdir(exist_ok=True)
                 fault = f"kill-broker-in-commit:{broker.process.pid},{delay_ms}"
                 frame = stream(spark, broker.address, source)
-                restarted = pool.submit(start_again_when_killed, broker)
+                restarted = pool.submit(restart_when_killed, broker)
                 run(frame, broker.address, target, folder, fault)
                 restarted.result()
-                topics.forget()
-                assert numbers_seen(topics, target) == [*range(100 * (turn + 1))]
-                topics.numbers(source, range(100 * (turn + 1), 100 * (turn + 2)))
+                topics.reset()
+                assert topics.numbers(target) == [*range(100 * (round_ + 1))]
+                topics.append_numbers(source, range(100 * (round_ + 1), 100 * (round_ + 2)))
 
 
-def test_a_new_checkpoint_under_an_old_sink_id_is_not_a_silent_loss(
-    spark: SparkSession, broker: BrokerProcess, topics: Topics, ends: tuple[str, str], tmp_path: Path
+def test_foreach_batch_writes_to_two_topics_and_a_new_checkpoint_is_an_error(
+    spark: SparkSession, topics: Topics, sealog: Sealog, source_and_target: tuple[str, str], tmp_path: Path
 ) -> None:
-    source, target = ends
-    folders = [tmp_path / name for name in ("one", "two")]
-    for folder in folders:
-        folder.mkdir()
-    frame = stream(spark, broker.address, source)
-    run(frame, broker.address, target, folders[0], sinkId=target)
-    with pytest.raises(Exception, match="from another query"):
-        run(frame, broker.address, target, folders[1], sinkId=target)
-    run(frame, broker.address, target, folders[1], sinkId=target, newCheckpoint="skip")
-    assert numbers_seen(topics, target) == [*range(100)]
+    source, first = source_and_target
+    second = topics.create()
+
+    def write(batch: DataFrame, batch_id: int) -> None:
+        for topic in (first, second):
+            batch.write.format("sealog").options(**sealog(topic=topic, sinkId="s", batchId=batch_id)).mode(
+                "append"
+            ).save()
+
+    frame = stream(spark, topics.settings.servers_text, source, tasks=1)
+    writer = frame.writeStream.outputMode("update").foreachBatch(write).trigger(availableNow=True)
+    run_to_end(writer.option("checkpointLocation", str(tmp_path / "first")).start)
+    with pytest.raises(Exception, match="another query or another checkpoint"):
+        run_to_end(writer.option("checkpointLocation", str(tmp_path / "second")).start)
+    assert topics.numbers(first) == topics.numbers(second) == [*range(100)]
 
 
 def save(frame: Any, options: dict[str, str], folder: Path, fault: str = "") -> None:
@@ -145,22 +178,18 @@ def save(frame: Any, options: dict[str, str], folder: Path, fault: str = "") -> 
     frame.write.format("sealog_faulty").options(**options).mode("append").save()
 
 
-def test_a_data_frame_is_visible_in_one_instant_or_never(
+def test_a_data_frame_is_written_atomically(
     spark: SparkSession, broker: BrokerProcess, topics: Topics, sealog: Sealog, tmp_path: Path
 ) -> None:
     target = topics.create(PARTITIONS)
     frame = spark.range(0, 100, 1, 3).select(F.col("id").cast("string").alias("value"))
-    with Watcher(broker.address, target):
+    with batches_stay_atomic(broker.address, target):
         with pytest.raises(Exception, match="the job fails at its end"):
             save(frame, sealog(topic=target), tmp_path, "raise-before-commit")
-        assert numbers_seen(topics, target) == []
+        assert topics.numbers(target) == []
         (tmp_path / "fault").unlink()
         save(frame, sealog(topic=target), tmp_path, "raise")
-        assert numbers_seen(topics, target) == [*range(100)]
-        later = frame.select((F.col("value") + 100).cast("int").cast("string").alias("value"))
-        for _ in range(2):  # a job that is run again under the same name writes once
-            save(later, sealog(topic=target, sinkId=target, batchId=7, newCheckpoint="skip"), tmp_path)
-    assert numbers_seen(topics, target) == [*range(200)]
+        assert topics.numbers(target) == [*range(100)]
 
 
 def test_rows_go_to_their_topics_and_partitions_with_keys_and_headers(
@@ -178,8 +207,8 @@ def test_rows_go_to_their_topics_and_partitions_with_keys_and_headers(
         for n in range(60)
     ]
     schema = "topic string, partition int, key string, value string, headers array<struct<key:string,value:binary>>"
-    frame = spark.createDataFrame(rows, schema)
-    options = sealog(**{"kafka.compression.type": "zstd", "kafka.batch.size": 200})
+    frame = spark.createDataFrame(rows, schema).withColumn("ignored", F.array(F.current_date()))
+    options = sealog(**{"kafka.compression.type": "zstd", "kafka.batch.size": 200, "kafka.acks": "all"})
     frame.write.format("sealog").options(**options).mode("append").save()
     back = (
         spark.read.format("sealog").options(**sealog(subscribe=",".join(names), includeHeaders=True)).load()
@@ -194,21 +223,16 @@ def test_rows_go_to_their_topics_and_partitions_with_keys_and_headers(
         assert [(one.key, bytes(one.value)) for one in row.headers] == [("h", b"x")]
 
 
-@pytest.mark.parametrize(
-    ("columns", "options", "words"),
-    [
-        ("id", {"topic": "t"}, "the sink knows no column 'id'"),
-        ("id AS value", {"topic": "t"}, "'value' cannot be of type bigint"),
-        ("string(id) AS key", {"topic": "t"}, "needs a column value"),
-        ("string(id) AS value", {}, "must say where the rows go"),
-        ("string(id) AS value", {"topic": "t", "sinkId": "s"}, "needs batchId"),
-        ("string(id) AS value", {"topic": "t", "kafka.acks": "1"}, "always waits for acks=all"),
-        ("string(id) AS value, 9 AS partition", {"topic": "spark-out"}, "wants partition 9"),
-    ],
-)
-def test_a_wrong_frame_or_option_is_named(
-    columns: str, options: dict[str, str], words: str, spark: SparkSession, sealog: Sealog
+def test_the_documented_limits_of_python_data_sources_still_apply(
+    spark: SparkSession, topics: Topics, sealog: Sealog, tmp_path: Path
 ) -> None:
-    frame = spark.range(1).selectExpr(*columns.split(", "))
-    with pytest.raises(Exception, match=words):
-        frame.write.format("sealog").options(**sealog(**options)).mode("append").save()
+    """If a new Spark version lifts one of them, update docs/guides/spark.md, "Limits"."""
+    options = sealog(topic=topics.create())
+    writer = spark.sql("SELECT '1' AS value").write.format("sealog").options(**options)
+    with pytest.raises(Exception, match="UNSUPPORTED_DATA_SOURCE_SAVE_MODE"):
+        writer.save()
+    with ThreadPoolExecutor(1) as pool, pytest.raises(Exception, match="DATA_SOURCE_NOT_FOUND"):
+        pool.submit(writer.mode("append").save).result()
+    updates = spark.readStream.format("rate").load().writeStream.format("sealog").outputMode("update")
+    with pytest.raises(Exception, match="does not support Update mode"):
+        run_to_end(updates.options(**options, checkpointLocation=str(tmp_path)).start)

@@ -1,4 +1,4 @@
-"""The part of the sink's failure matrix that takes drivers and executors of their own: they are really killed."""
+"""Sink failures that need their own drivers and executors, because those processes are killed."""
 
 import contextlib
 import json
@@ -17,8 +17,8 @@ from pyspark.sql import SparkSession
 from tests.support.broker_process import CHECKOUT, BrokerProcess, free_port
 from tests.support.toolchains import require_program
 from tests.system.spark.faults import FaultySource
-from tests.system.spark.sink_world import PARTITIONS, Watcher, numbers_seen, run, stream
-from tests.system.spark.spark_world import Topics, wait_until
+from tests.system.spark.sink_queries import PARTITIONS, batches_stay_atomic, run, stream
+from tests.system.spark.topics import Topics, wait_until
 
 DRIVER_TIMEOUT_S = 900.0
 
@@ -27,18 +27,18 @@ SMALL_JAVA = ("-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")
 
 
 class Driver:
-    """A driver's process, its output in a file."""
+    """A driver process that logs to a file."""
 
     def __init__(
         self, folder: Path, queries: list[dict[str, object]], master: str = "local[2]", **conf: str
     ) -> None:
         require_program("java", "Spark cannot be tested")
         self.log = folder / "driver.log"
-        orders = {"master": master, "conf": conf, "folder": str(folder), "queries": queries}
+        plan = {"master": master, "conf": conf, "folder": str(folder), "queries": queries}
         python_path = os.pathsep.join([str(CHECKOUT), os.environ.get("PYTHONPATH", "")])
         with open(self.log, "ab") as log:
             self.process = subprocess.Popen(
-                [sys.executable, "-m", "tests.system.spark.driver", json.dumps(orders)],
+                [sys.executable, "-m", "tests.system.spark.driver", json.dumps(plan)],
                 cwd=CHECKOUT,
                 env=os.environ | {"PYTHONPATH": python_path, "PYSPARK_PYTHON": sys.executable},
                 stdin=subprocess.DEVNULL,
@@ -48,7 +48,7 @@ class Driver:
             )
 
     def wait(self) -> bool:
-        """Whether all queries ended well. However it ended, nothing of it is left."""
+        """Return whether all queries succeeded. Always kills the driver's remaining child processes."""
         try:
             return self.process.wait(DRIVER_TIMEOUT_S) == 0
         finally:
@@ -82,59 +82,68 @@ def query(
 
 
 @pytest.fixture
-def ends(topics: Topics) -> tuple[str, str]:
+def source_and_target(topics: Topics) -> tuple[str, str]:
     source, target = topics.create(1, "in"), topics.create(PARTITIONS, "out")
-    topics.numbers(source, range(100))
+    topics.append_numbers(source, range(100))
     return source, target
 
 
-def test_the_driver_is_killed_inside_commit_and_restarted_with_other_partitions(
-    broker: BrokerProcess, topics: Topics, ends: tuple[str, str], tmp_path: Path
+@pytest.mark.parametrize(
+    ("fault", "visible"),
+    [pytest.param("kill-driver-before-commit", 0, marks=pytest.mark.soak), ("kill-driver-after-commit", 100)],
+)
+def test_a_driver_killed_during_a_commit_is_restarted_with_another_number_of_tasks(
+    fault: str,
+    visible: int,
+    spark: SparkSession,
+    broker: BrokerProcess,
+    topics: Topics,
+    source_and_target: tuple[str, str],
+    tmp_path: Path,
 ) -> None:
-    """Before the commit of the first batch, then behind the commit of the first; three drivers, 2, 3 and 1 tasks."""
-    source, target = ends
-    topics.numbers(source, range(100, 200))
-    with Watcher(broker.address, target):
-        for fault, tasks, seen in (
-            ("kill-driver-before-commit", 2, range(0)),
-            ("kill-driver-after-commit", 3, range(100)),
-        ):
-            driver = Driver(tmp_path, [query(broker, source, target, tmp_path, fault, tasks=tasks)])
-            assert not driver.wait(), driver.tail()
-            assert (tmp_path / "fault").exists(), driver.tail()
-            (tmp_path / "fault").unlink()
-            assert numbers_seen(topics, target) == [*seen]
-        driver = Driver(tmp_path, [query(broker, source, target, tmp_path, "", tasks=1)])
-        assert driver.wait(), driver.tail()
-    assert numbers_seen(topics, target) == [*range(200)]
-
-
-def test_two_drivers_on_one_checkpoint(
-    spark: SparkSession, broker: BrokerProcess, topics: Topics, ends: tuple[str, str], tmp_path: Path
-) -> None:
-    """The first has written batch 0 and is about to commit; the second comes and gets through before it."""
-    source, target = ends
+    source, target = source_and_target
+    topics.append_numbers(source, range(100, 200))
     spark.dataSource.register(FaultySource)
-    with Watcher(broker.address, target):
+    with batches_stay_atomic(broker.address, target):
+        driver = Driver(tmp_path, [query(broker, source, target, tmp_path, fault)])
+        assert not driver.wait(), driver.tail()
+        assert (tmp_path / "fault").exists(), driver.tail()
+        assert topics.numbers(target) == [*range(visible)]
+        run(stream(spark, broker.address, source, tasks=3), broker.address, target, tmp_path)
+    assert topics.numbers(target) == [*range(200)]
+
+
+@pytest.mark.soak
+def test_two_drivers_on_one_checkpoint(
+    spark: SparkSession,
+    broker: BrokerProcess,
+    topics: Topics,
+    source_and_target: tuple[str, str],
+    tmp_path: Path,
+) -> None:
+    """The first driver has written batch 0 and is about to commit it when the second one overtakes it."""
+    source, target = source_and_target
+    spark.dataSource.register(FaultySource)
+    with batches_stay_atomic(broker.address, target):
         first = Driver(tmp_path, [query(broker, source, target, tmp_path, "hold-commit")])
         wait_until("the first driver is in its commit", (tmp_path / "fault").exists)
         run(stream(spark, broker.address, source), broker.address, target, tmp_path)
-        assert numbers_seen(topics, target) == [*range(100)]
+        assert topics.numbers(target) == [*range(100)]
         (tmp_path / "fault.go").touch()
         first.wait()
-    assert numbers_seen(topics, target) == [*range(100)]
+    assert topics.numbers(target) == [*range(100)]
 
 
 @contextmanager
 def standalone(folder: Path) -> Iterator[str]:
-    """A standalone cluster: a master, and two workers that count as two hosts, which speculation wants."""
+    """Start a master and two workers. The workers have different addresses, because speculation needs two hosts."""
     java = require_program("java", "Spark cannot be tested")
     home = Path(pyspark.__file__).parent
     port = free_port()
     master = f"spark://127.0.0.1:{port}"
     environment = os.environ | {
         "SPARK_HOME": str(home),
-        "SPARK_SCALA_VERSION": "2.13",  # what bin/load-spark-env.sh would find
+        "SPARK_SCALA_VERSION": "2.13",  # Normally set by bin/load-spark-env.sh.
         "PYTHONPATH": os.pathsep.join([str(CHECKOUT), os.environ.get("PYTHONPATH", "")]),
     }
     base = [java, *SMALL_JAVA, "-cp", f"{home}/jars/*"]
@@ -161,12 +170,13 @@ def standalone(folder: Path) -> Iterator[str]:
         yield master
 
 
-def test_an_executor_is_killed_and_a_slow_task_gets_a_speculative_twin(
-    broker: BrokerProcess, topics: Topics, ends: tuple[str, str], tmp_path: Path
+@pytest.mark.soak
+def test_a_killed_executor_and_a_speculative_task_cause_no_duplicates(
+    broker: BrokerProcess, topics: Topics, source_and_target: tuple[str, str], tmp_path: Path
 ) -> None:
-    source, target = ends
+    source, target = source_and_target
     second = topics.create(PARTITIONS, "out")
-    folders = [tmp_path / name for name in ("executor", "twin")]
+    folders = [tmp_path / name for name in ("executor", "straggler")]
     conf = {
         "spark__executor__memory": "512m",
         "spark__executor__cores": "1",
@@ -177,13 +187,17 @@ def test_an_executor_is_killed_and_a_slow_task_gets_a_speculative_twin(
         "spark__speculation__quantile": "0.5",
         "spark__speculation__minTaskRuntime": "1s",
     }
-    with standalone(tmp_path) as master, Watcher(broker.address, target), Watcher(broker.address, second):
+    with (
+        standalone(tmp_path) as master,
+        batches_stay_atomic(broker.address, target),
+        batches_stay_atomic(broker.address, second),
+    ):
         queries = [
             query(broker, source, target, folders[0], "kill-executor"),
-            query(broker, source, second, folders[1], "twin"),
+            query(broker, source, second, folders[1], "straggler"),
         ]
         driver = Driver(tmp_path, queries, master, **conf)
         assert driver.wait(), driver.tail()
         assert all((folder / "fault").exists() for folder in folders)
-        assert numbers_seen(topics, target) == [*range(100)]
-        assert numbers_seen(topics, second) == [*range(100)]
+        assert topics.numbers(target) == [*range(100)]
+        assert topics.numbers(second) == [*range(100)]

@@ -1,6 +1,6 @@
-"""Orders from a topic to a table; totals of them as another; the large ones to a topic, exactly once.
+"""Copies orders from a topic to a table, sums them per customer, and writes large ones to a topic exactly once.
 
-SEALOG_BOOTSTRAP says where the broker is.
+The environment variable SEALOG_BOOTSTRAP holds the broker's address.
 """
 
 import os
@@ -19,9 +19,13 @@ def declared_orders() -> DataFrame:
         spark.readStream.format("sealog")
         .options(**BROKER)
         .options(subscribe="declared-orders", startingOffsets="earliest")
-        .options(valueFormat="json", valueSchema="id int, customer string, amount double")
         .load()
-        .select("value.*")
+        .select(
+            F.from_json(F.col("value").cast("string"), "id int, customer string, amount double").alias(
+                "order"
+            )
+        )
+        .select("order.*")
     )
 
 

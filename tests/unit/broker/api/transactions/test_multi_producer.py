@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -116,6 +117,17 @@ def test_a_commit_is_one_flush_of_the_metadata_log_however_many_members() -> Non
     assert ask(client, messages.Commit(sink="s", batch=1, attempt="a", members=tuple(members))).members == 12
     assert max(client.answered_at_ms.values()) - began == 5.0
     assert [path.split("/")[0] for path in world.disk.flushes - before] == ["metadata"]
+
+
+def test_the_fingerprint_of_the_first_commit_is_durable_and_returned_to_replays() -> None:
+    world = World()
+    _, writer = world.writer("w", 0, b"a")
+    commit = partial(messages.Commit, sink="s", batch=1, attempt="a", members=(writer,))
+    assert not ask(world.client(), commit(fingerprint="first")).repeated
+    world.cut_power()
+    for request in (commit(fingerprint="second"), commit(batch=0), messages.Describe(sink="s")):
+        response = ask(world.client(), request)
+        assert (response.repeated, response.batch, response.fingerprint) == (True, 1, "first")
 
 
 def test_losers_leave_no_trace_and_are_fenced() -> None:

@@ -1,0 +1,331 @@
+"""Decodes record batches (message format v2) into numpy and Arrow columns.
+
+No Python object is created per field. The decoder accepts exactly what `wire.records` accepts, and raises
+KafkaError(CORRUPT_MESSAGE) for anything else.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+import numpy as np
+import pyarrow as pa
+from numpy.typing import NDArray
+from typing_extensions import Buffer
+
+from pyspark_sealog.client.varints import Bytes, Ints, read_varints
+from wire.errors import ErrorCode, KafkaError
+from wire.records.batch import BATCH_HEADER_SIZE, COMPRESSION_NONE, BatchHeader, check_crc, parse_header
+from wire.records.compression import decompress
+from wire.records.encoding import DEFAULT_MAX_BYTES
+
+_GROUP_BYTES: Final = 16 * 1024 * 1024
+_NULL: Final = -1
+_MIN_RECORD_BYTES: Final = 6
+_MIN_LOCKSTEP_BATCHES: int = 100
+"""Walking batches in lockstep is faster than one by one if a step covers this many batches on average."""
+
+
+@dataclass(frozen=True, slots=True)
+class Batch:
+    """One record batch that is not decoded yet."""
+
+    header: BatchHeader
+    source: Buffer
+    start: int
+    end: int
+    """`source[start:end]` holds the records after the header, possibly compressed."""
+
+
+def split_batches(records: Buffer, *, check_crcs: bool) -> list[Batch]:
+    """Split the records of a Fetch response into batches. A truncated last batch is dropped."""
+    view = memoryview(records)
+    batches = []
+    position = 0
+    while len(view) - position >= BATCH_HEADER_SIZE:
+        header = parse_header(view, position)
+        end = position + header.size_bytes
+        if end > len(view):
+            break
+        if check_crcs:
+            check_crc(view[position:end], header)
+        batches.append(Batch(header, records, position + BATCH_HEADER_SIZE, end))
+        position = end
+    return batches
+
+
+@dataclass(frozen=True, slots=True)
+class Records:
+    """Decoded records as columns. Timestamps are in milliseconds. `headers` is None unless requested."""
+
+    offsets: Ints
+    timestamps: Ints
+    timestamp_types: NDArray[np.int32]
+    """0 for CreateTime, 1 for LogAppendTime."""
+    keys: pa.BinaryArray
+    values: pa.BinaryArray
+    headers: pa.ListArray | None
+
+    def __len__(self) -> int:
+        return len(self.offsets)
+
+
+def decode(
+    batches: Sequence[Batch], first: int, stop: int, *, with_headers: bool = False
+) -> Iterator[Records]:
+    """Yield the data records with first <= offset < stop, in groups of about 16 MiB at most."""
+    group: list[Batch] = []
+    size_bytes = 0
+    for batch in batches:
+        header = batch.header
+        if header.is_control or header.record_count == 0 or header.last_offset < first:
+            continue
+        if header.base_offset >= stop:
+            break
+        if header.compression != COMPRESSION_NONE:
+            stored = memoryview(batch.source)[batch.start : batch.end]
+            unpacked = decompress(header.compression, stored, DEFAULT_MAX_BYTES)
+            batch = Batch(header, unpacked, 0, len(unpacked))
+        size = batch.end - batch.start
+        if group and size_bytes + size > _GROUP_BYTES:
+            yield _decode(group, first, stop, with_headers)
+            group, size_bytes = [], 0
+        group.append(batch)
+        size_bytes += size
+    if group:
+        yield _decode(group, first, stop, with_headers)
+
+
+def _contiguous(group: Sequence[Batch]) -> tuple[Buffer, Sequence[Batch]]:
+    """Return one buffer that holds all batches, and the batches relative to it. Copies only if they share none."""
+    source = group[0].source
+    if all(batch.source is source for batch in group):
+        return source, group
+    moved = []
+    position = 0
+    for batch in group:
+        end = position + batch.end - batch.start
+        moved.append(Batch(batch.header, b"", position, end))
+        position = end
+    return b"".join(memoryview(batch.source)[batch.start : batch.end] for batch in group), moved
+
+
+def _decode(group: Sequence[Batch], first: int, stop: int, with_headers: bool) -> Records:
+    joined, group = _contiguous(group)
+    data = np.frombuffer(memoryview(joined), dtype=np.uint8)
+    starts, ends = _record_bounds(joined, data, group)
+    headers_of = [batch.header for batch in group]
+    counts = [header.record_count for header in headers_of]
+
+    def of_batch(values: Sequence[int]) -> Ints:
+        return np.repeat(np.array(values, dtype=np.int64), counts)
+
+    deltas, at = read_varints(data, starts + 1)  # Skips the record's attributes, which are unused.
+    offset_deltas, at = _bounded(data, at, ends)
+    last = of_batch([header.last_offset_delta for header in headers_of])
+    if ((offset_deltas < 0) | (offset_deltas > last)).any():
+        raise _corrupt("a record's offset is outside its batch")
+    offsets = of_batch([header.base_offset for header in headers_of]) + offset_deltas
+    if (np.diff(offsets) <= 0).any():
+        raise _corrupt("offsets are not increasing")
+    log_append_time = of_batch([header.has_log_append_time for header in headers_of])
+    timestamps = of_batch(
+        [
+            header.max_timestamp if header.has_log_append_time else header.base_timestamp
+            for header in headers_of
+        ]
+    ) + np.where(log_append_time != 0, 0, deltas)
+    # Records outside the range are checked too, because one wrong length corrupts all records after it.
+    key_starts, key_lengths = _field(data, at, ends)
+    value_starts, value_lengths = _field(data, key_starts + np.maximum(key_lengths, 0), ends)
+    header_counts, header_starts = _bounded(data, value_starts + np.maximum(value_lengths, 0), ends)
+    if ((header_counts < 0) | (header_counts * 2 > ends - header_starts)).any():
+        raise _corrupt("a record's header count is invalid")
+    if (header_starts[header_counts == 0] != ends[header_counts == 0]).any():
+        raise _corrupt("a record's length does not match its fields")
+
+    wanted = slice(*np.searchsorted(offsets, (first, stop)))
+    source = pa.py_buffer(joined)
+    headers = None
+    if with_headers:
+        headers = _headers(source, data, header_counts[wanted], header_starts[wanted], ends[wanted])
+    return Records(
+        offsets[wanted],
+        timestamps[wanted],
+        log_append_time[wanted].astype(np.int32),
+        _slices(source, key_starts[wanted], key_lengths[wanted]),
+        _slices(source, value_starts[wanted], value_lengths[wanted]),
+        headers,
+    )
+
+
+def _record_bounds(joined: Buffer, data: Bytes, group: Sequence[Batch]) -> tuple[Ints, Ints]:
+    """Return the start (after the length field) and the end of each record.
+
+    A record's position depends on the lengths of all earlier records in its batch. Many small batches are walked in
+    lockstep with numpy, one record of each per step. A few large batches are walked with a Python loop.
+    """
+    counts = np.array([batch.header.record_count for batch in group], dtype=np.int64)
+    firsts = np.array([batch.start for batch in group], dtype=np.int64)
+    limits = np.array([batch.end for batch in group], dtype=np.int64)
+    if counts.max() * _MIN_LOCKSTEP_BATCHES <= counts.sum():
+        starts, ends = _lockstep_bounds(data, counts, firsts, limits)
+    else:
+        begins = np.array(_length_positions(joined, group), dtype=np.int64)
+        sizes, starts = read_varints(data, begins)
+        ends = starts + _checked_sizes(sizes, starts, np.repeat(limits, counts))
+    batch_ends = ends[np.cumsum(counts) - 1]
+    if (batch_ends != limits).any():
+        raise _corrupt("a batch has bytes after its last record")
+    return starts, ends
+
+
+def _lockstep_bounds(data: Bytes, counts: Ints, firsts: Ints, limits: Ints) -> tuple[Ints, Ints]:
+    # Sort by descending count, so the batches that have an nth record are always a prefix.
+    order = np.argsort(-counts, kind="stable")
+    slots = (np.cumsum(counts) - counts)[order]
+    at, limits, counts = firsts[order], limits[order], counts[order]
+    starts = np.empty(int(counts.sum()), dtype=np.int64)
+    ends = np.empty_like(starts)
+    alive = len(order)
+    for nth in range(int(counts[0])):
+        while counts[alive - 1] <= nth:
+            alive -= 1
+        sizes, start = read_varints(data, at[:alive])
+        end = start + _checked_sizes(sizes, start, limits[:alive])
+        starts[slots[:alive] + nth] = start
+        ends[slots[:alive] + nth] = end
+        at = end
+    return starts, ends
+
+
+def _length_positions(joined: Buffer, group: Sequence[Batch]) -> list[int]:
+    """Return the position of each record's length field. The caller validates the lengths."""
+    view = memoryview(joined)
+    begins: list[int] = []
+    began = begins.append
+    try:
+        for batch in group:
+            position = batch.start
+            for _ in range(batch.header.record_count):
+                began(position)
+                size = view[position]
+                if size < 0x80:
+                    position += 1 + (size >> 1)
+                    continue
+                byte = view[position + 1]
+                if byte < 0x80:
+                    position += 2 + ((size & 0x7F | byte << 7) >> 1)
+                    continue
+                size = size & 0x7F | (byte & 0x7F) << 7
+                shift = 14
+                position += 2
+                while byte > 0x7F:
+                    byte = view[position]
+                    position += 1
+                    size |= (byte & 0x7F) << shift
+                    shift += 7
+                    if shift > 35:
+                        raise _corrupt("a record's length is longer than 32 bits")
+                position += size >> 1
+    except IndexError:
+        raise _corrupt("the records end inside a varint") from None
+    return begins
+
+
+def _checked_sizes(sizes: Ints, starts: Ints, limits: Ints) -> Ints:
+    if ((sizes < _MIN_RECORD_BYTES) | (sizes > limits - starts)).any():
+        raise _corrupt("a record is too short for its fields, or extends beyond its batch")
+    return sizes
+
+
+def _bounded(data: Bytes, at: Ints, ends: Ints) -> tuple[Ints, Ints]:
+    """Read one varint per record, and check that it ends within the record."""
+    if (at >= ends).any():
+        raise _corrupt("a record ends before its fields do")
+    values, at = read_varints(data, at)
+    if (at > ends).any():
+        raise _corrupt("a record ends inside a varint")
+    return values, at
+
+
+def _field(data: Bytes, at: Ints, ends: Ints) -> tuple[Ints, Ints]:
+    """Return the start and length of one length-prefixed field per record. The length of null is -1."""
+    lengths, at = _bounded(data, at, ends)
+    if ((lengths < _NULL) | (lengths > ends - at)).any():
+        raise _corrupt("a field is longer than its record")
+    return at, lengths
+
+
+def _slices(source: pa.Buffer, starts: Ints, lengths: Ints, kind: pa.DataType | None = None) -> Any:
+    """Copy ascending slices of one buffer into an Arrow array. A length of -1 gives null.
+
+    The buffer is viewed as an array of alternating slices and gaps, so that Arrow's `take` does the copying.
+    """
+    kind = kind or pa.binary()
+    count = len(starts)
+    if not count:
+        return pa.array([], type=kind)
+    bounds = np.empty(2 * count, dtype=np.int32)
+    bounds[0::2] = starts
+    bounds[1::2] = starts + np.maximum(lengths, 0)
+    pieces = pa.Array.from_buffers(kind, 2 * count - 1, [None, pa.py_buffer(bounds), source])
+    nulls = lengths == _NULL
+    taken = pa.array(np.arange(0, 2 * count, 2, dtype=np.int32), mask=nulls if nulls.any() else None)
+    return pieces.take(taken)
+
+
+HEADERS_TYPE: Final = pa.list_(
+    pa.field(
+        "element",
+        pa.struct([pa.field("key", pa.string()), pa.field("value", pa.binary())]),
+    )
+)
+
+
+def _headers(source: pa.Buffer, data: Bytes, counts: Ints, at: Ints, ends: Ints) -> pa.ListArray:
+    """Decode the headers of all records in lockstep, one header of each record per step.
+
+    A record without headers gives null, as in the Kafka connector.
+    """
+    bounds = np.zeros(len(counts) + 1, dtype=np.int32)
+    np.cumsum(counts, out=bounds[1:])
+    total = int(bounds[-1])
+    columns = [np.empty(total, dtype=np.int64) for _ in range(4)]
+    rows = np.flatnonzero(counts)
+    at = at.copy()
+    nth = 0
+    while len(rows):
+        key_at, key_lengths = _field(data, at[rows], ends[rows])
+        if (key_lengths < 0).any():
+            raise _corrupt("a header has no key")
+        value_at, value_lengths = _field(data, key_at + key_lengths, ends[rows])
+        slots = bounds[rows] + nth
+        for column, values in zip(columns, (key_at, key_lengths, value_at, value_lengths), strict=True):
+            column[slots] = values
+        at[rows] = value_at + np.maximum(value_lengths, 0)
+        nth += 1
+        done = rows[counts[rows] == nth]
+        if (at[done] != ends[done]).any():
+            raise _corrupt("a record's length does not match its fields")
+        rows = rows[counts[rows] > nth]
+    keys = _slices(source, columns[0], columns[1], pa.string())
+    try:
+        keys.validate(full=True)
+    except pa.ArrowInvalid:
+        raise _corrupt("a header key is not valid UTF-8") from None
+    values = _slices(source, columns[2], columns[3])
+    items = pa.StructArray.from_arrays([keys, values], names=["key", "value"])
+    nulls = counts == 0
+    return pa.ListArray.from_arrays(
+        pa.array(bounds, type=pa.int32()),
+        items,
+        type=HEADERS_TYPE,
+        mask=pa.array(nulls) if nulls.any() else None,
+    )
+
+
+def _corrupt(message: str) -> KafkaError:
+    return KafkaError(ErrorCode.corrupt_message, message)

@@ -1,0 +1,177 @@
+"""The names of all options, and typed access to their values. See docs/reference/spark-options.md."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Iterable, Mapping
+from typing import Final, TypeVar
+
+from pyspark_sealog.errors import OptionError
+
+T = TypeVar("T")
+
+COLUMN_OPTIONS: Final = ("includeHeaders", "columns", "keyFormat", "valueFormat")
+SEGMENT_OPTIONS: Final = (
+    "segments",
+    "subscribe",
+    "subscribePattern",
+    "failOnDataLoss",
+    "minPartitions",
+    *COLUMN_OPTIONS,
+)
+SOURCE_OPTIONS: Final = (
+    "subscribe",
+    "subscribePattern",
+    "assign",
+    "startingOffsets",
+    "endingOffsets",
+    "startingTimestamp",
+    "endingTimestamp",
+    "startingOffsetsByTimestamp",
+    "endingOffsetsByTimestamp",
+    "startingOffsetsByTimestampStrategy",
+    "failOnDataLoss",
+    "minPartitions",
+    "maxRecordsPerPartition",
+    "maxOffsetsPerTrigger",
+    "minOffsetsPerTrigger",
+    "maxTriggerDelay",
+    "archive",
+    *COLUMN_OPTIONS,
+)
+SINK_OPTIONS: Final = ("topic", "sinkId", "batchId")
+CLIENT_OPTIONS: Final = (
+    "kafka.bootstrap.servers",
+    "kafka.client.id",
+    "kafka.isolation.level",
+    "kafka.default.api.timeout.ms",
+    "kafka.request.timeout.ms",
+    "kafka.max.partition.fetch.bytes",
+    "kafka.fetch.max.wait.ms",
+    "kafka.check.crcs",
+    "kafka.compression.type",
+    "kafka.batch.size",
+    "kafka.max.request.size",
+    "kafka.transaction.timeout.ms",
+    "kafka.security.protocol",
+)
+SPARK_OPTIONS: Final = ("checkpointLocation", "queryName")
+"""Spark passes these of its own along with the user's options."""
+
+IGNORED_OPTIONS: Final = (
+    "fetchOffset.numRetries",
+    "fetchOffset.retryIntervalMs",
+    "groupIdPrefix",
+    "kafkaConsumer.pollTimeoutMs",
+    "kafka.acks",
+    "kafka.buffer.memory",
+    "kafka.client.dns.lookup",
+    "kafka.client.rack",
+    "kafka.connections.max.idle.ms",
+    "kafka.delivery.timeout.ms",
+    "kafka.enable.idempotence",
+    "kafka.fetch.max.bytes",
+    "kafka.fetch.min.bytes",
+    "kafka.group.id",
+    "kafka.heartbeat.interval.ms",
+    "kafka.linger.ms",
+    "kafka.max.block.ms",
+    "kafka.max.in.flight.requests.per.connection",
+    "kafka.max.poll.interval.ms",
+    "kafka.max.poll.records",
+    "kafka.metadata.max.age.ms",
+    "kafka.receive.buffer.bytes",
+    "kafka.reconnect.backoff.max.ms",
+    "kafka.reconnect.backoff.ms",
+    "kafka.retries",
+    "kafka.retry.backoff.ms",
+    "kafka.send.buffer.bytes",
+    "kafka.session.timeout.ms",
+)
+"""Tuning options of the Kafka connector. Ignoring them changes no result, so existing jobs may keep them."""
+
+USE_FROM_JSON: Final = (
+    "parse JSON with Spark's from_json, as in from_json(col('value').cast('string'), schema)"
+)
+REJECTED_OPTIONS: Final = {
+    "keySchema": USE_FROM_JSON,
+    "valueSchema": USE_FROM_JSON,
+    "newCheckpoint": "the sink never skips a batch that it cannot verify; give a new checkpoint a new sinkId",
+    "kafka.auto.offset.reset": "use startingOffsets",
+    "kafka.enable.auto.commit": "Spark stores offsets in the query's checkpoint",
+    "kafka.key.deserializer": "keys are read as bytes; convert them with DataFrame functions",
+    "kafka.value.deserializer": "values are read as bytes; convert them with DataFrame functions",
+    "kafka.key.serializer": "the key column must be binary or string",
+    "kafka.value.serializer": "the value column must be binary or string",
+    "kafka.interceptor.classes": "the connector does not run Java classes",
+    "kafka.partitioner.class": "the connector does not run Java classes; add a partition column",
+    "kafka.transactional.id": "the sink derives its transactional ids from sinkId",
+}
+"""Options that cannot be honoured, with what to do instead."""
+
+
+class Options:
+    """The options of one source or sink. Names are case-insensitive, as everywhere in Spark.
+
+    Args:
+        options: The options as Spark passes them.
+        known: The valid names. The default covers source and sink, so one dictionary can configure both.
+
+    Raises:
+        OptionError: A name is unknown or rejected. All methods raise it for an invalid value.
+    """
+
+    def __init__(
+        self,
+        options: Mapping[str, str],
+        known: Iterable[str] = (*SOURCE_OPTIONS, *SINK_OPTIONS, *CLIENT_OPTIONS, *IGNORED_OPTIONS),
+    ) -> None:
+        self._values = {name.lower(): value for name, value in options.items()}
+        for name, advice in REJECTED_OPTIONS.items():
+            if name in self:
+                raise OptionError(f"option {name} is not supported: {advice}")
+        valid = {name.lower(): name for name in (*known, *SPARK_OPTIONS)}
+        for name in self._values:
+            if name not in valid:
+                similar = difflib.get_close_matches(name, valid, 1)
+                hint = (
+                    f"did you mean {valid[similar[0]]}?" if similar else "see docs/reference/spark-options.md"
+                )
+                raise OptionError(f"unknown option {name}; {hint}")
+
+    def __contains__(self, name: str) -> bool:
+        return name.lower() in self._values
+
+    def get(self, name: str) -> str | None:
+        """Return the value as given, or None."""
+        return self._values.get(name.lower())
+
+    def names(self, name: str) -> tuple[str, ...]:
+        """Return the items of a comma-separated list, without blanks."""
+        return tuple(item.strip() for item in (self.get(name) or "").split(",") if item.strip())
+
+    def integer(self, name: str, default: int, *, minimum: int = 0, maximum: int = (1 << 63) - 1) -> int:
+        """Return an integer within the inclusive limits."""
+        text = self.get(name)
+        if text is None:
+            return default
+        try:
+            value = int(text)
+        except ValueError:
+            raise OptionError(f"option {name}: {text!r} is not an integer") from None
+        if not minimum <= value <= maximum:
+            raise OptionError(f"option {name}: {value} is not between {minimum} and {maximum}")
+        return value
+
+    def boolean(self, name: str, default: bool) -> bool:
+        """Return the value of an option that is `true` or `false`."""
+        return self.choice(name, {"true": True, "false": False}, default)
+
+    def choice(self, name: str, choices: Mapping[str, T], default: T) -> T:
+        """Return the entry of `choices`, whose keys are lower case, that the option selects."""
+        text = self.get(name)
+        if text is None:
+            return default
+        if text.strip().lower() not in choices:
+            raise OptionError(f"option {name}: {text!r} is not one of {', '.join(choices)}")
+        return choices[text.strip().lower()]

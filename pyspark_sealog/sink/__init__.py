@@ -1,0 +1,1 @@
+"""Exactly-once batch and streaming writers, built on multi-producer transactions."""

@@ -1,0 +1,256 @@
+"""The options of the source. See docs/reference/spark-options.md, "Source"."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from pyspark_sealog.client.partitions import EARLIEST, LATEST, TopicPartition
+from pyspark_sealog.client.settings import READ_COMMITTED, ClientSettings, client_settings
+from pyspark_sealog.errors import OptionError
+from pyspark_sealog.option_parsing import SEGMENT_OPTIONS, SOURCE_OPTIONS, USE_FROM_JSON, Options
+
+_BATCH_ONLY: Final = ("endingOffsets", "endingTimestamp", "endingOffsetsByTimestamp")
+_SECONDS_PER_UNIT: Final = {"": 0.001, "ms": 0.001, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
+_BY_PARTITION_EXAMPLE: Final = '{"topic": {"0": 23}}'
+
+
+@dataclass(frozen=True, slots=True)
+class Boundary:
+    """Where reading starts or ends. Exactly one field is set."""
+
+    offset: int | None = None
+    """EARLIEST or LATEST, for all partitions."""
+    offsets: Mapping[TopicPartition, int] | None = None
+    time_ms: int | None = None
+    times_ms: Mapping[TopicPartition, int] | None = None
+
+    def is_at(self, part: TopicPartition, sentinel: int) -> bool:
+        """Return whether the partition's boundary is given as `sentinel`, which is EARLIEST or LATEST."""
+        return (self.offset if self.offsets is None else self.offsets.get(part)) == sentinel
+
+
+@dataclass(frozen=True, slots=True)
+class ColumnOptions:
+    """Selects the source's columns and their types."""
+
+    include_headers: bool
+    columns: tuple[str, ...]
+    """Empty for all columns."""
+    key_is_string: bool
+    value_is_string: bool
+
+
+@dataclass(frozen=True, slots=True)
+class SourceOptions:
+    """The parsed options of a source that reads from a broker. A limit of 0 means no limit."""
+
+    client: ClientSettings
+    topics: tuple[str, ...]
+    pattern: str | None
+    assigned: tuple[TopicPartition, ...]
+    starting: Boundary
+    ending: Boundary
+    snapshot: bool
+    """`endingOffsets=snapshot`: the driver fixes the offsets once, instead of each task when it runs."""
+    late_start_is_latest: bool
+    """Start at the end of a partition that has no record at or after the starting timestamp, instead of failing."""
+    fail_on_data_loss: bool
+    min_partitions: int
+    max_records_per_partition: int
+    max_offsets_per_trigger: int
+    min_offsets_per_trigger: int
+    max_trigger_delay_s: float
+    columns: ColumnOptions
+    archive: str | None
+    """The directory of an archive table that holds older records."""
+
+
+@dataclass(frozen=True, slots=True)
+class SegmentOptions:
+    """The parsed options of a source that reads segment files."""
+
+    paths: tuple[str, ...]
+    topics: tuple[str, ...]
+    pattern: str | None
+    fail_on_data_loss: bool
+    min_partitions: int
+    columns: ColumnOptions
+
+
+def source_options(given: Mapping[str, str], *, streaming: bool | None) -> SourceOptions:
+    """Parse and check the options without contacting a broker.
+
+    Args:
+        given: The options as Spark passes them.
+        streaming: None while Spark only asks for the schema, and has not said which kind of query this is.
+
+    Raises:
+        OptionError: An option is unknown, missing, invalid or in conflict with another one.
+    """
+    options, client = Options(given), client_settings(given)
+    for name in _BATCH_ONLY:
+        if streaming and name in options:
+            raise OptionError(f"option {name} is only valid for batch queries")
+    _check_subscription(options)
+    starting = _boundary(options, "starting", LATEST if streaming else EARLIEST)
+    if streaming is False and LATEST in (starting.offset, *(starting.offsets or {}).values()):
+        raise OptionError("option startingOffsets: a batch query cannot start at the latest offset (-1)")
+    ending = _boundary(options, "ending", LATEST)
+    if EARLIEST in (ending.offset, *(ending.offsets or {}).values()):
+        raise OptionError("option endingOffsets: a query cannot end at the earliest offset (-2)")
+    min_offsets = options.integer("minOffsetsPerTrigger", 0, minimum=1)
+    max_offsets = options.integer("maxOffsetsPerTrigger", 0, minimum=1)
+    if max_offsets and min_offsets > max_offsets:
+        raise OptionError("option minOffsetsPerTrigger is greater than maxOffsetsPerTrigger")
+    if "archive" in options and client.isolation_level != READ_COMMITTED:
+        raise OptionError(
+            "option archive needs read_committed, because the table holds only committed records"
+        )
+    return SourceOptions(
+        client=client,
+        topics=options.names("subscribe"),
+        pattern=_pattern(options),
+        assigned=_assigned(options),
+        starting=starting,
+        ending=ending,
+        snapshot=(options.get("endingOffsets") or "").strip().lower() == "snapshot",
+        late_start_is_latest=options.choice(
+            "startingOffsetsByTimestampStrategy", {"error": False, "latest": True}, False
+        ),
+        fail_on_data_loss=options.boolean("failOnDataLoss", True),
+        min_partitions=options.integer("minPartitions", 0, minimum=1),
+        max_records_per_partition=options.integer("maxRecordsPerPartition", 0, minimum=1),
+        max_offsets_per_trigger=max_offsets,
+        min_offsets_per_trigger=min_offsets,
+        max_trigger_delay_s=_trigger_delay_s(options.get("maxTriggerDelay") or "15m"),
+        columns=_column_options(options),
+        archive=options.get("archive"),
+    )
+
+
+def segment_options(given: Mapping[str, str]) -> SegmentOptions:
+    """Parse and check the options of a source with the `segments` option.
+
+    Raises:
+        OptionError: An option is unknown, invalid, or only applies to reading from a broker.
+    """
+    broker_only = {name.lower() for name in SOURCE_OPTIONS if name not in SEGMENT_OPTIONS}
+    for name in given:
+        if name.lower().startswith("kafka.") or name.lower() in broker_only:
+            raise OptionError(
+                f"option {name} cannot be combined with segments, which reads files without a broker"
+            )
+    options = Options(given, SEGMENT_OPTIONS)
+    if not options.names("segments"):
+        raise OptionError("option segments is empty: give files or directories")
+    return SegmentOptions(
+        paths=options.names("segments"),
+        topics=options.names("subscribe"),
+        pattern=_pattern(options),
+        fail_on_data_loss=options.boolean("failOnDataLoss", True),
+        min_partitions=options.integer("minPartitions", 0, minimum=1),
+        columns=_column_options(options),
+    )
+
+
+def _column_options(options: Options) -> ColumnOptions:
+    def is_string(name: str) -> bool:
+        if (options.get(name) or "").lower() == "json":
+            raise OptionError(f"option {name}=json is not supported: {USE_FROM_JSON}")
+        return options.choice(name, {"binary": False, "string": True}, False)
+
+    return ColumnOptions(
+        options.boolean("includeHeaders", False),
+        options.names("columns"),
+        is_string("keyFormat"),
+        is_string("valueFormat"),
+    )
+
+
+def _check_subscription(options: Options) -> None:
+    given = [name for name in ("subscribe", "subscribePattern", "assign") if name in options]
+    if len(given) != 1:
+        raise OptionError(
+            "set exactly one of the options subscribe, subscribePattern and assign"
+            + (f", not {' and '.join(given)}" if given else "")
+        )
+    if given == ["subscribe"] and not options.names("subscribe"):
+        raise OptionError("option subscribe is empty")
+
+
+def _pattern(options: Options) -> str | None:
+    pattern = options.get("subscribePattern")
+    if pattern is not None:
+        try:
+            re.compile(pattern)
+        except re.error as error:
+            raise OptionError(f"option subscribePattern: {pattern!r}: {error}") from None
+    return pattern
+
+
+def _assigned(options: Options) -> tuple[TopicPartition, ...]:
+    if (text := options.get("assign")) is None:
+        return ()
+    assigned = set()
+    for topic, partitions in _json_object("assign", text).items():
+        if not isinstance(partitions, list) or not all(
+            type(index) is int and index >= 0 for index in partitions
+        ):
+            raise OptionError('option assign must have the form {"topic": [0, 1]}')
+        assigned |= {TopicPartition(topic, index) for index in partitions}
+    if not assigned:
+        raise OptionError("option assign names no partition")
+    return tuple(sorted(assigned))
+
+
+def _boundary(options: Options, side: str, default: int) -> Boundary:
+    """The precedence is the Kafka connector's: one timestamp, then timestamps by partition, then offsets."""
+    if f"{side}Timestamp" in options:
+        return Boundary(time_ms=options.integer(f"{side}Timestamp", 0))
+    name = f"{side}OffsetsByTimestamp"
+    if (text := options.get(name)) is not None:
+        return Boundary(times_ms=_by_partition(name, text, minimum=0))
+    name = f"{side}Offsets"
+    if (text := options.get(name)) is None:
+        return Boundary(offset=default)
+    if text.lstrip().startswith("{"):
+        return Boundary(offsets=_by_partition(name, text, minimum=EARLIEST))
+    keywords = {"earliest": EARLIEST, "latest": LATEST} | ({"snapshot": LATEST} if side == "ending" else {})
+    if text.strip().lower() not in keywords:
+        raise OptionError(f"option {name}: {text!r} is not {', '.join(keywords)} or {_BY_PARTITION_EXAMPLE}")
+    return Boundary(offset=keywords[text.strip().lower()])
+
+
+def _by_partition(name: str, text: str, minimum: int) -> dict[TopicPartition, int]:
+    values: dict[TopicPartition, int] = {}
+    for topic, partitions in _json_object(name, text).items():
+        if not isinstance(partitions, dict) or not all(
+            index.isdecimal() and type(value) is int for index, value in partitions.items()
+        ):
+            raise OptionError(f"option {name} must have the form {_BY_PARTITION_EXAMPLE}")
+        values |= {TopicPartition(topic, int(index)): value for index, value in partitions.items()}
+    for part, value in values.items():
+        if value < minimum:
+            raise OptionError(f"option {name}: {value} for {part} is less than {minimum}")
+    return values
+
+
+def _json_object(name: str, text: str) -> dict[str, Any]:
+    try:
+        value = json.loads(text)
+    except ValueError as error:
+        raise OptionError(f"option {name} is not valid JSON: {error}") from None
+    if not isinstance(value, dict):
+        raise OptionError(f"option {name} is not a JSON object")
+    return value
+
+
+def _trigger_delay_s(text: str) -> float:
+    match = re.fullmatch(r"(\d+)\s*([a-z]*)", text.strip().lower())
+    if match is None or match[2] not in _SECONDS_PER_UNIT:
+        raise OptionError(f"option maxTriggerDelay: {text!r} is not a duration such as 500ms, 30s, 15m or 1h")
+    return int(match[1]) * _SECONDS_PER_UNIT[match[2]]

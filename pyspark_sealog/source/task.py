@@ -1,0 +1,178 @@
+"""The executor side of the source: one task fetches one offset range and yields Arrow batches.
+
+A task yields every record of its range that the isolation level allows, once and in offset order, or it raises.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+
+import pyarrow as pa
+from pyspark.sql.datasource import InputPartition
+from pyspark.sql.types import StructType
+
+from pyspark_sealog.client.cluster import Cluster
+from pyspark_sealog.client.connection import Connection
+from pyspark_sealog.client.decode import Records, decode, split_batches
+from pyspark_sealog.client.partitions import EARLIEST, LATEST, OffsetRange, TopicPartition
+from pyspark_sealog.errors import SealogError, UnknownTopicError
+from pyspark_sealog.source.columns import BatchBuilder
+from pyspark_sealog.source.options import SourceOptions
+from pyspark_sealog.source.planning import report_data_loss
+from pyspark_sealog.tables.archive_table import ArchiveTable
+from pyspark_sealog.worker_gc import freeze_imported_objects
+from wire.apis import ApiKey
+from wire.errors import ErrorCode, KafkaError
+
+
+class RangePartition(InputPartition):
+    """The input of one task.
+
+    Args:
+        range_: The offsets to read, or None if the query has no input.
+        from_log_start: The query starts at `earliest`, so records deleted before the task starts are not data loss.
+        to_log_end: Read to the partition's end as of the task's start, instead of `range_.end`.
+    """
+
+    def __init__(
+        self, range_: OffsetRange | None, *, from_log_start: bool = False, to_log_end: bool = False
+    ) -> None:
+        super().__init__(range_)
+        self.range = range_
+        self.from_log_start = from_log_start
+        self.to_log_end = to_log_end
+
+
+def read_partition(
+    options: SourceOptions, schema: StructType, partition: InputPartition
+) -> Iterator[pa.RecordBatch]:
+    """Read a `RangePartition`.
+
+    Raises:
+        DataLossError: Records were deleted before the task read them, and `failOnDataLoss` is true.
+        SealogError: Retries timed out, or an archive file is damaged.
+        KafkaError: The broker refused a request, or a batch is corrupt.
+    """
+    freeze_imported_objects()
+    assert isinstance(partition, RangePartition)
+    if partition.range is None:
+        return
+    builder = BatchBuilder(schema)
+    with Cluster(options.client) as cluster:
+        reader = _RangeReader(cluster, options, with_headers=builder.needs_headers)
+        try:
+            for records in reader.read(reader.resolve(partition)):
+                yield from builder.build(partition.range.part, records)
+        except UnknownTopicError as error:
+            report_data_loss(options, str(error))
+
+
+class _RangeReader:
+    """Reads each offset from the archive table if the table has it, and from the broker otherwise."""
+
+    def __init__(self, cluster: Cluster, options: SourceOptions, *, with_headers: bool) -> None:
+        self._cluster = cluster
+        self._options = options
+        self._with_headers = with_headers
+        self._table = None if options.archive is None else ArchiveTable(options.archive)
+        self._prefetched: tuple[Connection, int] | None = None
+        """The connection and correlation id of a Fetch for the next position."""
+
+    def resolve(self, partition: RangePartition) -> OffsetRange:
+        """Return the partition's range with its open ends set to the log's current offsets."""
+        wanted = partition.range
+        assert wanted is not None
+        if partition.from_log_start:
+            archived = self._table.files(wanted.part) if self._table else []
+            log_start = min([self._offset(wanted.part, EARLIEST), *(file.range.start for file in archived)])
+            start = max(wanted.start, log_start)
+        else:
+            start = wanted.start
+        end = max(wanted.end, self._offset(wanted.part, LATEST)) if partition.to_log_end else wanted.end
+        return OffsetRange(wanted.part, min(start, end), end)
+
+    def read(self, wanted: OffsetRange) -> Iterator[Records]:
+        for path, piece in self._table.cut(wanted) if self._table else [(None, wanted)]:
+            yield from self._fetch(piece) if path is None else ArchiveTable.read(path, piece)
+
+    def _offset(self, part: TopicPartition, sentinel: int) -> int:
+        return self._cluster.list_offsets({part: sentinel})[part]
+
+    def _fetch(self, wanted: OffsetRange) -> Iterator[Records]:
+        settings, part, position = self._cluster.settings, wanted.part, wanted.start
+        progress_at = time.monotonic()
+        while position < wanted.end:
+            try:
+                data = self._receive(part, position)
+            except KafkaError as error:
+                if error.code is not ErrorCode.offset_out_of_range:
+                    raise
+                yield from self._recover_out_of_range(replace(wanted, start=position))
+                return
+            batches = split_batches(data, check_crcs=settings.check_crcs)
+            if not batches or batches[-1].header.last_offset < position:
+                if time.monotonic() - progress_at > settings.api_timeout_s:
+                    raise SealogError(
+                        f"{part}: the broker returned no data for offset {position} within "
+                        f"{settings.api_timeout_s:g} s (kafka.default.api.timeout.ms)"
+                    )
+                continue
+            first, position = position, batches[-1].header.last_offset + 1
+            if position < wanted.end:
+                self._prefetch(part, position)
+            yield from decode(batches, first, wanted.end, with_headers=self._with_headers)
+            progress_at = time.monotonic()
+
+    def _recover_out_of_range(self, remaining: OffsetRange) -> Iterator[Records]:
+        part, position = remaining.part, remaining.start
+        if self._table is not None and self._table.cut(remaining)[0][0] is not None:
+            yield from self.read(remaining)  # The archive job moved these records while the task was running.
+            return
+        log_start = self._offset(part, EARLIEST)
+        if position >= log_start:
+            report_data_loss(
+                self._options, f"{part} ends before offset {position}; it may have been recreated"
+            )
+            return
+        report_data_loss(self._options, f"{part}: offsets {position} to {log_start - 1} were deleted")
+        yield from self._fetch(replace(remaining, start=min(log_start, remaining.end)))
+
+    def _prefetch(self, part: TopicPartition, position: int) -> None:
+        """Request the next records now, so that the broker works while this task decodes."""
+        try:
+            self._prefetched = self._send(part, position)
+        except (OSError, KafkaError):
+            self._cluster.reset()  # `_receive` sends again, with retries.
+
+    def _receive(self, part: TopicPartition, position: int) -> memoryview:
+        def exchange() -> memoryview:
+            (connection, correlation_id), self._prefetched = (
+                self._prefetched or self._send(part, position),
+                None,
+            )
+            result = connection.receive_fetch(correlation_id)
+            if result.error is not ErrorCode.none:
+                raise KafkaError(result.error, f"reading {part}")
+            return result.records
+
+        return self._cluster.retry(f"reading {part}", exchange)
+
+    def _send(self, part: TopicPartition, position: int) -> tuple[Connection, int]:
+        settings = self._cluster.settings
+        entry = {
+            "partition": part.partition,
+            "fetch_offset": position,
+            "partition_max_bytes": settings.fetch_bytes,
+        }
+        connection = self._cluster.connection(self._cluster.leader(part))
+        return connection, connection.send(
+            ApiKey.FETCH,
+            replica_id=-1,
+            max_wait=settings.fetch_max_wait_ms,
+            min_bytes=1,
+            max_bytes=settings.fetch_bytes,
+            isolation_level=settings.isolation_level,
+            topics=[{"topic": part.topic, "partitions": [entry]}],
+        )
