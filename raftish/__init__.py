@@ -1,8 +1,9 @@
-"""Raft: many replicated logs on few nodes. docs/raft.md is its contract on one page.
+"""Raft for many replicated logs on few nodes.
 
-    entries, messages, membership     what the core speaks of
-    log, progress, reads              parts of the core
-    leadership, core                  the state machine: no I/O, no clock, no randomness
+    core     the Raft state machine; it does no I/O and has no clock or randomness of its own
+    host     runs many Raft groups on one node and batches their writes and messages
+    net      the transport between nodes, typed messages and RPC
+    tasks    a deterministic coroutine runner
 
-Imports nothing of the other packages: what a log is, and where it is kept, is handed in.
+The package imports nothing from the rest of sealog. The application passes in logs, storage and the scheduler.
 """

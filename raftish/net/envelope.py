@@ -14,7 +14,7 @@ import operator
 import struct
 from collections.abc import Iterable
 from enum import IntEnum
-from typing import Any, Final, Generic, NamedTuple, TypeVar, get_args, get_origin
+from typing import Any, Final, Generic, TypeVar, get_args, get_origin
 
 import msgspec
 
@@ -45,10 +45,7 @@ class Kind(IntEnum):
     RESPONSE = 2
 
 
-_KINDS: Final = tuple(Kind)
-
-
-class Envelope(NamedTuple):
+class Envelope(msgspec.Struct):
     kind: Kind
     call_id: int
     """Pairs a response with its request; 0 in a one-way message."""
@@ -105,9 +102,10 @@ class MessageCodec:
             message: PeerMessage = self._decode(memoryview(payload)[_HEADER.size :])
         except (struct.error, msgspec.DecodeError, ValueError, RecursionError) as error:
             raise InvalidPeerMessage(f"malformed or unknown message: {error}") from error
-        if kind != self.kinds[type(message)]:
+        expected = self.kinds[type(message)]
+        if kind != expected:
             raise InvalidPeerMessage(f"{type(message).__name__} cannot be sent as message kind {kind}")
-        return Envelope(_KINDS[kind], call_id, message)
+        return Envelope(expected, call_id, message)
 
 
 def _response_types(request_type: Any) -> tuple[type[PeerMessage], ...]:

@@ -13,6 +13,8 @@ from functools import partial
 from itertools import count
 from typing import Any, Final, TypeVar
 
+import msgspec
+
 from raftish.net.envelope import InvalidPeerMessage, Kind, MessageCodec, PeerMessage, Request
 from raftish.tasks import Future, Scheduler, Timer
 
@@ -44,8 +46,7 @@ class RpcFailed(Exception):
     """A call ended without a response. The request may have been executed."""
 
 
-@dataclass(slots=True, eq=False)
-class _Call:
+class _Call(msgspec.Struct, eq=False):
     request: Callable[[], Request[Any]]
     done: Callable[[Any], None]
     target: Callable[[], int | None]
@@ -223,10 +224,11 @@ class RpcEndpoint:
             accept: If given, the message is dispatched only when this returns True.
         """
         try:
-            kind, call_id, message = self._codec.decode(payload)
+            envelope = self._codec.decode(payload)
         except InvalidPeerMessage as error:
             self._reject(peer, str(error))
             return
+        kind, call_id, message = envelope.kind, envelope.call_id, envelope.message
         if accept is not None and not accept(message):
             return
         if kind is Kind.REQUEST:

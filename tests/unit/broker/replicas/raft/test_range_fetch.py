@@ -212,9 +212,10 @@ def test_a_chunk_that_was_damaged_on_the_way_fails_the_fetch() -> None:
     transfer = Transfer().fetch()
     transfer.deliver()
     transfer.serve()
-    _, call_id, chunk = CODEC.decode(transfer.responses.pop())
+    response = CODEC.decode(transfer.responses.pop())
+    chunk = response.message
     damaged = chunk.data[:200] + bytes([chunk.data[200] ^ 4]) + chunk.data[201:]
-    transfer.responses.append(CODEC.encode(Chunk(damaged), call_id))
+    transfer.responses.append(CODEC.encode(Chunk(damaged), response.call_id))
     with pytest.raises(FetchFailed, match="sent an invalid segment"):
         transfer.run()
 
