@@ -44,6 +44,18 @@ class State(enum.StrEnum):
     ABORTED = "ABORTED"
 
 
+class AbortCause(enum.StrEnum):
+    """Why a transaction was aborted. For metrics and the console; it is not stored."""
+
+    CLIENT = "client"
+    TIMEOUT = "timeout"
+    FENCED = "fenced"
+    ADMIN = "admin"
+    MULTI_PRODUCER = "multi_producer"
+    WRITE_FAILED = "write_failed"
+    RECOVERY = "recovery"
+
+
 STATES: Final = {state.value: state for state in State}
 """A look-up costs a tenth of `State(value)`: every node makes several per transaction."""
 
@@ -150,6 +162,7 @@ class Transaction:
     """Nothing tells the next leader that it was begun, but that its id's record says so of all (`TransactionalId`)."""
     membership: Membership | None = None
     """The group transaction that decides this one's outcome, if it is enlisted in one."""
+    abort_cause: AbortCause = AbortCause.CLIENT
     key: TxnKey = field(init=False)
 
     def __post_init__(self) -> None:

@@ -62,6 +62,8 @@ class ApiKey(IntEnum):
     """Not Kafka's: `wire.admin.layouts`."""
     SEALOG_CLUSTER = 20_002
     """Not Kafka's: `wire.admin.cluster`."""
+    SEALOG_INSPECT = 20_010
+    """Not Kafka's: `wire.admin.inspection`."""
 
 
 class ApiSpec(NamedTuple):
@@ -160,6 +162,7 @@ _SPECS: Final = (
     _spec(ApiKey.SEALOG_GROUP_TRANSACTION, "SealogGroupTransaction", 0, 0, _NEVER),
     _spec(ApiKey.SEALOG_LAYOUT, "SealogLayout", 0, 0, _NEVER),
     _spec(ApiKey.SEALOG_CLUSTER, "SealogCluster", 0, 0, _NEVER),
+    _spec(ApiKey.SEALOG_INSPECT, "SealogInspect", 0, 0, _NEVER),
 )
 
 APIS: Final[Mapping[int, ApiSpec]] = MappingProxyType({spec.key: spec for spec in _SPECS})

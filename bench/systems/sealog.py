@@ -29,7 +29,7 @@ class SealogProcess(ServerProcess):
         self.program = list(program)
 
     def command(self) -> Sequence[str]:
-        args = ["serve", "--data", str(self.data), "--listen", self.address]
+        args = ["serve", "--data", str(self.data), "--listen", self.address, "--admin-listen", "off"]
         if self.settings:
             file = self.data.with_name(f"{self.data.name}.toml")
             file.parent.mkdir(parents=True, exist_ok=True)

@@ -21,6 +21,7 @@ from broker.metadata.assignment import Assignment
 from broker.metadata.cluster_view import ClusterView
 from broker.metadata.layout_policy import Decision
 from broker.metadata.topic import TopicView
+from broker.monitoring.monitor import Monitor
 from broker.net.read_ahead import Budget
 from broker.replicas.single.layout_controller import Arranged
 from storage.io.clock import Scheduler
@@ -71,6 +72,13 @@ class NodeContext(Protocol):
 
     @property
     def topics(self) -> TopicLookup: ...
+
+
+class MonitoredContext(NodeContext, Protocol):
+    """For handlers that report on the node itself."""
+
+    @property
+    def monitor(self) -> Monitor: ...
 
 
 class WriteVerification(Protocol):

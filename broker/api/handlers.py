@@ -17,6 +17,7 @@ from broker.api.admin import (
     describe_log_dirs,
     describe_topic_partitions,
     incremental_alter_configs,
+    inspection,
     layout,
 )
 from broker.api.data import delete_records, fetch, list_offsets, metadata, offset_for_leader_epoch, produce
@@ -95,4 +96,5 @@ HANDLERS: Mapping[int, Handler] = {
     ApiKey.SEALOG_GROUP_TRANSACTION: multi_producer.handle,
     ApiKey.SEALOG_LAYOUT: layout.handle,
     ApiKey.SEALOG_CLUSTER: cluster.handle,
+    ApiKey.SEALOG_INSPECT: inspection.handle,
 }

@@ -21,6 +21,7 @@ from broker.app.fenced_nodes import FencedNodes
 from broker.app.leaderships import Leaderships
 from broker.app.metadata_leader import MetadataLeader
 from broker.app.node_join import NodeJoin
+from broker.app.probes import ClusterProbe
 from broker.app.request_router import RequestRouter
 from broker.app.transaction_services import RangeTransactions
 from broker.config.broker_config import BrokerConfig
@@ -32,6 +33,7 @@ from broker.metadata.followed_settings import FollowedSettings
 from broker.metadata.leaders import Leaders
 from broker.metadata.node_marker import HARD_STATES, METADATA_DIRECTORY, make_dir_durable
 from broker.metadata.records import RangeRecord
+from broker.monitoring.monitor import Monitor
 from broker.peers.membership import KnownRecoveries, NodeHeartbeat, NodeRemoved, NodeStopping, PeerAddresses
 from broker.peers.ranges import AdvanceLogStarts, AllLeaders, ReplicaDropped
 from broker.replicas.cleanup import ReplicaCleanup
@@ -253,6 +255,8 @@ class ClusterNode:
             serve=self._serve,
             end=self._stop_serving,
         )
+        self._probe = ClusterProbe(self)
+        self.monitor = Monitor(self._probe, scheduler, lambda: self._settings.settings.current)
         self.node = RequestRouter(
             self._settings.settings,
             scheduler,
@@ -263,6 +267,7 @@ class ClusterNode:
             self.log_starts,
             self.transactions.admissions,
             has_caught_up=lambda: self._has_caught_up,
+            monitor=self.monitor,
         )
         self._has_caught_up = False
         self._records = RecordWatch(
@@ -371,6 +376,7 @@ class ClusterNode:
             self.node.controller.record_log_starts(message.topic, message.topic_id, message.offsets)
 
     def _leader_changed(self, group: int) -> None:
+        self._probe.elections["range"] += self.view.leader_of(group) == self.node_id
         self.topics.wake(group)
         self.reassigner.touch(group)
         self.leaderships.changed([group])
@@ -384,6 +390,7 @@ class ClusterNode:
 
     def _lead(self, store: MetaStore, term: int) -> None:
         if not self._is_stopping:
+            self._probe.elections["metadata"] += 1
             self._metadata_leader.lead(store, term)
 
     def _create_controller(self, store: MetaStore, term: int, term_tasks: TermTasks) -> Controller:
@@ -401,6 +408,7 @@ class ClusterNode:
             participants=self.transactions.participants(term_tasks),
             settlement=self.transactions.settlement(store, term_tasks),
             leaders=self.transactions.leader_client(term_tasks),
+            stats=self._probe.transaction_stats,
             confirm=self.metadata.confirm,
             has_lease=lambda: self.metadata.group.has_lease,
         )
@@ -476,7 +484,7 @@ class ClusterNode:
             messages.append(KnownRecoveries(tuple(recoveries.value)))
         host, port = self.advertised
         if port and not self._node_join.is_joining:
-            serving = self._has_caught_up and self.replica_manager.has_opened_all and not self._is_stopping
+            serving = self.has_started and not self._is_stopping
             messages.append(
                 NodeHeartbeat(host, port, self._config.broker_rack or None, self._leads_metadata(), serving)
             )
@@ -492,6 +500,11 @@ class ClusterNode:
                 self.replica_manager.on_metadata_applied, self.metadata.replicated.applied_lsn
             )
         return messages
+
+    @property
+    def has_started(self) -> bool:
+        """Whether this node has the current metadata and has opened its replicas."""
+        return self._has_caught_up and self.replica_manager.has_opened_all
 
     def _has_no_controller(self) -> bool:
         """Nobody may have heard yet that this cluster has begun."""

@@ -13,12 +13,14 @@ from uuid import UUID
 
 from broker.api.context import AdminContext, DataContext
 from broker.api.handlers import HANDLERS
+from broker.app.probes import SingleBrokerProbe
 from broker.config.broker_config import BrokerConfig
 from broker.controller.services import StoreServices
 from broker.metadata import data_directory
 from broker.metadata.cluster_view import ClusterView
 from broker.metadata.layout_policy import Decision, Policy
 from broker.metadata.topic import Topic
+from broker.monitoring.monitor import Monitor
 from broker.net.call import Call
 from broker.net.read_ahead import Budget
 from broker.replicas.single.cleanup import TopicCleanup
@@ -42,6 +44,7 @@ from txn.coordinator.resolution import Resolution
 from txn.participant.offsets import GroupOffsets
 from txn.participant.partition import Partition
 from txn.store import CorruptStore, MetaStore, Options, Put, StoreFailed
+from txn.transaction import AbortCause
 from wire.errors import KafkaError
 
 log = logging.getLogger("sealog")
@@ -91,6 +94,7 @@ class Node(StoreServices):
         self.cluster_id = ""
         self.term = 0
         self.cluster: ClusterView = SingleBrokerView(self)
+        self.monitor = Monitor(SingleBrokerProbe(self), scheduler, lambda: self.config)
         self.handlers: Mapping[int, Callable[[Any, Call, Any], None]] = HANDLERS
 
     # -- start
@@ -166,11 +170,13 @@ class Node(StoreServices):
             now_ms=self.scheduler.now_ms(),
             nothing_lost=nothing_lost,
         ).run()
+        stats = self.monitor.probe.transaction_stats
+        stats.aborts[AbortCause.RECOVERY] += recovered.aborted + recovered.unknown
         self.coordinator = Coordinator(
             self.store,
             self.scheduler,
             self.offsets,
-            CommitProtocol(self.store, self.scheduler, self.offsets, settlement, LocalRanges()),
+            CommitProtocol(self.store, self.scheduler, self.offsets, settlement, LocalRanges(), stats),
             TxnConfig(
                 max_timeout_ms=self.config.transaction_max_timeout_ms,
                 durable_threshold_ms=self.config.durable_transaction_threshold_ms,

@@ -29,6 +29,7 @@ from broker.config.broker_config import BrokerConfig
 from broker.config.broker_settings import BrokerSettings
 from broker.controller.controller import Controller
 from broker.metadata.cluster_view import NO_NODE
+from broker.monitoring.monitor import Monitor
 from broker.net.call import Call
 from broker.net.read_ahead import Budget
 from broker.replicas.log_starts import LogStarts
@@ -54,6 +55,7 @@ HERE: Final = frozenset(
         ApiKey.WRITE_TXN_MARKERS,
         ApiKey.DESCRIBE_CLUSTER,
         ApiKey.DESCRIBE_LOG_DIRS,
+        ApiKey.SEALOG_INSPECT,
     }
 )
 OF_DATA: Final = frozenset(
@@ -79,7 +81,9 @@ class RequestRouter:
         log_starts: LogStarts,
         admissions: WriteVerifier,
         has_caught_up: Callable[[], bool],
+        monitor: Monitor,
     ) -> None:
+        self.monitor = monitor
         self.settings = settings
         self.scheduler = scheduler
         self.topics = topics

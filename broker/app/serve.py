@@ -8,8 +8,8 @@ import logging
 import os
 import resource
 import signal
+import socket
 import uuid
-from collections.abc import Callable
 from pathlib import Path
 
 import uvloop
@@ -18,7 +18,9 @@ from broker.app.allocator import keep_freed_memory
 from broker.app.compaction_process import CompactionProcess
 from broker.app.event_loop import LoopScheduler
 from broker.app.node import Node
+from broker.app.observability import Observability
 from broker.config.broker_config import BrokerConfig, parse_address
+from broker.http.listener import bind
 from broker.net.server import Server
 from storage.io.real_disk import RealDisk
 from wire.records import native
@@ -36,19 +38,20 @@ def boot_id() -> str:
         return str(uuid.uuid4())
 
 
-def serve(config: BrokerConfig, say: Callable[[str], None]) -> None:
-    """Run until SIGTERM or SIGINT; a clean stop then. `say` prints a line for the person who started it."""
+def serve(config: BrokerConfig) -> None:
+    """Run until SIGTERM or SIGINT; then stop cleanly."""
     _allow_files()
     keep_freed_memory()
     if not native.IS_COMPILED:
         log.warning(native.SLOW_WARNING)
+    admin_socket = bind(config.admin_listen)
     if config.peers:
         # Not before: a broker alone is up sooner without what only a cluster needs.
         from broker.app.serve_cluster import serve_cluster
 
-        uvloop.run(serve_cluster(config, say))
+        uvloop.run(serve_cluster(config, admin_socket))
     else:
-        uvloop.run(_serve(config, say))
+        uvloop.run(_serve(config, admin_socket))
 
 
 def _allow_files() -> None:
@@ -57,7 +60,7 @@ def _allow_files() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
-async def _serve(config: BrokerConfig, say: Callable[[str], None]) -> None:
+async def _serve(config: BrokerConfig, admin_socket: socket.socket | None) -> None:
     loop = asyncio.get_running_loop()
     data = Path(config.data).resolve()
     data.mkdir(parents=True, exist_ok=True)
@@ -94,17 +97,20 @@ async def _serve(config: BrokerConfig, say: Callable[[str], None]) -> None:
         if config.advertised_listener is None:
             node.advertised = (advertised[0], bound[1])
         found = report.transactions
-        say(f"sealog listens on {bound[0]}:{bound[1]}, data in {data}")
-        say(
-            f"start {report.term}: {len(node.topics)} topics, recovered transactions: {found.committed} committed, "
-            f"{found.aborted + found.unknown} aborted, {found.resumed} still open"
+        log.info("sealog listens on %s:%d, data in %s", *bound, data)
+        log.info(
+            "start %d: %d topics, recovered transactions: %d committed, %d aborted, %d still open",
+            *(report.term, len(node.topics), found.committed, found.aborted + found.unknown, found.resumed),
         )
+        observability = Observability(node.monitor, server, disk, admin_socket)
         # What lives after the start lives long: the collector need not walk it again and again.
         gc.collect()
         gc.freeze()
         gc.enable()
         await stop.wait()
-        say("stopping")
+        log.info("stopping")
+        observability.stopping()
+        await observability.close()
         await server.close()
         await compaction.close()
         stopped: asyncio.Future[None] = loop.create_future()
@@ -113,4 +119,4 @@ async def _serve(config: BrokerConfig, say: Callable[[str], None]) -> None:
     finally:
         disk.close()
         lock.release()
-        log.info("process %d is done", os.getpid())
+        log.info("process %d has stopped", os.getpid())

@@ -9,14 +9,16 @@ import os
 import random
 import secrets
 import signal
+import socket
 import time
 import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from broker.app.cluster_node import ClusterNode
 from broker.app.compaction_process import CompactionProcess
 from broker.app.event_loop import LoopScheduler
+from broker.app.observability import Observability
 from broker.config.broker_config import BrokerConfig, ConfigError, parse_address, parse_peers
 from broker.metadata.node_marker import claim
 from broker.net.forwarding_client import LeaderRelay
@@ -65,12 +67,9 @@ class _Receiver:
 class _Edges:
     """What a member is given of the world, and what it serves by."""
 
-    def __init__(
-        self, config: BrokerConfig, disk: RealDisk, secret: bytes, say: Callable[[str], None]
-    ) -> None:
+    def __init__(self, config: BrokerConfig, disk: RealDisk, secret: bytes) -> None:
         self.config = config
         self.disk = disk
-        self.say = say
         self.stop = asyncio.Event()
         self.failure: list[Exception] = []
         self.loop = asyncio.get_running_loop()
@@ -83,7 +82,7 @@ class _Edges:
             self.receiver,
             secrets.token_bytes,
             random.random,
-            report=lambda line: log.info("%s", line),
+            report=lambda line: log.debug("%s", line),
         )
         self.raft_config = Config(
             election_timeout_ms=config.election_timeout_ms,
@@ -114,8 +113,8 @@ def _member(edges: _Edges, peers: Mapping[int, Address]) -> ClusterNode:
         uuid.uuid4,
         edges.relay,
         edges.compaction,
-        on_ready=lambda: edges.say(f"node {config.node_id} takes part"),
-        on_controller=lambda term: edges.say(f"node {config.node_id} leads, in epoch {term}"),
+        on_ready=lambda: log.info("node %d has joined the cluster", config.node_id),
+        on_controller=lambda term: log.info("node %d leads, in epoch %d", config.node_id, term),
         fatal=edges.fatal,
         raft_config=edges.raft_config,
     )
@@ -123,7 +122,7 @@ def _member(edges: _Edges, peers: Mapping[int, Address]) -> ClusterNode:
     return member
 
 
-async def serve_cluster(config: BrokerConfig, say: Callable[[str], None]) -> None:
+async def serve_cluster(config: BrokerConfig, admin_socket: socket.socket | None) -> None:
     """Raises ConfigError, LockHeld, OSError, and what `ClusterNode` does."""
     peers = parse_peers(config.peers)
     if config.node_id not in peers:
@@ -140,7 +139,7 @@ async def serve_cluster(config: BrokerConfig, say: Callable[[str], None]) -> Non
     )
     lock = disk.lock("lock")
     try:
-        edges = _Edges(config, disk, secret, say)
+        edges = _Edges(config, disk, secret)
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, edges.stop.set)
         member = edges.receiver.member = _member(edges, peers)
@@ -151,19 +150,22 @@ async def serve_cluster(config: BrokerConfig, say: Callable[[str], None]) -> Non
         else:
             member.advertised = parse_address(config.advertised_listener)
         member.start()
-        say(f"sealog listens on {bound[0]}:{bound[1]}, data in {data}")
-        say(f"node {config.node_id}, told of the nodes {sorted(peers)}")
+        log.info("sealog listens on %s:%d, data in %s", *bound, data)
+        log.info("node %d starts with the peers %s", config.node_id, sorted(peers))
+        observability = Observability(member.monitor, edges.server, disk, admin_socket)
         gc.collect()
         gc.freeze()
         gc.enable()
         await edges.stop.wait()
-        say("stopping")
+        log.info("stopping")
+        observability.stopping()
         if not edges.failure:
             # While clients are served, so that they hear who leads now and no request of theirs is cut off.
             handed_over = loop.create_future()
             member.transfer_all_leaderships(lambda: handed_over.set_result(None))
             await handed_over
         # Nobody is served any more: what is answered from here on would be half a broker's.
+        await observability.close()
         await edges.server.close()
         await edges.compaction.close()
         if not edges.failure:
@@ -177,4 +179,4 @@ async def serve_cluster(config: BrokerConfig, say: Callable[[str], None]) -> Non
     finally:
         disk.close()
         lock.release()
-        log.info("process %d is done", os.getpid())
+        log.info("process %d has stopped", os.getpid())

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import click
 
+from broker.admin.client import AdminClient
+from broker.admin.overview import describe_cluster
+from broker.cli.admin.common import EXIT_REFUSED, admin_command, json_option, print_json, printable
 from broker.cli.client import ClusterClient
-from broker.cli.cluster_progress import Stage, coming_in, follow, going_out, status_of
-from broker.cli.cluster_render import draw, merge
+from broker.cli.cluster_progress import Stage, coming_in, follow, going_out
+from broker.cli.cluster_render import draw
 from broker.cli.connect import ask, server_option
-from wire.admin.cluster import Response
+from wire.admin.cluster import Response, Status
+from wire.apis import ApiKey
 
 PATIENCE_S = 10.0
 """Elections are over by then."""
@@ -30,27 +34,32 @@ def cluster() -> None:
 
 
 @cluster.command()
-@server_option
-@click.option("--all", "every_range", is_flag=True, help="Every range, not the first ones.")
+@click.option("--all", "every_range", is_flag=True, help="Show every range, not only the first ones.")
 @click.option(
-    "--plan", "show_plan", is_flag=True, help="Only the next moves of leaders and replicas, and why."
+    "--plan", "show_plan", is_flag=True, help="Show only the next moves of leaders and replicas, and why."
 )
-def status(bootstrap_server: str, every_range: bool, show_plan: bool) -> None:
-    """Draw the nodes, and for every range who leads, who follows, and who is behind.
+@json_option
+@admin_command
+async def status(client: AdminClient, every_range: bool, show_plan: bool, as_json: bool) -> int:
+    """Show the nodes, the replicas of each range, and all problems. Exits with 1 if there is a problem.
 
-    Any node can be asked; it names the others, and each is asked for what it leads.
+    Every node is asked for its own view, so this also works while the cluster has no controller.
     """
-    first = ask(ClusterClient, bootstrap_server, ClusterClient.status, patience_s=PATIENCE_S)
-    answers: dict[int, Response | None] = {first.node_id: first}
-    for node in first.nodes:
-        if node.id not in answers and node.address:
-            answers[node.id] = status_of(node.address, timeout_s=2.0)
-    seen = merge(answers)
-    lines: Sequence[str] = (
-        seen.plan or ["nothing to move"] if show_plan else draw(seen, every_range=every_range)
-    )
-    for line in lines:
-        click.echo(line)
+    if show_plan:
+        plan = (
+            await client.retrying(lambda: client.private_request(None, ApiKey.SEALOG_CLUSTER, Status()))
+        ).plan
+        if as_json:
+            print_json(plan)
+        else:
+            click.echo("\n".join(plan) or "nothing to move")
+        return 0
+    overview = await describe_cluster(client)
+    if as_json:
+        print_json(overview)
+    else:
+        click.echo("\n".join(map(printable, draw(overview, every_range=every_range))))
+    return EXIT_REFUSED if overview.problems else 0
 
 
 @cluster.command()

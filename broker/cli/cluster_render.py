@@ -1,126 +1,99 @@
-"""The state of a cluster drawn for a terminal, out of the answers of all nodes that gave one."""
+"""Formats a cluster overview for `sealog cluster status`."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Sequence
 from datetime import UTC, datetime
+from itertools import groupby
 
-from wire.admin.cluster import Node, Range, Response
+from broker.admin.overview import Overview
+from wire.admin.cluster import Range
 
-LEADS, FOLLOWS, BEHIND, CATCHING_UP, NOT_HERE = "●", "○", "◐", "◌", " "
-MOST_RANGES = 30
-
-
-@dataclass(frozen=True, slots=True)
-class Seen:
-    """What all answers together say."""
-
-    cluster_id: str
-    controller: int
-    nodes: tuple[Node, ...]
-    silent: frozenset[int]
-    """Nodes that did not answer the one who asks."""
-    ranges: tuple[Range, ...]
-    plan: tuple[str, ...]
+LEADER, FOLLOWER, OUT_OF_SYNC, LEARNER, NO_REPLICA = "●", "○", "◐", "◌", " "
+MAX_RANGES = 30
+MAX_PROBLEMS_PER_KIND = 5
 
 
-def merge(answers: Mapping[int, Response | None]) -> Seen:
-    """Of each node its answer, or None. A range is as its leader has it, else as the newest epoch says.
-
-    Nodes and plan are as the controller has them, if it answered. There must be an answer.
-    """
-    given = {number: answer for number, answer in answers.items() if answer is not None}
-    first = next(iter(given.values()))
-    best = next((one for one in given.values() if one.controller == one.node_id), first)
-    ranges: dict[str, Range] = {}
-    for number, answer in given.items():
-        for one in answer.ranges:
-            known = ranges.get(one.name)
-            if known is None or (one.epoch, one.leader == number) > (known.epoch, bool(known.lag)):
-                ranges[one.name] = one
-    return Seen(
-        best.cluster_id,
-        best.controller,
-        best.nodes,
-        frozenset(set(answers) - set(given)),
-        tuple(ranges.values()),
-        best.plan,
+def draw(cluster: Overview, *, every_range: bool = False) -> list[str]:
+    """Return a headline, a table of nodes, a table of ranges by node, and the problems."""
+    controller = (
+        f"the controller is node {cluster.controller}" if cluster.controller >= 0 else "no controller"
     )
-
-
-def draw(seen: Seen, *, every_range: bool = False) -> list[str]:
-    """Lines of text: a table of nodes, one of ranges over nodes, and what is not as it should be."""
-    led = [one for one in seen.ranges if one.leader >= 0]
-    head = (
-        f"cluster {seen.cluster_id}: {_count(len(seen.nodes), 'node')}, {_count(len(seen.ranges), 'range')}, "
-        f"{'node ' + str(seen.controller) if seen.controller >= 0 else 'no node'} takes changes"
+    headline = (
+        f"cluster {cluster.cluster_id or '(not formed yet)'} is {cluster.health}: "
+        f"{_count(len(cluster.nodes), 'node')}, {_count(len(cluster.ranges), 'range')}, {controller}"
     )
-    lines = [head, "", *_nodes(seen), "", *_ranges(seen, every_range)]
-    silent = sorted(seen.silent)
-    lines += [f"node {number} does not answer" for number in silent]
-    if len(led) < len(seen.ranges):
-        lines.append(f"{_count(len(seen.ranges) - len(led), 'range')} without a leader")
-    return lines
+    return [headline, "", *_nodes(cluster), *_ranges(cluster, every_range), *_problems(cluster)]
 
 
-def _nodes(seen: Seen) -> list[str]:
+def _nodes(cluster: Overview) -> list[str]:
     rows = [("node", "address", "rack", "state", "since", "leads", "holds", "behind")]
-    for node in seen.nodes:
-        number = node.id
-        leads = sum(one.leader == number for one in seen.ranges)
-        holds = sum(number in one.replicas + one.learners for one in seen.ranges)
-        behind = sum(one.lag.get(number, 0) for one in seen.ranges)
-        state = node.state.lower() + (", away" if node.away or number in seen.silent else "")
-        since = datetime.fromtimestamp(node.since_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%SZ")
+    for node in cluster.nodes:
+        since = datetime.fromtimestamp(node.state_since_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%SZ")
         rows.append(
             (
-                str(number),
+                str(node.id),
                 node.address or "-",
                 node.rack or "-",
-                state,
-                since if node.since_ms else "-",
-                str(leads),
-                str(holds),
-                f"{behind:,}",
+                node.state if node.status == "ready" else f"{node.state}, {node.status}",
+                since if node.state_since_ms else "-",
+                str(node.leads),
+                str(node.replicas),
+                f"{sum(one.lag.get(node.id, 0) for one in cluster.ranges):,}",
             )
         )
     return _table(rows, right=(0, 5, 6, 7))
 
 
-def _ranges(seen: Seen, every_range: bool) -> list[str]:
-    numbers = sorted({node.id for node in seen.nodes} | {n for one in seen.ranges for n in one.replicas})
-    ordered = sorted(seen.ranges, key=lambda one: (not _ill(one, seen), one.name))
-    shown = ordered if every_range else ordered[:MOST_RANGES]
-    rows = [("range", "epoch", *map(str, numbers), "")]
-    for one in shown:
-        marks = [_mark(one, number) for number in numbers]
-        notes = [f"node {number} is {lag:,} behind" for number, lag in sorted(one.lag.items()) if lag]
-        rows.append((one.name, str(one.epoch), *marks, ", ".join(notes)))
+def _ranges(cluster: Overview, every_range: bool) -> list[str]:
+    if not cluster.ranges:
+        return []
+    node_ids = sorted(
+        {node.id for node in cluster.nodes} | {n for one in cluster.ranges for n in one.replicas}
+    )
+    # Those that need attention come first, so that the limit does not hide them.
+    ordered = sorted(
+        cluster.ranges, key=lambda one: (one.leader >= 0, not (one.out_of_sync or one.learners), one.name)
+    )
+    shown = ordered if every_range else ordered[:MAX_RANGES]
+    rows = [("range", "epoch", *map(str, node_ids), "")]
+    rows += [
+        (one.name, str(one.epoch), *(_mark(one, node) for node in node_ids), _notes(one)) for one in shown
+    ]
     lines = _table(rows, right=(1,))
     if len(shown) < len(ordered):
         lines.append(f"... and {len(ordered) - len(shown)} more (--all)")
-    legend = f"{LEADS} leads   {FOLLOWS} follows   {BEHIND} follows, behind   {CATCHING_UP} catching up"
-    return [*lines, "", legend]
+    legend = f"{LEADER} leader   {FOLLOWER} follower   {OUT_OF_SYNC} out of sync   {LEARNER} learner"
+    return ["", *lines, "", legend]
 
 
-def _ill(one: Range, seen: Seen) -> bool:
-    return (
-        one.leader < 0 or bool(one.learners) or any(one.lag.values()) or bool(seen.silent & set(one.replicas))
-    )
+def _mark(one: Range, node: int) -> str:
+    if node in one.learners:
+        return LEARNER
+    if node not in one.replicas:
+        return NO_REPLICA
+    if node == one.leader:
+        return LEADER
+    return OUT_OF_SYNC if node in one.out_of_sync else FOLLOWER
 
 
-def _mark(one: Range, number: int) -> str:
-    if number in one.learners:
-        return CATCHING_UP
-    if number not in one.replicas:
-        return NOT_HERE
-    if number == one.leader:
-        return LEADS
-    return BEHIND if one.lag.get(number, 0) else FOLLOWS
+def _notes(one: Range) -> str:
+    if one.leader < 0:
+        return "no leader"
+    return ", ".join(f"node {node} is {lag:,} behind" for node, lag in sorted(one.lag.items()) if lag)
 
 
-def _table(rows: Sequence[Sequence[str]], right: Sequence[int]) -> list[str]:
+def _problems(cluster: Overview) -> list[str]:
+    lines = []
+    for kind, group in groupby(cluster.problems, key=lambda one: one.kind):
+        problems = list(group)
+        lines += [f"{one.severity}: {one.message} [{kind}]" for one in problems[:MAX_PROBLEMS_PER_KIND]]
+        if len(problems) > MAX_PROBLEMS_PER_KIND:
+            lines.append(f"... and {len(problems) - MAX_PROBLEMS_PER_KIND} more [{kind}]")
+    return ["", *lines, "The names in brackets are sections of docs/operations/runbook.md."] if lines else []
+
+
+def _table(rows: Sequence[Sequence[str]], right: Collection[int]) -> list[str]:
     widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
     lines = []
     for row in rows:

@@ -9,14 +9,42 @@ from typing import TypeVar
 import click
 
 from broker.cli.client import PrivateClient
+from broker.config.broker_config import ConfigError, parse_address
 from wire.errors import KafkaError
 
 Client = TypeVar("Client", bound=PrivateClient)
 Answer = TypeVar("Answer")
 
+DEFAULT_PORT = 9092
+
 server_option = click.option(
-    "--bootstrap-server", metavar="HOST:PORT", required=True, help="The broker to ask."
+    "-b",
+    "--bootstrap-server",
+    metavar="HOST:PORT,...",
+    envvar="SEALOG_BOOTSTRAP_SERVER",
+    default=f"127.0.0.1:{DEFAULT_PORT}",
+    show_default=True,
+    show_envvar=True,
+    help="One or more nodes of the cluster.",
 )
+
+
+def split_servers(servers: str) -> list[str]:
+    """Turn a comma-separated list into HOST:PORT addresses. A host without a port gets Kafka's default.
+
+    Raises:
+        click.BadParameter: An entry is not an address.
+    """
+    addresses = [
+        one if ":" in one.rpartition("]")[2] else f"{one}:{DEFAULT_PORT}"
+        for one in map(str.strip, servers.split(","))
+    ]
+    try:
+        for address in addresses:
+            parse_address(address)
+    except ConfigError as error:
+        raise click.BadParameter(str(error), param_hint="--bootstrap-server") from error
+    return addresses
 
 
 PAUSE_S = 0.3

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import importlib
-import logging
 import sys
 from pathlib import Path
 from typing import cast
@@ -17,6 +16,9 @@ LATER = {
     "cluster": ("broker.cli.cluster_commands", "cluster"),
     "dump": ("broker.cli.dump.command", "dump"),
     "group-transactions": ("broker.cli.multi_producer_commands", "group_transactions"),
+    "group": ("broker.cli.admin.group", "group"),
+    "topic": ("broker.cli.admin.topic", "topic"),
+    "txn": ("broker.cli.admin.txn", "txn"),
     "layout": ("broker.cli.layout_commands", "layout"),
     "merge": ("broker.cli.layout_commands", "merge"),
     "seal": ("broker.cli.layout_commands", "seal"),
@@ -64,7 +66,15 @@ def main() -> None:
     metavar="FILE",
     help="What only the nodes know.  [default: $SEALOG_CLUSTER_SECRET]",
 )
-@click.option("-v", "--verbose", is_flag=True, help="Log every connection that is closed, and why.")
+@click.option(
+    "--admin-listen",
+    metavar="HOST:PORT|off",
+    help="Address of the console, metrics and health checks.  [default: 127.0.0.1:9644, or a free port]",
+)
+@click.option("--log-format", type=click.Choice(["text", "json"]), help="Format of the log.  [default: text]")
+@click.option(
+    "-v", "--verbose", is_flag=True, help="Log at debug level, which says why each connection was closed."
+)
 def serve(
     data: str | None,
     listen: str | None,
@@ -72,6 +82,8 @@ def serve(
     node_id: int | None,
     peers: str | None,
     cluster_secret_file: str | None,
+    admin_listen: str | None,
+    log_format: str | None,
     verbose: bool,
 ) -> None:
     """Serve Kafka clients until SIGTERM or Ctrl-C."""
@@ -83,14 +95,10 @@ def serve(
     gc.disable()
 
     from broker.app.serve import serve as run
+    from broker.monitoring.logs import configure_logging
     from storage.io.real_disk import LockHeld
     from wire.errors import KafkaError
 
-    logging.basicConfig(
-        level=logging.INFO if verbose else logging.WARNING,
-        format="%(asctime)s %(levelname)s %(message)s",
-        stream=sys.stderr,
-    )
     try:
         config = load(
             config_file,
@@ -99,11 +107,15 @@ def serve(
             node_id=node_id,
             peers=peers.split(",") if peers is not None else None,
             cluster_secret_file=cluster_secret_file,
+            admin_listen=admin_listen,
+            logging_format=log_format,
+            logging_level="debug" if verbose else None,
         )
     except ConfigError as error:
         raise click.ClickException(str(error)) from error
+    configure_logging(config.logging_level, config.logging_format, config.node_id)
     try:
-        run(config, lambda line: click.echo(line))
+        run(config)
     except ConfigError as error:
         raise click.ClickException(str(error)) from error
     except LockHeld as error:

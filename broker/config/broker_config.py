@@ -16,6 +16,7 @@ Positive = Annotated[int, Meta(ge=1)]
 NotNegative = Annotated[int, Meta(ge=0)]
 
 MIB = 1024 * 1024
+DEFAULT_ADMIN_LISTEN = "127.0.0.1:9644"
 
 
 class ConfigError(Exception):
@@ -59,6 +60,16 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     listen: str = "127.0.0.1:9092"
     advertised_listener: str | None = None
     """HOST:PORT that clients are sent to; the listening address if not given."""
+    admin_listen: str | None = None
+    """HOST:PORT of the console, metrics and health checks, or "off". If not given: 127.0.0.1:9644, or a free port if
+    that one is taken."""
+    admin_allowed_hosts: list[str] = msgspec.field(default_factory=list)
+    """Further host names under which the admin listener may be reached; "*" allows all. IP addresses, localhost, the
+    machine's name and the names in the listener settings always work. This protects against DNS rebinding."""
+    logging_level: Literal["debug", "info", "warning", "error"] = "info"
+    """The least severe level that is logged."""
+    logging_format: Literal["text", "json"] = "text"
+    """The format of the log on standard error."""
     node_id: NotNegative = 1
     broker_rack: str = ""
     """Where this node stands: replicas are spread over racks, and consumers of a rack read there. Empty: nowhere."""
@@ -101,6 +112,8 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     durable_transaction_threshold_ms: NotNegative = 60_000
     """Producers whose `transaction.timeout.ms` is above this get durable transactions: each write waits for a flush,
     and no node failure or power cut aborts the transaction. 0 makes all transactions durable."""
+    transaction_stuck_ms: Positive = 300_000
+    """A transaction that has been open for longer is reported as the problem `transaction_stuck`."""
     transaction_two_phase_commit: bool = False
     """Let producers ask for two-phase commit (KIP-939): no deadline ends their transactions."""
     transactional_id_expiration_ms: Positive = 604_800_000
@@ -165,6 +178,8 @@ def load(path: str | None, **overrides: object) -> BrokerConfig:
             "group_consumer_session_timeout_ms"
         )
     parse_address(config.listen)
+    if config.admin_listen not in (None, "off"):
+        parse_address(config.admin_listen)
     parse_peers(config.peers)
     if config.advertised_listener is not None:
         parse_address(config.advertised_listener)

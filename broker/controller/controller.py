@@ -51,11 +51,12 @@ from txn.coordinator.coordinator import Coordinator, TxnConfig
 from txn.coordinator.id_blocks import IdBlocks
 from txn.coordinator.identities import unavailable
 from txn.coordinator.load import TakenOver, take_over
+from txn.coordinator.stats import TransactionStats
 from txn.multi_producer.state import GroupTransaction
 from txn.participant.offsets import GroupOffsets
 from txn.participant.partition import Partition
 from txn.store import Conflict, MetaStore, Op, Put, StoreFailed
-from txn.transaction import UNKNOWN_TERM, State, Transaction, TransactionalId
+from txn.transaction import UNKNOWN_TERM, AbortCause, State, Transaction, TransactionalId
 from wire.errors import ErrorCode, KafkaError
 
 log = logging.getLogger("sealog")
@@ -82,6 +83,7 @@ class Controller(StoreServices):
         participants: Participants,
         settlement: ClusterResolution,
         leaders: LeaderClient,
+        stats: TransactionStats,
         confirm: Callable[[Callable[[Exception | None], None]], None],
         has_lease: Callable[[], bool],
     ) -> None:
@@ -104,7 +106,7 @@ class Controller(StoreServices):
         self._participants = participants
         self._settlement = settlement
         self.offsets = GroupOffsets(store)
-        self._ending = CommitProtocol(store, scheduler, self.offsets, settlement, participants)
+        self._ending = CommitProtocol(store, scheduler, self.offsets, settlement, participants, stats)
         self._take_over()
         self.groups = self._open_groups()
         self.arm_group_timer()
@@ -216,6 +218,7 @@ class Controller(StoreServices):
         for group in found.groups.values():
             self._wait_for_votes(group)
         self._closing = len(found.aborted)
+        self._ending.stats.aborts[AbortCause.RECOVERY] += len(found.aborted)
         for transaction in found.aborted:
             held = self.coordinator.get(transaction.transactional_id)
             if held is not None and not held.busy:

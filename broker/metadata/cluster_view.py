@@ -67,10 +67,15 @@ class RangeStatus:
     is_moving: bool = False
     preferred_leader: int | None = None
     """These as `RangeView` has them."""
+    out_of_sync: frozenset[int] = frozenset()
+    """Replicas that do not answer their leader, or that it has reported as too far behind."""
 
     def for_placement(self) -> RangeView:
         """A replica of which nothing is known counts as current: a transfer to it would wait, or be given up."""
-        current = frozenset(node for node in self.replicas if self.lag.get(node, 0) <= CURRENT_LAG)
+        current = (
+            frozenset(node for node in self.replicas if self.lag.get(node, 0) <= CURRENT_LAG)
+            - self.out_of_sync
+        )
         leader = self.leader if self.leader != NO_NODE else None
         return RangeView(
             self.name,

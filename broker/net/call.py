@@ -18,9 +18,12 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 from typing_extensions import Buffer
 
+from broker.monitoring.requests import ApiStats
 from broker.net.pacing import BUDGET_US, Pacer, Step
 from broker.net.read_ahead import ReadAhead
+from storage.io.histogram import stopwatch
 from wire import codec
+from wire.admin import private_api
 from wire.errors import KafkaError
 from wire.records.cost import Meter, TooExpensiveError
 
@@ -73,6 +76,8 @@ class Call:
         "read_ahead",
         "refused_producers",
         "size_bytes",
+        "started_s",
+        "stats",
         "version",
     )
 
@@ -89,7 +94,11 @@ class Call:
         size_bytes: int = 0,
         read_ahead: ReadAhead | None = None,
         first_sequences: dict[Hashable, int] | None = None,
+        stats: ApiStats | None = None,
     ) -> None:
+        self.stats = stats or ApiStats()
+        """The counters of this request's API. A handler that uses `answer_raw` counts its error codes itself."""
+        self.started_s = stopwatch()
         self.api_key = api_key
         self.version = version
         self.correlation_id = correlation_id
@@ -169,6 +178,8 @@ class Call:
 
     def build(self, name: str, /, **fields: Any) -> Any:
         """Build a nested message of the response, in the request's version. Arrays may be generators."""
+        if code := fields.get("error_code"):
+            self.stats.errors[code] += 1
         self._entities += 1
         self.meter.spent_us += ENTITY_COST_US
         if GeneratorType in map(type, fields.values()):
@@ -183,6 +194,8 @@ class Call:
         Generators are consumed depth first, over as many event-loop iterations as they need. They may yield None for
         an item that is left out.
         """
+        if code := fields.get("error_code"):
+            self.stats.errors[code] += 1
         if (
             self._has_deferred
             or self._entities > INLINE_RESPONSE_ENTITIES
@@ -229,6 +242,12 @@ class Call:
         assert not self.answered, f"second response to a request of API {self.api_key}"
         self.answered = True
         self._deliver(self, buffers)
+
+    def answer_private(self, response: private_api.Response) -> None:
+        """Respond to a request of one of sealog's own APIs."""
+        if response.error:
+            self.stats.errors[response.error_code] += 1
+        self.answer_raw([private_api.encode_response(self.correlation_id, response)])
 
     def answer_nothing(self) -> None:
         """Finish a request that has no response (Produce with acks=0)."""

@@ -56,7 +56,7 @@ class LeaderRelay:
                 else:
                     writer.close()
         except (OSError, EOFError, _GivenUp) as error:
-            log.info("a request could not be handed on to the leader: %s", error)
+            log.debug("a request could not be handed on to the leader: %s", error)
         done(answer)
 
     async def _connect(self) -> tuple[Address, asyncio.StreamReader, asyncio.StreamWriter]:

@@ -8,14 +8,16 @@ import logging
 import resource
 import socket
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, cast
 
 from typing_extensions import Buffer
 
+from broker.monitoring.requests import ApiStats
 from broker.net.large_reading import LargeReading
 from broker.net.large_requests import LargeRequests
-from broker.net.session import Session
+from broker.net.session import Session, Transport
 from broker.net.workers import Workers
 from wire.framing import FrameError
 
@@ -86,14 +88,7 @@ class ClientProtocol(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES, low=0)
         name = transport.get_extra_info("peername")
-        self.session = Session(
-            self._server.node,
-            self,
-            name[0] if name else "?",
-            on_fault=self._server.count_fault,
-            allocate=self._server.allocate_large,
-            offload=self._server.workers.offload,
-        )
+        self.session = self._server.open_session(self, name[0] if name else "?")
         self._server.joined(self)
 
     def data_received(self, data: bytes) -> None:
@@ -180,6 +175,7 @@ class Server:
     def __init__(self, node: RequestTarget) -> None:
         self.node = node
         self.faults = 0
+        self.request_stats: defaultdict[int, ApiStats] = defaultdict(ApiStats)
         self._most = descriptors_for_clients()
         if self._most < node.config.limits.connections:
             log.warning(
@@ -210,6 +206,23 @@ class Server:
         self.node = node
         for client in list(self._clients):
             client.session.close("the leader has changed")
+
+    def open_session(self, transport: Transport, host: str) -> Session:
+        """Create the session of a client at `host`, whether it has a socket or is in this process."""
+        return Session(
+            self.node,
+            transport,
+            host,
+            on_fault=self.count_fault,
+            allocate=self.allocate_large,
+            offload=self.workers.offload,
+            request_stats=self.request_stats,
+        )
+
+    @property
+    def connection_count(self) -> int:
+        """Open client connections."""
+        return len(self._clients)
 
     def _new_client(self) -> ClientProtocol:
         return ClientProtocol(self)

@@ -8,7 +8,7 @@ socket around it is `broker.net.server`; a simulator puts its own network there.
 from __future__ import annotations
 
 import logging
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol
@@ -18,10 +18,12 @@ from typing_extensions import Buffer
 
 from broker.config.broker_config import BrokerConfig
 from broker.metadata.topic import TopicView
+from broker.monitoring.requests import ApiStats
 from broker.net.call import Call, Steps
 from broker.net.pacing import BUDGET_US, Offload, Pacer, Step
 from broker.net.read_ahead import ReadAhead
 from storage.io.clock import Scheduler
+from storage.io.histogram import stopwatch
 from wire import codec
 from wire.apis import APIS, ApiKey
 from wire.codec.guard import MalformedRequest, TooManyItemsError
@@ -85,7 +87,9 @@ class Session:
         on_fault: Callable[[], None] = lambda: None,
         allocate: Allocate = anonymous_memory,
         offload: Offload | None = None,
+        request_stats: defaultdict[int, ApiStats] | None = None,
     ) -> None:
+        self._request_stats = defaultdict(ApiStats) if request_stats is None else request_stats
         limits = node.config.limits
         self._node = node
         self._handlers: Mapping[int, Callable[[Any, Call, Any], None]] = node.handlers
@@ -220,7 +224,7 @@ class Session:
     def close(self, reason: str) -> None:
         """End it, and no other."""
         if not self._closed:
-            log.info("closing %s: %s", self._peer, reason)
+            log.debug("closing %s: %s", self._peer, reason)
             self._transport.close()
             self.lost()
 
@@ -242,6 +246,7 @@ class Session:
             request.size_bytes,
             self._read_ahead,
             self._first_sequences,
+            stats=self._request_stats[key],
         )
         self._calls[call] = request
         if key not in LONG_POLLS:
@@ -284,6 +289,7 @@ class Session:
         self.close("internal error")
 
     def _answered(self, call: Call, buffers: Sequence[Buffer] | None) -> None:
+        call.stats.observe(stopwatch() - call.started_s)
         if self._closed:
             return
         self._deliver(self._calls.pop(call), buffers)

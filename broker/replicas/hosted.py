@@ -67,6 +67,11 @@ class HostedReplica:
             self.compaction.close()
 
     @property
+    def has_failed(self) -> bool:
+        """Whether this replica has stopped because of a storage error."""
+        return self.stage is Stage.FAILED
+
+    @property
     def is_coming_up(self) -> bool:
         return self.stage is Stage.MAKING
 

@@ -296,20 +296,32 @@ class RangesView:
 
     def _in_sync(self, group: Group) -> tuple[int, ...]:
         """The voters that respond to this node, the leader, and are not far behind."""
-        lag = self._lag(group)
-        return tuple(node for node in sorted(group.raft.membership.voters) if lag.get(node, 0) <= CURRENT_LAG)
+        out_of_sync = self._out_of_sync(group)
+        return tuple(node for node in sorted(group.raft.membership.voters) if node not in out_of_sync)
 
     def _lag(self, group: Group) -> dict[int, int]:
-        """By replica: entries behind. One that answers nothing counts as behind by all, though it may be heard."""
+        """How many entries each replica lacks. Empty unless this node leads the Raft group."""
         raft = group.raft
-        lag = {self.node_id: 0}
-        if raft.leadership is not None:
-            silent_ms = SILENT_TIMEOUTS * raft.config.election_timeout_ms
-            for node, progress in raft.leadership.progress.items():
-                if node != self.node_id:
-                    away = 0 if raft.now_ms - progress.heard_ms < silent_ms else CURRENT_LAG + 1
-                    lag[node] = max(raft.log.last_index - progress.match, away)
-        return lag
+        if raft.leadership is None:
+            return {}
+        lag = {
+            node: raft.log.last_index - progress.match for node, progress in raft.leadership.progress.items()
+        }
+        return lag | {self.node_id: 0}
+
+    def _out_of_sync(self, group: Group) -> frozenset[int]:
+        """The followers that are too far behind or have stopped answering. Empty unless this node is the leader."""
+        raft = group.raft
+        silent_ms = SILENT_TIMEOUTS * raft.config.election_timeout_ms
+        return frozenset(
+            node
+            for node, progress in (raft.leadership.progress.items() if raft.leadership is not None else ())
+            if node != self.node_id
+            and (
+                raft.log.last_index - progress.match > CURRENT_LAG
+                or raft.now_ms - progress.heard_ms >= silent_ms
+            )
+        )
 
     def replicas(self, partition: Partition) -> Sequence[Replica]:
         """Its followers, as a consumer of another rack may be sent to them (KIP-392). What they show is at most one
@@ -339,8 +351,9 @@ class RangesView:
                     self.controller(),
                     raft.term,
                     tuple(sorted(raft.membership.learners)),
-                    self._lag(metadata) if raft.is_leader else {},
+                    self._lag(metadata),
                     is_fixed=True,
+                    out_of_sync=self._out_of_sync(metadata),
                 )
             )
         ranges = self._topics.ranges
@@ -352,7 +365,7 @@ class RangesView:
         led = self._leaders.get(group)
         hosted = self._replica_manager.hosted.get(group)
         since_ms = led.since_ms if led is not None and led.leader == known.leader else 0
-        lag = {node: CURRENT_LAG + 1 for node in known.replicas if node not in known.in_sync}
+        lag: dict[int, int] = {}
         learners = led.learners if led is not None and led.leader == known.leader else ()
         if known.leader == self.node_id and hosted is not None and hosted.range is not None:
             learners = self.led(hosted).learners
@@ -370,6 +383,7 @@ class RangesView:
             wanted=record.factor,
             barred=frozenset(record.left),
             is_moving=bool(record.target or record.becomes),
+            out_of_sync=frozenset(known.replicas).difference(known.in_sync),
             preferred_leader=record.replicas[0] if record.assigned else None,
         )
 

@@ -48,7 +48,9 @@ def own_server(data: Path | None, keep: bool) -> Iterator[Server]:
     show_default=True,
     help="How many of the flights to stream.",
 )
-@click.option("--keep", is_flag=True, help="Keep the temporary folder with the broker's data.")
+@click.option(
+    "--keep", is_flag=True, help="Leave the broker and its console running afterwards, until Ctrl-C."
+)
 def main(bootstrap_server: str | None, data: Path | None, flights: int, keep: bool) -> None:
     """Stream the flights of 2013 through two topics in transactions, and count what comes out."""
     logging.getLogger("kafka").setLevel(logging.CRITICAL + 1)
@@ -57,18 +59,30 @@ def main(bootstrap_server: str | None, data: Path | None, flights: int, keep: bo
     try:
         data_file()
         started = time.monotonic()
-        if bootstrap_server:
-            holds = stream(bootstrap_server, flights, None)
-        else:
-            with own_server(data, keep) as server:
-                holds = stream(server.bootstrap, flights, server)
-                if keep and data is None:
-                    click.echo(f"data kept in {server.folder}")
-        click.echo(f"{'all holds' if holds else 'BROKEN'}, in {time.monotonic() - started:.0f} s")
+        with contextlib.nullcontext() if bootstrap_server else own_server(data, keep) as server:
+            if server is not None and keep:
+                click.echo(f"Watch it in the console: http://{server.admin_address}")
+            holds = stream(server.bootstrap if server is not None else str(bootstrap_server), flights, server)
+            click.echo(f"{'all holds' if holds else 'BROKEN'}, in {time.monotonic() - started:.0f} s")
+            if server is not None and keep:
+                serve_until_interrupted(server)
     except (DemoFailed, BrokerFailed, FileNotFoundError) as error:
         click.echo(f"the demo could not finish: {error}", err=True)
         sys.exit(1)
     sys.exit(0 if holds else 1)
+
+
+def serve_until_interrupted(server: Server) -> None:
+    """Say how to reach the broker, and wait for Ctrl-C or for the broker to exit."""
+    with contextlib.suppress(KeyboardInterrupt):
+        click.echo(
+            f"\nConsole:  http://{server.admin_address}\n"
+            f"Clients:  bootstrap.servers={server.bootstrap}\n"
+            f"Data:     {server.folder} (kept)\n"
+            "Ctrl-C stops the broker."
+        )
+        while server.is_running():
+            time.sleep(0.2)
 
 
 def stream(bootstrap: str, flights: int, server: Server | None) -> bool:

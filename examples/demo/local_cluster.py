@@ -5,6 +5,7 @@ Data and logs of the nodes are in a temporary folder, which goes with it, or in 
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import secrets
 import signal
@@ -17,11 +18,11 @@ from types import FrameType
 
 import click
 
-from broker.cli.client import ClusterClient
-from broker.cli.cluster_render import Seen, draw, merge
+from broker.admin.client import AdminClient, Unavailable
+from broker.admin.overview import Overview, describe_cluster
+from broker.admin.tcp import TcpTransport
+from broker.cli.cluster_render import draw
 from broker.testing.ports import free_port
-from wire.admin.cluster import Response
-from wire.errors import KafkaError
 
 START_TIMEOUT_S = 30.0
 STOP_TIMEOUT_S = 20.0
@@ -33,14 +34,18 @@ class LocalCluster:
     def __init__(self, folder: Path, size: int) -> None:
         self.folder = folder
         self.nodes = tuple(range(1, size + 1))
-        ports = [free_port() for _ in range(2 * size)]
+        ports = [free_port() for _ in range(3 * size)]
         self.addresses = {node: f"127.0.0.1:{port}" for node, port in zip(self.nodes, ports, strict=False)}
-        self.peers = {node: f"127.0.0.1:{port}" for node, port in zip(self.nodes, ports[size:], strict=True)}
+        self.peers = {node: f"127.0.0.1:{port}" for node, port in zip(self.nodes, ports[size:], strict=False)}
+        self.admin = {
+            node: f"127.0.0.1:{port}" for node, port in zip(self.nodes, ports[2 * size :], strict=True)
+        }
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
 
     def command(self, node: int) -> list[str]:
         data = str(self.folder / f"node-{node}")
         words = [sys.executable, "-m", "broker", "serve", "--data", data, "--listen", self.addresses[node]]
+        words += ["--admin-listen", self.admin[node]]
         if len(self.nodes) == 1:
             return words
         peers = ",".join(f"{peer}={address}" for peer, address in self.peers.items())
@@ -62,8 +67,8 @@ class LocalCluster:
                     self.command(node), stdout=log, stderr=log, start_new_session=True
                 )
 
-    def wait(self) -> Seen:
-        """What the nodes say when all of them answer and every range has a leader.
+    def wait(self) -> Overview:
+        """The overview of the cluster, once all nodes are ready.
 
         Raises:
             click.ClickException: a node has ended, or they do not come together in time.
@@ -71,10 +76,11 @@ class LocalCluster:
         deadline = time.monotonic() + START_TIMEOUT_S
         while True:
             self.check()
-            answers = {node: self._status(node) for node in self.nodes}
-            if any(answers.values()):
-                seen = merge(answers)
-                if not seen.silent and seen.controller >= 0 and all(one.leader >= 0 for one in seen.ranges):
+            with contextlib.suppress(Unavailable):
+                seen = asyncio.run(
+                    describe_cluster(AdminClient(TcpTransport(), list(self.addresses.values())))
+                )
+                if [node.status for node in seen.nodes] == ["ready"] * len(self.nodes):
                     return seen
             if time.monotonic() > deadline:
                 raise click.ClickException(f"the nodes do not come together; their logs are in {self.folder}")
@@ -86,13 +92,6 @@ class LocalCluster:
             if process.poll() is not None:
                 text = self.log(node).read_text(errors="replace")[-1500:]
                 raise click.ClickException(f"node {node} ended with {process.returncode}:\n{text}")
-
-    def _status(self, node: int) -> Response | None:
-        try:
-            with ClusterClient(self.addresses[node], timeout_s=2.0) as client:
-                return client.status()
-        except (OSError, ValueError, KafkaError):
-            return None
 
     def stop(self) -> None:
         for process in self.processes.values():
@@ -124,6 +123,7 @@ def _next_steps(cluster: LocalCluster) -> list[str]:
     steps = [
         "",
         f"Clients:  bootstrap.servers={everyone}",
+        f"Console:  http://{cluster.admin[1]}",
         "",
         "In another terminal:",
         f"  ./run cluster status --bootstrap-server {first}",

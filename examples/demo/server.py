@@ -23,6 +23,7 @@ class Server:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.port = free_port()
+        self.admin_address = f"127.0.0.1:{free_port()}"
         self.log = folder / "broker.log"
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -32,7 +33,8 @@ class Server:
 
     def command(self) -> Sequence[str]:
         data = self.folder / "data"
-        return [sys.executable, "-m", "broker", "serve", "--data", str(data), "--listen", self.bootstrap]
+        addresses = ["--listen", self.bootstrap, "--admin-listen", self.admin_address]
+        return [sys.executable, "-m", "broker", "serve", "--data", str(data), *addresses]
 
     def start(self) -> None:
         """Start and wait until it accepts connections. Raises BrokerFailed."""

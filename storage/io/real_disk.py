@@ -22,6 +22,7 @@ from typing import Any, Protocol
 from typing_extensions import Buffer
 
 from storage.io.disk import File, FlushDone
+from storage.io.histogram import Histogram, stopwatch
 from storage.io.kernel_flush import KernelFlush, Unsupported
 
 log = logging.getLogger(__name__)
@@ -172,6 +173,8 @@ class RealDisk:
         self._flush_threads = flush_threads
         self._queue: SimpleQueue[tuple[Callable[[], None], FlushDone] | None] = SimpleQueue()
         self._threads: list[threading.Thread] = []
+        self.flush_latency = Histogram()
+        """From `start_flush` until its callback."""
         self._outstanding = 0
         self._closed = False
         self._readers = readers
@@ -241,11 +244,17 @@ class RealDisk:
         if not isinstance(file, RealFile):
             raise TypeError("start_flush takes a file of this disk")
         file.pin()
+        started = stopwatch()
+
+        def timed(error: OSError | None) -> None:
+            self.flush_latency.observe(stopwatch() - started)
+            done(error)
+
         if self._kernel is not None and not self._closed:
 
             def ended(error: OSError | None) -> None:
                 file.unpin()
-                done(error)
+                timed(error)
 
             if self._kernel.start(file.fileno(), ended):
                 return
@@ -256,7 +265,7 @@ class RealDisk:
             finally:
                 file.unpin()
 
-        self._submit(flush, done)
+        self._submit(flush, timed)
 
     def _collect(self) -> None:
         assert self._kernel is not None

@@ -50,5 +50,14 @@ class BrokerProcess(ServerProcess):
             self.env["LD_PRELOAD"] = ":".join(str(library) for library in preload)
 
     def command(self) -> Sequence[str]:
-        serve = ["serve", "--data", str(self.data), "--listen", self.address, *self.args]
+        serve = [
+            "serve",
+            "--data",
+            str(self.data),
+            "--listen",
+            self.address,
+            "--admin-listen",
+            "off",
+            *self.args,
+        ]
         return [sys.executable, "-m", self.module, *self.module_args, *serve]

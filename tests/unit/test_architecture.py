@@ -31,7 +31,9 @@ STATE_MACHINES_AVOID = {"time", "random", "socket", "threading", "asyncio", "os"
 EDGE = {
     "raftish/net/transport.py",
     "storage/cleanup/compaction_worker.py",
+    "storage/io/histogram.py",
     "storage/io/kernel_flush.py",
+    "broker/app/observability.py",
     "storage/io/real_disk.py",
     "broker/app/compaction_process.py",
     "broker/cli/main.py",
@@ -46,6 +48,8 @@ EDGE = {
     "broker/net/server.py",
     "broker/net/workers.py",
 }
+EDGE_PACKAGES = ("broker/admin/", "broker/http/", "broker/cli/admin/")
+"""Clients of the broker's state machines, written with asyncio."""
 
 
 def modules(package: str) -> Iterator[Path]:
@@ -86,7 +90,7 @@ def test_imports_point_one_way(package: str) -> None:
 def test_only_the_edge_touches_the_world(package: str) -> None:
     for path in modules(package):
         name = str(path.relative_to(ROOT))
-        if name in EDGE:
+        if name in EDGE or name.startswith(EDGE_PACKAGES):
             continue
         touched = imported_roots(path) & STATE_MACHINES_AVOID
         assert not touched, f"{name} imports {sorted(touched)}: hand it in instead"

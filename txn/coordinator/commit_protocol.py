@@ -10,12 +10,14 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from storage.io.clock import Scheduler
+from storage.io.histogram import stopwatch
 from txn import keys
 from txn.coordinator.identities import unavailable
+from txn.coordinator.stats import TransactionStats
 from txn.participant.offsets import GroupOffsets
 from txn.retry import apply_patiently
 from txn.store import MetaStore, Op, Put, StoreFailed
-from txn.transaction import State, Transaction, span
+from txn.transaction import AbortCause, State, Transaction, span
 from wire.errors import ErrorCode, KafkaError
 
 Done = Callable[[KafkaError | None], None]
@@ -93,7 +95,9 @@ class CommitProtocol:
         offsets: GroupOffsets,
         settlement: Collector,
         participants: Participants,
+        stats: TransactionStats | None = None,
     ) -> None:
+        self.stats = stats or TransactionStats()
         self._store = store
         self._scheduler = scheduler
         self._offsets = offsets
@@ -108,10 +112,12 @@ class CommitProtocol:
         Where the verdict goes against it, `refused_ops` join the ABORTED record: what `with_ops` foretold of the end
         must not outlive it, or a crash would leave a commit that a repeated EndTxn hears of and no reader ever sees.
         """
+        started = stopwatch()
 
         def prepared(error: KafkaError | None) -> None:
             if error is None:
                 self.finish_commit(transaction)
+                self.stats.commit_latency.observe(stopwatch() - started)
             done(error)
 
         self._prepare(transaction, with_ops, prepared, refused_ops)
@@ -236,6 +242,7 @@ class CommitProtocol:
 
     def _record_abort(self, transaction: Transaction, with_ops: Sequence[Op], done: Done) -> None:
         """`abort`, of one that takes no writes any more."""
+        transaction.abort_cause = AbortCause.WRITE_FAILED
 
         def recorded(failure: KafkaError | None) -> None:
             if failure is None:
@@ -261,9 +268,21 @@ class CommitProtocol:
         )
 
     def _apply(
-        self, ops: Sequence[Op], applied: Callable[[int], None], failed: Callable[[StoreFailed], None]
+        self,
+        ops: Sequence[Op],
+        applied: Callable[[int], None],
+        failed: Callable[[StoreFailed], None],
+        *,
+        lazily: bool = False,
     ) -> None:
-        apply_patiently(self._store, self._scheduler, ops, applied, failed)
+        """Apply a batch that contains a transaction's header."""
+
+        def refused(failure: StoreFailed) -> None:
+            self.stats.failed_header_writes += 1
+            failed(failure)
+
+        self.stats.header_writes += 1
+        apply_patiently(self._store, self._scheduler, ops, applied, refused, lazily=lazily)
 
     def finish_abort(self, transaction: Transaction) -> None:
         """It is decided elsewhere, and durable, that this one aborts: record it and let its readers go on."""
@@ -299,10 +318,11 @@ class CommitProtocol:
             self.expose(transaction)
 
         # Readers are told beside the record, and a new coordinator comes to the same outcome without it.
-        apply_patiently(self._store, self._scheduler, ops, applied, applied, lazily=True)
+        self._apply(ops, applied, applied, lazily=True)
 
     def expose(self, transaction: Transaction) -> None:
         """Let readers see the outcome."""
         self._participants.decided(transaction)
         self._offsets.release(transaction)
         self._settlement.finished(transaction)
+        self.stats.finished(transaction)

@@ -18,7 +18,7 @@ from txn import keys
 from txn.coordinator.id_blocks import IdBlocks
 from txn.retry import apply_patiently
 from txn.store import MetaStore, Op, Put, StoreFailed
-from txn.transaction import Transaction, TransactionalId
+from txn.transaction import AbortCause, Transaction, TransactionalId
 from wire.errors import ErrorCode, KafkaError
 
 MAX_NAME_BYTES = 4_000
@@ -362,6 +362,7 @@ class Identities:
             self.store_and_answer(held, reply, kept)
             return
         identity = Identity(held.producer_id, held.epoch)
+        transaction.abort_cause = AbortCause.FENCED if named is None else AbortCause.CLIENT
         abort(held, transaction, lambda error: reply(error or identity))
 
 

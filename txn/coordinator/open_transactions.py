@@ -8,14 +8,16 @@ the store are handed in.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from typing import Any
 
 from storage.io.clock import Scheduler, Timer
+from storage.io.histogram import stopwatch
 from txn import keys
 from txn.coordinator.commit_protocol import CommitProtocol
 from txn.coordinator.identities import Identities, Reply, unavailable
 from txn.retry import AGAIN_MS
 from txn.store import MetaStore, Put, StoreFailed
-from txn.transaction import NEVER_MS, LastEnd, Transaction, TransactionalId
+from txn.transaction import NEVER_MS, AbortCause, LastEnd, Transaction, TransactionalId
 from wire.errors import ErrorCode, KafkaError
 
 MAX_TIMER_MS = 60_000
@@ -129,22 +131,25 @@ class OpenTransactions:
             self._timer_at_ms = now_ms + AGAIN_MS
             self._timer = self._scheduler.call_later(AGAIN_MS, self.expire)
             return
-        due = [key for _, key in self._store.scan_index(keys.OPEN_BY_DEADLINE, high=(now_ms + 1,))]
+        due = [key for _, key in self._deadlines_before(now_ms + 1)]
         for key in due:
             record = self._store.get(key)
             held = self._ids.get(record.value["txid"]) if record else None
             if held is None or held.busy or held.open is None or held.open.key != keys.parse_txn(key):
                 continue  # it is ending already
             try:
-                self._fence(held, held.open, _swept)
+                self._fence(held, held.open, AbortCause.TIMEOUT, _swept)
             except StoreFailed:
                 return  # nothing can be recorded any more; the store has said so
         self._arm_timer()
 
-    def _fence(self, held: TransactionalId, transaction: Transaction, reply: Reply) -> None:
+    def _fence(
+        self, held: TransactionalId, transaction: Transaction, cause: AbortCause, reply: Reply
+    ) -> None:
         """Abort what is open, and let its producer hear that it is fenced. Raises StoreFailed."""
         held.last_end = LastEnd(transaction.producer_id, transaction.epoch, False)
         self._ids.bump(held)
+        transaction.abort_cause = cause
         self.abort(held, transaction, reply)
 
     def abort_by_administrator(self, producer_id: int, reply: Reply) -> None:
@@ -160,15 +165,23 @@ class OpenTransactions:
                 held.waiting.append(lambda: self.abort_by_administrator(producer_id, reply))
                 return
             try:
-                self._fence(held, transaction, reply)
+                self._fence(held, transaction, AbortCause.ADMIN, reply)
             except StoreFailed as failure:
                 reply(unavailable(failure))
             return
         reply(KafkaError(ErrorCode.invalid_txn_state, f"producer {producer_id} has no transaction open"))
 
+    def _deadlines_before(self, time_ms: int, limit: int | None = None) -> list[tuple[tuple[Any, ...], str]]:
+        """Query the deadline index, and record how long that takes."""
+        stats = self._ending.stats
+        started = stopwatch()
+        found = list(self._store.scan_index(keys.OPEN_BY_DEADLINE, high=(time_ms,), limit=limit))
+        stats.index_query_latency.observe(stopwatch() - started)
+        return found
+
     def _arm_timer(self) -> None:
         """One timer for the earliest deadline; at the latest in a minute, should the clock be set back."""
-        first = next(iter(self._store.scan_index(keys.OPEN_BY_DEADLINE, high=(NEVER_MS,), limit=1)), None)
+        first = next(iter(self._deadlines_before(NEVER_MS, limit=1)), None)
         if first is None:
             return
         now_ms = self._scheduler.now_ms()

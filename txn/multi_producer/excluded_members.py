@@ -11,7 +11,7 @@ from txn.coordinator.commit_protocol import CommitProtocol
 from txn.coordinator.identities import Identities, Reply, unavailable
 from txn.multi_producer.state import GroupTransaction
 from txn.store import StoreFailed
-from txn.transaction import State, Transaction, TransactionalId
+from txn.transaction import AbortCause, State, Transaction, TransactionalId
 from wire.errors import KafkaError
 
 
@@ -56,6 +56,7 @@ class GroupLosers:
         if transaction.state in (State.COMMITTED, State.ABORTED):
             done(None)
             return
+        transaction.abort_cause = AbortCause.MULTI_PRODUCER
         if held is None:
             self._ending.abort(transaction, (), done)
             return

@@ -41,8 +41,11 @@ class Partition:
         "_state",
         "_waiters",
         "acknowledged_end",
+        "bytes_in",
+        "bytes_out",
         "index",
         "log",
+        "records_in",
         "topic",
         "topic_id",
         "transactions",
@@ -59,6 +62,8 @@ class Partition:
         self._state = log.partition(index)
         self._state.producers.open_producers = self.transactions.open_producers
         self._waiters: dict[Waiter, None] = {}
+        self.bytes_in = self.bytes_out = self.records_in = 0
+        """Client traffic on this node since the process started, for metrics."""
 
     def serve_from(self, log: SequencedRange) -> None:
         """The same partition in another log: a replica was opened, or fetched anew. The caller wakes who waits."""

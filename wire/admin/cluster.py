@@ -71,6 +71,8 @@ class Range(Struct, frozen=True, kw_only=True):
     epoch: int
     learners: tuple[int, ...] = ()
     lag: dict[int, int] = {}
+    out_of_sync: tuple[int, ...] = ()
+    """Replicas that are far behind or do not answer their leader."""
 
 
 class Response(Answer, frozen=True, kw_only=True):

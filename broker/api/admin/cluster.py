@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 
 from broker.api.admin.cluster_changes import check_add, check_remove
 from broker.api.context import AdminContext
@@ -14,7 +14,6 @@ from broker.net.call import Call
 from broker.replicas.single.view import SingleBrokerView
 from txn.store import Conflict, StoreFailed
 from wire.admin import cluster as messages
-from wire.admin import private_api
 from wire.errors import ErrorCode, KafkaError
 
 
@@ -109,8 +108,8 @@ def _status(node: AdminContext, view: ClusterView) -> messages.Response:
         cluster_id=node.cluster_id,
         node_id=view.node_id,
         controller=view.controller(),
-        nodes=tuple(_nodes(nodes, view.down_nodes())),
-        ranges=tuple(_range(one) for one in view.ranges()),
+        nodes=tuple(describe_nodes(view, registry)),
+        ranges=tuple(describe_range(one) for one in view.ranges()),
         plan=() if isinstance(view, SingleBrokerView) else _plan(node, view, nodes),
     )
 
@@ -124,7 +123,9 @@ def _by_themselves(view: ClusterView) -> dict[int, NodeRecord]:
     return found
 
 
-def _nodes(nodes: dict[int, NodeRecord], away: Collection[int]) -> list[messages.Node]:
+def describe_nodes(view: ClusterView, registry: NodeRegistry) -> list[messages.Node]:
+    """The cluster's members, including those that are not in the registry yet."""
+    nodes, away = _by_themselves(view) | registry.all(), view.down_nodes()
     return [
         messages.Node(
             id=number,
@@ -140,7 +141,8 @@ def _nodes(nodes: dict[int, NodeRecord], away: Collection[int]) -> list[messages
     ]
 
 
-def _range(one: RangeStatus) -> messages.Range:
+def describe_range(one: RangeStatus) -> messages.Range:
+    """The wire form of a range's status."""
     return messages.Range(
         name=one.name,
         replicas=one.replicas,
@@ -148,6 +150,7 @@ def _range(one: RangeStatus) -> messages.Range:
         epoch=one.epoch,
         learners=one.learners,
         lag=dict(one.lag),
+        out_of_sync=tuple(sorted(one.out_of_sync)),
     )
 
 
@@ -170,4 +173,4 @@ def _refuse(call: Call, error: KafkaError) -> None:
 
 
 def _answer(call: Call, response: messages.Response) -> None:
-    call.answer_raw([private_api.encode_response(call.correlation_id, response)])
+    call.answer_private(response)

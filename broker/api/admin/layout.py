@@ -14,7 +14,6 @@ from broker.net.call import Call
 from broker.replicas.single.layout_controller import Arranged
 from storage.segment.segment_file import Segment
 from wire.admin import layouts as messages
-from wire.admin import private_api
 from wire.errors import ErrorCode, KafkaError
 
 if TYPE_CHECKING:
@@ -110,4 +109,4 @@ def _segment(segment: Segment, open_transactions: int) -> messages.Segment:
 
 
 def _answer(call: Call, response: messages.Response) -> None:
-    call.answer_raw([private_api.encode_response(call.correlation_id, response)])
+    call.answer_private(response)

@@ -86,6 +86,7 @@ class _Fetch:
         "_rack",
         "_request",
         "_rotates",
+        "_sent",
         "_timer",
         "_topics",
         "_view",
@@ -118,6 +119,8 @@ class _Fetch:
         self._topics: list[tuple[TopicView | None, Any, list[Any]]] = []
         """Each topic, its name or id as in the request, and its partitions' entries. A partition appears once."""
         self._order: list[tuple[int, int]] = []
+        self._sent: list[tuple[Partition, int]] = []
+        """The bytes of the last reading by partition. They are counted if that reading becomes the response."""
         self._next: list[Wanted] = []
         """Where the next fetch goes on, if there is anything to read there: first what this one has no room for."""
         self._rotates = self._max_bytes < allowed
@@ -213,6 +216,7 @@ class _Fetch:
         found: dict[tuple[int, int], FetchPartitionResult] = {}
         unread: list[Wanted] = []
         read: list[Wanted] = []
+        self._sent = []
         for at, number in self._read_first():
             meter.spent_us += _PARTITION_COST_US
             if meter.spent_us >= BUDGET_US:
@@ -289,6 +293,7 @@ class _Fetch:
                     has_more = found.next_offset < limit
                     is_cut = has_more and left < one.partition_max_bytes
                     if size:
+                        self._sent.append((partition, size))
                         wanted = wanted._replace(offset=found.next_offset) if has_more else None
             return _Read(
                 FetchPartitionResult(
@@ -347,7 +352,14 @@ class _Fetch:
 
     def _answer(self, results: list[FetchTopicResult]) -> None:
         call = self._call
-        hinted = [one for topic in results for one in topic.partitions if one.leader_id != NO_NODE]
+        for partition, size in self._sent:
+            partition.bytes_out += size
+        failed = [one for topic in results for one in topic.partitions if one.error]
+        hinted = []
+        for one in failed:
+            call.stats.errors[one.error] += 1
+            if one.leader_id != NO_NODE:
+                hinted.append(one)
         endpoints = leader_hints.endpoints(self._view.brokers(), hinted) if hinted else ()
         self._is_finished = True
         encode = partial(

@@ -200,6 +200,7 @@ def _append(
                 state.replica_waits[log] = wait
         if not header.attributes & TRANSACTIONAL_BIT:
             if node.coordinator.admission.is_writing(partition, header.producer_id, header.producer_epoch):
+                call.stats.errors[ErrorCode.invalid_txn_state] += 1
                 return ProducePartitionResult(
                     part.index,
                     ErrorCode.invalid_txn_state,
@@ -211,7 +212,7 @@ def _append(
                 partition.acknowledged_end = partition.end_offset
             # A duplicate may be durable long since; what else this request wrote to the log is not.
             state.durable_at[log] = max(appended.lsn, state.durable_at.get(log, 0))
-            return _accepted(state, partition, appended, append_time_ms)
+            return _accepted(state, partition, header, appended, append_time_ms)
         admission = node.coordinator.admission
         implicit = call.version >= IMPLICIT_ADD_VERSION
         producer = header.producer_id, header.producer_epoch
@@ -258,7 +259,7 @@ def _append(
         if log not in state.transactional:
             state.durable_at.setdefault(log, 0)
             state.transactional.add(log)
-        return _accepted(state, partition, appended, append_time_ms)
+        return _accepted(state, partition, header, appended, append_time_ms)
     except TooExpensiveError:
         return None
     except SequenceOverlap as overlap:
@@ -274,6 +275,7 @@ def _rejected(
     result = ProducePartitionResult(
         part.index, _code_for(state.call, error.code), error_message=error.message
     )
+    state.call.stats.errors[result.error] += 1
     if isinstance(error, RejectedRecordsError):
         result.record_errors = error.record_errors[: state.record_errors_left]
         state.record_errors_left -= len(result.record_errors)
@@ -336,8 +338,10 @@ def _of_aborted(partition: Partition, producer_id: int, overlap: SequenceOverlap
 
 
 def _accepted(
-    state: _Produce, partition: Partition, appended: Appended, append_time_ms: int
+    state: _Produce, partition: Partition, header: BatchHeader, appended: Appended, append_time_ms: int
 ) -> ProducePartitionResult:
+    partition.bytes_in += header.size_bytes
+    partition.records_in += header.record_count
     if appended.duplicate and append_time_ms != NO_TIMESTAMP:
         known = partition.log.batch_at(partition.index, appended.base_offset)
         append_time_ms = known.max_timestamp if known is not None else NO_TIMESTAMP
@@ -436,6 +440,7 @@ def _mark_failed(state: _Produce) -> None:
         if error is not None:
             result.error = error.code if isinstance(error, KafkaError) else ErrorCode.kafka_storage_error
             result.error_message = str(error)
+            state.call.stats.errors[result.error] += 1
             result.base_offset = result.log_append_time = result.log_start_offset = -1
             if result.error in leader_hints.OF_PRODUCE:
                 leader_hints.name_leader(state.view, partition, result)

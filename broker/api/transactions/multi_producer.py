@@ -7,7 +7,6 @@ from broker.net.call import Call
 from txn.multi_producer.state import GroupOutcome
 from txn.transaction import PendingOffset, State, TopicPartition
 from wire.admin import multi_producer as messages
-from wire.admin import private_api
 from wire.errors import ErrorCode, KafkaError
 
 
@@ -97,4 +96,4 @@ def _describe(node: CoordinatorContext, call: Call, sink: str) -> None:
 
 
 def _answer(call: Call, response: messages.Response) -> None:
-    call.answer_raw([private_api.encode_response(call.correlation_id, response)])
+    call.answer_private(response)

@@ -11,7 +11,7 @@ from typing import Any
 from uuid import UUID
 
 from wire import codec
-from wire.admin import cluster, layouts, multi_producer, private_api
+from wire.admin import cluster, inspection, layouts, multi_producer, private_api
 from wire.apis import APIS, ApiKey
 from wire.codec.building import EPOCH
 from wire.codec.schema import EntityClass, FieldSchema, fields_of, message_class
@@ -174,6 +174,22 @@ def _cluster(chance: random.Random) -> cluster.Request:
     )
 
 
+def _inspection(chance: random.Random) -> inspection.Request:
+    offsets = (0, 1, 5, (1 << 63) - 1)
+    return chance.choice(
+        (
+            inspection.DescribeNode(),
+            inspection.DescribeTransactions(producer_ids=chance.choice((None, (), (0, 1, -1)))),
+            inspection.DescribePartition(
+                topic=_layout(chance).topic,
+                partition=chance.choice((0, 1, 99)),
+                start=chance.choice(offsets),
+                end=chance.choice(offsets),
+            ),
+        )
+    )
+
+
 def request(chance: random.Random, correlation_id: int) -> tuple[int, int, bytes]:
     """(API key, version, frame) of a request that its schema can write."""
     if chance.random() < 0.1:
@@ -182,6 +198,7 @@ def request(chance: random.Random, correlation_id: int) -> tuple[int, int, bytes
                 (ApiKey.SEALOG_LAYOUT, _layout(chance)),
                 (ApiKey.SEALOG_GROUP_TRANSACTION, _group_transaction(chance)),
                 (ApiKey.SEALOG_CLUSTER, _cluster(chance)),
+                (ApiKey.SEALOG_INSPECT, _inspection(chance)),
             )
         )
         return key, 0, private_api.encode_request(key, correlation_id, "fuzz", message)

@@ -45,12 +45,13 @@ def test_it_says_where_it_listens_and_where_its_data_is(broker: BrokerProcess) -
 def test_a_free_port_is_found_and_told(tmp_path: Path) -> None:
     process = subprocess.Popen(
         [*SEALOG, "serve", "--data", str(tmp_path / "d"), "--listen", "127.0.0.1:0"],
-        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
         text=True,
     )
     try:
-        assert process.stdout is not None
-        found = re.search(r"listens on 127\.0\.0\.1:(\d+)", process.stdout.readline())
+        assert process.stderr is not None
+        lines = (re.search(r"listens on 127\.0\.0\.1:(\d+)", line) for line in process.stderr)
+        found = next(filter(None, lines), None)
         assert found is not None
         with socket.create_connection(("127.0.0.1", int(found[1])), 5):
             pass

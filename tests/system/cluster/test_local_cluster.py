@@ -32,7 +32,9 @@ def test_it_shows_itself_and_ends_by_ctrl_c(nodes, tmp_path):
             lines.append(line)
         text = "".join(lines)
         assert re.search(
-            rf"^cluster \w+: {nodes} nodes?, \d+ ranges?, node \d takes changes$", text, re.MULTILINE
+            rf"^cluster \w+ is \w+: {nodes} nodes?, \d+ ranges?, the controller is node \d$",
+            text,
+            re.MULTILINE,
         )
         assert "./run cluster status --bootstrap-server 127.0.0.1:" in text
         process.send_signal(signal.SIGINT)

@@ -110,7 +110,9 @@ def test_it_is_seen_from_any_node_and_drained_under_load(brokers, work):
     leader = until(lambda: (found := led(brokers, 0, "work")) >= 0 and found + 1, "nobody leads") - 1
     other = next(node for node in brokers.nodes if node not in (leader, brokers.leader()))
     picture = command(brokers, other, "status").output
-    assert re.search(r"^cluster \w+: 3 nodes, 2 ranges, node \d takes changes$", picture, re.MULTILINE)
+    assert re.search(
+        r"^cluster \w+ is \w+: 3 nodes, 2 ranges, the controller is node \d$", picture, re.MULTILINE
+    )
     # Under load a follower may be an entry behind: that is another sign.
     assert picture.count("○") + picture.count("◐") == 6, "two nodes follow in each, and the legend"
     for words, said in (

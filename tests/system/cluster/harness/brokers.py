@@ -31,6 +31,8 @@ class Brokers:
         """Where nodes reach each other."""
         self.told = {node: list(self.nodes) for node in self.nodes}
         """Of each node: whom its `--peers` names."""
+        self.admin_addresses: dict[int, str] = {}
+        """HOST:PORT of the nodes that serve HTTP."""
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
 
     @property
@@ -58,6 +60,7 @@ class Brokers:
                         "--peers",
                         ",".join(f"{one}@{self.places[one]}" for one in self.told[node]),
                     ),
+                    *("--admin-listen", self.admin_addresses.get(node, "off")),
                     *(("--config", str(self.folder / "config.toml")) if self.config else ()),
                 ],
                 cwd=CHECKOUT,

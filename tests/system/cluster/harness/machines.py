@@ -194,7 +194,14 @@ class BrokerCluster(ClusterUnderTest):
         peers = ",".join(
             f"{peer}={peer_host}:{peer_port}" for peer, (peer_host, peer_port) in self.peers_of(node).items()
         )
-        place = ["--data", str(self.folder / str(node)), "--listen", f"{host}:{port}"]
+        place = [
+            "--data",
+            str(self.folder / str(node)),
+            "--listen",
+            f"{host}:{port}",
+            "--admin-listen",
+            "off",
+        ]
         cluster = ["--node-id", str(node), "--peers", peers, "--cluster-secret-file", str(self.secret)]
         return [sys.executable, "-m", self.module, "serve", *place, *cluster]
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import socket
 import threading
-from collections import Counter
 from dataclasses import asdict
 
 import pytest
@@ -14,7 +13,6 @@ from hypothesis import strategies as st
 
 from broker.api.admin import cluster as handler
 from broker.cli import cluster_commands
-from broker.cli.cluster_render import draw, merge
 from broker.cli.main import main
 from broker.metadata.cluster_view import Broker, Leadership, RangeStatus
 from broker.metadata.node_registry import (
@@ -32,7 +30,7 @@ from tests.support.broker_process import BrokerProcess
 from tests.support.sim_node import SimNode
 from txn import keys
 from wire.admin import private_api
-from wire.admin.cluster import Add, Drain, Node, Range, Remove, Response, Status
+from wire.admin.cluster import Add, Drain, Range, Remove, Response, Status
 from wire.apis import ApiKey
 from wire.errors import ErrorCode, KafkaError
 
@@ -308,66 +306,10 @@ def test_a_node_that_knows_no_leader_for_a_moment_is_asked_again(monkeypatch):
     assert "the broker closed the connection" in given_up.output
 
 
-def test_status_asks_every_node_for_what_it_leads():
-    gone = "127.0.0.1:1"
-    nodes = []
-    ranges = {
-        1: Range(name="metadata", replicas=(1, 2, 3), leader=1, epoch=4, lag={3: 1_234}),
-        2: Range(name="t 0-3", replicas=(1, 2), leader=2, epoch=9, learners=(3,), lag={3: 7}),
-    }
-
-    def of(number):
-        stale = {1: Range(name="t 0-3", replicas=(1, 2, 3), leader=3, epoch=8), 2: ranges[1]}
-
-        def answer(request):
-            return Response(
-                cluster_id="abc",
-                node_id=number,
-                controller=2,
-                nodes=tuple(nodes),
-                ranges=(ranges[number], stale[number]),
-                plan=(f"as {number} has it",),
-            )
-
-        return answer
-
-    servers = {number: Server(of(number)) for number in (1, 2)}
-    nodes += [
-        Node(id=1, address=servers[1].address, rack="a"),
-        Node(id=2, address=servers[2].address, rack="b", state="DRAINING"),
-        Node(id=3, address=gone),
-    ]
-    lines = run(servers[1], "status").output.splitlines()
-    assert lines[0] == "cluster abc: 3 nodes, 2 ranges, node 2 takes changes"
-    table = {line.split()[0]: line.split() for line in lines[3:6]}
-    assert table["1"] == ["1", servers[1].address, "a", "up", "-", "1", "2", "0"]
-    assert table["2"][3:] == ["draining", "-", "1", "2", "0"]
-    assert table["3"][3:] == ["up,", "away", "-", "0", "2", "1,241"]
-    rows = [line.split() for line in lines[8:10]]
-    assert rows == [
-        ["metadata", "4", "●", "○", "◐", "node", "3", "is", "1,234", "behind"],
-        ["t", "0-3", "9", "○", "●", "◌", "node", "3", "is", "7", "behind"],
-    ]
-    assert lines[-1] == "node 3 does not answer"
-    assert run(servers[1], "status", "--plan").output == "as 2 has it\n"
-
-
-def test_many_ranges_are_cut_and_the_ill_ones_come_first():
-    well = [Range(name=f"t {number:02}", replicas=(1,), leader=1, epoch=1) for number in range(40)]
-    ill = Range(name="zz", replicas=(1,), leader=-1, epoch=1)
-    seen = merge({1: Response(cluster_id="c", node_id=1, nodes=(Node(id=1),), ranges=(*well, ill))})
-    short, full = draw(seen), draw(seen, every_range=True)
-    assert len(full) == len(short) + 10
-    assert short[6].split()[0] == "zz"
-    assert "... and 11 more (--all)" in short
-    assert short[-1] == "1 range without a leader"
-    assert Counter("".join(full))["●"] == 41
-
-
 def test_a_broker_by_itself_shows_itself_and_changes_nothing(tmp_path):
     with BrokerProcess(tmp_path / "data") as server:
         shown = run(server, "status").output
-        assert "1 node, 0 ranges, node 1 takes changes" in shown
+        assert "1 node, 0 ranges, the controller is node 1" in shown
         assert server.address in shown
         refused = run(server, "drain", "1")
     assert refused.exit_code == 1

@@ -1,0 +1,225 @@
+"""Topics: list, describe, create, alter and delete; and their segments: describe, split, merge and seal."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from functools import partial
+from typing import Any, Final
+
+from msgspec import Struct
+
+from broker.admin.client import CHANGE_TIMEOUT_S, AdminClient, Metadata, check, survey
+from broker.admin.offsets import EARLIEST, TopicPartition, list_offsets, partitions_of
+from wire.admin import layouts
+from wire.apis import ApiKey
+from wire.errors import ErrorCode
+
+_TOPIC_RESOURCE: Final = 2
+_SET_ON_TOPIC: Final = 1
+"""ConfigSource DYNAMIC_TOPIC_CONFIG."""
+_SET, _DELETE = 0, 1
+_BROKER_TIMEOUT_MS: Final = 30_000
+
+
+class PartitionInfo(Struct, frozen=True, kw_only=True):
+    """One partition. `leader` is -1 if there is none; offsets and size are None if the leader did not answer."""
+
+    partition: int
+    leader: int
+    replicas: tuple[int, ...]
+    in_sync: tuple[int, ...]
+    log_start_offset: int | None
+    last_stable_offset: int | None
+    high_watermark: int | None
+    size_bytes: int | None
+
+
+class TopicSummary(Struct, frozen=True, kw_only=True):
+    """Totals over the partitions whose leaders answered."""
+
+    name: str
+    partitions: int
+    replication_factor: int
+    offsets: int
+    """High watermark minus log start. This counts aborted records and the gaps that compaction leaves."""
+    unstable_offsets: int
+    """High watermark minus last stable offset: what read_committed consumers cannot see yet."""
+    size_bytes: int
+    leaderless: int
+    under_replicated: int
+
+
+class Setting(Struct, frozen=True, kw_only=True):
+    """A topic setting. `is_default` is False if it was set on the topic."""
+
+    name: str
+    value: str | None
+    is_default: bool
+    documentation: str
+
+
+class TopicDetail(Struct, frozen=True, kw_only=True):
+    """A topic with its partitions. `settings` is empty if the caller may not describe them."""
+
+    summary: TopicSummary
+    partitions: list[PartitionInfo]
+    settings: list[Setting]
+
+
+async def list_topics(client: AdminClient) -> list[TopicSummary]:
+    """Summarize every topic that the caller may describe, sorted by name."""
+    metadata = await client.retrying(client.metadata)
+    found = await _partition_infos(client, metadata)
+    return [_summarize(name, found[name]) for name in sorted(found)]
+
+
+async def describe_topic(client: AdminClient, topic: str) -> TopicDetail:
+    """Describe one topic. Raises KafkaError(UNKNOWN_TOPIC_OR_PARTITION) if it does not exist."""
+    metadata = await client.retrying(partial(client.metadata, [topic]))
+    metadata.partitions(topic)
+    partitions = (await _partition_infos(client, metadata))[topic]
+    resource = {"resource_type": _TOPIC_RESOURCE, "resource_name": topic, "configuration_keys": None}
+    response = await client.retrying(
+        lambda: client.request(
+            None, ApiKey.DESCRIBE_CONFIGS, resources=[resource], include_documentation=True
+        )
+    )
+    (result,) = response.results
+    if result.error_code is not ErrorCode.topic_authorization_failed:
+        check(result.error_code, result.error_message)
+    settings = [
+        Setting(
+            name=one.name,
+            value=one.value,
+            is_default=one.config_source != _SET_ON_TOPIC,
+            documentation=one.documentation or "",
+        )
+        for one in result.configs
+    ]
+    settings.sort(key=lambda one: (one.is_default, one.name))
+    return TopicDetail(summary=_summarize(topic, partitions), partitions=partitions, settings=settings)
+
+
+async def _partition_infos(client: AdminClient, metadata: Metadata) -> dict[str, list[PartitionInfo]]:
+    everything = partitions_of(metadata)
+    starts, stable, sizes = await asyncio.gather(
+        list_offsets(client, metadata, everything, EARLIEST),
+        list_offsets(client, metadata, everything, read_committed=True),
+        _sizes(client, metadata),
+    )
+    # Read last, so that it is never below the last stable offset shown beside it.
+    ends = await list_offsets(client, metadata, stable)
+
+    def info(name: str, one: Any) -> PartitionInfo:
+        at = name, one.partition_index
+        return PartitionInfo(
+            partition=one.partition_index,
+            leader=one.leader_id,
+            replicas=one.replica_nodes,
+            in_sync=one.isr_nodes,
+            log_start_offset=starts.get(at),
+            last_stable_offset=stable.get(at),
+            high_watermark=ends.get(at),
+            size_bytes=sizes.get(one.leader_id, {}).get(at),
+        )
+
+    return {
+        name: [info(name, one) for one in metadata.partitions(name)]
+        for name, topic in metadata.topics.items()
+        if topic.error_code is ErrorCode.none
+    }
+
+
+async def _sizes(client: AdminClient, metadata: Metadata) -> dict[int, dict[TopicPartition, int]]:
+    topics = [
+        {"topic": name, "partitions": [one.partition_index for one in topic.partitions]}
+        for name, topic in metadata.topics.items()
+    ]
+
+    async def ask(_: int, address: str) -> dict[TopicPartition, int]:
+        response = await client.request(address, ApiKey.DESCRIBE_LOG_DIRS, topics=topics)
+        return {
+            (topic.name, one.partition_index): one.partition_size
+            for directory in response.results
+            for topic in directory.topics
+            for one in topic.partitions
+        }
+
+    return await survey(metadata.brokers, ask)
+
+
+def _summarize(name: str, partitions: list[PartitionInfo]) -> TopicSummary:
+    def distance(low: int | None, high: int | None) -> int:
+        return max(high - low, 0) if low is not None and high is not None else 0
+
+    return TopicSummary(
+        name=name,
+        partitions=len(partitions),
+        replication_factor=max((len(one.replicas) for one in partitions), default=0),
+        offsets=sum(distance(one.log_start_offset, one.high_watermark) for one in partitions),
+        unstable_offsets=sum(distance(one.last_stable_offset, one.high_watermark) for one in partitions),
+        size_bytes=sum(one.size_bytes or 0 for one in partitions),
+        leaderless=sum(one.leader < 0 for one in partitions),
+        under_replicated=sum(one.leader >= 0 and len(one.in_sync) < len(one.replicas) for one in partitions),
+    )
+
+
+async def create_topic(
+    client: AdminClient,
+    topic: str,
+    partitions: int = -1,
+    replication_factor: int = -1,
+    settings: Mapping[str, str] | None = None,
+) -> None:
+    """Create a topic (CreateTopics). -1 selects the broker's default."""
+    entry = {
+        "name": topic,
+        "num_partitions": partitions,
+        "replication_factor": replication_factor,
+        "configs": [{"name": name, "value": value} for name, value in (settings or {}).items()],
+    }
+    response = await client.request(
+        None, ApiKey.CREATE_TOPICS, timeout_s=CHANGE_TIMEOUT_S, topics=[entry], timeout=_BROKER_TIMEOUT_MS
+    )
+    check(response.topics[0].error_code, response.topics[0].error_message)
+
+
+async def delete_topic(client: AdminClient, topic: str) -> None:
+    """Delete a topic and its records (DeleteTopics)."""
+    response = await client.request(
+        None,
+        ApiKey.DELETE_TOPICS,
+        timeout_s=CHANGE_TIMEOUT_S,
+        topic_names=[topic],
+        timeout=_BROKER_TIMEOUT_MS,
+    )
+    check(response.responses[0].error_code, response.responses[0].error_message)
+
+
+async def alter_settings(client: AdminClient, topic: str, changes: Mapping[str, str | None]) -> None:
+    """Set topic settings; a value of None restores the default (IncrementalAlterConfigs)."""
+    configs = [
+        {"name": name, "config_operation": _DELETE if value is None else _SET, "value": value}
+        for name, value in changes.items()
+    ]
+    resource = {"resource_type": _TOPIC_RESOURCE, "resource_name": topic, "configs": configs}
+    response = await client.request(None, ApiKey.INCREMENTAL_ALTER_CONFIGS, resources=[resource])
+    check(response.responses[0].error_code, response.responses[0].error_message)
+
+
+async def add_partitions(client: AdminClient, topic: str, total: int) -> None:
+    """Grow a topic to `total` partitions (CreatePartitions)."""
+    entry = {"name": topic, "count": total, "assignments": None}
+    response = await client.request(
+        None, ApiKey.CREATE_PARTITIONS, timeout_s=CHANGE_TIMEOUT_S, topics=[entry], timeout=_BROKER_TIMEOUT_MS
+    )
+    check(response.results[0].error_code, response.results[0].error_message)
+
+
+async def layout(client: AdminClient, request: layouts.Request) -> layouts.Response:
+    """Describe, split, merge or seal a topic's segments (SealogLayout). Each of these is safe to repeat."""
+    response: layouts.Response = await client.retrying(
+        lambda: client.private_request(None, ApiKey.SEALOG_LAYOUT, request, timeout_s=CHANGE_TIMEOUT_S)
+    )
+    return response

@@ -1,0 +1,204 @@
+"""Transactions: list them, find the one that blocks a partition's consumers, and abort it."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import Final
+
+from msgspec import Struct
+
+from broker.admin.client import AdminClient, Unavailable, check, survey
+from broker.admin.offsets import list_offsets, partitions_of
+from broker.admin.records import partition_state
+from wire.admin import multi_producer
+from wire.admin.inspection import DescribeTransactions, OpenTransaction, PartitionState, Transactions
+from wire.apis import ApiKey
+from wire.errors import ErrorCode, KafkaError
+
+MAX_EXPLAINED_PARTITIONS: Final = 200
+"""`why_stuck` sends one request per blocked partition, and looks at no more than this many."""
+
+
+class BlockedPartition(Struct, frozen=True, kw_only=True):
+    """A partition whose last stable offset is below its high watermark."""
+
+    partition: int
+    last_stable_offset: int
+    high_watermark: int
+    producer_id: int
+    """Of the transaction that holds the last stable offset."""
+    transaction: OpenTransaction | None
+    """None if no coordinator knows it as undecided: its outcome is on the way, or the coordinator is down."""
+    transactions_behind: int
+    """Further undecided transactions in this partition. The next one takes over when this one ends."""
+
+
+class Diagnosis(Struct, frozen=True, kw_only=True):
+    """What keeps read_committed consumers of a topic from reaching its end."""
+
+    topic: str
+    now_ms: int
+    partitions: int
+    """How many were examined."""
+    blocked: list[BlockedPartition]
+    blocked_count: int
+    """Larger than the length of `blocked` if MAX_EXPLAINED_PARTITIONS cut the list."""
+    unavailable: list[int]
+    """Partitions without a leader that answers. No consumer can read these."""
+
+
+async def list_transactions(client: AdminClient, query: DescribeTransactions | None = None) -> Transactions:
+    """Collect undecided transactions, oldest first, and recent outcomes, newest first, from all coordinators."""
+    request = query or DescribeTransactions()
+
+    async def of_node(_: int, address: str) -> Transactions:
+        found: Transactions = (
+            await client.private_request(address, ApiKey.SEALOG_INSPECT, request)
+        ).transactions
+        return found
+
+    async def attempt() -> list[Transactions]:
+        metadata = await client.metadata([])
+        answers = await survey(metadata.brokers, of_node)
+        if metadata.controller not in answers:
+            # An empty list would tell the operator that nothing is open.
+            raise Unavailable("the transaction coordinator does not answer")
+        return list(answers.values())
+
+    answers = await client.retrying(attempt)
+    finished = (one for answer in answers for one in answer.finished)
+    return Transactions(
+        now_ms=max(answer.now_ms for answer in answers),
+        open_count=sum(answer.open_count for answer in answers),
+        open=tuple(
+            sorted((one for answer in answers for one in answer.open), key=lambda one: one.started_ms)
+        ),
+        finished=tuple(sorted(finished, key=lambda one: one.finished_ms, reverse=True)),
+    )
+
+
+async def why_stuck(client: AdminClient, topic: str, partition: int | None = None) -> Diagnosis:
+    """Find the transaction that holds the last stable offset of each partition of a topic, or of one partition."""
+    return await client.retrying(partial(_why_stuck, client, topic, partition))
+
+
+async def _why_stuck(client: AdminClient, topic: str, partition: int | None) -> Diagnosis:
+    metadata = await client.metadata([topic])
+    if partition not in (None, *range(len(metadata.partitions(topic)))):
+        raise KafkaError(
+            ErrorCode.unknown_topic_or_partition, f"topic {topic!r} has no partition {partition}"
+        )
+    wanted = sorted(at for at in partitions_of(metadata) if partition in (None, at[1]))
+    stable = await list_offsets(client, metadata, wanted, read_committed=True)
+    ends = await list_offsets(client, metadata, stable)
+    suspects = [at[1] for at in wanted if at in ends and stable[at] < ends[at]]
+    explained = suspects[:MAX_EXPLAINED_PARTITIONS]
+    states = await asyncio.gather(
+        *(partition_state(client, metadata.leader(topic, index), topic, index) for index in explained)
+    )
+    held = {
+        index: state
+        for index, state in zip(explained, states, strict=True)
+        if state.undecided and state.last_stable_offset < state.high_watermark
+    }
+    producer_ids = tuple({state.undecided[0].producer_id for state in held.values()})
+    known = await list_transactions(client, DescribeTransactions(producer_ids=producer_ids))
+    return Diagnosis(
+        topic=topic,
+        now_ms=known.now_ms,
+        partitions=len(wanted),
+        blocked=[_blocked(index, state, known) for index, state in held.items()],
+        blocked_count=len(held) + len(suspects) - len(explained),
+        unavailable=[at[1] for at in wanted if at not in ends],
+    )
+
+
+def _blocked(index: int, state: PartitionState, known: Transactions) -> BlockedPartition:
+    first = state.undecided[0]
+    key = first.producer_id, first.sequence
+    return BlockedPartition(
+        partition=index,
+        last_stable_offset=state.last_stable_offset,
+        high_watermark=state.high_watermark,
+        producer_id=first.producer_id,
+        transaction=next((one for one in known.open if (one.producer_id, one.sequence) == key), None),
+        transactions_behind=len(state.undecided) - 1,
+    )
+
+
+async def abort_transaction(
+    client: AdminClient, transactional_id: str, sequence: int | None = None
+) -> OpenTransaction:
+    """Abort an undecided transaction and fence its producer, as its timeout would.
+
+    A member of a multi-producer transaction cannot end alone, so its whole attempt is aborted.
+
+    Args:
+        sequence: The `OpenTransaction.sequence` that the operator saw. If the producer has moved on to another
+            transaction since, nothing is aborted. Under transactions v1 the check and the abort are not atomic: a
+            producer that commits and begins again between the two requests loses its new transaction.
+
+    Returns:
+        The transaction that was aborted.
+
+    Raises:
+        KafkaError: INVALID_TXN_STATE if the transaction is not open, or if it committed before the abort arrived.
+    """
+    query = DescribeTransactions(transactional_id=transactional_id)
+    candidates = (await list_transactions(client, query)).open
+    found = next((one for one in candidates if sequence in (None, one.sequence)), None)
+    if found is None:
+        which = "no open transaction" if sequence is None else "finished that transaction already"
+        raise KafkaError(ErrorCode.invalid_txn_state, f"transactional id {transactional_id!r} has {which}")
+    if found.member_of is not None or not await _abort_at_a_partition(client, found):
+        await _abort_at_the_coordinator(client, found)
+    outcomes = (await list_transactions(client, query)).finished
+    if any((one.started_ms, one.abort_cause) == (found.started_ms, None) for one in outcomes):
+        raise KafkaError(
+            ErrorCode.invalid_txn_state,
+            f"the transaction of {transactional_id!r} committed before the abort arrived",
+        )
+    return found
+
+
+async def _abort_at_a_partition(client: AdminClient, found: OpenTransaction) -> bool:
+    """Abort as `kafka-transactions.sh abort` does (WriteTxnMarkers, KIP-664).
+
+    Returns False if no leader has an undecided record of the transaction, which that request needs.
+    """
+    metadata = await client.metadata({topic for topic, _ in found.partitions})
+    reachable = await list_offsets(client, metadata, found.partitions)
+    for topic, index in sorted(reachable)[:MAX_EXPLAINED_PARTITIONS]:
+        leader = metadata.leader(topic, index)
+        state = await partition_state(client, leader, topic, index)
+        if any(
+            (one.producer_id, one.sequence) == (found.producer_id, found.sequence) for one in state.undecided
+        ):
+            marker = {
+                "producer_id": found.producer_id,
+                "producer_epoch": found.producer_epoch,
+                "transaction_result": False,
+                "topics": [{"name": topic, "partition_indexes": [index]}],
+            }
+            response = await client.request(leader, ApiKey.WRITE_TXN_MARKERS, markers=[marker])
+            code = response.markers[0].topics[0].partitions[0].error_code
+            check(code, f"cannot abort the transaction of {found.transactional_id!r}")
+            return True
+    return False
+
+
+async def _abort_at_the_coordinator(client: AdminClient, found: OpenTransaction) -> None:
+    name, member = found.transactional_id, found.member_of
+    coordinator = await client.retrying(partial(client.coordinator, name, transactional=True))
+    if member is not None:
+        request = multi_producer.Abort(sink=member.sink, batch=member.batch, attempt=member.attempt)
+        await client.private_request(coordinator, ApiKey.SEALOG_GROUP_TRANSACTION, request)
+        return
+    still_open = await list_transactions(client, DescribeTransactions(transactional_id=name))
+    if any(one.sequence == found.sequence for one in still_open.open):
+        # This is how Kafka's `forceTerminateTransaction` does it.
+        response = await client.request(
+            coordinator, ApiKey.INIT_PRODUCER_ID, transactional_id=name, transaction_timeout=1
+        )
+        check(response.error_code, f"cannot abort the transaction of {name!r}")

@@ -1,0 +1,53 @@
+"""SealogInspect: this node's health, its coordinator's transactions, and the outcomes in a partition that it leads."""
+
+from __future__ import annotations
+
+from broker.api.context import MonitoredContext
+from broker.net.call import Call
+from wire.admin import inspection
+from wire.errors import ErrorCode, KafkaError
+
+MAX_ABORTED_RANGES = 10_000
+
+
+def handle(node: MonitoredContext, call: Call, request: inspection.Request) -> None:
+    match request:
+        case inspection.DescribeNode():
+            response = inspection.Response(node=node.monitor.describe_node())
+        case inspection.DescribeTransactions():
+            response = inspection.Response(transactions=node.monitor.describe_transactions(request))
+        case inspection.DescribePartition():
+            try:
+                response = inspection.Response(partition=_describe_partition(node, request))
+            except KafkaError as error:
+                response = inspection.Response(error=int(error.code), message=error.message)
+    call.answer_private(response)
+
+
+def _describe_partition(
+    node: MonitoredContext, request: inspection.DescribePartition
+) -> inspection.PartitionState:
+    partition = node.topics.partition(node.topics.get(request.topic), request.partition)
+    if not node.cluster.leads(partition) or not node.cluster.has_committed_in_term(partition):
+        raise KafkaError(ErrorCode.not_leader_or_follower)
+    transactions = partition.transactions
+    aborted = (
+        transactions.aborted_within(request.start, request.end - 1) if request.start < request.end else []
+    )
+    if len(aborted) > MAX_ABORTED_RANGES:
+        raise KafkaError(
+            ErrorCode.invalid_request,
+            f"more than {MAX_ABORTED_RANGES} transactions aborted there; ask for fewer offsets",
+        )
+    return inspection.PartitionState(
+        log_start_offset=partition.log_start_offset,
+        last_stable_offset=partition.last_stable_offset,
+        high_watermark=partition.high_watermark,
+        undecided=tuple(
+            inspection.Undecided(
+                producer_id=producer_id, producer_epoch=epoch, sequence=sequence, first_offset=first
+            )
+            for (producer_id, epoch, sequence), first in transactions.open_transactions()
+        ),
+        aborted=tuple(aborted),
+    )

@@ -1,0 +1,55 @@
+"""Connects a running node to its operator: periodic health checks and the admin listener."""
+
+from __future__ import annotations
+
+import logging
+import shutil
+import socket
+from functools import partial
+from pathlib import Path
+
+from broker.http.context import HttpContext
+from broker.http.listener import AdminListener
+from broker.monitoring.monitor import DiskSpace, Monitor
+from broker.net.server import Server
+from storage.io.real_disk import RealDisk
+
+log = logging.getLogger("sealog")
+
+
+def _disk_space(directory: Path) -> DiskSpace:
+    try:
+        usage = shutil.disk_usage(directory)
+    except OSError as error:
+        log.debug("cannot read the free space of %s: %s", directory, error)
+        return DiskSpace()
+    return DiskSpace(usage.total, usage.free)
+
+
+class Observability:
+    """Starts on construction. Call `stopping` when shutdown begins, and `close` before the Kafka listener closes.
+
+    Args:
+        admin_socket: From `broker.http.listener.bind`; None if the admin listener is off.
+    """
+
+    def __init__(
+        self, monitor: Monitor, server: Server, disk: RealDisk, admin_socket: socket.socket | None
+    ) -> None:
+        self._monitor = monitor
+        monitor.disk_space = partial(_disk_space, Path(server.node.config.data).resolve())
+        monitor.connections = lambda: server.connection_count
+        monitor.start()
+        self._listener: AdminListener | None = None
+        if admin_socket is not None:
+            self._listener = AdminListener(admin_socket, HttpContext(monitor, server, disk.flush_latency))
+            log.info("console, metrics and health checks at %s", self._listener.url)
+
+    def stopping(self) -> None:
+        """Make `/health/ready` fail, so that load balancers stop sending clients."""
+        self._monitor.stop()
+
+    async def close(self) -> None:
+        """Close the admin listener."""
+        if self._listener is not None:
+            await self._listener.close()

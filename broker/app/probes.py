@@ -1,0 +1,177 @@
+"""Implements `broker.monitoring.probe.Probe` for a single broker and for a cluster node.
+
+This is the only place where monitoring touches the engine's internals.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from broker.api.admin.cluster import describe_nodes, describe_range
+from broker.api.context import CoordinatorContext, NodeContext
+from broker.config.broker_config import parse_address
+from broker.metadata.cluster_view import range_name
+from broker.metadata.node_registry import NodeRegistry
+from broker.monitoring.problems import Finding, Kind
+from txn import keys
+from txn.coordinator.stats import TransactionStats
+from txn.participant.partition import Partition
+from txn.store import MetaStore
+from txn.transaction import State, Transaction
+from wire.admin.cluster import Node as Member
+from wire.admin.cluster import Range
+from wire.admin.inspection import Phase
+
+if TYPE_CHECKING:
+    from broker.app.cluster_node import ClusterNode
+    from broker.app.node import Node
+
+
+class _Probe(ABC):
+    """What both kinds of node answer in the same way."""
+
+    def __init__(self) -> None:
+        self.transaction_stats = TransactionStats()
+
+    @abstractmethod
+    def _node(self) -> NodeContext: ...
+
+    @abstractmethod
+    def _coordinator(self) -> CoordinatorContext | None: ...
+
+    @abstractmethod
+    def _metadata(self) -> MetaStore: ...
+
+    def cluster_id(self) -> str:
+        return self._node().cluster_id
+
+    def controller(self) -> int:
+        return self._node().cluster.controller()
+
+    def nodes(self) -> Sequence[Member]:
+        node = self._node()
+        return describe_nodes(node.cluster, NodeRegistry(self._metadata(), node.scheduler.now_ms))
+
+    def node_at(self, address: str) -> int | None:
+        host, port = parse_address(address)
+        return next(
+            (one.id for one in self._node().cluster.brokers() if (one.host, one.port) == (host, port)), None
+        )
+
+    def ranges(self) -> Sequence[Range]:
+        return [describe_range(one) for one in self._node().cluster.ranges()]
+
+    def topics(self) -> Iterator[tuple[str, Sequence[Partition]]]:
+        return ((topic.name, topic.partitions) for topic in self._node().topics)
+
+    def leads(self, partition: Partition) -> bool:
+        return self._node().cluster.leads(partition)
+
+    def open_transactions(self) -> Iterator[Transaction]:
+        context = self._coordinator()
+        if context is None:
+            return
+        coordinator = context.coordinator
+        # Headers, because an idle transactional id has none, and the deadline index omits commits in progress.
+        found = {one.key: one for one in coordinator.open_transactions()}
+        for _, header in context.store.scan(keys.TXNS):
+            held = coordinator.get(header.value["txid"]) if header.value["state"] == State.PREPARING else None
+            if held is not None and held.open is not None:
+                found[held.open.key] = held.open
+        yield from (one for one in found.values() if one.state not in (State.COMMITTED, State.ABORTED))
+
+    def uncollected_records(self) -> tuple[int, int]:
+        context = self._coordinator()
+        return (context.store.count(keys.TXNS), context.store.count(keys.TXN_OPS)) if context else (0, 0)
+
+    def committed_offsets(self) -> Iterator[tuple[str, str, int, int]]:
+        context = self._coordinator()
+        if context is not None:
+            for group in context.offsets.group_ids():
+                for (topic, index), committed in context.offsets.all_committed(group):
+                    yield group, topic, index, committed.offset
+
+
+class SingleBrokerProbe(_Probe):
+    """A single broker accepts connections only after recovery, so it is never seen starting."""
+
+    def __init__(self, node: Node) -> None:
+        super().__init__()
+        self._broker = node
+
+    def _node(self) -> NodeContext:
+        return self._broker
+
+    def _coordinator(self) -> CoordinatorContext:
+        return self._broker
+
+    def _metadata(self) -> MetaStore:
+        return self._broker.store
+
+    def phase(self) -> Phase:
+        return "serving"
+
+    def elections_won(self) -> Mapping[str, int]:
+        return {"metadata": 0, "range": 0}
+
+    def faults(self) -> Iterator[Finding]:
+        subject = f"node {self._broker.config.node_id}"
+        if self._broker.store.failure is not None:
+            yield Finding(
+                Kind.METADATA_STORE_FAILED,
+                subject,
+                f"the metadata store failed: {self._broker.store.failure}",
+            )
+        yield from _cleanup_failures(subject, self._broker.cleanup.cleaner.problems)
+        for topic in self._broker.topics:
+            for log in topic.ranges:
+                if log.failure is not None:
+                    yield _failed_replica(subject, topic.name, log.first, log.last, log.failure.message)
+
+
+class ClusterProbe(_Probe):
+    """A cluster node exits if its metadata log fails, so it never reports `metadata_store_failed`."""
+
+    def __init__(self, member: ClusterNode) -> None:
+        super().__init__()
+        self._member = member
+        self.elections = {"metadata": 0, "range": 0}
+
+    def _node(self) -> NodeContext:
+        return self._member.node
+
+    def _coordinator(self) -> CoordinatorContext | None:
+        return self._member.node.controller
+
+    def _metadata(self) -> MetaStore:
+        return self._member.metadata.view
+
+    def phase(self) -> Phase:
+        return "serving" if self._member.has_started else "starting"
+
+    def elections_won(self) -> Mapping[str, int]:
+        return self.elections
+
+    def faults(self) -> Iterator[Finding]:
+        yield from _cleanup_failures(f"node {self._member.node_id}", self._member.cleanup.cleaner.problems)
+        for hosted in self._member.replica_manager.hosted.values():
+            if hosted.has_failed:
+                record, failure = (
+                    hosted.record,
+                    hosted.replica.failure if hosted.replica is not None else None,
+                )
+                reason = failure.message if failure is not None else "its files cannot be opened"
+                yield _failed_replica(
+                    f"node {self._member.node_id}", record.topic, record.first, record.last, reason
+                )
+
+
+def _failed_replica(node: str, topic: str, first: int, last: int, reason: str | None) -> Finding:
+    subject = f"{range_name(topic, first, last)} on {node}"
+    return Finding(Kind.REPLICA_FAILED, subject, f"the replica of range {subject} takes no writes: {reason}")
+
+
+def _cleanup_failures(node: str, reasons: Iterable[str]) -> Iterator[Finding]:
+    return (Finding(Kind.CLEANUP_FAILED, f"{node}: {reason}", f"on {node}, {reason}") for reason in reasons)

@@ -1,0 +1,1 @@
+"""`sealog topic`, `sealog group` and `sealog txn`: the operations of `broker.admin` on the command line."""

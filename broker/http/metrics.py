@@ -1,0 +1,208 @@
+"""Builds the Prometheus exposition. Apart from the counters on the request path, all work happens during a scrape."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from importlib import metadata as packages
+from itertools import accumulate, islice
+from typing import Any, Final
+
+from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from broker.admin.client import AdminClient, Unavailable
+from broker.admin.offsets import list_offsets
+from broker.http.catalog import MAX_LAG_SERIES, MAX_TOPIC_LABELS, METRICS, OTHER
+from broker.http.context import HttpContext
+from broker.monitoring.problems import Kind
+from storage.io.histogram import BOUNDS_S, Histogram
+from wire.admin.inspection import DescribeNode, NodeStatus
+from wire.apis import APIS, ApiKey
+from wire.errors import ErrorCode, KafkaError
+
+log = logging.getLogger("sealog")
+
+LAG_SAMPLE_S: Final = 0.1
+MAX_LAG_OFFSETS: Final = 100_000
+"""Committed offsets examined in one scrape."""
+OFFSETS_PER_ITERATION: Final = 2_000
+
+Labels = tuple[str, ...]
+Series = float | Histogram | Mapping[Any, float | Histogram]
+"""One value, or values by `Labels`."""
+Families = Iterator[tuple[str, Series]]
+
+_BUCKET_LABELS: Final = (*map(str, BOUNDS_S), "+Inf")
+
+
+def version() -> str:
+    """The installed sealog version, or "unknown" in a checkout that is not installed."""
+    try:
+        return packages.version("sealog")
+    except packages.PackageNotFoundError:
+        return "unknown"
+
+
+class _Snapshot(Collector):
+    def __init__(self, families: list[Metric]) -> None:
+        self._families = families
+
+    def collect(self) -> Iterable[Metric]:
+        return self._families
+
+
+class Exporter:
+    """Collects one node's metrics. It samples event-loop lag from its creation until `close`."""
+
+    def __init__(self, context: HttpContext) -> None:
+        self._context = context
+        self._version = version()
+        self._labelled_topics: set[str] = set()
+        self._loop = asyncio.get_running_loop()
+        self._loop_lag = Histogram()
+        self._sample_loop_lag(self._loop.time())
+
+    def _sample_loop_lag(self, due: float) -> None:
+        now = self._loop.time()
+        self._loop_lag.observe(max(now - due, 0.0))
+        self._timer = self._loop.call_later(LAG_SAMPLE_S, self._sample_loop_lag, now + LAG_SAMPLE_S)
+
+    def close(self) -> None:
+        """Stop sampling."""
+        self._timer.cancel()
+
+    async def scrape(self, client: AdminClient) -> bytes:
+        """Render all metrics in Prometheus's text format.
+
+        Raises:
+            KafkaError: The client's principal may not describe the cluster.
+        """
+        status = (await client.private_request(None, ApiKey.SEALOG_INSPECT, DescribeNode())).node
+        lag = await self._consumer_lag(client) if status.controller >= 0 else {}
+        series = [*self._node(status), *self._requests(), *self._topics(), *self._transactions(status.now_ms)]
+        registry = CollectorRegistry()
+        registry.register(_Snapshot([_family(*one) for one in (*series, ("consumer_group_lag", lag))]))
+        ProcessCollector(registry=registry)
+        return await asyncio.to_thread(generate_latest, registry)
+
+    def _node(self, status: NodeStatus) -> Families:
+        problems = Counter(problem.kind for problem in status.problems)
+        unreachable = sum(node.away for node in status.nodes)
+        elections = self._context.monitor.probe.elections_won()
+        yield "node_info", {(status.cluster_id, str(status.node_id), self._version): 1}
+        yield "ready", status.ready
+        yield "problems", {(kind.label, kind.value.severity): problems[kind.label] for kind in Kind}
+        yield "event_loop_lag_seconds", self._loop_lag
+        yield "connections", status.connections
+        yield "flush_duration_seconds", self._context.flush_latency
+        if status.disk_total_bytes >= 0:
+            yield "disk_free_bytes", status.disk_free_bytes
+            yield "disk_total_bytes", status.disk_total_bytes
+        yield "controller", status.controller == status.node_id
+        yield "nodes", {("reachable",): len(status.nodes) - unreachable, ("unreachable",): unreachable}
+        yield "elections_won_total", {(kind,): count for kind, count in elections.items()}
+        yield "ranges_led", sum(one.leader == status.node_id for one in status.ranges)
+        yield "ranges_leaderless", problems[Kind.RANGE_LEADERLESS.label]
+        yield "ranges_under_replicated", problems[Kind.RANGE_UNDER_REPLICATED.label]
+
+    def _requests(self) -> Families:
+        server = self._context.server
+        apis = {APIS[key].name: stats for key, stats in server.request_stats.items()}
+        yield "requests_total", {(api,): sum(stats.counts) for api, stats in apis.items()}
+        yield "request_duration_seconds", {(api,): stats for api, stats in apis.items()}
+        errors = {
+            (api, ErrorCode(code).name.upper()): n
+            for api, stats in apis.items()
+            for code, n in stats.errors.items()
+        }
+        yield "request_errors_total", errors
+        yield "internal_errors_total", server.faults
+
+    def _topics(self) -> Families:
+        probe = self._context.monitor.probe
+        topics = dict(probe.topics())
+        # A topic keeps its label for as long as it exists. If it moved in and out of OTHER, counters would jump.
+        self._labelled_topics &= topics.keys()
+        room = MAX_TOPIC_LABELS - len(self._labelled_topics)
+        self._labelled_topics.update(
+            list(islice((name for name in topics if name not in self._labelled_topics), room))
+        )
+        received, records, sent, size, unstable = (Counter[Labels]() for _ in range(5))
+        for name, partitions in topics.items():
+            label = (name if name in self._labelled_topics else OTHER,)
+            received[label] += sum(one.bytes_in for one in partitions)
+            records[label] += sum(one.records_in for one in partitions)
+            sent[label] += sum(one.bytes_out for one in partitions)
+            size[label] += sum(one.size_bytes for one in partitions)
+            gaps = ((one, one.high_watermark - one.last_stable_offset) for one in partitions)
+            unstable[label] += sum(gap for one, gap in gaps if gap and probe.leads(one))
+        yield "topic_received_bytes_total", received
+        yield "topic_received_records_total", records
+        yield "topic_sent_bytes_total", sent
+        yield "topic_size_bytes", size
+        yield "topic_unstable_offsets", unstable
+
+    def _transactions(self, now_ms: int) -> Families:
+        probe = self._context.monitor.probe
+        stats = probe.transaction_stats
+        starts = [one.created_ms for one in probe.open_transactions()]
+        headers, operations = probe.uncollected_records()
+        yield "transaction_commits_total", stats.commits
+        yield "transaction_aborts_total", {(cause.value,): count for cause, count in stats.aborts.items()}
+        yield "transaction_commit_duration_seconds", stats.commit_latency
+        yield "transactions_open", len(starts)
+        yield "transaction_oldest_open_age_seconds", max(now_ms - min(starts, default=now_ms), 0) / 1000
+        yield "transaction_operation_records_total", stats.operation_records
+        failed = stats.failed_header_writes
+        yield "transaction_header_writes_total", {("ok",): stats.header_writes - failed, ("failed",): failed}
+        yield "transaction_index_query_seconds", stats.index_query_latency
+        yield "transaction_uncollected_records", {("header",): headers, ("operation",): operations}
+
+    async def _consumer_lag(self, client: AdminClient) -> Counter[Labels]:
+        """The offsets are stored here, but the high watermarks must come from the leaders."""
+        remaining = islice(self._context.monitor.probe.committed_offsets(), MAX_LAG_OFFSETS)
+        committed: list[tuple[str, str, int, int]] = []
+        while chunk := list(islice(remaining, OFFSETS_PER_ITERATION)):
+            committed += chunk
+            await asyncio.sleep(0)
+        lag = Counter[Labels]()
+        if not committed:
+            return lag
+        try:
+            async with asyncio.timeout(5):
+                metadata = await client.metadata({topic for _, topic, _, _ in committed})
+                ends = await list_offsets(
+                    client, metadata, {(topic, index) for _, topic, index, _ in committed}
+                )
+        except (Unavailable, KafkaError, TimeoutError) as error:
+            log.debug("consumer lag is missing from this scrape: %r", error)
+            return lag
+        for group, topic, index, offset in committed:
+            if (topic, index) in ends:
+                fits = (group, topic) in lag or len(lag) < MAX_LAG_SERIES
+                lag[(group, topic) if fits else (OTHER, OTHER)] += max(ends[topic, index] - offset, 0)
+        return lag
+
+
+def _family(name: str, series: Series) -> Metric:
+    metric = METRICS[name]
+    values: Mapping[Labels, float | Histogram] = series if isinstance(series, Mapping) else {(): series}
+    if metric.type == "histogram":
+        histograms = HistogramMetricFamily(f"sealog_{name}", metric.help, labels=metric.labels)
+        for labels, value in values.items():
+            assert isinstance(value, Histogram), name
+            histograms.add_metric(
+                labels, list(zip(_BUCKET_LABELS, accumulate(value.counts), strict=True)), value.sum_s
+            )
+        return histograms
+    numbers = (CounterMetricFamily if metric.type == "counter" else GaugeMetricFamily)(
+        f"sealog_{name}", metric.help, labels=metric.labels
+    )
+    for labels, value in values.items():
+        assert not isinstance(value, Histogram), name
+        numbers.add_metric(labels, float(value))
+    return numbers

@@ -1,0 +1,179 @@
+"""The aiohttp application: routes, error responses and limits."""
+
+from __future__ import annotations
+
+import logging
+import socket
+from collections.abc import Awaitable, Callable
+from functools import partial
+from importlib import resources
+from typing import Final
+
+import msgspec
+from aiohttp import web
+from aiohttp.typedefs import Handler
+from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4
+
+from broker.admin.client import AdminClient, Unavailable
+from broker.config.broker_config import parse_address
+from broker.http import api, browser_guard
+from broker.http.context import HttpContext
+from broker.http.metrics import Exporter
+from broker.http.transport import THIS_NODE, BrokerTransport
+from wire.errors import ErrorCode, KafkaError
+
+log = logging.getLogger("sealog")
+
+MAX_BODY_BYTES: Final = 64 << 10
+MAX_CONCURRENT_REQUESTS: Final = 16
+"""Of the admin API, and separately of `/metrics`, so that console users cannot starve Prometheus."""
+READINESS_MAX_AGE_MS: Final = 500
+RETRY_S: Final = 1.0
+"""The console polls, so it is better served by a quick error than by a long wait."""
+
+_CONTENT_TYPES: Final = {
+    "html": "text/html",
+    "css": "text/css",
+    "js": "text/javascript",
+    "svg": "image/svg+xml",
+}
+_STATUS_BY_ERROR: Final = {
+    ErrorCode.unknown_topic_or_partition: 404,
+    ErrorCode.group_id_not_found: 404,
+    ErrorCode.invalid_txn_state: 409,
+    ErrorCode.invalid_producer_epoch: 409,
+    ErrorCode.cluster_authorization_failed: 403,
+    ErrorCode.topic_authorization_failed: 403,
+    ErrorCode.group_authorization_failed: 403,
+    ErrorCode.transactional_id_authorization_failed: 403,
+}
+
+
+def _json(body: object, status: int = 200) -> web.Response:
+    return web.Response(body=msgspec.json.encode(body), status=status, content_type="application/json")
+
+
+def _error(status: int, name: str, message: str) -> web.Response:
+    return _json({"error": name, "message": message}, status)
+
+
+class AdminApplication:
+    """The handlers of one node's admin listener."""
+
+    def __init__(self, context: HttpContext) -> None:
+        self._context = context
+        self._exporter = Exporter(context)
+        self._in_progress = {"api": 0, "metrics": 0}
+        config = context.server.node.config
+        addresses = (config.listen, config.advertised_listener, config.admin_listen)
+        names = (parse_address(one)[0] for one in addresses if one is not None)
+        self._host_names = {
+            name.lower() for name in ("localhost", socket.gethostname(), *names, *config.admin_allowed_hosts)
+        }
+        self._files = {
+            one.name: one.read_bytes() for one in (resources.files("broker.http") / "static").iterdir()
+        }
+        self.app = web.Application(middlewares=[self._guard], client_max_size=MAX_BODY_BYTES)
+        router = self.app.router
+        router.add_get("/health/live", self._live)
+        router.add_get("/health/ready", self._ready)
+        router.add_get("/metrics", partial(self._limited, "metrics", self._metrics))
+        router.add_get("/", self._static)
+        router.add_get("/static/{name}", self._static)
+        for (method, path), operation in api.ROUTES.items():
+            router.add_route(
+                method, f"/api/v1/{path}", partial(self._limited, "api", partial(self._api, operation))
+            )
+
+    def close(self) -> None:
+        """Stop background work."""
+        self._exporter.close()
+
+    @web.middleware
+    async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Apply the browser checks, and turn every failure into a JSON error."""
+        response: web.StreamResponse
+        try:
+            # Probes name the node in ways that nobody configures, and learn nothing worth protecting.
+            if request.match_info.handler not in (self._live, self._ready):
+                browser_guard.check_host(request, self._host_names)
+                browser_guard.check_same_origin(request)
+            response = await handler(request)
+        except web.HTTPError as error:
+            response = _error(
+                error.status, error.reason.upper().replace(" ", "_"), error.text or error.reason
+            )
+            response.headers.update(
+                {name: error.headers[name] for name in ("Allow", "WWW-Authenticate") if name in error.headers}
+            )
+        except (msgspec.DecodeError, UnicodeError) as error:
+            response = _error(400, "BAD_REQUEST", str(error))
+        except KafkaError as error:
+            status = _STATUS_BY_ERROR.get(error.code, 503 if error.retriable else 400)
+            name = error.code.name.upper()
+            response = _error(status, name, error.message or name.replace("_", " ").capitalize())
+        except Unavailable as error:
+            response = _error(503, "UNAVAILABLE", str(error))
+        response.headers.update(browser_guard.RESPONSE_HEADERS)
+        return response
+
+    async def _limited(
+        self,
+        pool: str,
+        handler: Callable[[AdminClient, web.Request], Awaitable[web.Response]],
+        request: web.Request,
+    ) -> web.Response:
+        await request.read()  # First, so that a client that sends its body slowly holds no slot.
+        if self._in_progress[pool] >= MAX_CONCURRENT_REQUESTS:
+            raise web.HTTPTooManyRequests(
+                text=f"{MAX_CONCURRENT_REQUESTS} requests are in progress; try again"
+            )
+        self._in_progress[pool] += 1
+        try:
+            transport = BrokerTransport(self._context, request.remote or "?")
+            return await handler(
+                AdminClient(transport, [THIS_NODE], client_id="sealog-console", retry_s=RETRY_S), request
+            )
+        finally:
+            self._in_progress[pool] -= 1
+
+    async def _live(self, _: web.Request) -> web.Response:
+        return _json({"live": True})
+
+    async def _ready(self, _: web.Request) -> web.Response:
+        monitor = self._context.monitor
+        monitor.refresh(READINESS_MAX_AGE_MS)
+        kinds = list(dict.fromkeys(problem.kind for problem in monitor.problems.active))
+        return _json(
+            {"ready": monitor.ready, "phase": monitor.phase, "problems": kinds}, 200 if monitor.ready else 503
+        )
+
+    async def _metrics(self, client: AdminClient, _: web.Request) -> web.Response:
+        return web.Response(
+            body=await self._exporter.scrape(client), headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4}
+        )
+
+    async def _api(self, operation: api.Operation, client: AdminClient, request: web.Request) -> web.Response:
+        return _json(await operation(client, request))
+
+    async def _static(self, request: web.Request) -> web.Response:
+        name = request.match_info.get("name", "index.html")
+        if name not in self._files:
+            raise web.HTTPNotFound
+        return web.Response(
+            body=self._files[name], content_type=_CONTENT_TYPES[name.rpartition(".")[2]], charset="utf-8"
+        )
+
+
+async def serve(listening: socket.socket, context: HttpContext) -> Callable[[], Awaitable[None]]:
+    """Serve HTTP on a listening socket. Returns the function that stops it."""
+    application = AdminApplication(context)
+    runner = web.AppRunner(application.app, access_log=None, shutdown_timeout=0.5, keepalive_timeout=75)
+    await runner.setup()
+    await web.SockSite(runner, listening, ssl_context=context.tls).start()
+
+    async def stop() -> None:
+        application.close()
+        await runner.cleanup()
+
+    return stop

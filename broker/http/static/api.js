@@ -1,0 +1,24 @@
+// The JSON admin API. Paths are relative, so the console also works behind a proxy that adds a prefix.
+
+async function call(path, options) {
+  let response;
+  try {
+    // Built from `location`, because fetch refuses a base URL that contains a user name.
+    response = await fetch(new URL(`api/v1/${path}`, location.origin + location.pathname), options);
+  } catch {
+    throw new Error("The broker does not answer. Check that it is running.");
+  }
+  const body = await response.json().catch(() => ({ message: `The server answered with status ${response.status}.` }));
+  if (!response.ok) throw new Error(body.message);
+  return body;
+}
+
+export function get(path, query = {}) {
+  const given = Object.entries(query).filter(([, value]) => value != null);
+  return call(given.length ? `${path}?${new URLSearchParams(given)}` : path);
+}
+
+export const post = (path, body) =>
+  call(path, { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) });
+
+export const topicPath = (topic, rest = "") => `topics/${encodeURIComponent(topic)}${rest && `/${rest}`}`;

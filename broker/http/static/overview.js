@@ -1,0 +1,104 @@
+// The overview: health, problems, throughput and nodes.
+
+import { get } from "./api.js";
+import { badge, card, empty, h, heading, legend, meter, muted, notice, svg, table, tiles } from "./dom.js";
+import { bytes, clock, compact, count, duration } from "./format.js";
+
+const HEALTH_TONES = { healthy: "good", degraded: "warning", critical: "critical" };
+const STATUS_TONES = { ready: "good", starting: "warning", stopping: "warning" };
+const SHOWN_PER_KIND = 3;
+
+// The first step for each kind of problem. docs/operations/runbook.md has the rest.
+const ADVICE = {
+  no_controller: "Start the nodes that are down, or repair the network between them.",
+  metadata_store_failed: "Check the node's disk and log, then restart the node.",
+  replica_failed: "Check the node's disk and log, then restart the node.",
+  disk_full: "Free space: delete a topic, lower its retention, or grow the volume.",
+  disk_low: "Lower the retention of the largest topics, or grow the volume.",
+  cleanup_failed: "The partition keeps growing until this is fixed. The node's log has the details.",
+  node_unreachable: "Start the node. If it is gone for good, run: sealog cluster remove NODE",
+  range_leaderless: "Start the nodes that hold its replicas. A majority of them must be up.",
+  range_under_replicated: "The replica catches up by itself once its node is reachable.",
+  transaction_stuck: "Let its producer finish, or abort it.",
+};
+
+function problems(cluster) {
+  return [...Map.groupBy(cluster.problems, (one) => one.kind)].map(([kind, all]) =>
+    notice(all[0].severity, [
+      all.slice(0, SHOWN_PER_KIND).map((one) =>
+        h("p", {}, h("strong", {}, one.message[0].toUpperCase() + one.message.slice(1)),
+          muted(` · seen for ${duration(cluster.now_ms - one.since_ms)}`))),
+      all.length > SHOWN_PER_KIND && h("p", {}, `and ${count(all.length - SHOWN_PER_KIND)} more`),
+      h("p", { class: "muted" }, ADVICE[kind], " Runbook: ", h("code", {}, kind)),
+    ], kind === "transaction_stuck" && h("a", { class: "button", href: "#/transactions" }, "Show transactions")));
+}
+
+/** `series` are [field, label, tone]. */
+function chart(title, samples, series, format) {
+  const key = series.map(([field, label, tone]) => legend(tone, `${label} ${format(samples.at(-1)?.[field])}/s`));
+  if (samples.length < 2) return card(title, null, empty("Collecting samples", "The chart appears in a few seconds."));
+  const [left, right, top, bottom] = [62, 552, 8, 150];
+  const [start, end] = [samples[0].time_ms, samples.at(-1).time_ms];
+  const peak = 2 ** Math.ceil(Math.log2(Math.max(2, ...samples.flatMap((one) => series.map(([field]) => one[field])))));
+  const x = (ms) => left + ((ms - start) / (end - start)) * (right - left);
+  const y = (value) => bottom - (value / peak) * (bottom - top);
+  return card(title, key, h("div", { class: "body" },
+    svg("svg", { class: "chart", viewBox: "0 0 560 172", role: "img", "aria-label": `${title} over time` },
+      [0, peak / 2, peak].map((value) => [
+        svg("line", { class: "grid", x1: left, x2: right, y1: y(value), y2: y(value) }),
+        svg("text", { x: left - 8, y: y(value) + 4, "text-anchor": "end" }, format(value)),
+      ]),
+      svg("text", { x: left, y: 168 }, clock(start)),
+      svg("text", { x: right, y: 168, "text-anchor": "end" }, clock(end)),
+      series.map(([field, , tone]) => {
+        const points = samples.map((one) => `${x(one.time_ms).toFixed(1)},${y(one[field]).toFixed(1)}`).join(" ");
+        return [
+          svg("polygon", { class: `area ${tone}`, points: `${left},${bottom} ${points} ${right},${bottom}` }),
+          svg("polyline", { class: `line ${tone}`, points }),
+        ];
+      }))));
+}
+
+function disk(node) {
+  if (node.disk_total_bytes == null) return "–";
+  const used = 1 - node.disk_free_bytes / node.disk_total_bytes;
+  return [meter(used > 0.9 ? "warning" : "accent", used), `${bytes(node.disk_free_bytes)} free`];
+}
+
+const nodes = (cluster) =>
+  table([
+    ["Node", (node) => [h("strong", {}, node.id), " ", node.id === cluster.controller && badge("accent", "controller")]],
+    ["Status", (node) => [
+      badge(STATUS_TONES[node.status] ?? "critical", node.status), " ", node.state !== "up" && badge("neutral", node.state),
+    ]],
+    ["Address", (node) => [h("code", {}, node.address || "–"), node.rack && muted(` ${node.rack}`)]],
+    ["Leads", (node) => count(node.leads), "number"],
+    ["Replicas", (node) => count(node.replicas), "number"],
+    ["Connections", (node) => count(node.connections), "number"],
+    ["Disk", disk],
+    ["Uptime", (node) => duration(node.started_ms && cluster.now_ms - node.started_ms), "number"],
+  ], cluster.nodes);
+
+export const overviewPage = {
+  title: () => "Overview",
+  load: () => get("cluster"),
+  render(cluster) {
+    const ready = cluster.nodes.filter((node) => node.status === "ready").length;
+    return [
+      heading("Overview", `Cluster ${cluster.cluster_id || "not formed yet"}`,
+        badge(HEALTH_TONES[cluster.health], cluster.health)),
+      problems(cluster),
+      tiles(
+        ["Nodes ready", `${ready} of ${cluster.nodes.length}`, ready < cluster.nodes.length && "warning"],
+        ["Topics", count(cluster.topics)],
+        ["Partitions", count(cluster.partitions)],
+        ["Records in per second", compact(cluster.throughput.at(-1)?.records_in)],
+        ["Open transactions", count(cluster.open_transactions)],
+      ),
+      h("div", { class: "columns" },
+        chart("Throughput", cluster.throughput, [["bytes_in", "In", "accent"], ["bytes_out", "Out", "second"]], bytes),
+        chart("Transactions", cluster.throughput, [["commits", "Commits", "good"], ["aborts", "Aborts", "critical"]], compact)),
+      card("Nodes", null, nodes(cluster)),
+    ];
+  },
+};

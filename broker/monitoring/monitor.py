@@ -1,0 +1,251 @@
+"""Turns a node's state into problems, readiness, throughput history and the answers of SealogInspect."""
+
+from __future__ import annotations
+
+import heapq
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from broker.config.broker_config import BrokerConfig
+from broker.monitoring.probe import Probe
+from broker.monitoring.problems import Finding, Kind, Problems
+from storage.io.clock import Scheduler, Timer
+from txn.transaction import NEVER_MS, Transaction
+from wire.admin import inspection
+from wire.admin.cluster import Range
+
+CHECK_INTERVAL_MS: Final = 2_000
+CHECK_COST_FACTOR: Final = 200
+"""On a node with very many partitions the interval grows, so that checks take at most 0.5 % of the time."""
+HISTORY_SAMPLES: Final = 150
+MAX_OPEN_TRANSACTIONS: Final = 1_000
+"""In one response."""
+DISK_LOW_FRACTION: Final = 0.1
+DISK_LOW_MAX_BYTES: Final = 10 << 30
+"""Ten percent of a large disk is plenty, so `disk_low` also needs less than this much to be free."""
+DISK_FULL_BYTES: Final = 16 << 20
+
+
+class DiskSpace(NamedTuple):
+    """The size of the data directory's file system, and what the broker may still use of it. -1 if unknown."""
+
+    total_bytes: int = -1
+    free_bytes: int = -1
+
+
+class _Totals(NamedTuple):
+    bytes_in: int
+    bytes_out: int
+    records_in: int
+    commits: int
+    aborts: int
+
+
+class Monitor:
+    """Watches one node.
+
+    `disk_space` and `connections` describe the process around the node. `sealog serve` sets them; a simulated node
+    keeps the defaults.
+    """
+
+    def __init__(self, probe: Probe, scheduler: Scheduler, config: Callable[[], BrokerConfig]) -> None:
+        self.probe = probe
+        self.node_id = config().node_id
+        self.started_ms = scheduler.now_ms()
+        self.problems = Problems(self.node_id)
+        self.disk_space: Callable[[], DiskSpace] = DiskSpace
+        self.connections: Callable[[], int] = int
+        self._scheduler = scheduler
+        self._config = config
+        self._history: deque[inspection.Throughput] = deque(maxlen=HISTORY_SAMPLES)
+        self._last_sample: tuple[int, _Totals] | None = None
+        self._timer: Timer | None = None
+        self._stopping = False
+        self._checked_ms: int | None = None
+
+    def start(self) -> None:
+        """Check for problems and sample throughput periodically, until `stop`."""
+        self._timer = self._scheduler.call_later(0, self._tick)
+
+    def stop(self) -> None:
+        """Report the node as not ready from now on, and end the periodic checks."""
+        self._stopping = True
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _tick(self) -> None:
+        began_ms = self._scheduler.monotonic_ms()
+        try:
+            self.check()
+            self._sample_throughput()
+        finally:
+            cost_ms = self._scheduler.monotonic_ms() - began_ms
+            # The cap keeps one pause of the whole process from suspending the checks for hours.
+            delay_ms = min(max(CHECK_INTERVAL_MS, cost_ms * CHECK_COST_FACTOR), 10 * CHECK_INTERVAL_MS)
+            self._timer = self._scheduler.call_later(delay_ms, self._tick)
+
+    # Health
+
+    @property
+    def phase(self) -> inspection.Phase:
+        """Whether the node is starting, serving or stopping."""
+        return "stopping" if self._stopping else self.probe.phase()
+
+    @property
+    def ready(self) -> bool:
+        """Whether the node should receive clients, as of the last `check`."""
+        return self.phase == "serving" and not self.problems.blocks_readiness
+
+    def check(self) -> Sequence[Range]:
+        """Bring `problems` up to date. Returns the ranges that were examined, which are costly to list."""
+        ranges = self.probe.ranges()
+        findings = [
+            *self.probe.faults(),
+            *self._disk_findings(),
+            *self._cluster_findings(ranges),
+            *self._transaction_findings(),
+        ]
+        self.problems.update(findings, self._scheduler.now_ms())
+        self._checked_ms = self._scheduler.monotonic_ms()
+        return ranges
+
+    def refresh(self, max_age_ms: int) -> None:
+        """Run `check` unless the last one is recent enough. For callers that anyone can trigger."""
+        if self._checked_ms is None or self._scheduler.monotonic_ms() - self._checked_ms > max_age_ms:
+            self.check()
+
+    def _disk_findings(self) -> Iterator[Finding]:
+        total, free = self.disk_space()
+        if 0 <= free < min(total * DISK_LOW_FRACTION, DISK_LOW_MAX_BYTES):
+            kind = Kind.DISK_FULL if free < DISK_FULL_BYTES else Kind.DISK_LOW
+            message = f"node {self.node_id} has {free >> 20:,} MiB of {total >> 20:,} MiB free in its data directory"
+            yield Finding(kind, f"node {self.node_id}", message)
+
+    def _cluster_findings(self, ranges: Sequence[Range]) -> Iterator[Finding]:
+        if self.probe.controller() < 0:
+            message = (
+                f"node {self.node_id} knows no controller; a majority of the nodes must be up and connected"
+            )
+            yield Finding(Kind.NO_CONTROLLER, f"node {self.node_id}", message)
+        down = {node.id for node in self.probe.nodes() if node.away}
+        for node_id in sorted(down):
+            yield Finding(Kind.NODE_UNREACHABLE, f"node {node_id}", f"node {node_id} is unreachable")
+        for one in ranges:
+            if is_leaderless(one, down):
+                yield Finding(Kind.RANGE_LEADERLESS, one.name, f"range {one.name} has no leader")
+            elif one.leader == self.node_id and one.out_of_sync:
+                in_sync = len(set(one.replicas).difference(one.out_of_sync))
+                message = f"range {one.name} has {in_sync} of {len(one.replicas)} replicas in sync"
+                yield Finding(Kind.RANGE_UNDER_REPLICATED, one.name, message)
+
+    def _transaction_findings(self) -> Iterator[Finding]:
+        now_ms, limit_ms = self._scheduler.now_ms(), self._config().transaction_stuck_ms
+        for one in self.probe.open_transactions():
+            if now_ms - one.created_ms > limit_ms:
+                message = (
+                    f"transaction {one.transactional_id!r} has been open for {(now_ms - one.created_ms) // 1000:,} s "
+                    "and blocks read_committed consumers of its partitions"
+                )
+                yield Finding(Kind.TRANSACTION_STUCK, one.transactional_id, message)
+
+    # Throughput
+
+    def _sample_throughput(self) -> None:
+        bytes_in = bytes_out = records_in = 0
+        for _, partitions in self.probe.topics():
+            for partition in partitions:
+                bytes_in += partition.bytes_in
+                bytes_out += partition.bytes_out
+                records_in += partition.records_in
+        stats = self.probe.transaction_stats
+        totals = _Totals(bytes_in, bytes_out, records_in, stats.commits, sum(stats.aborts.values()))
+        now_ms = self._scheduler.now_ms()
+        if self._last_sample is not None and now_ms > self._last_sample[0]:
+            seconds = (now_ms - self._last_sample[0]) / 1000
+            # A deleted topic takes its counters with it, so a total can shrink.
+            rates = {
+                name: max(now - before, 0) / seconds
+                for name, now, before in zip(_Totals._fields, totals, self._last_sample[1], strict=True)
+            }
+            self._history.append(inspection.Throughput(time_ms=now_ms, **rates))
+        self._last_sample = now_ms, totals
+
+    # SealogInspect
+
+    def describe_node(self) -> inspection.NodeStatus:
+        """Check for problems now, and report."""
+        ranges = self.check()
+        probe, space = self.probe, self.disk_space()
+        sizes = [len(partitions) for _, partitions in probe.topics()]
+        return inspection.NodeStatus(
+            node_id=self.node_id,
+            cluster_id=probe.cluster_id(),
+            controller=probe.controller(),
+            phase=self.phase,
+            ready=self.ready,
+            now_ms=self._scheduler.now_ms(),
+            started_ms=self.started_ms,
+            connections=self.connections(),
+            disk_total_bytes=space.total_bytes,
+            disk_free_bytes=space.free_bytes,
+            topics=len(sizes),
+            partitions=sum(sizes),
+            open_transactions=sum(1 for _ in probe.open_transactions()),
+            nodes=tuple(probe.nodes()),
+            ranges=tuple(ranges),
+            problems=tuple(self.problems.active),
+            throughput=tuple(self._history),
+        )
+
+    def describe_transactions(self, request: inspection.DescribeTransactions) -> inspection.Transactions:
+        """Report the transactions that this node coordinates and that match the request's filters."""
+        stats, name = self.probe.transaction_stats, request.transactional_id
+        producer_ids = set(request.producer_ids) if request.producer_ids is not None else None
+        undecided = [
+            one
+            for one in self.probe.open_transactions()
+            if name in (None, one.transactional_id)
+            and (producer_ids is None or one.producer_id in producer_ids)
+        ]
+        oldest = heapq.nsmallest(MAX_OPEN_TRANSACTIONS, undecided, key=lambda one: one.created_ms)
+        recent = (*stats.recent_commits, *stats.recent_aborts) if producer_ids is None else ()
+        return inspection.Transactions(
+            now_ms=self._scheduler.now_ms(),
+            open_count=len(undecided),
+            open=tuple(_describe_open(one) for one in oldest),
+            finished=tuple(
+                inspection.FinishedTransaction(
+                    transactional_id=transactional_id,
+                    producer_id=producer_id,
+                    started_ms=started_ms,
+                    finished_ms=finished_ms,
+                    partitions=partitions,
+                    abort_cause=cause.value if cause is not None else None,
+                )
+                for transactional_id, producer_id, started_ms, finished_ms, partitions, cause in recent
+                if name in (None, transactional_id)
+            ),
+        )
+
+
+def is_leaderless(one: Range, down: Collection[int]) -> bool:
+    """Whether a range has no leader, or its last known leader is among the unreachable nodes."""
+    return one.leader < 0 or one.leader in down
+
+
+def _describe_open(transaction: Transaction) -> inspection.OpenTransaction:
+    written = {(partition.topic, partition.index) for partition in transaction.writes}
+    member = transaction.membership
+    return inspection.OpenTransaction(
+        transactional_id=transaction.transactional_id,
+        producer_id=transaction.producer_id,
+        producer_epoch=transaction.epoch,
+        sequence=transaction.txn_seq,
+        state=transaction.state.value.lower(),
+        started_ms=transaction.created_ms,
+        deadline_ms=transaction.deadline_ms if transaction.deadline_ms < NEVER_MS else None,
+        partitions=tuple(sorted(transaction.partitions | written)),
+        groups=tuple(sorted(transaction.groups)),
+        member_of=inspection.Sink(**member._asdict()) if member is not None else None,
+    )

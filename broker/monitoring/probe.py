@@ -1,0 +1,60 @@
+"""The interface through which monitoring reads the engine. `broker.app.probes` implements it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Protocol
+
+from broker.monitoring.problems import Finding
+from txn.coordinator.stats import TransactionStats
+from txn.participant.partition import Partition
+from txn.transaction import Transaction
+from wire.admin.cluster import Node, Range
+from wire.admin.inspection import Phase
+
+
+class Probe(Protocol):
+    """A read-only view of one node. No method blocks, and each works in every phase."""
+
+    @property
+    def transaction_stats(self) -> TransactionStats:
+        """The coordinator's counters since the process started."""
+
+    def phase(self) -> Phase:
+        """Whether the node is catching up with the cluster, serving, or shutting down."""
+
+    def cluster_id(self) -> str:
+        """The cluster's id, or "" before the first election."""
+
+    def controller(self) -> int:
+        """The controller's node id, or -1."""
+
+    def nodes(self) -> Sequence[Node]:
+        """The cluster's members as this node sees them."""
+
+    def node_at(self, address: str) -> int | None:
+        """The id of the node that clients reach at HOST:PORT."""
+
+    def ranges(self) -> Sequence[Range]:
+        """All Raft groups as this node sees them."""
+
+    def elections_won(self) -> Mapping[str, int]:
+        """How often this node became a leader, by kind of Raft group."""
+
+    def topics(self) -> Iterable[tuple[str, Sequence[Partition]]]:
+        """Every topic's name and partitions, including partitions without a replica here."""
+
+    def leads(self, partition: Partition) -> bool:
+        """Whether this node is the partition's leader."""
+
+    def open_transactions(self) -> Iterable[Transaction]:
+        """The undecided transactions that this node coordinates."""
+
+    def uncollected_records(self) -> tuple[int, int]:
+        """How many transaction headers and operation records this node's coordinator still stores."""
+
+    def committed_offsets(self) -> Iterable[tuple[str, str, int, int]]:
+        """(group, topic, partition, offset) for the consumer groups that this node coordinates."""
+
+    def faults(self) -> Iterable[Finding]:
+        """The problems that only the engine can see, such as a failed log."""

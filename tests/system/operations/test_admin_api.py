@@ -1,0 +1,265 @@
+"""The admin API, the metrics and the admin commands against real processes: a single broker and three nodes."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from urllib.parse import quote
+
+import pytest
+from confluent_kafka import Consumer, KafkaException, TopicPartition
+
+from broker.cli.client import GroupTransactionClient
+from broker.http.catalog import METRICS
+from tests.support.broker_process import free_port
+from tests.system.operations.site import Site, http, single_broker, three_nodes, until
+from wire.admin.multi_producer import Member
+
+
+@pytest.fixture(scope="module", params=["single broker", "three nodes"])
+def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    start = single_broker if request.param == "single broker" else three_nodes
+    with start(tmp_path_factory.mktemp("site"), 'admin_allowed_hosts = ["Console.example"]') as (running, _):
+        yield running
+
+
+def outcomes(site: Site, topic: str, query: str = "") -> list[tuple[str, str]]:
+    return [
+        (one["value"]["data"], one["outcome"])
+        for one in site.api(f"topics/{topic}/messages?{query}")["messages"]
+    ]
+
+
+def test_the_overview_and_health_checks_show_every_node_ready(site: Site) -> None:
+    cluster = site.api("cluster")
+    assert [node["status"] for node in cluster["nodes"]] == ["ready"] * len(site.urls)
+    assert cluster["controller"] in [node["id"] for node in cluster["nodes"]]
+    assert all(0 < node["disk_free_bytes"] <= node["disk_total_bytes"] for node in cluster["nodes"])
+    assert http(f"{site.url}/health/live") == (200, {"live": True})
+    assert http(f"{site.url}/health/ready")[1]["phase"] == "serving"
+
+
+def test_a_stuck_consumer_is_explained_and_freed(site: Site) -> None:
+    topic, name = site.new_topic(2), "payments/eu 1?&#"
+    plain, producer, other = site.producer(), site.producer(name), site.producer("other")
+    site.write(plain, topic, [b"plain"])
+    for value, end in ((b"kept", producer.commit_transaction), (b"dropped", producer.abort_transaction)):
+        producer.begin_transaction()
+        site.write(producer, topic, [value])
+        end()
+    producer.begin_transaction()
+    site.write(producer, topic, [b"open"])
+    other.begin_transaction()
+    site.write(other, topic, [b"behind"])
+    other.commit_transaction()
+    expected = [
+        ("plain", "plain"),
+        ("kept", "committed"),
+        ("dropped", "aborted"),
+        ("open", "undecided"),
+        ("behind", "committed"),
+    ]
+    until(lambda: outcomes(site, topic) == expected, "the outcomes")
+    assert outcomes(site, topic, "offset=2&limit=2") == expected[2:4]
+    assert site.cli("topic", "consume", topic).output == "plain\nkept\n"
+
+    site.commit_offset("stuck", topic, 3)
+    (progress,) = site.api("group?name=stuck")["partitions"]
+    assert (progress["lag"], progress["blocked"]) == (2, True)
+    assert site.metric(f"sealog_topic_unstable_offsets{{topic={topic}}}") == 2
+    assert site.metric("sealog_transaction_oldest_open_age_seconds") > 0
+    (blocked,) = site.api(f"topics/{topic}/why")["blocked"]
+    holder = blocked["transaction"]
+    assert (blocked["partition"], blocked["last_stable_offset"], holder["transactional_id"]) == (0, 3, name)
+    assert holder["deadline_ms"] - holder["started_ms"] == 60_000
+    assert site.api(f"topics/{topic}/why?partition=1")["blocked"] == []
+    why = site.cli("txn", "why", topic)
+    assert why.exit_code == 1
+    assert f"sealog txn abort '{name}'" in why.output
+    assert name in site.cli("txn", "list").output
+
+    stale = {"transactional_id": name, "sequence": holder["sequence"] - 1}
+    assert http(f"{site.url}/api/v1/transactions/abort", stale)[0] == 409
+    assert site.cli("txn", "abort", name, stdin="n\n").exit_code == 1
+    assert site.api(f"topics/{topic}/why")["blocked_count"] == 1
+    before = site.metric("sealog_transaction_aborts_total{cause=admin}")
+    site.api("transactions/abort", {"transactional_id": name, "sequence": holder["sequence"]})
+    until(lambda: site.cli("txn", "why", topic).exit_code == 0, "the partition to be free")
+    assert site.cli("topic", "consume", topic).output == "plain\nkept\nbehind\n"
+    assert site.metric("sealog_transaction_aborts_total{cause=admin}") == before + 1
+    finished = json.loads(site.cli("txn", "describe", name, "--json").output)["finished"]
+    assert [one["abort_cause"] for one in finished] == ["admin", "client", None]
+    with pytest.raises(KafkaException):
+        producer.commit_transaction(30)
+
+
+def test_a_transaction_without_records_can_be_aborted(site: Site) -> None:
+    topic, producer = site.new_topic(), site.producer("offsets only")
+    consumer = Consumer({"bootstrap.servers": site.bootstrap, "group.id": "held"})
+    producer.begin_transaction()
+    producer.send_offsets_to_transaction([TopicPartition(topic, 0, 1)], consumer.consumer_group_metadata())
+    consumer.close()
+    aborted = site.cli("txn", "abort", "offsets only", "--yes", "--json")
+    assert json.loads(aborted.output)["groups"] == ["held"]
+    assert "has no open transaction" in site.cli("txn", "abort", "offsets only", "--yes").output
+
+
+def test_a_member_that_has_voted_is_found_and_aborted_with_its_attempt(site: Site) -> None:
+    topic, producer = site.new_topic(), site.producer("sink-0")
+    producer.begin_transaction()
+    site.write(producer, topic, [b"voted"])
+    holder = site.api(f"topics/{topic}/why")["blocked"][0]["transaction"]
+    with GroupTransactionClient(site.bootstrap.split(",")[0]) as client:
+        member = Member("sink-0", holder["producer_id"], holder["producer_epoch"])
+        client.enlist("sink", 7, "first", member, timeout_ms=600_000)
+    producer.commit_transaction()
+    holder = site.api(f"topics/{topic}/why")["blocked"][0]["transaction"]
+    assert (holder["state"], holder["member_of"]) == (
+        "prepared",
+        {"sink": "sink", "batch": 7, "attempt": "first"},
+    )
+    site.api("transactions/abort", {"transactional_id": "sink-0"})
+    until(lambda: outcomes(site, topic) == [("voted", "aborted")], "the abort")
+    assert site.metric("sealog_transaction_aborts_total{cause=multi_producer}") == 1
+
+
+def test_timeouts_and_fencing_are_counted_by_cause(site: Site) -> None:
+    topic = site.new_topic()
+    fenced = site.metric("sealog_transaction_aborts_total{cause=fenced}")
+    producers = [site.producer("replaced"), site.producer("slow", timeout_ms=5_000)]
+    for producer in producers:
+        producer.begin_transaction()
+        producer.produce(topic, b"x")
+        producer.flush(30)
+    site.producer("replaced")
+    assert site.metric("sealog_transaction_aborts_total{cause=fenced}") == fenced + 1
+    until(lambda: site.metric("sealog_transaction_aborts_total{cause=timeout}"), "the timeout")
+
+
+@pytest.mark.parametrize("protocol", ["classic", "consumer"])
+def test_a_group_shows_members_and_lag_and_can_be_moved(site: Site, protocol: str) -> None:
+    topic, group = site.new_topic(2), f"billing/{protocol}"
+    site.write(site.producer(), topic, [b"x"] * 10)
+    site.commit_offset(group, topic, 4)
+    settings = {
+        "group.id": group,
+        "group.protocol": protocol,
+        "client.id": "worker",
+        "enable.auto.commit": False,
+    }
+    consumer = Consumer({"bootstrap.servers": site.bootstrap, **settings})
+    try:
+        consumer.subscribe([topic])
+        until(lambda: consumer.poll(0.1), "a record")
+        detail = site.api(f"group?name={quote(group)}")
+        assert [(one["client_id"], one["partitions"]) for one in detail["members"]] == [
+            ("worker", [[topic, 0], [topic, 1]])
+        ]
+        assert [(one["lag"], one["blocked"]) for one in detail["partitions"]] == [(6, False), (None, False)]
+        listed = [
+            (one["type"], one["members"], one["lag"]) for one in site.api("groups") if one["name"] == group
+        ]
+        assert listed == [(protocol, 1, 6)]
+        assert site.metric(f"sealog_consumer_group_lag{{group={group},topic={topic}}}") == 6
+        assert "stop the consumers" in site.cli("group", "seek", group, "--to", "start", "--yes").output
+    finally:
+        consumer.close()
+    for target, lag in (("start", 10), ("end", 0), ("2001-01-01T00:00Z", 10), ("2200-01-01", 0)):
+        assert site.cli("group", "seek", group, "--to", target, "--yes").exit_code == 0
+        assert f"total lag {lag}." in site.cli("group", "describe", group).output
+    assert site.cli("group", "delete", group, "--yes").exit_code == 0
+    assert group not in site.cli("group", "list").output
+
+
+def test_a_topic_is_managed_written_and_read_from_the_command_line(site: Site) -> None:
+    topic = site.new_topic(3)
+    assert (
+        "Wrote 3 record(s)"
+        in site.cli("topic", "produce", topic, "-K", ":", stdin="a:1\nb:2\nno key\n").output
+    )
+    lines = site.cli("topic", "consume", topic, "--json").output.splitlines()
+    # Kafka's Java client sends the key "a" to partition 1 of 3, and "b" to partition 2.
+    found = [(one["partition"], one["key"], one["value"]) for one in map(json.loads, lines)]
+    assert found == [(0, None, "no key"), (1, "a", "1"), (2, "b", "2")]
+    assert site.cli("topic", "consume", topic, "-f", "-n", "1", "-p", "2").output == "2\n"
+    assert site.metric(f"sealog_topic_received_records_total{{topic={topic}}}") == 3
+    received = site.metric(f"sealog_topic_received_bytes_total{{topic={topic}}}")
+    assert 3 * 61 < received < site.metric(f"sealog_topic_sent_bytes_total{{topic={topic}}}") < 2 * received
+
+    assert site.cli("topic", "alter", topic, "--set", "retention.ms=3600000", "-p", "4").exit_code == 0
+    until(lambda: site.api(f"topics/{topic}")["summary"]["partitions"] == 4, "the new partition")
+    assert "retention.ms 3600000 topic" in " ".join(site.cli("topic", "describe", topic).output.split())
+    refused = site.cli("topic", "alter", topic, "--set", "retention.ms=soon")
+    assert (refused.exit_code, "INVALID_CONFIG" in refused.output) == (1, True)
+    assert site.metric("sealog_request_errors_total{api=IncrementalAlterConfigs,error=INVALID_CONFIG}") == 1
+    assert site.cli("topic", "delete", topic, stdin="n\n").exit_code == 1
+    assert topic in site.cli("topic", "list").output.split()
+    assert site.cli("topic", "delete", topic, stdin="y\n").exit_code == 0
+    until(lambda: "does not exist" in site.cli("topic", "describe", topic).output, "the deletion")
+
+
+def test_the_first_bootstrap_server_may_be_down_and_all_may_be(site: Site) -> None:
+    dead = f"127.0.0.1:{free_port()}"
+    assert Site(f"{dead},{site.bootstrap}", site.urls).cli("topic", "list").exit_code == 0
+    assert Site(dead, site.urls).cli("cluster", "status").exit_code == 3
+
+
+def test_segments_are_split_sealed_and_merged(site: Site) -> None:
+    topic = site.new_topic(4)
+    path, producer = f"topics/{topic}", site.producer()
+    site.api(f"{path}/merge", {"first": 0, "last": 3})
+    site.write(producer, topic, [b"x"])
+    assert site.api(f"{path}/split", {"at": [2]})["ranges"] == [[0, 1], [2, 3]]
+    site.write(producer, topic, [b"y"])
+    assert site.api(f"{path}/seal", {"partition": 0})["changed"]
+    assert site.api(f"{path}/merge", {"first": 0, "last": 3})["ranges"] == [[0, 3]]
+    until(
+        lambda: any(len(one["parents"]) == 2 for one in site.api(f"{path}/segments")["segments"]), "the merge"
+    )
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "status"),
+    [
+        ("topics/absent", None, 404),
+        ("topics/absent/messages", None, 404),
+        ("topics/absent/why", None, 404),
+        ("topics/absent/messages?limit=0", None, 400),
+        ("topics/absent/messages?offset=99999999999999999999", None, 400),
+        ("topics/absent/messages?partiton=1", None, 400),
+        (f"topics/{'x' * 300}", None, 400),
+        ("topics/absent/split", {"at": []}, 400),
+        ("topics/absent/seal", {"partition": 0}, 404),
+        ("group", None, 400),
+        ("group?name=absent", None, 404),
+        ("transactions/abort", b"{", 400),
+        ("transactions/abort", b" " * 70_000, 413),
+        ("transactions/abort", {"transactional_id": "absent"}, 409),
+        ("transactions/abort", None, 405),
+        ("../../static/..%2fserver.py", None, 404),
+    ],
+    ids=lambda value: str(value)[:40],
+)
+def test_bad_requests_get_a_json_error(site: Site, path: str, body: object, status: int) -> None:
+    answered, error = http(f"{site.url}/api/v1/{path}", body)
+    assert (answered, sorted(error)) == (status, ["error", "message"])
+
+
+def test_other_websites_cannot_use_the_operators_browser(site: Site) -> None:
+    seal = f"{site.url}/api/v1/topics/{site.new_topic()}/seal"
+    for path in ("/", "/metrics", "/api/v1/topics"):
+        assert http(site.url + path, headers={"Host": "rebound.example:9644"})[0] == 403
+        assert http(site.url + path, headers={"Host": "console.example"})[0] == 200
+    assert http(f"{site.url}/health/ready", headers={"Host": "any.example"})[0] == 200
+    for origin in ("http://evil.example", "null", "http://127.0.0.1:1"):
+        assert http(seal, {"partition": 0}, {"Origin": origin})[0] == 403
+    assert http(seal, {"partition": 0}, {"Content-Type": "text/plain"})[0] == 415
+    assert http(seal, {"partition": 0}, {"Origin": site.url})[0] == 200
+
+
+def test_a_scrape_has_exactly_the_documented_metrics(site: Site) -> None:
+    lines = http(f"{site.url}/metrics")[1].splitlines()
+    types = dict(line.split()[2:] for line in lines if line.startswith("# TYPE sealog_"))
+    assert types == {f"sealog_{name}": metric.type for name, metric in METRICS.items()}
+    assert site.metric("sealog_controller") == 1
+    assert site.metric("sealog_internal_errors_total") == 0

@@ -1,0 +1,164 @@
+"""SealogInspect: read-only questions about one node that Kafka's APIs cannot ask.
+
+The node that receives a request answers it from its own state and never forwards it, so the API works while the
+cluster has no controller. Times are milliseconds since the Unix epoch unless a field says otherwise.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from msgspec import Meta, Struct
+
+from wire.admin.cluster import Node, Range
+from wire.admin.private_answer import Answer
+
+Offset = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
+Severity = Literal["warning", "critical"]
+Phase = Literal["starting", "serving", "stopping"]
+
+
+class _Request(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="op"):
+    pass
+
+
+class DescribeNode(_Request, frozen=True, kw_only=True, tag="node"):
+    """Ask for the node's health and its view of the cluster."""
+
+
+class DescribeTransactions(_Request, frozen=True, kw_only=True, tag="transactions"):
+    """Ask for the oldest undecided and the latest finished transactions that the node coordinates.
+
+    With `producer_ids`, only the undecided transactions of these producers are returned.
+    """
+
+    producer_ids: Annotated[tuple[int, ...], Meta(max_length=10_000)] | None = None
+    transactional_id: str | None = None
+
+
+class DescribePartition(_Request, frozen=True, kw_only=True, tag="partition"):
+    """Ask a partition's leader for its undecided transactions, and for the aborted ones in [start, end)."""
+
+    topic: Annotated[str, Meta(min_length=1, max_length=249)]
+    partition: Annotated[int, Meta(ge=0, lt=1 << 31)]
+    start: Offset = 0
+    end: Offset = 0
+
+
+Request = DescribeNode | DescribeTransactions | DescribePartition
+
+
+class Problem(Struct, frozen=True, kw_only=True):
+    """A state that needs an operator. `kind` is a section of the runbook; `subject` is what it is about."""
+
+    kind: str
+    severity: Severity
+    subject: str
+    message: str
+    node: int
+    since_ms: int
+
+
+class Throughput(Struct, frozen=True, kw_only=True):
+    """Rates per second over the interval that ended at `time_ms`."""
+
+    time_ms: int
+    bytes_in: float = 0.0
+    bytes_out: float = 0.0
+    records_in: float = 0.0
+    commits: float = 0.0
+    aborts: float = 0.0
+
+
+class NodeStatus(Struct, frozen=True, kw_only=True):
+    """One node's report. `nodes` and `ranges` are its view; it knows the lag of the ranges that it leads."""
+
+    node_id: int
+    cluster_id: str
+    controller: int
+    phase: Phase
+    ready: bool
+    now_ms: int
+    started_ms: int
+    connections: int
+    disk_total_bytes: int
+    """-1 if unknown, as is `disk_free_bytes`."""
+    disk_free_bytes: int
+    topics: int
+    partitions: int
+    open_transactions: int
+    nodes: tuple[Node, ...]
+    ranges: tuple[Range, ...]
+    problems: tuple[Problem, ...]
+    throughput: tuple[Throughput, ...]
+
+
+class Sink(Struct, frozen=True, kw_only=True):
+    """The multi-producer transaction that decides a member's outcome."""
+
+    sink: str
+    batch: int
+    attempt: str
+
+
+class OpenTransaction(Struct, frozen=True, kw_only=True):
+    """A transaction without an outcome. `deadline_ms` is None for two-phase commit (KIP-939), which never times out."""
+
+    transactional_id: str
+    producer_id: int
+    producer_epoch: int
+    sequence: int
+    """With producer id and epoch, this identifies the transaction: under transactions v1 the epoch is reused."""
+    state: str
+    started_ms: int
+    deadline_ms: int | None
+    partitions: tuple[tuple[str, int], ...]
+    groups: tuple[str, ...]
+    member_of: Sink | None = None
+
+
+class FinishedTransaction(Struct, frozen=True, kw_only=True):
+    """A recent outcome. `abort_cause` is None for a commit."""
+
+    transactional_id: str
+    producer_id: int
+    started_ms: int
+    finished_ms: int
+    partitions: int
+    abort_cause: str | None
+
+
+class Transactions(Struct, frozen=True, kw_only=True):
+    """`open` is sorted oldest first, and is shorter than `open_count` if the limit cut it."""
+
+    now_ms: int
+    open_count: int = 0
+    open: tuple[OpenTransaction, ...] = ()
+    finished: tuple[FinishedTransaction, ...] = ()
+
+
+class Undecided(Struct, frozen=True, kw_only=True):
+    """A transaction whose outcome the partition does not know yet."""
+
+    producer_id: int
+    producer_epoch: int
+    sequence: int
+    first_offset: int
+
+
+class PartitionState(Struct, frozen=True, kw_only=True):
+    """`undecided` is sorted by offset. `aborted` holds (producer id, first offset, last offset)."""
+
+    log_start_offset: int
+    last_stable_offset: int
+    high_watermark: int
+    undecided: tuple[Undecided, ...]
+    aborted: tuple[tuple[int, int, int], ...]
+
+
+class Response(Answer, frozen=True, kw_only=True):
+    """Unless `error` is set, the field that matches the request is."""
+
+    node: NodeStatus | None = None
+    transactions: Transactions | None = None
+    partition: PartitionState | None = None
