@@ -106,6 +106,11 @@ def joined(one: WritesBySegment, other: WritesBySegment) -> WritesBySegment:
     return found
 
 
+def may_have_lost(verified_term: int, loss_term: int) -> bool:
+    """Whether a range leader with this `HardState.loss_term` may lack writes acknowledged in `verified_term`."""
+    return UNKNOWN_TERM != verified_term < loss_term
+
+
 def span(writes: WritesBySegment) -> tuple[int, int]:
     """(first, last) offset, of one or more."""
     return min(write.first for write in writes.values()), max(write.last for write in writes.values())

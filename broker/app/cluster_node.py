@@ -41,6 +41,7 @@ from broker.replicas.load_reports import LoadReports
 from broker.replicas.loader import ReplicaEvents
 from broker.replicas.log_starts import LogStarts
 from broker.replicas.manager import ReplicaManager
+from broker.replicas.raft.boot_id import mark_suspect_after_reboot
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
 from broker.replicas.raft.peer_directory import ADVERTISE_MS, Address, Links, PeerDirectory, peer_endpoint
@@ -92,6 +93,7 @@ class ClusterNode:
         on_controller: Callable[[int], None],
         fatal: Callable[[Exception], None],
         raft_config: Config,
+        boot_id: str,
     ) -> None:
         """Blocks while it reads what is there. `on_controller(term)`: this node leads the metadata. Raises OSError,
         `Fatal`, `CorruptRaftLog`, `CorruptStore`."""
@@ -120,6 +122,7 @@ class ClusterNode:
             fatal=fatal,
         )
         self._hard_states = HardStateTable(disk, scheduler, HARD_STATES, on_failed=fatal)
+        mark_suspect_after_reboot(disk, self._hard_states, boot_id)
         self.host = Host(
             node_id,
             raft_config,
@@ -223,7 +226,6 @@ class ClusterNode:
             self.leaders,
             self.rpc,
             metadata=lambda: self.metadata if self._metadata_group is not None else None,
-            controller=lambda: self._metadata_leader.controller,
             members=lambda: self._members() or (),
             on_change=self._reconciles.wake,
         )
@@ -410,12 +412,12 @@ class ClusterNode:
             leaders=self.transactions.leader_client(term_tasks),
             stats=self._probe.transaction_stats,
             confirm=self.metadata.confirm,
-            has_lease=lambda: self.metadata.group.has_lease,
+            loss_term=self.metadata.group.raft.loss_term,
         )
 
     def _serve(self, controller: Controller, term_tasks: TermTasks) -> None:
         self.transactions.lead(controller)
-        self.node.serve_as(controller)
+        self.node.serve_as(controller, self.metadata.begin_confirmation)
         assert self._metadata_group is not None
         registry, store = controller.registry, controller.store
         MemberChanges(

@@ -7,14 +7,11 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import Any, Final
 
-from broker.controller.controller import Controller
-from broker.controller.leadership_transfer import MetadataHandover, Stage
 from broker.metadata.leaders import Leaders
 from broker.peers.ranges import AllLeaders, LeaderChanges, TransferLeadership
-from broker.replicas.leadership_transfer import hand_range_over
+from broker.replicas.leadership_transfer import POLL_MS, best_target, transfer_leadership
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
-from broker.replicas.raft.transfer_target import LOOK_MS, best_target
 from broker.replicas.view import RangesView
 from raftish.core.raft import Role
 from raftish.host.host import Group
@@ -49,7 +46,6 @@ class Leaderships:
         rpc: RpcEndpoint,
         *,
         metadata: Callable[[], MetadataGroup | None],
-        controller: Callable[[], Controller | None],
         members: Callable[[], Collection[int]],
         on_change: Callable[[], None],
     ) -> None:
@@ -59,9 +55,7 @@ class Leaderships:
         self._leaders = leaders
         self._rpc = rpc
         self._metadata = metadata
-        self._controller = controller
         self._scheduler = scheduler
-        self._under_way: MetadataHandover | None = None
         self._stop_deadline_ms: int | None = None
         self._members = members
         self._on_change = on_change
@@ -127,27 +121,28 @@ class Leaderships:
             done: Called when the attempt is over, whether or not it succeeded.
         """
         if number == METADATA_GROUP:
-            self._transfer_metadata(target, done)
+            metadata = self._metadata()
+            if metadata is None:
+                done()
+            else:
+                transfer_leadership(metadata.group, target, self._scheduler, done)
             return
         hosted, held = self._replica_manager.hosted.get(number), self._replica_manager.handed_over
-        if hosted is None or hosted.range is None or number in held:
+        range_ = hosted.range if hosted is not None else None
+        if range_ is None or range_.group is None or not range_.leads or number in held:
             done()
             return
 
         def over() -> None:
             held.discard(number)
+            if range_.is_held:
+                range_.replica.go_on()
             done()
 
+        # Raft takes no proposals during a transfer, so Produce requests wait instead of failing.
         held.add(number)
-        hand_range_over(hosted.range, target, self._scheduler, over)
-
-    def _transfer_metadata(self, target: int | None, done: Callable[[], None]) -> None:
-        metadata = self._metadata()
-        is_under_way = self._under_way is not None and self._under_way.stage is not Stage.OVER
-        if metadata is None or not metadata.group.raft.is_leader or is_under_way:
-            done()
-            return
-        self._under_way = MetadataHandover(metadata, self._controller, target, self._scheduler, done)
+        range_.replica.hold()
+        transfer_leadership(range_.group, target, self._scheduler, over)
 
     async def transfer_all_leaderships(self) -> None:
         """Transfer all leaderships because this node is stopping.
@@ -181,7 +176,7 @@ class Leaderships:
                 completion(partial(self.transfer_leadership, number, target))
                 for number, target in targets.items()
             )
-            await sleep(self._scheduler, LOOK_MS)
+            await sleep(self._scheduler, POLL_MS)
 
     def _awaits_election(self, groups: Iterable[Group | None]) -> bool:
         """Return whether this node is a candidate. If it left now, its term would depose a leader on its return."""

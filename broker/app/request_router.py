@@ -16,11 +16,13 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from typing_extensions import Buffer
+
 from broker.api.admin import describe_configs
 from broker.api.admin.config_resources import BROKER_RESOURCE
 from broker.api.context import AdminContext, DataContext
 from broker.api.data import metadata
-from broker.api.data.produce import TOPIC_ID_VERSION
+from broker.api.data.produce import IMPLICIT_ADD_VERSION, TOPIC_ID_VERSION
 from broker.api.forwarding import Relay, hand_on
 from broker.api.groups import list_groups
 from broker.api.handlers import HANDLERS
@@ -43,6 +45,8 @@ from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
 Handler = Callable[[Any, Call, Any], None]
+BeginConfirmation = Callable[[], Callable[[Callable[[Exception | None], None]], None]]
+"""`MetadataGroup.begin_confirmation`."""
 
 HERE: Final = frozenset(
     {
@@ -93,6 +97,7 @@ class RequestRouter:
         """What takes writes asks it, as a node asks its coordinator."""
         self.read_ahead_budget = Budget(self.config.limits.read_ahead_bytes)
         self.controller: Controller | None = None
+        self._begin_confirmation: BeginConfirmation | None = None
         self._relay = relay
         self._has_caught_up = has_caught_up
         self._cluster_id = cluster_id
@@ -100,7 +105,9 @@ class RequestRouter:
         self._asked: list[Call] = []
         """Calls that the controller here has not answered yet, and some that it has."""
         self._of_data: dict[int, Handler] = {key: HANDLERS[key] for key in OF_DATA} | {
-            ApiKey.PRODUCE: self._produce
+            ApiKey.PRODUCE: self._produce,
+            ApiKey.LIST_OFFSETS: self._after_barrier(HANDLERS[ApiKey.LIST_OFFSETS]),
+            ApiKey.DELETE_RECORDS: self._after_barrier(HANDLERS[ApiKey.DELETE_RECORDS]),
         }
         self.handlers: dict[int, Handler] = {
             **{key: h if key in HERE else self._at_the_leader(h) for key, h in HANDLERS.items()},
@@ -124,9 +131,12 @@ class RequestRouter:
 
     # The controller.
 
-    def serve_as(self, controller: Controller | None) -> None:
+    def serve_as(
+        self, controller: Controller | None, begin_confirmation: BeginConfirmation | None = None
+    ) -> None:
         """From now on; None: another node leads the metadata. What waits for the one of before is cut off."""
         self.controller = controller
+        self._begin_confirmation = begin_confirmation
         asked, self._asked = self._asked, []
         for call in asked:
             if not call.answered and not call.abandoned:
@@ -147,6 +157,10 @@ class RequestRouter:
                 call.hold()
                 self.scheduler.call_later(AGAIN_MS, call.release, lambda: handle(node, call, request))
                 return
+            if self._begin_confirmation is not None and call.api_key != ApiKey.METADATA:
+                # The handler may answer from memory, which a newer controller may have overtaken. Metadata is exempt,
+                # because clients expect it to be stale at times.
+                call.confirm_before_answer(self._begin_confirmation())
             handler(controller, call, request)
             if not call.answered:
                 self._remember(call)
@@ -169,6 +183,25 @@ class RequestRouter:
             self._asked = [one for one in self._asked if not (one.answered or one.abandoned)]
             self._most_asked = max(1000, 2 * len(self._asked))
         self._asked.append(call)
+
+    def _after_barrier(self, handler: Handler) -> Handler:
+        """For ListOffsets and DeleteRecords: a deposed leader would take its old high watermark for the current one."""
+
+        def handle(node: Any, call: Call, request: Any) -> None:
+            partitions = (
+                topic.partitions[one.partition_index]
+                for wanted in request.topics
+                if (topic := self.topics.get(wanted.name)) is not None
+                for one in wanted.partitions
+                if 0 <= one.partition_index < len(topic.partitions)
+            )
+            run = partial(handler, node, call, request)
+            if self.cluster.confirm_leadership(partitions, partial(call.release, run)):
+                call.hold()
+            else:
+                run()
+
+        return handle
 
     # A start.
 
@@ -257,23 +290,32 @@ class RequestRouter:
             HANDLERS[ApiKey.PRODUCE](self, call, request)
 
         def admitted() -> None:
-            # A range may have come to its end while the coordinator was asked.
+            # A range may have been split or merged while the coordinator was asked.
             again = partial(self._admit, call, request, deadline_ms)
             self._when_it_may_go_on(call, request, deadline_ms, again, otherwise=write)
 
-        def moved() -> None:
-            """This node may not have heard of it yet."""
-            if self.scheduler.monotonic_ms() > deadline_ms:
-                write()
+        def answered(must_route_again: bool) -> None:
+            if not must_route_again:
+                call.release(admitted)
+            elif self.scheduler.monotonic_ms() > deadline_ms:
+                call.release(write)
             else:
-                call.hold()
                 again = partial(self._start_write, call, request, deadline_ms)
                 self.scheduler.call_later(LOOK_AGAIN_MS, call.release, again)
 
-        if request.transactional_id is None:
-            write()
+        name, call.refused_producers = request.transactional_id, {}
+        unverified = self.coordinator.unverified(self._batches(call, request)) if name is not None else None
+        if unverified:
+            call.hold()
+            self.coordinator.verify(
+                name,
+                unverified,
+                call.refused_producers,
+                answered,
+                implicit=call.version >= IMPLICIT_ADD_VERSION,
+            )
         else:
-            self.coordinator.before_write(call, request, admitted, moved)
+            write()
 
     def _when_it_may_go_on(
         self,
@@ -303,22 +345,22 @@ class RequestRouter:
             call.release(again)
 
     def _is_handed_over(self, call: Call, request: Any) -> bool:
-        return any(self.cluster.is_handed_over(one) for one in self._written_to(call, request))
+        return any(self.cluster.is_handed_over(one) for one, _ in self._batches(call, request))
 
     def _is_held(self, call: Call, request: Any) -> bool:
         """Whether another node is about to lead a partition of the request: it waits for that."""
         return self.cluster.is_any_held() and any(
-            self.cluster.is_held(one) for one in self._written_to(call, request)
+            self.cluster.is_held(one) for one, _ in self._batches(call, request)
         )
 
-    def _written_to(self, call: Call, request: Any) -> Iterator[Partition]:
+    def _batches(self, call: Call, request: Any) -> Iterator[tuple[Partition, Buffer | None]]:
         by_id = call.version >= TOPIC_ID_VERSION
         for data in request.topic_data:
             topic = self.topics.get_by_id(data.topic_id) if by_id else self.topics.get(data.name)
             partitions = topic.partitions if topic is not None else []
             for part in data.partition_data:
                 if 0 <= part.index < len(partitions):
-                    yield partitions[part.index]
+                    yield partitions[part.index], part.records
 
 
 if TYPE_CHECKING:

@@ -22,20 +22,10 @@ from broker.app.observability import Observability
 from broker.config.broker_config import BrokerConfig, parse_address
 from broker.http.listener import bind
 from broker.net.server import Server
-from storage.io.real_disk import RealDisk
+from storage.io.real_disk import RealDisk, boot_id
 from wire.records import native
 
 log = logging.getLogger("sealog")
-
-_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-
-
-def boot_id() -> str:
-    """What this boot of the kernel is called. Where nothing says so, every start counts as another boot: safe."""
-    try:
-        return _BOOT_ID.read_text(encoding="ascii").strip()
-    except OSError:
-        return str(uuid.uuid4())
 
 
 def serve(config: BrokerConfig) -> None:

@@ -27,7 +27,7 @@ from raftish.core.config import Config
 from raftish.core.messages import Message
 from raftish.net.datagram import Beat
 from raftish.net.transport import Address, Transport
-from storage.io.real_disk import RealDisk
+from storage.io.real_disk import RealDisk, boot_id
 
 log = logging.getLogger("sealog")
 
@@ -116,6 +116,7 @@ def _member(edges: _Edges, peers: Mapping[int, Address]) -> ClusterNode:
         on_ready=lambda: log.info("node %d has joined the cluster", config.node_id),
         on_controller=lambda term: log.info("node %d leads, in epoch %d", config.node_id, term),
         fatal=edges.fatal,
+        boot_id=boot_id(),
         raft_config=edges.raft_config,
     )
     edges.server = Server(member.node)

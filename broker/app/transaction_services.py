@@ -47,7 +47,7 @@ class RangeTransactions:
         self._view = view
         self._nodes = nodes
         self.controller: Controller | None = None
-        self.outcomes = Outcomes(metadata, lambda key: self.admissions.settled(key))
+        self.outcomes = Outcomes(metadata, lambda key: self.admissions.resolved(key))
         self.admissions = WriteVerifier(topics, view, rpc, self.outcomes, self._coordinator)
         self._reports = Reports(topics, view, self.outcomes, rpc)
         rpc.serve(VerifyWriteRequest, self._by_the_controller(Controller.admit))
@@ -74,7 +74,7 @@ class RangeTransactions:
 
     def _node_told(self, events: list[Event]) -> None:
         self.outcomes.look()
-        self.admissions.coordinated_from(self.outcomes.recovered_term())
+        self.admissions.coordinator_changed(self.outcomes.recovered_term())
 
     def committed(self, group: int, batches: list[TransactionalBatch]) -> None:
         """In a range's log here; before readers see them."""

@@ -39,7 +39,7 @@ from broker.replicas.leader_client import LeaderClient
 from broker.replicas.raft.term_tasks import TermTasks
 from broker.replicas.topics import RangeTopics
 from broker.replicas.transactions import outcome_records
-from broker.replicas.transactions.coordinator_transfer import CoordinatorTransfer
+from broker.replicas.transactions.outcomes import RECOVERED_TERM
 from broker.replicas.transactions.participants import Participants
 from broker.replicas.transactions.resolution import ClusterResolution
 from broker.replicas.view import RangesView
@@ -51,17 +51,21 @@ from txn.coordinator.coordinator import Coordinator, TxnConfig
 from txn.coordinator.id_blocks import IdBlocks
 from txn.coordinator.identities import unavailable
 from txn.coordinator.load import TakenOver, take_over
+from txn.coordinator.resolution import deletions
 from txn.coordinator.stats import TransactionStats
 from txn.multi_producer.state import GroupTransaction
 from txn.participant.offsets import GroupOffsets
 from txn.participant.partition import Partition
+from txn.retry import apply_patiently
 from txn.store import Conflict, MetaStore, Op, Put, StoreFailed
-from txn.transaction import UNKNOWN_TERM, AbortCause, State, Transaction, TransactionalId
+from txn.transaction import UNKNOWN_TERM, AbortCause, State, Transaction, TransactionalId, may_have_lost
 from wire.errors import ErrorCode, KafkaError
 
 log = logging.getLogger("sealog")
 
 NODES_MS = 1000
+UNTRACED_FENCE = "untraced_fence"
+"""In the record `keys.NODE`: the term of the last coordinator that found that metadata may have been lost."""
 
 
 class Controller(StoreServices):
@@ -85,10 +89,10 @@ class Controller(StoreServices):
         leaders: LeaderClient,
         stats: TransactionStats,
         confirm: Callable[[Callable[[Exception | None], None]], None],
-        has_lease: Callable[[], bool],
+        loss_term: int,
     ) -> None:
-        """`topics` are all that `store` names. `confirm` says whether this node leads the metadata still; `has_lease`
-        is that of their group."""
+        """`topics` are all that `store` names. `loss_term` is `Raft.loss_term` of the metadata group, and
+        `confirm` is `MetadataGroup.confirm`."""
         super().__init__(scheduler, settings.current, new_uuid)
         # Those of the node: it follows what is recorded here, as every other one does.
         self.settings = settings
@@ -102,12 +106,11 @@ class Controller(StoreServices):
         self._members = members
         self._peer_address = peer_address
         self._confirm = confirm
-        self._has_lease = has_lease
         self._participants = participants
         self._settlement = settlement
         self.offsets = GroupOffsets(store)
         self._ending = CommitProtocol(store, scheduler, self.offsets, settlement, participants, stats)
-        self._take_over()
+        self._take_over(loss_term)
         self.groups = self._open_groups()
         self.arm_group_timer()
         self.offset_expiry = self._open_offset_expiry()
@@ -148,31 +151,29 @@ class Controller(StoreServices):
 
     @property
     def is_active_leader(self) -> bool:
-        """Whether it may take a request or a question now; they wait otherwise.
-
-        Some are answered from memory, so that no failing record would tell that another node has taken over. Raft knows
-        of that a turn before this controller is ended, and after a pause the clock knows before raft does.
-        """
-        return self._has_lease() and self.store.takes()
+        """Whether requests can be served now. They wait during a leadership transfer and while Raft is full."""
+        return self.store.takes()
 
     # Transactions.
 
-    def _take_over(self) -> None:
+    def _take_over(self, loss_term: int) -> None:
         """From the coordinator before this one, in one batch (`txn.coordinator.load`)."""
         record = self.store.get(keys.NODE)
         before: dict[str, Any] = record.value if record is not None else {}
         self.cluster_id: str = before.get("cluster_id") or self._new_uuid().hex[:22]
-        self.parting = CoordinatorTransfer.after(before, self.term, self.cluster_id)
+        nothing_lost = RECOVERED_TERM in before and loss_term <= before[RECOVERED_TERM]
+        untraced_fence = before[UNTRACED_FENCE] if nothing_lost else self.term
         producer_ids = IdBlocks(self.store, keys.PRODUCER_IDS)
         found = take_over(
             self.store,
             self._find_partition,
             lambda: producer_ids.allocate()[0],
             self.scheduler.now_ms(),
-            goes_on=self.parting.goes_on,
+            nothing_lost=nothing_lost,
         )
-        self.taken_over_lsn = self.store.apply([*found.ops, self.parting.begun()]).lsn
-        """Durable before this controller serves anybody, or one after the next might go on from a mark before it."""
+        begun = {"cluster_id": self.cluster_id, RECOVERED_TERM: self.term, UNTRACED_FENCE: untraced_fence}
+        self.taken_over_lsn = self.store.apply([*found.ops, Put(keys.NODE, begun)]).lsn
+        """Durable before this controller serves anybody, so the next one knows in which term requests were served."""
         config, limits = self.config, self.config.limits
         self.coordinator = Coordinator(
             self.store,
@@ -190,7 +191,7 @@ class Controller(StoreServices):
             # What was begun and is not there any more left a trace, but for transactions v2
             # (`txn.coordinator.untraced`).
             fence_term=1,
-            untraced_fence_term=self.parting.untraced_fence,
+            untraced_fence_term=untraced_fence,
         )
         self.coordinator.restore(found.ids.values(), found.groups.values())
         self.coordinator.ends.forget_producer = partial(self._participants.forget_producer, term=self.term)
@@ -217,7 +218,6 @@ class Controller(StoreServices):
             )
         for group in found.groups.values():
             self._wait_for_votes(group)
-        self._closing = len(found.aborted)
         self._ending.stats.aborts[AbortCause.RECOVERY] += len(found.aborted)
         for transaction in found.aborted:
             held = self.coordinator.get(transaction.transactional_id)
@@ -225,22 +225,14 @@ class Controller(StoreServices):
                 held.busy = True
             else:
                 held = None
-            self._participants.close(transaction, partial(self._released, held), commit=False)
+            self._participants.close(transaction, partial(self._closed, transaction, held), commit=False)
 
-    def _released(self, held: TransactionalId | None, _: KafkaError | None) -> None:
-        self._closing -= 1
+    def _closed(self, transaction: Transaction, held: TransactionalId | None, _: KafkaError | None) -> None:
+        """No range leader accepts writes of this aborted transaction any more."""
+        ops = deletions(transaction.key, transaction.op_count)
+        apply_patiently(self.store, self.scheduler, ops, lambda _: None, lambda _: None, lazily=True)
         if held is not None:
             self.coordinator.release(held)
-
-    @property
-    def is_closing(self) -> bool:
-        """Whether some leader may not have heard yet of what was aborted when this began."""
-        return self._closing > 0
-
-    def parting_ops(self) -> list[list[Op]]:
-        """As `CoordinatorTransfer.ops`, of what is open."""
-        living = (held.open for held in self.coordinator.transactional_ids() if held.open is not None)
-        return self.parting.ops(self.store, living)
 
     def _decide(self, transaction: Transaction, group: GroupTransaction | None) -> None:
         """A PREPARING one; who comes for its id, or its group, waits (T3)."""
@@ -306,45 +298,66 @@ class Controller(StoreServices):
             self._confirm(confirmed)
             return
         yes = WriteVerified(transaction.txn_seq, transaction.durable)
-        if implicit and transaction.untraced:
-            respond(yes)
-            return
-        self.coordinator.admission.when_traced(
-            transaction.durable, lambda error: respond(yes if error is None else None)
-        )
+
+        def replicated(error: Exception | None) -> None:
+            respond(yes if error is None else None)
+
+        def confirm(error: Exception | None = None) -> None:
+            if error is None:
+                self.store.when_replicated(replicated)
+            else:
+                respond(None)
+
+        if transaction.durable or not (
+            (implicit and transaction.untraced) or self._has_durable_trace(transaction, request)
+        ):
+            self.store.when_durable(self.store.lsn, confirm)
+        else:
+            confirm()
+
+    def _has_durable_trace(self, transaction: Transaction, request: VerifyWriteRequest) -> bool:
+        """Whether a coordinator would know of these writes even after a power cut of the whole cluster."""
+        record = self.store.get_told(keys.txn(transaction.key))
+        if record is None or request.implicit:
+            return record is not None
+        added = {(topic, index) for topic, index in record.value["partitions"]}
+        return all((one.topic, one.partition) in added for one in request.partitions)
 
     def _admit(
         self, name: str, producer_id: int, epoch: int, places: Sequence[LedPartition], *, implicit: bool
     ) -> Transaction:
-        """Raises KafkaError as `Verification.admit_write`; TRANSACTION_ABORTABLE where what it wrote to a partition
-        before may be lost, as that has another leader now; NOT_LEADER_OR_FOLLOWER where who asks is the leader no
-        more. Raises StoreFailed.
+        """Add the partitions and their leaders' terms to the transaction, and store its record.
 
-        A durable transaction is never refused for a leader change: every later leader has all of its acknowledged
-        writes. Its header must name the range before the first write, so that later coordinators know whom to ask.
+        Raises:
+            KafkaError: As `Verification.admit_write`. NOT_LEADER_OR_FOLLOWER if a partition has a later leader.
+                TRANSACTION_ABORTABLE if a range may have lost earlier writes of a transaction that is not durable.
+            StoreFailed: This node no longer leads the metadata.
         """
         admission = self.coordinator.admission
-        for _, topic, index, _ in places:
-            if self._find_partition(topic, index) is None:
-                raise KafkaError(ErrorCode.unknown_topic_or_partition, f"{topic}-{index} is not known here")
-        (_, topic, index, _), *_ = places
-        transaction = admission.admit_write(name, producer_id, epoch, (topic, index), implicit=implicit)
-        for group, topic, index, terms in places:
-            place = group, topic, index
-            admission.admit_further(transaction, (topic, index), implicit=implicit)
-            kept, term = transaction.terms.get(place, UNKNOWN_TERM), terms[-1]
-            if kept > term:
+        for one in places:
+            if self._find_partition(one.topic, one.partition) is None:
                 raise KafkaError(
-                    ErrorCode.not_leader_or_follower, f"{topic}-{index} is led in the later term {kept}"
+                    ErrorCode.unknown_topic_or_partition, f"{one.topic}-{one.partition} does not exist"
                 )
-            if kept != UNKNOWN_TERM and kept not in terms and not transaction.durable:
-                raise KafkaError(
-                    ErrorCode.transaction_abortable,
-                    f"{topic}-{index} has another leader now, and may have lost some of the transaction",
-                )
-            # Before it writes there: a leader after it that has nothing of its term must not pass for one that has.
-            transaction.terms[place] = term
-        if transaction.durable:
+        first = places[0].topic, places[0].partition
+        transaction = admission.admit_write(name, producer_id, epoch, first, implicit=implicit, record=False)
+        try:
+            for group, topic, index, term, loss_term in places:
+                admission.admit_further(transaction, (topic, index), implicit=implicit)
+                recorded = transaction.terms.get((group, topic, index), UNKNOWN_TERM)
+                if recorded > term:
+                    raise KafkaError(
+                        ErrorCode.not_leader_or_follower,
+                        f"{topic}-{index} has a leader in the later term {recorded}",
+                    )
+                if may_have_lost(recorded, loss_term) and not transaction.durable:
+                    raise KafkaError(
+                        ErrorCode.transaction_abortable,
+                        f"{topic}-{index} may have lost writes of this transaction, because several replicas failed",
+                    )
+                transaction.terms[group, topic, index] = term
+        finally:
+            # Also after a refusal: the transaction may have just begun, and its timeout is found through its record.
             self.coordinator.open.store_header(transaction)
         return transaction
 

@@ -5,7 +5,7 @@ The implementations are `broker.replicas.single.view.SingleBrokerView` and `brok
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -124,13 +124,21 @@ class ClusterView(Protocol):
         """Whether its high watermark, on the node that leads it, is no lower than any other leader has told."""
         ...
 
+    def confirm_leadership(self, partitions: Iterable[Partition], done: Callable[[], None]) -> bool:
+        """Run a barrier on the ranges of these partitions that this node leads.
+
+        Returns:
+            False if there is nothing to confirm. Otherwise `done` is called later, and at that time `leads` is true
+            only for partitions that had no newer leader when this was called.
+        """
+        ...
+
     def led_lately(self, partition: Partition) -> bool:
         """Whether clients may still have batches under way to, or failing at, the node that led it before this one."""
         ...
 
-    def goes_on(self, partition: Partition, *, durable: bool = False) -> bool:
-        """Whether transactions came here lately, from a leader to which clients may still have batches under way.
-        Durable transactions also continue after the failure of a leader."""
+    def goes_on(self, partition: Partition) -> bool:
+        """Whether this node became the leader so recently that a transaction's batches may arrive out of order."""
         ...
 
     def replica_wait(self, partition: Partition, min_insync_replicas: int) -> ReplicaWait | None:

@@ -10,7 +10,8 @@ MARKER = "CLUSTER"
 REMOVED = "REMOVED"
 METADATA_DIRECTORY = "raft/metadata"
 HARD_STATES = "raft/hard-states"
-FORMAT_VERSION = 1
+BOOT_ID = "raft/boot-id"
+FORMAT_VERSION = 2
 REMOVED_LINE = "this node was removed from its cluster: it serves no more, and its folder is of no use"
 KIND = "cluster of ranges"
 """Before there were groups for ranges a folder was of a `cluster`: such a one is another make."""

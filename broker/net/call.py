@@ -176,6 +176,15 @@ class Call:
 
     # Responding.
 
+    def confirm_before_answer(self, confirm: Callable[[Callable[[Exception | None], None]], None]) -> None:
+        """Hold the response back until `confirm` reports success. If it reports an error, close the connection."""
+        deliver = self._deliver
+
+        def deliver_when_confirmed(call: Call, buffers: Sequence[Buffer] | None) -> None:
+            confirm(lambda error: deliver(call, buffers) if error is None else call.disconnect(str(error)))
+
+        self._deliver = deliver_when_confirmed
+
     def build(self, name: str, /, **fields: Any) -> Any:
         """Build a nested message of the response, in the request's version. Arrays may be generators."""
         if code := fields.get("error_code"):

@@ -28,8 +28,9 @@ class LedPartition(NamedTuple):
     group: int
     topic: str
     partition: int
-    lineage: Annotated[tuple[int, ...], Meta(min_length=1)]
-    """The terms whose writes the leader is sure to have. Its own term is the last."""
+    term: int
+    loss_term: int
+    """The leader has every write that was acknowledged in this term or a later one."""
 
 
 class WriteVerified(PeerMessage, frozen=True, tag=63):
@@ -68,8 +69,11 @@ class WrittenSpan(NamedTuple):
 
 
 class CloseResponse(PeerMessage, frozen=True, tag=67):
-    lineage: tuple[int, ...]
+    term: int
+    loss_term: int
     written: list[WrittenSpan]
+    uncommitted_lsn: int | None
+    """The position in the leader's log that covers `written`, or None if Raft has committed all of it."""
 
 
 class CloseRequest(Request[CloseResponse], frozen=True, tag=66):
@@ -94,8 +98,10 @@ class CheckWritesRequest(Request[CheckWritesResponse], frozen=True, tag=68):
     key: TxnKey
     group: int
     term: int
-    written: list[WrittenSpan] | None
-    """None while the coordinator still waits for the `CloseResponse`."""
+    """No write of the transaction has a later term."""
+    written: list[WrittenSpan]
+    lsn: int | None
+    """`CloseResponse.uncommitted_lsn`, which only the leader of `term` understands. None from a new coordinator."""
 
 
 class ForgetSequencesRequest(Request[Ack], frozen=True, tag=70):

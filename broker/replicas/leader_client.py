@@ -7,11 +7,14 @@ from functools import partial
 from typing import TypeVar
 
 from raftish.net.envelope import PeerMessage, Request
-from raftish.net.rpc import RpcEndpoint
+from raftish.net.rpc import Retry, RpcEndpoint
 from raftish.tasks import Future
 from storage.io.clock import Scheduler
 
 R = TypeVar("R", bound=PeerMessage)
+
+FAILOVER_RETRY = Retry(first_ms=100, max_ms=200)
+"""A client waits for these calls, so they must find a new leader soon after its election."""
 
 
 class LeaderClient:
@@ -45,6 +48,7 @@ class LeaderClient:
             target=partial(self._leader_of, group),
             wanted=partial(self._exists, group),
             scheduler=self._scheduler,
+            retry=FAILOVER_RETRY,
         )
 
     def call(self, group: int, request: Request[R]) -> Future[R | None]:

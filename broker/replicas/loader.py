@@ -15,7 +15,6 @@ from broker.replicas.hosted import HostedReplica, Stage
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.range_group import RangeGroup
 from broker.replicas.snapshot_installs import Restorable, Restores
-from raftish.core.entries import HardState
 from raftish.core.messages import SnapshotRequest
 from raftish.host.host import Done, Host
 from raftish.net.rpc import RpcEndpoint
@@ -176,7 +175,7 @@ class ReplicaLoader:
 
     def _is_new(self, hosted: HostedReplica) -> bool:
         """Return whether the replica has never voted or left its initial term."""
-        return self._hard_states.state(hosted.number) == HardState(hosted.record.base_term, None)
+        return self._hard_states.state(hosted.number).is_initial(hosted.record.base_term)
 
     def _on_child_created(self, hosted: HostedReplica, error: OSError | None) -> None:
         if self._is_closed:

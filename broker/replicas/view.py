@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -91,22 +91,37 @@ class RangesView:
         return leads
 
     def has_committed_in_term(self, partition: Partition) -> bool:
-        """Others may have gone on where its lease is over, as after a pause, or where its range has ended."""
+        """False also for a range that was split or merged, because its successors may be ahead of it."""
         hosted = self._hosted(partition)
         led = hosted.range if hosted is not None else None
         if led is None or led.group is None:
             return False
-        return led.has_committed_in_term and led.group.has_lease and not led.replica.is_retired
+        return led.has_committed_in_term and not led.replica.is_retired
 
     def group_has_committed_in_term(self, group: int) -> bool:
         """Whether this node's term there has a commit; also of a range that others have succeeded."""
         hosted = self._replica_manager.hosted.get(group)
         return hosted is not None and hosted.range is not None and hosted.range.has_committed_in_term
 
-    def has_lease(self, group: int) -> bool:
-        """As `raftish.host.host.Group.has_lease`, of a range."""
+    def loss_term(self, group: int) -> int:
+        """`Raft.loss_term` of a range that this node leads."""
         joined = self._joined(group)
-        return joined is not None and joined.has_lease
+        assert joined is not None
+        return joined.raft.loss_term
+
+    def confirm_leadership(self, partitions: Iterable[Partition], done: Callable[[], None]) -> bool:
+        logs = dict.fromkeys(partition.log for partition in partitions if self.leads(partition))
+        waiting = len(logs)
+
+        def confirmed(_: Exception | None) -> None:
+            nonlocal waiting
+            waiting -= 1
+            if not waiting:
+                done()
+
+        for log in logs:
+            log.when_replicated(confirmed)
+        return bool(logs)
 
     def _joined(self, group: int) -> Group | None:
         hosted = self._replica_manager.hosted.get(group)
@@ -125,11 +140,6 @@ class RangesView:
             if self.of_group(group).leader not in (NO_NODE, self.node_id):
                 return False
         return bool(getattr(partition.log, "is_retiring", False)) and self.leads(partition)
-
-    def lineage(self, group: int) -> tuple[int, ...]:
-        """The terms that this node, the range's leader, continues; its own is the last."""
-        hosted = self._replica_manager.hosted.get(group)
-        return hosted.range.lineage if hosted is not None and hosted.range is not None else ()
 
     def is_any_held(self) -> bool:
         return bool(self._replica_manager.handed_over)
@@ -163,9 +173,9 @@ class RangesView:
             hosted.replica_waiters = ReplicaWaiters(group, partial(self._in_sync, group))
         return partial(hosted.replica_waiters.add, min_insync_replicas)
 
-    def goes_on(self, partition: Partition, *, durable: bool = False) -> bool:
+    def goes_on(self, partition: Partition) -> bool:
         hosted = self._hosted(partition)
-        if hosted is None or (len(self.lineage(hosted.number)) < 2 and not durable):
+        if hosted is None:
             return False
         return self._clock.monotonic_ms() - hosted.led_since_monotonic_ms < GOES_ON_MS
 

@@ -13,9 +13,8 @@ class Config:
     heartbeat_ms: float = 150
     retry_ms: float = 500
     """What was sent and not acknowledged for so long is sent again."""
-    clock_drift: float = 0.05
-    """By how much, as a part of it, one node's clock may run faster than another's. Leases rest on it."""
-    lease_reads: bool = True
+    suspect_timeouts: float = 3
+    """A suspect replica neither votes nor campaigns until it has had no leader for this many election timeouts."""
     max_message_bytes: int = 1 << 20
     """Of the payloads in one append; a single larger one travels alone."""
     max_inflight_messages: int = 64
@@ -23,19 +22,12 @@ class Config:
     max_inflight_bytes: int = 8 << 20
     max_uncommitted_bytes: int = 64 << 20
     """Proposals above it are refused."""
-    max_pending_reads: int = 10_000
+    max_pending_barriers: int = 100_000
     promote_lag: int = 1000
     """By how many entries a learner may be behind when it becomes a voter."""
 
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_ms < self.election_timeout_ms:
             raise ValueError("heartbeats must come within the election timeout")
-        if not 0 <= self.clock_drift < 1:
-            raise ValueError("clock_drift is a part, from 0 to below 1")
         if min(self.max_message_bytes, self.max_inflight_messages, self.max_inflight_bytes) < 1:
             raise ValueError("limits are positive")
-
-    @property
-    def lease_ms(self) -> float:
-        """By the leader's clock, how long the slowest promise of `election_timeout_ms` lasts at least."""
-        return self.election_timeout_ms / (1 + self.clock_drift)

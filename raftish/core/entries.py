@@ -10,8 +10,7 @@ from typing import Final, NamedTuple
 class Kind(IntEnum):
     NORMAL = 0
     NOOP = 1
-    """A leader's first entry: what earlier terms left becomes committed with it (raft paper, section 8). A later one:
-    what the programs above say to whoever leads next."""
+    """A leader's first entry: what earlier terms left becomes committed with it (raft paper, section 8)."""
     MEMBERSHIP = 2
     """`membership.encode` of the group's members from here on."""
 
@@ -36,3 +35,17 @@ class HardState(NamedTuple):
     term: int
     vote: int | None
     """Node id of the candidate that got this node's vote in `term`."""
+    loss_term: int = 0
+    """The latest known term whose leader may lack entries that were replicated, but not committed, before it."""
+    suspect: bool = False
+    """This replica may have lost entries that it had written but not flushed."""
+    incarnation: int = 0
+    """Counts the events that made this replica suspect."""
+
+    def is_initial(self, base_term: int) -> bool:
+        """Whether the replica has never voted or followed a leader in a Raft group that began in `base_term`."""
+        return (self.term, self.vote) == (base_term, None)
+
+    def marked_suspect(self) -> HardState:
+        """The state to store after a power cut or a failed write or flush."""
+        return self._replace(suspect=True, incarnation=self.incarnation + 1)

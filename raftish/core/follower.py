@@ -16,6 +16,8 @@ from raftish.core.messages import (
     NO_ROUND,
     AppendRequest,
     AppendResponse,
+    BarrierRequest,
+    BarrierResponse,
     Heartbeat,
     HeartbeatResponse,
     SnapshotRequest,
@@ -33,11 +35,15 @@ class Following:
         """The log equals that of the term's leader up to here."""
         self._acked_index = 0
         self._ack_due = False
+        self._barrier: BarrierRequest | None = None
+        """The latest request, until the log is written up to its index."""
+        self._reported_written = -1
         self.restoring: SnapshotRequest | None = None
 
     def term_began(self) -> None:
         self._verified_index = self._acked_index = 0
         self._ack_due = False
+        self._barrier = None
 
     def on_append_request(self, message: AppendRequest) -> None:
         if self.restoring is not None:
@@ -61,6 +67,8 @@ class Following:
                 break
         last = prev_index + len(entries)
         self._verify(last)
+        if message.flush:
+            raft.outbox.output.flush = True
         raft.commit_to(min(message.commit, last))
 
     def _write(self, entries: Sequence[Entry]) -> None:
@@ -85,6 +93,21 @@ class Following:
         raft.commit_to(min(message.commit, self._durable_index()))
         if message.round != NO_ROUND:
             raft.say(HeartbeatResponse(raft.node_id, message.source, raft.term, message.round))
+
+    def on_barrier_request(self, message: BarrierRequest) -> None:
+        if self._barrier is None or message.round >= self._barrier.round:
+            self._barrier = message
+            self._reported_written = -1
+
+    def answer_barrier(self) -> None:
+        """Answer a new BarrierRequest at once, and again whenever the log grows towards its index."""
+        raft, request, written = self._raft, self._barrier, self._verified_index
+        if request is None or written <= self._reported_written or not raft.outbox.hard_state_is_durable:
+            return
+        self._reported_written = written
+        raft.send(BarrierResponse(raft.node_id, request.source, raft.term, request.round, written))
+        if written >= request.index:
+            self._barrier = None
 
     # Acknowledging.
 
@@ -119,6 +142,7 @@ class Following:
             self._verify(raft.commit)
         elif self._log.term_at(message.index) == message.index_term:
             self._verify(message.index)
+            raft.outbox.output.flush = True
             raft.commit_to(message.index)
         else:
             self.restoring = message

@@ -1,8 +1,8 @@
 """What a leader does, for as long as it is one: it replicates, commits, confirms itself and hands over.
 
 Guarantees: an entry counts as committed when a majority of the voters has it durably, this node among them only if
-its own flush is done, and only if it is of this term (raft paper, 5.4.2); a read under the lease is given only within
-`Config.lease_ms` of a moment when a majority promised to elect nobody for longer than that.
+its own flush is done, and only if it is of this term (raft paper, 5.4.2). Nothing here depends on a clock for
+safety: timers only trigger heartbeats, retransmissions and step-downs.
 """
 
 from __future__ import annotations
@@ -12,24 +12,25 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from raftish.core import membership as members
+from raftish.core.barriers import PendingBarriers
 from raftish.core.entries import Entry, Kind
 from raftish.core.membership import Change, ChangeRefused, Membership, Step
 from raftish.core.messages import (
     NO_ROUND,
     AppendRequest,
     AppendResponse,
+    BarrierRequest,
+    BarrierResponse,
     Heartbeat,
     HeartbeatResponse,
     SnapshotRequest,
     TimeoutNow,
 )
 from raftish.core.progress import Progress, Stage
-from raftish.core.reads import PendingReads, ReadReady
 
 if TYPE_CHECKING:
     from raftish.core.raft import Raft
 
-MAX_ROUNDS = 64
 NEVER = float("-inf")
 
 
@@ -46,15 +47,16 @@ class Leadership:
         self._config = raft.config
         self._id = raft.node_id
         self.progress: dict[int, Progress] = {}
-        self.reads = PendingReads()
+        self.barriers = PendingBarriers()
         self.transfer_target: int | None = None
         self._transfer_deadline_ms = 0.0
-        self._handed_over = False
-        """TimeoutNow was sent in this term. It may arrive at any later time, so the lease never holds again."""
         self._quorum_until_ms = NEVER
         self._round = 0
         self._round_wanted = True
-        self._rounds: deque[tuple[int, float]] = deque(maxlen=MAX_ROUNDS)
+        self._barrier_round = 0
+        self._barrier_round_wanted = False
+        self._flush_index = 0
+        """All replicas are to flush the log up to here. Later entries may stay in the page cache for now."""
         self._last_beat = raft.now_ms // raft.config.heartbeat_ms
         self._uncommitted: deque[tuple[int, int]] = deque()
         self._uncommitted_bytes = 0
@@ -68,7 +70,7 @@ class Leadership:
         """Whether so much waits to be committed that the next proposal may be refused: 15 parts of 16."""
         return self._uncommitted_bytes * 16 > self._config.max_uncommitted_bytes * 15
 
-    def append(self, contents: Sequence[tuple[Kind, bytes]]) -> tuple[int, int]:
+    def append(self, contents: Sequence[tuple[Kind, bytes]], *, flush: bool = True) -> tuple[int, int]:
         """(first, last) index; raises `NotNow`."""
         size = sum(len(payload) for _, payload in contents)
         if self._uncommitted and self._uncommitted_bytes + size > self._config.max_uncommitted_bytes:
@@ -80,12 +82,22 @@ class Leadership:
         )
         self._uncommitted.append((self._log.last_index, size))
         self._uncommitted_bytes += size
+        if flush:
+            self.flush()
         return first, self._log.last_index
 
-    def propose(self, payloads: Sequence[bytes], kind: Kind = Kind.NORMAL) -> tuple[int, int]:
+    def flush(self) -> bool:
+        """Ask all replicas to flush the whole log. Returns False if they have been asked already."""
+        if self._flush_index == self._log.last_index:
+            return False
+        self._flush_index = self._log.last_index
+        self._raft.outbox.output.flush = True
+        return True
+
+    def propose(self, payloads: Sequence[bytes], *, flush: bool = True) -> tuple[int, int]:
         if self.transfer_target is not None:
             raise NotNow(f"leadership is being handed to node {self.transfer_target}")
-        return self.append([(kind, payload) for payload in payloads])
+        return self.append([(Kind.NORMAL, payload) for payload in payloads], flush=flush)
 
     def change_members(self, change: Change) -> tuple[int, int]:
         raft = self._raft
@@ -139,8 +151,6 @@ class Leadership:
         self._raft.commit_to(index)
         while self._uncommitted and self._uncommitted[0][0] <= index:
             self._uncommitted_bytes -= self._uncommitted.popleft()[1]
-        if self.reads.place(index, self._round + 1):
-            self._round_wanted = True
         return True
 
     def _may_count(self, index: int) -> bool:
@@ -166,18 +176,14 @@ class Leadership:
 
     def on_heartbeat_response(self, message: HeartbeatResponse) -> None:
         progress = self.progress.get(message.source)
-        if progress is None:
-            return
-        progress.heard_ms = self._raft.now_ms
-        if message.round <= progress.acked_round:
-            return
-        progress.acked_round = message.round
-        for sent_round, sent_ms in reversed(self._rounds):
-            if sent_round == message.round:
-                progress.acked_sent_ms = sent_ms
-                break
-        if len(self.reads):
-            self._give_reads()
+        if progress is not None:
+            progress.heard_ms = self._raft.now_ms
+
+    def on_barrier_response(self, message: BarrierResponse) -> None:
+        progress = self.progress.get(message.source)
+        if progress is not None:
+            progress.barrier_round = max(progress.barrier_round, message.round)
+            progress.written = max(progress.written, message.written)
 
     # Being sure of oneself.
 
@@ -193,30 +199,39 @@ class Leadership:
         self._quorum_until_ms = heard_ms + self._config.election_timeout_ms
         return now_ms < self._quorum_until_ms
 
-    def lease_until_ms(self) -> float:
-        acked = {node: progress.acked_sent_ms for node, progress in self.progress.items()}
-        acked[self._id] = self._raft.now_ms
-        return self._raft.membership.majority_of(acked, NEVER) + self._config.lease_ms
+    def barrier(self, context: Any) -> None:
+        """Start a barrier at the end of the log. Raises `NotNow` if too many are pending."""
+        if len(self.barriers) >= self._config.max_pending_barriers:
+            raise NotNow(f"{len(self.barriers)} barriers are pending")
+        self.barriers.add(context, self._log.last_index, self._barrier_round + 1)
+        self._barrier_round_wanted = True
 
-    def lease_holds(self, now_ms: float) -> bool:
-        """Whether nobody else can have been elected until now."""
-        return self._config.lease_reads and not self._handed_over and now_ms < self.lease_until_ms()
+    def _send_barrier_round(self) -> None:
+        raft = self._raft
+        self._barrier_round_wanted = False
+        self._barrier_round += 1
+        for node in self.progress:
+            if node in raft.membership.voters:
+                raft.send(
+                    BarrierRequest(self._id, node, raft.term, self._barrier_round, self.barriers.last_index)
+                )
 
-    def read(self, context: Any) -> None:
-        """Raises `NotNow` where too many wait."""
-        if len(self.reads) >= self._config.max_pending_reads:
-            raise NotNow(f"{len(self.reads)} reads wait")
-        placed = self._has_committed_in_term()
-        if placed and self.lease_holds(self._raft.now_ms):
-            self._raft.give_reads([ReadReady(context, self._raft.commit)])
-            return
-        self.reads.add(context, self._raft.commit if placed else None, self._round + 1)
-        self._round_wanted = True
+    def _complete_barriers(self) -> None:
+        if self._has_committed_in_term():
+            self._raft.outbox.output.barriers += self.barriers.complete(
+                self._replicated_index(), self._confirmed_round()
+            )
 
-    def _give_reads(self) -> None:
-        rounds = {node: progress.acked_round for node, progress in self.progress.items()}
-        rounds[self._id] = self._round
-        self._raft.give_reads(self.reads.confirmed(self._raft.membership.majority_of(rounds, 0)))
+    def _replicated_index(self) -> int:
+        written = {node: max(progress.written, progress.match) for node, progress in self.progress.items()}
+        # The driver writes this node's entries before it reports the barriers of the same output.
+        written[self._id] = self._log.last_index
+        return self._raft.membership.majority_of(written, 0)
+
+    def _confirmed_round(self) -> int:
+        rounds = {node: progress.barrier_round for node, progress in self.progress.items()}
+        rounds[self._id] = self._barrier_round
+        return self._raft.membership.majority_of(rounds, 0)
 
     # Handing over.
 
@@ -225,6 +240,7 @@ class Leadership:
             raise ChangeRefused(f"node {target} is not another voter")
         if self.transfer_target is not None:
             raise NotNow(f"leadership is being handed to node {self.transfer_target}")
+        self.flush()
         self.transfer_target = target
         self._transfer_deadline_ms = self._raft.now_ms + self._config.election_timeout_ms
         self._hand_over_if_ready()
@@ -236,17 +252,7 @@ class Leadership:
             and self._raft.leadership is self
             and self.progress[target].match == self._log.last_index
         ):
-            self._handed_over = True
             self._raft.send(TimeoutNow(self._id, target, self._raft.term))
-
-    @property
-    def must_step_down(self) -> bool:
-        """Whether a transfer was abandoned after TimeoutNow was sent.
-
-        The target can still receive that message and win an election at once, whatever lease this leader believes it
-        has. Only a new term makes the message harmless. A transfer that never got that far is simply cancelled.
-        """
-        return self._handed_over and self._raft.now_ms >= self._transfer_deadline_ms
 
     def leave(self) -> None:
         """Its own removal is committed: tell the others, and let the one that has most go on."""
@@ -267,6 +273,8 @@ class Leadership:
         if beat != self._last_beat:
             self._last_beat = beat
             self._round_wanted = True
+            # A BarrierRequest or its response may have been lost.
+            self._barrier_round_wanted |= bool(self.barriers)
         again = False
         for progress in self.progress.values():
             again |= progress.tick(now_ms)
@@ -279,16 +287,17 @@ class Leadership:
         if self._round_wanted:
             self._round_wanted = False
             self._send_round()
+        if self.barriers:
+            if self._barrier_round_wanted:
+                self._send_barrier_round()
+            self._complete_barriers()
 
     def _send_round(self) -> None:
         raft = self._raft
         self._round += 1
-        self._rounds.append((self._round, raft.now_ms))
         for node, progress in self.progress.items():
             commit = min(progress.match, raft.commit)
             raft.send(Heartbeat(self._id, node, raft.term, self._round, commit))
-        if len(self.reads):
-            self._give_reads()
 
     def _send_appends(self, node: int, progress: Progress) -> None:
         raft, log = self._raft, self._log
@@ -304,14 +313,36 @@ class Leadership:
             if first <= log.last_index:
                 entries = log.entries(first, log.last_index, self._config.max_message_bytes)
             last = first - 1 + len(entries)
-            raft.send(AppendRequest(self._id, node, raft.term, first - 1, prev_term, raft.commit, entries))
+            self._send_append(node, progress, first - 1, prev_term, entries)
             progress.sent(last, sum(len(entry.payload) for entry in entries), raft.now_ms)
             progress.sent_commit = max(progress.sent_commit, min(raft.commit, last))
+        if (
+            progress.flush_requested < self._flush_index < progress.next
+            and progress.match < self._flush_index
+        ):
+            # The entries are out already, so an empty append asks for their flush.
+            prev_term = log.term_at(self._flush_index)
+            if prev_term is not None:
+                self._send_append(node, progress, self._flush_index, prev_term, ())
         commit = min(progress.match, raft.commit)
         if commit > progress.sent_commit:
             # Nothing to send that would tell it; should it be lost, the next round tells it again.
             progress.sent_commit = commit
             raft.send(Heartbeat(self._id, node, raft.term, NO_ROUND, commit))
+
+    def _send_append(
+        self, node: int, progress: Progress, prev_index: int, prev_term: int, entries: tuple[Entry, ...]
+    ) -> None:
+        raft = self._raft
+        # A probe is answered only when it is durable, and until then no other append goes to that follower.
+        flush = self._flush_index > progress.match or progress.stage is Stage.PROBE
+        if flush:
+            progress.flush_requested = prev_index + len(entries)
+        raft.send(
+            AppendRequest(
+                self._id, node, raft.term, prev_index, prev_term, raft.commit, entries, raft.loss_term, flush
+            )
+        )
 
     def _send_snapshot(self, node: int, progress: Progress) -> None:
         raft = self._raft
@@ -320,4 +351,4 @@ class Leadership:
         assert term is not None
         progress.needs_snapshot(raft.now_ms)
         known: Membership = raft.memberships.committed(raft.commit)
-        raft.send(SnapshotRequest(self._id, node, raft.term, index, term, known))
+        raft.send(SnapshotRequest(self._id, node, raft.term, index, term, known, raft.loss_term))

@@ -51,6 +51,10 @@ class VoteResponse:
     target: int
     term: int
     granted: bool
+    suspect: bool = False
+    """The voter's `HardState.suspect`."""
+    loss_term: int = 0
+    """The voter's `HardState.loss_term`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +66,10 @@ class AppendRequest:
     prev_term: int
     commit: int
     entries: tuple[Entry, ...]
+    loss_term: int = 0
+    """The leader's `HardState.loss_term`. The follower stores it durably before it accepts any entry."""
+    flush: bool = True
+    """False if no request waits for the flush yet. A later AppendRequest, possibly empty, then asks for it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,8 +94,7 @@ class Heartbeat:
     target: int
     term: int
     round: int
-    """Counts up in a term; whoever answers it confirms the leader as of the moment it was sent. `NO_ROUND` is not
-    answered: it tells of the commit index between rounds."""
+    """Counts up within a term. A heartbeat with `NO_ROUND` only carries the commit index and is not answered."""
     commit: int
     """No further than the target has acknowledged."""
 
@@ -110,6 +117,50 @@ class SnapshotRequest:
     index: int
     index_term: int
     membership: Membership
+    loss_term: int = 0
+    """As in `AppendRequest`."""
+
+
+@dataclass(frozen=True, slots=True)
+class BarrierRequest:
+    """Asks a follower to confirm the leader, and to report when it has written the log up to `index`."""
+
+    source: int
+    target: int
+    term: int
+    round: int
+    index: int
+
+
+@dataclass(frozen=True, slots=True)
+class BarrierResponse:
+    source: int
+    target: int
+    term: int
+    round: int
+    """The latest round that the follower has received in this term."""
+    written: int
+    """The follower's log equals the leader's up to this index, and is at least in the page cache."""
+
+
+@dataclass(frozen=True, slots=True)
+class CatchUpRequest:
+    """A suspect follower asks where the leader's log ends."""
+
+    source: int
+    target: int
+    term: int
+    incarnation: int
+
+
+@dataclass(frozen=True, slots=True)
+class CatchUpResponse:
+    source: int
+    target: int
+    term: int
+    incarnation: int
+    """Copied from the request."""
+    last_index: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,6 +192,10 @@ Message = (
     | Heartbeat
     | HeartbeatResponse
     | SnapshotRequest
+    | BarrierRequest
+    | BarrierResponse
+    | CatchUpRequest
+    | CatchUpResponse
     | TimeoutNow
     | PeerPayload
 )

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field
 
+from raftish.core.barriers import BarrierResult
 from raftish.core.entries import Entry, HardState
 from raftish.core.log import RaftLog
 from raftish.core.messages import Message, SnapshotRequest
-from raftish.core.reads import ReadReady
 
 
 @dataclass(slots=True)
@@ -23,10 +23,14 @@ class Output:
     """First take away every entry from this index on,"""
     entries: tuple[Entry, ...] = ()
     """then append these."""
+    flush: bool = False
+    """Flush this output and all earlier ones now. Otherwise a later output asks for it."""
     messages: list[Message] = field(default_factory=list)
+    """Send these after the entries above are written. They need not be flushed."""
     commit: int = 0
     """Everything up to here is committed."""
-    reads: list[ReadReady] = field(default_factory=list)
+    barriers: list[BarrierResult] = field(default_factory=list)
+    """Report these after the entries above are written."""
     restore: SnapshotRequest | None = None
     """Fetch this state; then `Raft.snapshot_installed`, or `snapshot_failed`."""
 
@@ -80,5 +84,6 @@ class Outbox:
             if self._changed:
                 self._changed = False
                 output.hard_state = self.hard_state
+                output.flush = True
             output.truncate_from, output.entries = log.hand_out(output.seq)
         return output

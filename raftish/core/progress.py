@@ -27,9 +27,12 @@ class Progress:
         """Durable at the follower up to here."""
         self.next = next_index
         self.heard_ms = now_ms
-        self.acked_round = 0
-        self.acked_sent_ms = float("-inf")
-        """When the last heartbeat that it answered was sent."""
+        self.barrier_round = 0
+        """The latest barrier round that the follower has answered."""
+        self.written = 0
+        """The follower has written the log up to here, according to its barrier responses."""
+        self.flush_requested = 0
+        """The follower was asked to flush the log up to here."""
         self.sent_commit = 0
         self.waits = False
         """In PROBE: for an answer."""

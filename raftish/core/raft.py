@@ -11,7 +11,7 @@ from enum import Enum
 from typing import Any, Final, NamedTuple
 
 from raftish.core.config import Config
-from raftish.core.entries import HardState, Kind
+from raftish.core.entries import HardState
 from raftish.core.follower import Following
 from raftish.core.leader import NEVER, Leadership, NotNow
 from raftish.core.log import LogView, RaftLog
@@ -19,6 +19,10 @@ from raftish.core.membership import Change, Membership, Memberships
 from raftish.core.messages import (
     AppendRequest,
     AppendResponse,
+    BarrierRequest,
+    BarrierResponse,
+    CatchUpRequest,
+    CatchUpResponse,
     Heartbeat,
     HeartbeatResponse,
     Message,
@@ -30,7 +34,7 @@ from raftish.core.messages import (
     VoteResponse,
 )
 from raftish.core.outbox import Outbox, Output
-from raftish.core.reads import ReadReady
+from raftish.core.suspicion import Suspicion
 
 __all__ = ["NotLeader", "NotNow", "Output", "Proposed", "Raft", "Role"]
 
@@ -50,6 +54,7 @@ TRANSITIONS: Final[Mapping[Role, frozenset[Role]]] = {
 }
 
 
+_FROM_LEADER: Final = (AppendRequest, Heartbeat, SnapshotRequest, BarrierRequest)
 NEVER_HEARD: Final = float("-inf")
 
 
@@ -115,6 +120,12 @@ class Raft:
         self._refused: set[int] = set()
         self.outbox = Outbox(hard_state)
         self.following = Following(self)
+        self.suspicion = Suspicion(self)
+        self._votes: dict[int, VoteResponse] = {}
+        """The votes that other nodes granted in the current election."""
+        self._durable_loss_term = hard_state.loss_term
+        self._deferred: Message | None = None
+        """A leader's message that waits until its loss term is durable here."""
         self._arm_timeout()
         if self._is_able() and self.membership.voters == {node_id} and not self.memberships.index:
             # Nobody else ever had a say here.
@@ -123,6 +134,11 @@ class Raft:
     @property
     def term(self) -> int:
         return self.outbox.hard_state.term
+
+    @property
+    def loss_term(self) -> int:
+        """On a leader: its log has every entry that was replicated in this term or a later one."""
+        return self.outbox.hard_state.loss_term
 
     @property
     def membership(self) -> Membership:
@@ -139,15 +155,9 @@ class Raft:
         if now_ms > self.now_ms:
             self.now_ms = now_ms
         if self.leadership is not None:
-            if not self.leadership.has_quorum():
-                self._become_follower(self.term, None)
-            elif self.leadership.must_step_down:
-                self._become_follower(self.term, None)
-                if self._is_able():
-                    # This node gave up the only lease, so the voters need not wait for it to expire.
-                    self._campaign(transfer=True)
-            else:
+            if self.leadership.has_quorum():
                 return self.leadership.tick()
+            self._become_follower(self.term, None)
             return True
         if now_ms < self._timeout_at_ms:
             return False
@@ -167,10 +177,10 @@ class Raft:
             self._on_pre_vote_response(message)
             return
         if isinstance(message, VoteRequest) and not message.transfer and self._leader_is_fresh():
-            # Whatever its term: the leader may be answering reads in the belief that nobody else can be elected.
+            # Whatever its term, so that a removed node cannot disrupt the group (dissertation, 4.2.3).
             return
         if message.term > self.term:
-            from_leader = isinstance(message, AppendRequest | Heartbeat | SnapshotRequest)
+            from_leader = isinstance(message, _FROM_LEADER)
             self._become_follower(message.term, message.source if from_leader else None)
         handler = self._HANDLERS.get(type(message))
         if handler is None:
@@ -180,11 +190,15 @@ class Raft:
         else:
             handler(self, message)
 
-    def propose(self, payloads: Sequence[bytes], now_ms: float, *, kind: Kind = Kind.NORMAL) -> Proposed:
-        """`kind`: NOOP for what the programs above say in the log and no state machine applies. Raises `NotLeader`,
-        `NotNow`."""
+    def propose(self, payloads: Sequence[bytes], now_ms: float, *, flush: bool = True) -> Proposed:
+        """Append entries. With `flush=False` they are replicated, but not committed before `Leadership.flush`.
+
+        Raises:
+            NotLeader: This node is not the leader.
+            NotNow: Too much is uncommitted, or a leadership transfer is in progress.
+        """
         self._at(now_ms)
-        return Proposed(self.term, *self._leading().propose(payloads, kind))
+        return Proposed(self.term, *self._leading().propose(payloads, flush=flush))
 
     def change_members(self, change: Change, now_ms: float) -> Proposed:
         """Raises `NotLeader`, `NotNow`, `ChangeRefused`."""
@@ -194,16 +208,20 @@ class Raft:
     def transfer(self, target: int, now_ms: float) -> None:
         """Transfer the leadership to a voter. Raises as `change_members`.
 
-        The transfer is abandoned after an election timeout. If TimeoutNow was sent by then, this node steps down and
-        campaigns for the next term.
+        The transfer is abandoned after an election timeout. A TimeoutNow that arrives later only causes an election.
         """
         self._at(now_ms)
         self._leading().transfer(target)
 
-    def read(self, context: Any, now_ms: float) -> None:
-        """`Output.reads` will name the context once. Raises `NotLeader`, `NotNow`."""
+    def barrier(self, context: Any, now_ms: float) -> None:
+        """Start a barrier (see `raftish.core.barriers`). `Output.barriers` reports `context` exactly once.
+
+        Raises:
+            NotLeader: This node is not the leader.
+            NotNow: Too many barriers are pending.
+        """
         self._at(now_ms)
-        self._leading().read(context)
+        self._leading().barrier(context)
 
     def stand(self, now_ms: float) -> None:
         """Ask for votes now and not at the timeout, where no leader is known. They are given as at any other time."""
@@ -218,6 +236,11 @@ class Raft:
         if not self.outbox.persisted(seq):
             return
         self.log.persisted(seq)
+        if self.outbox.hard_state_is_durable:
+            self._durable_loss_term = self.loss_term
+            deferred, self._deferred = self._deferred, None
+            if deferred is not None:
+                self.step(deferred, now_ms)
         if self.role is Role.CANDIDATE and waited and self.outbox.hard_state_is_durable:
             self._take_vote(self.node_id, True)
         elif self.leadership is not None:
@@ -239,7 +262,9 @@ class Raft:
         """What is to be done now. Persist in the order of seq; send at once."""
         if self.leadership is not None:
             self.leadership.send_all()
-        self.following.acknowledge()
+        else:
+            self.following.acknowledge()
+            self.following.answer_barrier()
         output = self.outbox.take(self.log)
         output.commit = self.commit
         return output
@@ -268,9 +293,6 @@ class Raft:
     def _is_removed_for_good(self) -> bool:
         return self.node_id not in self.membership.voters and self.memberships.index <= self.commit
 
-    def give_reads(self, ready: Iterable[ReadReady]) -> None:
-        self.outbox.output.reads.extend(ready)
-
     # Roles.
 
     def _at(self, now_ms: float) -> None:
@@ -287,16 +309,22 @@ class Raft:
         self.role = role
         self._granted.clear()
         self._refused.clear()
+        self._votes.clear()
 
     def _arm_timeout(self) -> None:
         self._timeout_at_ms = self.now_ms + self.config.election_timeout_ms * (1 + self._jitter())
 
+    def _begin_term(self, term: int, vote: int | None) -> None:
+        self.outbox.set_hard_state(self.outbox.hard_state._replace(term=term, vote=vote))
+        self.following.term_began()
+        self.suspicion.term_began()
+        self._deferred = None
+
     def _become_follower(self, term: int, leader: int | None) -> None:
         if term > self.term:
-            self.outbox.set_hard_state(HardState(term, None))
-            self.following.term_began()
+            self._begin_term(term, None)
         if self.leadership is not None:
-            self.give_reads(self.leadership.reads.fail_all())
+            self.outbox.output.barriers += self.leadership.barriers.fail_all()
             self.leadership = None
             self._arm_timeout()
         self._move(Role.FOLLOWER)
@@ -304,7 +332,22 @@ class Raft:
 
     def _is_able(self) -> bool:
         """Whether this node may be elected."""
-        return self.may_stand and self.node_id in self.membership.voters and self.following.restoring is None
+        return (
+            self.may_stand
+            and self.node_id in self.membership.voters
+            and self.following.restoring is None
+            and not self._abstains()
+        )
+
+    def _abstains(self) -> bool:
+        """A suspect replica stays out of elections for a while, so that the others can elect a leader without a
+        loss."""
+        return (
+            self.outbox.hard_state.suspect
+            and len(self.membership.voters) > 1
+            and self.now_ms - self._heard_leader_ms
+            < self.config.suspect_timeouts * self.config.election_timeout_ms
+        )
 
     def _pre_campaign(self) -> None:
         self._move(Role.PRE_CANDIDATE)
@@ -320,8 +363,7 @@ class Raft:
     def _campaign(self, *, transfer: bool) -> None:
         self._move(Role.CANDIDATE)
         self.leader = None
-        self.outbox.set_hard_state(HardState(self.term + 1, self.node_id))
-        self.following.term_began()
+        self._begin_term(self.term + 1, self.node_id)
         self._arm_timeout()
         log = self.log
         for node in self._other_voters():
@@ -333,13 +375,35 @@ class Raft:
     def _take_vote(self, node: int, granted: bool) -> None:
         (self._granted if granted else self._refused).add(node)
         if self.membership.is_majority(self._granted):
-            self._become_leader()
+            self._win()
         elif self.membership.is_majority(self._refused):
             self._become_follower(self.term, None)
+
+    def _win(self) -> None:
+        """Become the leader once the loss term is durable: no log may have entries of this term without it."""
+        state = self.outbox.hard_state
+        loss_term = self._loss_term_of_election()
+        if loss_term > state.loss_term:
+            self.outbox.set_hard_state(state._replace(loss_term=loss_term))
+        elif self.outbox.hard_state_is_durable:
+            self._become_leader()
+
+    def _loss_term_of_election(self) -> int:
+        """A majority of voters that are not suspect proves that this log has every replicated entry, except for the
+        losses that those voters know of."""
+        votes = self._votes
+        trusted = {node for node, vote in votes.items() if not vote.suspect}
+        if not self.outbox.hard_state.suspect:
+            trusted.add(self.node_id)
+        if not self.membership.is_majority(trusted):
+            return self.term
+        return max((vote.loss_term for vote in votes.values()), default=0)
 
     def _become_leader(self) -> None:
         self._move(Role.LEADER)
         self.leader = self.node_id
+        # Either the voters proved that this log lacks nothing, or the loss term says that it may.
+        self.outbox.set_hard_state(self.outbox.hard_state._replace(suspect=False))
         self.leadership = Leadership(self)
 
     def _leader_is_fresh(self) -> bool:
@@ -353,6 +417,7 @@ class Raft:
             message.term > self.term
             and self.log.is_up_to_date(message.last_index, message.last_term)
             and not self._leader_is_fresh()
+            and not self._abstains()
         )
         term = message.term if granted else self.term
         self.send(PreVoteResponse(self.node_id, message.source, term, granted))
@@ -368,16 +433,23 @@ class Raft:
                 self._become_follower(self.term, None)
 
     def _on_vote_request(self, message: VoteRequest) -> None:
-        granted = self.outbox.hard_state.vote in (None, message.source) and self.log.is_up_to_date(
-            message.last_index, message.last_term
+        state = self.outbox.hard_state
+        granted = (
+            state.vote in (None, message.source)
+            and self.log.is_up_to_date(message.last_index, message.last_term)
+            and not self._abstains()
         )
         if granted:
-            self.outbox.set_hard_state(HardState(self.term, message.source))
+            self.outbox.set_hard_state(state._replace(vote=message.source))
             self._arm_timeout()
-        self.say(VoteResponse(self.node_id, message.source, self.term, granted))
+        self.say(
+            VoteResponse(self.node_id, message.source, self.term, granted, state.suspect, state.loss_term)
+        )
 
     def _on_vote_response(self, message: VoteResponse) -> None:
         if self.role is Role.CANDIDATE:
+            if message.granted:
+                self._votes[message.source] = message
             self._take_vote(message.source, message.granted)
 
     def _on_timeout_now(self, message: TimeoutNow) -> None:
@@ -388,7 +460,7 @@ class Raft:
 
     def _on_old_term(self, message: Message) -> None:
         """Its sender must hear of the newer term, or a cluster with pre-votes might never get past it."""
-        if isinstance(message, AppendRequest | Heartbeat | SnapshotRequest):
+        if isinstance(message, _FROM_LEADER):
             self.say(HeartbeatResponse(self.node_id, message.source, self.term, 0))
         elif isinstance(message, VoteRequest):
             self.say(VoteResponse(self.node_id, message.source, self.term, False))
@@ -404,15 +476,37 @@ class Raft:
 
     def _on_append_request(self, message: AppendRequest) -> None:
         self._follow(message.source)
-        self.following.on_append_request(message)
+        if self._has_loss_term(message):
+            self.following.on_append_request(message)
 
     def _on_heartbeat(self, message: Heartbeat) -> None:
         self._follow(message.source)
         self.following.on_heartbeat(message)
+        self.suspicion.heard_leader(message.source)
 
     def _on_snapshot_request(self, message: SnapshotRequest) -> None:
         self._follow(message.source)
-        self.following.on_snapshot_request(message)
+        if self._has_loss_term(message):
+            self.following.on_snapshot_request(message)
+
+    def _has_loss_term(self, message: AppendRequest | SnapshotRequest) -> bool:
+        """Whether the leader's loss term is durable here. If not, store it and process the message afterwards.
+
+        The message may replace replicated entries, and this node's later votes must report that.
+        """
+        if message.loss_term <= self._durable_loss_term:
+            return True
+        if message.loss_term > self.loss_term:
+            self.outbox.set_hard_state(self.outbox.hard_state._replace(loss_term=message.loss_term))
+        self._deferred = message
+        return False
+
+    def _on_barrier_request(self, message: BarrierRequest) -> None:
+        self._follow(message.source)
+        self.following.on_barrier_request(message)
+
+    def _on_catch_up_response(self, message: CatchUpResponse) -> None:
+        self.suspicion.on_catch_up_response(message)
 
     # What a leader hears.
 
@@ -424,6 +518,17 @@ class Raft:
         if self.leadership is not None:
             self.leadership.on_heartbeat_response(message)
 
+    def _on_barrier_response(self, message: BarrierResponse) -> None:
+        if self.leadership is not None:
+            self.leadership.on_barrier_response(message)
+
+    def _on_catch_up_request(self, message: CatchUpRequest) -> None:
+        if self.leadership is not None:
+            last_index = self.log.last_index
+            self.send(
+                CatchUpResponse(self.node_id, message.source, self.term, message.incarnation, last_index)
+            )
+
     _HANDLERS: Final[Mapping[type[Any], Callable[[Raft, Any], None]]] = {
         VoteRequest: _on_vote_request,
         VoteResponse: _on_vote_response,
@@ -432,5 +537,9 @@ class Raft:
         Heartbeat: _on_heartbeat,
         HeartbeatResponse: _on_heartbeat_response,
         SnapshotRequest: _on_snapshot_request,
+        BarrierRequest: _on_barrier_request,
+        BarrierResponse: _on_barrier_response,
+        CatchUpRequest: _on_catch_up_request,
+        CatchUpResponse: _on_catch_up_response,
         TimeoutNow: _on_timeout_now,
     }

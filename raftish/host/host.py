@@ -14,12 +14,12 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol
 
 from raftish.core.config import Config
-from raftish.core.entries import Entry, HardState, Kind
+from raftish.core.entries import Entry, HardState
 from raftish.core.log import LogView
 from raftish.core.membership import Change, Membership
 from raftish.core.messages import Heartbeat, HeartbeatResponse, Message, SnapshotRequest
 from raftish.core.outbox import Output
-from raftish.core.raft import NotLeader, Proposed, Raft
+from raftish.core.raft import NotLeader, NotNow, Proposed, Raft
 from raftish.host.detector import Detector
 from raftish.net.datagram import Beat
 
@@ -58,7 +58,7 @@ class HardStates(Protocol):
     """Of all groups of a node, in one place."""
 
     def write(self, group: int, hard_state: HardState) -> None:
-        """Raises OSError."""
+        """Write the state to the page cache. A failure is reported by `when_all_durable`."""
         ...
 
     def when_all_durable(self, callback: Done) -> None: ...
@@ -142,6 +142,9 @@ class Group:
         self._linger_is_timed = False
         self._writes: deque[list[int]] = deque()
         """[seq, flushes awaited], oldest first."""
+        self._unflushed_seq = 0
+        """The last output that is written and whose flush has not been requested; 0 if there is none."""
+        self._log_is_dirty = False
         self._told: tuple[int | None, int] = (None, -1)
         self._applying_bytes = raft.config.max_message_bytes
 
@@ -151,15 +154,15 @@ class Group:
     def leader(self) -> int | None:
         return self.raft.leader
 
-    def propose(self, payloads: Sequence[bytes], done: Done, *, kind: Kind = Kind.NORMAL) -> Proposed:
+    def propose(self, payloads: Sequence[bytes], done: Done) -> Proposed:
         """`done(None)` when all of them are committed and applied here; `done(Lost())` when they cannot be any more.
 
-        Whether they will be may stay open for as long as no leader is elected: who waits sets itself a limit. `kind` as
-        `Raft.propose` takes it. Raises `NotLeader`, `NotNow`, `GroupFailed`.
+        Whether they will be may stay open for as long as no leader is elected: who waits sets itself a limit.
+        Raises `NotLeader`, `NotNow`, `GroupFailed`.
         """
         self._check()
         self.hurry()
-        proposed = self.raft.propose(payloads, self._host.now_ms(), kind=kind)
+        proposed = self.raft.propose(payloads, self._host.now_ms())
         self._proposals.append((proposed, done))
         self._host.wake(self)
         return proposed
@@ -193,12 +196,19 @@ class Group:
         self.hurry()
 
     def hurry(self) -> None:
-        """Propose what lingers."""
+        """Commit the lazy proposals now."""
+        self._propose_lingering()
+        leadership = self.raft.leadership
+        if leadership is not None and leadership.flush():
+            self._host.wake(self)
+
+    def _propose_lingering(self) -> None:
+        """Replicate the lazy proposals. Their flush waits for `hurry`, so that a commit finds none in progress."""
         self._drop_stale()
         if not self._lingering:
             return
         lingering, self._lingering, self._lingering_bytes = self._lingering, [], 0
-        proposed = self.raft.propose([payload for payload, _ in lingering], self._host.now_ms())
+        proposed = self.raft.propose([payload for payload, _ in lingering], self._host.now_ms(), flush=False)
         for index, (_, done) in enumerate(lingering, proposed.first):
             self._proposals.append((Proposed(proposed.term, index, index), done))
         self._host.wake(self)
@@ -222,20 +232,23 @@ class Group:
         self._host.wake(self)
         return proposed
 
-    def read(self, done: Done) -> None:
-        """`done(None)` when this node may answer from what it has applied. `done(NotLeader)` otherwise."""
-        self._check()
-        self.raft.read(done, self._host.now_ms())
-        self._host.wake(self)
+    def barrier(self, done: Done, term: int) -> None:
+        """Call `done(None)` once everything proposed so far is replicated and a majority has confirmed this leader.
 
-    @property
-    def has_lease(self) -> bool:
-        """Whether this node leads, no leadership transfer is in progress, and a majority has promised to elect nobody
-        until now. Cheaper than `read`."""
-        leadership = self.raft.leadership
-        if leadership is None or leadership.transfer_target is not None:
-            return False
-        return self._host.now_ms() < leadership.lease_until_ms()
+        No flush is awaited; see `raftish.core.barriers`. `done` is always called, in a later event-loop iteration. It
+        gets `NotLeader` unless this node leads in `term` throughout, `GroupFailed`, or `NotNow` at the limit of
+        pending barriers.
+        """
+        try:
+            self._check()
+            if self.raft.term != term:
+                raise NotLeader(self.raft.leader)
+            self._propose_lingering()
+            self.raft.barrier(done, self._host.now_ms())
+        except (NotLeader, NotNow, GroupFailed) as error:
+            self._host.scheduler.call_soon(done, error)
+        else:
+            self._host.wake(self)
 
     def transfer(self, target: int) -> None:
         self._check()
@@ -266,28 +279,41 @@ class Group:
         try:
             output = self.raft.take_output()
             if output.seq:
-                self._persist(output)
+                self._write(output)
+            if self._unflushed_seq and (output.flush or output.restore is not None):
+                self._flush(hard_state=output.hard_state is not None)
             if output.restore is not None:
                 self._machine.restore(output.restore, self._restored)
             self._apply(output.commit)
         except OSError as error:
-            # Nothing more of it happens: what is committed may be what could not be written. Its reads hear of that.
+            # Nothing more of it happens: what is committed may be what could not be written. Its barriers fail.
             self.raft.outbox.output = output
             self.fail(error)
             return None
-        for ready in output.reads:
-            ready.context(None if ready.index is not None else NotLeader(self.raft.leader))
         self._drop_stale()
         told = (self.raft.leader, self.raft.term)
         if told != self._told:
             self._told = told
             self._machine.led_by(*told)
+        for result in output.barriers:
+            result.context(None if result.index is not None else NotLeader(self.raft.leader))
         if self.on_progress is not None:
             self.on_progress()
         return output
 
-    def _persist(self, output: Output) -> None:
-        write = [output.seq, 0]
+    def _write(self, output: Output) -> None:
+        self._unflushed_seq = output.seq
+        if output.truncate_from is not None or output.entries:
+            if output.truncate_from is not None:
+                self._give_up(Lost, output.truncate_from)
+            self._log.write(output.truncate_from, output.entries)
+            self._log_is_dirty = True
+        if output.hard_state is not None:
+            self._host.hard_states.write(self.number, output.hard_state)
+
+    def _flush(self, *, hard_state: bool) -> None:
+        """Flush all outputs that are written, and report them to the core in order."""
+        write = [self._unflushed_seq, self._log_is_dirty + hard_state]
         self._writes.append(write)
 
         def durable(error: Exception | None) -> None:
@@ -304,16 +330,11 @@ class Group:
                 self.raft.persisted(seq, self._host.now_ms())
                 self._host.wake(self)
 
-        if output.truncate_from is not None or output.entries:
-            if output.truncate_from is not None:
-                self._give_up(Lost, output.truncate_from)
-            self._log.write(output.truncate_from, output.entries)
-            write[1] += 1
+        if self._log_is_dirty:
             self._log.when_all_durable(durable)
-        if output.hard_state is not None:
-            self._host.hard_states.write(self.number, output.hard_state)
-            write[1] += 1
+        if hard_state:
             self._host.hard_states.when_all_durable(durable)
+        self._unflushed_seq, self._log_is_dirty = 0, False
 
     def _give_up(self, error: type[Exception], first: int = 0) -> None:
         while self._proposals and self._proposals[-1][0].last >= first:
@@ -363,11 +384,14 @@ class Group:
         self.failure = error
         self._lose_lingering()
         self._give_up(GroupFailed)
-        reads = self.raft.outbox.output.reads
+        if isinstance(error, OSError):
+            # After a failed write or flush, the kernel may drop pages that this node has reported as written.
+            self._host.hard_states.write(self.number, self.raft.outbox.hard_state.marked_suspect())
+        barriers = self.raft.outbox.output.barriers
         if self.raft.leadership is not None:
-            reads += self.raft.leadership.reads.fail_all()
-        for ready in reads:
-            self._host.scheduler.call_soon(ready.context, GroupFailed(str(error)))
+            barriers += self.raft.leadership.barriers.fail_all()
+        for result in barriers:
+            self._host.scheduler.call_soon(result.context, GroupFailed(str(error)))
         self._machine.led_by(None, self.raft.term)
         if self.on_progress is not None:
             self.on_progress()

@@ -20,6 +20,10 @@ from raftish.core.entries import KINDS, Entry, Kind
 from raftish.core.messages import (
     AppendRequest,
     AppendResponse,
+    BarrierRequest,
+    BarrierResponse,
+    CatchUpRequest,
+    CatchUpResponse,
     Heartbeat,
     HeartbeatResponse,
     Message,
@@ -32,7 +36,7 @@ from raftish.core.messages import (
     VoteResponse,
 )
 
-VERSION: Final = 1
+VERSION: Final = 2
 DEFAULT_MAX_FRAME_BYTES: Final = 128 << 20
 """Above the largest record batch that a broker may be set to take."""
 _PREFIX: Final = struct.Struct(">II")
@@ -40,12 +44,15 @@ _HEADER: Final = struct.Struct(">BBQIIQ")
 _VOTE_REQUEST: Final = struct.Struct(">QQB")
 _PRE_VOTE_REQUEST: Final = struct.Struct(">QQ")
 _GRANTED: Final = struct.Struct(">B")
-_APPEND_REQUEST: Final = struct.Struct(">QQQI")
+_APPEND_REQUEST: Final = struct.Struct(">QQQQBI")
+_VOTE_RESPONSE: Final = struct.Struct(">BBQ")
+_ONE_NUMBER: Final = struct.Struct(">Q")
+_TWO_NUMBERS: Final = struct.Struct(">QQ")
 _ENTRY: Final = struct.Struct(">QBI")
 _APPEND_RESPONSE: Final = struct.Struct(">BQQQ")
 _HEARTBEAT: Final = struct.Struct(">QQ")
 _HEARTBEAT_RESPONSE: Final = struct.Struct(">Q")
-_SNAPSHOT_REQUEST: Final = struct.Struct(">QQ")
+_SNAPSHOT_REQUEST: Final = struct.Struct(">QQQ")
 
 
 class BadMessage(ValueError):
@@ -118,7 +125,14 @@ def _flag(value: int) -> bool:
 
 def _encode_append_request(message: AppendRequest) -> bytes:
     parts = [
-        _APPEND_REQUEST.pack(message.prev_index, message.prev_term, message.commit, len(message.entries))
+        _APPEND_REQUEST.pack(
+            message.prev_index,
+            message.prev_term,
+            message.commit,
+            message.loss_term,
+            message.flush,
+            len(message.entries),
+        )
     ]
     for entry in message.entries:
         parts += (_ENTRY.pack(entry.term, entry.kind, len(entry.payload)), entry.payload)
@@ -128,7 +142,7 @@ def _encode_append_request(message: AppendRequest) -> bytes:
 def _decode_append_request(
     frame: bytes, at: int, source: int, target: int, term: int
 ) -> tuple[AppendRequest, int]:
-    prev_index, prev_term, commit, count = _APPEND_REQUEST.unpack_from(frame, at)
+    prev_index, prev_term, commit, loss_term, flush, count = _APPEND_REQUEST.unpack_from(frame, at)
     at += _APPEND_REQUEST.size
     if count > (len(frame) - at) // _ENTRY.size:
         raise BadMessage(f"{count} entries in {len(frame) - at} bytes")
@@ -147,7 +161,9 @@ def _decode_append_request(
             _membership(entry.payload)
         entries.append(entry)
         at += size
-    return AppendRequest(source, target, term, prev_index, prev_term, commit, tuple(entries)), at
+    return AppendRequest(
+        source, target, term, prev_index, prev_term, commit, tuple(entries), loss_term, _flag(flush)
+    ), at
 
 
 def _kind(value: int) -> Kind:
@@ -165,15 +181,17 @@ def _membership(payload: bytes) -> members.Membership:
 
 
 def _encode_snapshot_request(message: SnapshotRequest) -> bytes:
-    return _SNAPSHOT_REQUEST.pack(message.index, message.index_term) + members.encode(message.membership)
+    return _SNAPSHOT_REQUEST.pack(message.index, message.index_term, message.loss_term) + members.encode(
+        message.membership
+    )
 
 
 def _decode_snapshot_request(
     frame: bytes, at: int, source: int, target: int, term: int
 ) -> tuple[SnapshotRequest, int]:
-    index, index_term = _SNAPSHOT_REQUEST.unpack_from(frame, at)
+    index, index_term, loss_term = _SNAPSHOT_REQUEST.unpack_from(frame, at)
     membership = _membership(frame[at + _SNAPSHOT_REQUEST.size :])
-    return SnapshotRequest(source, target, term, index, index_term, membership), len(frame)
+    return SnapshotRequest(source, target, term, index, index_term, membership, loss_term), len(frame)
 
 
 def _decode_peer_payload(
@@ -183,16 +201,16 @@ def _decode_peer_payload(
 
 
 def _plain(
-    kind: type[Any], layout: struct.Struct, names: tuple[str, ...], flag: int | None = None
+    kind: type[Any], layout: struct.Struct, names: tuple[str, ...], *flags: int
 ) -> tuple[Callable[[Any], bytes], Callable[..., tuple[Any, int]]]:
-    """The two directions of a body of fixed size; `flag` is the place of its one boolean."""
+    """The two directions of a body of fixed size; `flags` are the positions of its booleans."""
 
     def encode_body(message: Any) -> bytes:
         return layout.pack(*(getattr(message, name) for name in names))
 
     def decode_body(frame: bytes, at: int, source: int, target: int, term: int) -> tuple[Any, int]:
         values = list(layout.unpack_from(frame, at))
-        if flag is not None:
+        for flag in flags:
             values[flag] = _flag(values[flag])
         return kind(source, target, term, *values), at + layout.size
 
@@ -203,7 +221,7 @@ _KINDS: Final[dict[int, tuple[type[Any], tuple[Callable[[Any], bytes], Callable[
     1: (PreVoteRequest, _plain(PreVoteRequest, _PRE_VOTE_REQUEST, ("last_index", "last_term"))),
     2: (PreVoteResponse, _plain(PreVoteResponse, _GRANTED, ("granted",), 0)),
     3: (VoteRequest, _plain(VoteRequest, _VOTE_REQUEST, ("last_index", "last_term", "transfer"), 2)),
-    4: (VoteResponse, _plain(VoteResponse, _GRANTED, ("granted",), 0)),
+    4: (VoteResponse, _plain(VoteResponse, _VOTE_RESPONSE, ("granted", "suspect", "loss_term"), 0, 1)),
     5: (AppendRequest, (_encode_append_request, _decode_append_request)),
     6: (
         AppendResponse,
@@ -214,6 +232,10 @@ _KINDS: Final[dict[int, tuple[type[Any], tuple[Callable[[Any], bytes], Callable[
     9: (SnapshotRequest, (_encode_snapshot_request, _decode_snapshot_request)),
     10: (TimeoutNow, _plain(TimeoutNow, struct.Struct(""), ())),
     11: (PeerPayload, (lambda message: message.payload, _decode_peer_payload)),
+    12: (BarrierRequest, _plain(BarrierRequest, _TWO_NUMBERS, ("round", "index"))),
+    13: (BarrierResponse, _plain(BarrierResponse, _TWO_NUMBERS, ("round", "written"))),
+    14: (CatchUpRequest, _plain(CatchUpRequest, _ONE_NUMBER, ("incarnation",))),
+    15: (CatchUpResponse, _plain(CatchUpResponse, _TWO_NUMBERS, ("incarnation", "last_index"))),
 }
 _NUMBERS: Final = {kind: number for number, (kind, _) in _KINDS.items()}
 _ENCODERS: Final = {number: pair[0] for number, (_, pair) in _KINDS.items()}

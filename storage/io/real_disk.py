@@ -347,3 +347,15 @@ class RealDisk:
             self._queue.put(None)
         for thread in self._threads:
             thread.join()
+
+
+def boot_id() -> str:
+    """Identify the running kernel, whose page cache holds the unflushed writes.
+
+    Where the system has no boot id, every call returns a new value, so every start is treated as a power cut.
+    """
+    try:
+        with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
+            return file.read().strip()
+    except OSError:
+        return os.urandom(16).hex()

@@ -95,6 +95,8 @@ class RangeLog(SequencedRange):
             written = self._state in ("OPEN", "RETIRED", "CLOSED")
             self._scheduler.call_soon(callback, None if written else self._refusal())
 
+    when_replicated = when_written
+
     # Flushing.
 
     def when_durable(self, lsn: int, callback: Outcome) -> None:

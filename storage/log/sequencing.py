@@ -158,6 +158,14 @@ class SequencedRange(RangeChain):
         """Call back when all appended so far has been handed to the kernel (D2)."""
         raise NotImplementedError
 
+    def was_rolled_back(self, lsn: int) -> bool:
+        """Whether the append at this position was removed again, because Raft refused or truncated it."""
+        return False
+
+    def when_replicated(self, callback: Outcome) -> None:
+        """Call back when everything appended so far survives the failure of any one process. No flush is awaited."""
+        raise NotImplementedError
+
     def when_durable(self, lsn: int, callback: Outcome) -> None:
         """Call back when everything up to `lsn` counts, or can never be known to."""
         raise NotImplementedError

@@ -114,7 +114,7 @@ class FileHardStates:
 
     def __init__(self, disk, scheduler, path):
         self._journal = Journal(disk, scheduler, path)
-        self.found = {group: HardState(term, vote) for group, term, vote in self._journal.records}
+        self.found = {group: HardState(*state) for group, *state in self._journal.records}
 
     def write(self, group, hard_state):
         self._journal.append([group, *hard_state])

@@ -244,7 +244,10 @@ class SimDisk:
         *,
         flush_delay_ms: float | Callable[[str], float] = 0.0,
         root: Folder | None = None,
+        boots: int = 0,
     ) -> None:
+        self.boots = boots
+        """The number of power cuts so far, which stands for the kernel's boot id."""
         self.scheduler = scheduler
         self.flush_delay_ms = flush_delay_ms
         self._root = root if root is not None else Folder()
@@ -288,13 +291,14 @@ class SimDisk:
             scheduler,
             flush_delay_ms=self.flush_delay_ms,
             root=self._folder_after_crash(self._root, "", rng, keep, {}),
+            boots=self.boots + 1,
         )
 
     def kill(self, scheduler: Any = None) -> SimDisk:
         """Kill the process, not the kernel: nothing written is lost, nothing more is flushed than was."""
         self._alive = False
         self._forget_flushing(self._root)
-        return SimDisk(scheduler, flush_delay_ms=self.flush_delay_ms, root=self._root)
+        return SimDisk(scheduler, flush_delay_ms=self.flush_delay_ms, root=self._root, boots=self.boots)
 
     def overwrite(self, path: str, position: int, data: bytes) -> None:
         """Damage a file behind everyone's back, in the cache and on the device."""

@@ -1,11 +1,13 @@
-"""What a new coordinator makes of its predecessor's transactions, where ranges are led elsewhere (design, section 14).
+"""Coordinator load: what a new coordinator of a cluster does with the transactions in the metadata store.
 
-In one batch, with which its own term begins: an OPEN transaction goes on where the coordinator before has handed it
-over (`broker.replicas.transactions.coordinator_transfer`), or where it is a durable transaction, of which
-nothing was answered that is not on record. Otherwise it is aborted, and needs no header for that, nor does an
-ABORTED one: a batch
-of an earlier term without a header is aborted. COMMITTED ones go on to their settlement. A PREPARING one is decided by
-its positions, however long that takes; whoever asks for its id waits (T3).
+- OPEN continues if no replicated metadata was lost since the last coordinator, or if the transaction is durable.
+  Otherwise it is aborted.
+- PREPARING is decided by its recorded positions, however long that takes. Requests for its id wait (T3).
+- COMMITTED goes on to resolution.
+- ABORTED needs no record, because a batch from an earlier coordinator term without one is aborted. The record is kept
+  only until the range leaders have closed the transaction.
+
+See docs/design.md, "Coordinator failover".
 """
 
 from __future__ import annotations
@@ -46,7 +48,8 @@ class TakenOver:
     """Members of an undecided group among them."""
     committed: list[Transaction] = field(default_factory=list)
     aborted: list[Transaction] = field(default_factory=list)
-    """Leaders may still let them write: they are to be closed there before their ids go on."""
+    """Leaders may still let them write: the caller closes them there, then deletes their records and releases their
+    ids."""
     ops: list[Op] = field(default_factory=list)
 
 
@@ -56,10 +59,10 @@ def take_over(
     new_producer_id: Callable[[], int],
     now_ms: int,
     *,
-    goes_on: bool = False,
+    nothing_lost: bool,
 ) -> TakenOver:
-    """Reads the store, and changes nothing but what `new_producer_id` does. `goes_on`: what it says of open
-    transactions is all there was."""
+    """Reads the store, and changes nothing but what `new_producer_id` does. `nothing_lost`: the store has
+    everything that the last coordinator acknowledged."""
     found = TakenOver()
     decided = {}
     for key, record in store.scan(keys.TXN_GROUPS):
@@ -77,6 +80,7 @@ def take_over(
     for key, record in store.scan(keys.TXN_OPS):
         ops.setdefault(keys.parse_txn(key), []).append(record.value)
     ended: dict[str, Transaction] = {}
+    dropped: list[Transaction] = []
     for key, record in store.scan(keys.TXNS):
         txn_key = keys.parse_txn(key)
         transaction = _rebuilt(txn_key, record.value, ops.get(txn_key, ()), find_partition)
@@ -107,7 +111,7 @@ def take_over(
                 found.preparing.append(transaction)
                 if held is not None:
                     held.open = transaction
-            case State.OPEN if _may_go_on(found, transaction, held, handed_over=goes_on):
+            case State.OPEN if _may_go_on(found, transaction, held, nothing_lost=nothing_lost):
                 assert held is not None
                 held.open = transaction
                 found.open.append(transaction)
@@ -116,8 +120,15 @@ def take_over(
                     _aborted(found, transaction, held)
                 elif transaction.terms and held is not None:
                     ended[held.name] = transaction  # in the order of their keys: the last one stays
-                found.ops += deletions(txn_key, transaction.op_count)
+                dropped.append(transaction)
     found.aborted += _perhaps_not_closed(found, ended)
+    to_close = set(found.aborted)
+    for transaction in dropped:
+        if transaction in to_close:
+            # Should this coordinator fail too, the next one must know that the transaction is not closed yet.
+            found.ops.append(Put(keys.txn(transaction.key), transaction.header()))
+        else:
+            found.ops += deletions(transaction.key, transaction.op_count)
     return found
 
 
@@ -134,13 +145,13 @@ def _perhaps_not_closed(found: TakenOver, ended: Mapping[str, Transaction]) -> l
 
 
 def _may_go_on(
-    found: TakenOver, transaction: Transaction, held: TransactionalId | None, *, handed_over: bool
+    found: TakenOver, transaction: Transaction, held: TransactionalId | None, *, nothing_lost: bool
 ) -> bool:
     """Its id is held by the producer that began it, or it is kept for the one that holds it now (KIP-939); and the
     group that decides it is undecided."""
     if held is None:
         return False
-    if not (transaction.durable or handed_over):
+    if not (transaction.durable or nothing_lost):
         return False
     if (held.producer_id, held.epoch) != transaction.key[:2] and not held.two_phase:
         return False

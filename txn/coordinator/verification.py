@@ -84,11 +84,19 @@ class Verification:
         return None
 
     def admit_write(
-        self, name: str | None, producer_id: int, epoch: int, partition: TopicPartition, *, implicit: bool
+        self,
+        name: str | None,
+        producer_id: int,
+        epoch: int,
+        partition: TopicPartition,
+        *,
+        implicit: bool,
+        record: bool = True,
     ) -> Transaction:
         """The open transaction that may write a batch to this partition now.
 
         `implicit`: the write itself adds the partition and begins the transaction (Produce v12, KIP-890).
+        `record`: False if the caller stores the record of a new transaction itself.
 
         Raises:
             KafkaError: INVALID_REQUEST, INVALID_PRODUCER_ID_MAPPING, PRODUCER_FENCED, INVALID_TXN_STATE,
@@ -108,7 +116,8 @@ class Verification:
             if not implicit:
                 raise _not_added(partition, name)
             transaction = self._open.begin(held)
-            self._open.store_header(transaction)
+            if record:
+                self._open.store_header(transaction)
         self.admit_further(transaction, partition, implicit=implicit)
         return transaction
 
@@ -214,15 +223,16 @@ class Verification:
     def _reply_when_safe(self, transaction: Transaction, reply: Reply, *, traced: bool) -> None:
         """Written, not flushed: a killed process finds it again; after a power cut the transaction aborts (D2).
 
-        A durable transaction must outlive the power cut, too: flushed. Not `traced`: at once.
+        A durable transaction must outlive the power cut, too: flushed. Not `traced`: replicated.
         """
-        if not traced:
-            reply(None)
-            return
 
-        self.when_traced(
-            transaction.durable, lambda error: reply(unavailable(error) if error is not None else None)
-        )
+        def recorded(error: Exception | None) -> None:
+            reply(unavailable(error) if error is not None else None)
+
+        if traced:
+            self.when_traced(transaction.durable, recorded)
+        else:
+            self._store.when_replicated(recorded)
 
     def when_traced(self, durable: bool, done: Callable[[Exception | None], None]) -> None:
         """When what was recorded so far outlives a kill of this process; a power cut as well, where it must."""

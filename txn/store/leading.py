@@ -34,6 +34,10 @@ class Proposer(Protocol):
         `NotLeading`, `TryAgain`."""
         ...
 
+    def barrier(self, done: Callback) -> None:
+        """Call `done(None)` when a majority has written all that was proposed, or `done(NotLeading)`."""
+        ...
+
     def hurry(self) -> None:
         """Somebody waits for what was proposed."""
         ...
@@ -111,6 +115,9 @@ class LeaderJournal:
     def when_written(self, callback: Callback) -> None:
         """A kill of this process can take back whatever is not committed."""
         self.when_durable(self._given_lsn, callback)
+
+    def when_replicated(self, callback: Callback) -> None:
+        self._proposer.barrier(callback)
 
     def when_durable(self, lsn: int, callback: Callback) -> None:
         """Raises ValueError for an lsn that this leadership has not given."""
@@ -224,6 +231,8 @@ class FollowerJournal:
 
     def when_written(self, callback: Callback) -> None:
         self.when_durable(self.durable_lsn, callback)
+
+    when_replicated = when_written
 
     def when_durable(self, lsn: int, callback: Callback) -> None:
         """When all up to `lsn` is committed and applied here, whoever leads. Of an lsn heard from another node, too."""

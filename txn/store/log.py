@@ -145,6 +145,8 @@ class Log:
         self._written_waiters.add(self._appended_lsn, callback)
         self._wake()
 
+    when_replicated = when_written
+
     def when_durable(self, lsn: int, callback: Callback) -> None:
         """Call back when the device has everything up to `lsn`; starts a flush if none covers it."""
         if lsn > self._appended_lsn:

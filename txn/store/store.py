@@ -245,6 +245,13 @@ class MetaStore:
         else:
             self._journal.when_written(callback)
 
+    def when_replicated(self, callback: Callback) -> None:
+        """Call `callback(error or None)` when everything applied so far is in the page cache of a majority of nodes.
+
+        No flush is awaited. In a Raft group, success also proves that this node was still the leader when called.
+        """
+        self._journal.when_replicated(callback)
+
     def when_durable(self, lsn: int, callback: Callback) -> None:
         """Call `callback(error or None)` when the device has everything up to `lsn`; it asks for a flush if
         need be.

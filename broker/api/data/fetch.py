@@ -71,8 +71,10 @@ class _Fetch:
     """One fetch from its arrival to its answer."""
 
     __slots__ = (
+        "_beyond_end",
         "_call",
         "_committed",
+        "_is_confirmed",
         "_is_expired",
         "_is_finished",
         "_is_reading",
@@ -110,6 +112,8 @@ class _Fetch:
         self._timer: Timer | None = None
         self._watched: list[Partition] = []
         self._woken = False
+        self._beyond_end: list[Partition] = []
+        self._is_confirmed = False
         self._is_unsure = False
         """At the last reading some partition's leader did not know its end: that passes, so the answer waits."""
         self._is_reading = False
@@ -149,6 +153,11 @@ class _Fetch:
 
     def _read_or_wait(self) -> Steps[None]:
         results, size, final = yield from self._read()
+        if self._beyond_end and not self._is_confirmed:
+            # OFFSET_OUT_OF_RANGE makes a consumer reset its position, so a deposed leader must not return it.
+            self._is_confirmed = True
+            if self._view.confirm_leadership(self._beyond_end, lambda: self._call.run(self._read_or_wait())):
+                return
         if self._is_unsure and self._wait_ms > 0:
             self._wait_ms -= UNSURE_MS
             self._node.scheduler.call_later(UNSURE_MS, self._call.run, self._read_or_wait())
@@ -277,7 +286,10 @@ class _Fetch:
                 raise KafkaError(ErrorCode.not_leader_or_follower)
             high_watermark, stable = partition.high_watermark, partition.last_stable_offset
             replica = self._replica_for(partition, one.fetch_offset)
-            if one.fetch_offset > partition.end_offset or one.fetch_offset < partition.log_start_offset:
+            if one.fetch_offset > partition.end_offset:
+                self._beyond_end.append(partition)
+                raise KafkaError(ErrorCode.offset_out_of_range)
+            if one.fetch_offset < partition.log_start_offset:
                 raise KafkaError(ErrorCode.offset_out_of_range)
             limit = stable if self._committed else high_watermark
             records: list[Any] = []

@@ -62,6 +62,7 @@ class _Produce:
         "entities",
         "failed",
         "now_ms",
+        "paused_at",
         "record_errors_left",
         "replica_waits",
         "results",
@@ -93,6 +94,7 @@ class _Produce:
         self.failed: dict[SequencedRange, Exception] = {}
         self.written: list[tuple[ProducePartitionResult, Partition, SequencedRange]] = []
         self.waiting = 0
+        self.paused_at: set[tuple[SequencedRange, int]] = set()
         self.record_errors_left = MAX_RECORD_ERRORS
         self.entities = 0
         """The number of topics and partitions in the response."""
@@ -132,6 +134,7 @@ def handle(node: DataContext, call: Call, request: Any) -> Steps[None]:
 
 
 def _pause(node: DataContext, state: _Produce, cost_us: int = 0) -> Steps[None]:
+    _pausing(state)
     yield cost_us
     _resumed(node, state)
 
@@ -139,10 +142,16 @@ def _pause(node: DataContext, state: _Produce, cost_us: int = 0) -> Steps[None]:
 def _validate_in_worker(state: _Produce, topic: TopicView, part: Any) -> Steps[_Validated]:
     allow_zstd = state.call.version >= ZSTD_VERSION
     validate = partial(validate_batch, part.records, topic.rules, state.now_ms, allow_zstd)
+    _pausing(state)
     try:
         return (yield from state.call.in_worker(validate))
     except KafkaError as error:
         return error.with_traceback(None)
+
+
+def _pausing(state: _Produce) -> None:
+    """Note what was appended so far. Raft may roll it back before the request starts to wait for it."""
+    state.paused_at.update((log, log.appended_lsn) for log in state.durable_at)
 
 
 def _resumed(node: DataContext, state: _Produce) -> None:
@@ -235,7 +244,7 @@ def _append(
                 require_known_producer=implicit or overtakes,
             )
         except SequenceGap as gap:
-            if state.view.goes_on(partition, durable=transaction.durable):
+            if state.view.goes_on(partition):
                 raise KafkaError(ErrorCode.not_enough_replicas, gap.message) from gap
             raise
         if appended.duplicate:
@@ -398,13 +407,19 @@ def _wait(node: DataContext, state: _Produce, acks: int) -> None:
         else:
             arrived(log, error)
 
+    for log, lsn in state.paused_at:
+        if log.was_rolled_back(lsn):
+            state.failed[log] = KafkaError(ErrorCode.not_leader_or_follower, "the batch was not replicated")
     for log, lsn in state.durable_at.items():
         if lsn and (acks == -1 or state.durable):
             state.waiting += 1
             log.when_durable(lsn, partial(committed, log))
         elif lsn:
             log.request_flush()
-        if log in state.transactional or acks == 1:
+        if log in state.transactional:
+            state.waiting += 1
+            log.when_replicated(for_log(log))
+        elif acks == 1:
             state.waiting += 1
             log.when_written(for_log(log))
 

@@ -29,7 +29,6 @@ from broker.metadata.records import RangeRecord, directory
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from broker.replicas.raft.raft_log import CorruptRaftLog
-from raftish.core.entries import HardState
 from storage.io.disk import Disk
 from storage.segment.format import CorruptLog
 from txn.store import MetaStoreError
@@ -140,7 +139,7 @@ def _check_range(
         return
     state = places.state(group)
     if not has_files(disk, group, record):
-        is_new = state == HardState(record.base_term, None) or places.is_coming(group)
+        is_new = state.is_initial(record.base_term) or places.is_coming(group)
         if node not in record.holders:
             yield Finding(
                 folder, "left over", f"{name} is not on record with node {node}, and is being removed"

@@ -22,7 +22,6 @@ from typing import Any, Final
 from broker.cli.offline.stopped_node import Position, Records, Replica
 from broker.metadata.node_registry import NodeRecord, NodeState
 from broker.metadata.records import FIRST_GROUP, RangeRecord
-from broker.replicas.transactions.coordinator_transfer import HANDED_OVER
 from txn import keys
 from txn.transaction import State
 
@@ -363,9 +362,5 @@ class Planner:
     # Numbers.
 
     def _numbers(self) -> None:
-        node = self._records.get(keys.NODE)
-        if node is not None and HANDED_OVER in node:
-            # What the next coordinator goes on with would be what this node had heard of.
-            self._put(keys.NODE, {name: value for name, value in node.items() if name != HANDED_OVER})
         self._put(keys.PRODUCER_IDS, self._records.get(keys.PRODUCER_IDS, 1) + NUMBERS_BETWEEN)
         self._put(keys.GROUP_NUMBERS, self._next_group - FIRST_GROUP)

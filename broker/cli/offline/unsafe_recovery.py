@@ -203,7 +203,7 @@ class Recovery:
         # A recovery that is under way, or was cut short, may have given it a term that is not on record yet.
         is_under_way = self._disk.exists(fenced_nodes.RECOVERING)
         was_given = is_under_way and state.vote is None and not has_files(self._disk, group, record)
-        return was_given or state == HardState(record.base_term, None)
+        return was_given or state.is_initial(record.base_term)
 
     def _planned(self) -> Plan:
         found = self.found
@@ -248,6 +248,11 @@ class Recovery:
         """The ranges that are lost, by topic and partitions."""
         return [name_of(self.found.ranges[group]) for group in self.plan.lost]
 
+    def _recovered_state(self, last_term: int) -> HardState:
+        """A term beyond all that the other nodes may have used. It is a loss term: they may have had more entries."""
+        term = last_term + TERMS_BETWEEN
+        return HardState(term, self._node, loss_term=term)
+
     def _promise(self, plan: Plan) -> None:
         """Above all terms, and as of the batch that follows: no record of before counts."""
         places = HardStateTable(self._disk, Still(), HARD_STATES)
@@ -261,7 +266,7 @@ class Recovery:
                 if group in self.found.replicas or group in self.found.replaced:
                     replica = self.found.replicas.get(group)
                     term = max(state.term, replica.last_term if replica is not None else 0)
-                    places.recover(group, since, HardState(term + TERMS_BETWEEN, self._node))
+                    places.recover(group, since, self._recovered_state(term))
                 elif group in plan.fresh:
                     record = RangeRecord.of(plan.puts.get(key, self._metadata.records[key]))
                     places.recover(group, since, HardState(record.base_term, None))
@@ -272,7 +277,7 @@ class Recovery:
                 else:
                     places.recover(group, since, state)
             term = max(places.state(METADATA_GROUP).term, self.found.last_term)
-            places.recover(METADATA_GROUP, 0, HardState(term + TERMS_BETWEEN, self._node))
+            places.recover(METADATA_GROUP, 0, self._recovered_state(term))
             places.flush()
             self._terms = {group: places.state(group).term for group in places.groups}
         finally:

@@ -2,7 +2,8 @@
 for all.
 
     place k    two sectors of 4096 bytes, written in turn; the one with the higher number counts
-    sector     number u64 | group u64 | since u64 | term u64 | vote i64 | crc32c; group 0: the place is free
+    sector     number u64 | group u64 | since u64 | term u64 | vote i64 | loss term u64 | suspect u8 |
+               incarnation u64 | crc32c; group 0: the place is free
     since      its highest bits: LEFT, the group has moved away from this node; COMING, it comes back
 
 A device writes a sector whole or not at all, so a power cut leaves the new promise there or the one before. Guarantee:
@@ -29,7 +30,7 @@ from storage.io.flusher import GroupFlusher, tell_all
 
 SECTOR_BYTES: Final = 4096
 SLOT_BYTES: Final = 2 * SECTOR_BYTES
-_SECTOR: Final = Struct(">QQQQqI")
+_SECTOR: Final = Struct(">QQQQqQ?QI")
 _NO_VOTE: Final = -1
 _FREE: Final = 0
 _MADE: Final = 2
@@ -51,7 +52,9 @@ class _Slot:
 
 def _packed(slot: _Slot) -> bytes:
     vote = _NO_VOTE if slot.hard_state.vote is None else slot.hard_state.vote
-    head = _SECTOR.pack(slot.number, slot.group, slot.since, slot.hard_state.term, vote, 0)[:-4]
+    head = _SECTOR.pack(
+        slot.number, slot.group, slot.since, slot.hard_state.term, vote, *slot.hard_state[2:], 0
+    )[:-4]
     return head + crc32c(head).to_bytes(4, "big")
 
 
@@ -98,10 +101,10 @@ class HardStateTable:
             if not any(data):
                 empty += 1
                 continue
-            number, group, since, term, vote, crc = _SECTOR.unpack(data)
+            number, group, since, term, vote, *continuity, crc = _SECTOR.unpack(data)
             if crc32c(data[:-4]) != crc or number % 2 != turn:
                 raise Fatal(f"{path} is damaged at byte {position}: {_ADVICE}")
-            state = HardState(term, None if vote == _NO_VOTE else vote)
+            state = HardState(term, None if vote == _NO_VOTE else vote, *continuity)
             sectors.append(_Slot(position, number, group, since, state))
         slot = max(sectors, key=lambda one: one.number, default=_Slot(position, 0, 0, 0, HardState(0, None)))
         if empty:

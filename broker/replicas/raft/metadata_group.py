@@ -32,7 +32,7 @@ from raftish.net.rpc import RpcEndpoint
 from raftish.tasks import Task, TaskScope, completion
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
-from txn.store import Diverged, MetaStore, NotLeading, Op, Options, Schema, StoreFailed, TryAgain
+from txn.store import Diverged, MetaStore, NotLeading, Options, Schema, StoreFailed, TryAgain
 from txn.store.loading import Image
 from txn.store.replicated import Replicated
 
@@ -59,8 +59,7 @@ class _Proposer:
     def __init__(self, group: Group, term: int) -> None:
         self._group = group
         self._term = term
-        self.is_held = False
-        """True during a leadership transfer, when only `apply_held` may write."""
+        self._barriers_started = self._barriers_completed = 0
 
     def next_lsn(self) -> int:
         raft = self._group.raft
@@ -68,14 +67,36 @@ class _Proposer:
             raise NotLeading(raft.leader if raft.leader != raft.node_id else None)
         if raft.leadership.transfer_target is not None:
             raise TryAgain(f"leadership is being transferred to node {raft.leadership.transfer_target}")
-        if self.is_held:
-            raise TryAgain("leadership is about to be transferred")
         if raft.leadership.is_nearly_full:
             raise TryAgain("too many metadata writes are uncommitted")
         return self._group.next_index
 
     def hurry(self) -> None:
         self._group.hurry()
+
+    def barrier(self, done: Done) -> None:
+        self._barriers_started += 1
+        number = self._barriers_started
+
+        def completed(error: Exception | None) -> None:
+            if error is None:
+                self._barriers_completed = number
+            done(None if error is None else NotLeading(self._group.leader))
+
+        self._group.barrier(completed, self._term)
+
+    def begin_confirmation(self) -> Callable[[Done], None]:
+        """See `MetadataGroup.begin_confirmation`."""
+        raft, index, barriers = self._group.raft, self._group.next_index, self._barriers_started
+
+        def confirm(done: Done) -> None:
+            has_committed = raft.is_leader and raft.term == self._term and raft.commit >= index
+            if has_committed or self._barriers_completed > barriers:
+                done(None)
+            else:
+                self.barrier(done)
+
+        return confirm
 
     def propose(self, payload: bytes, lost: Callable[[], None]) -> int:
         def done(error: Exception | None) -> None:
@@ -177,36 +198,18 @@ class MetadataGroup:
         store = self._store
         if store is None:
             self._scheduler.call_soon(done, NotLeading(self.group.leader))
-        elif store.lsn > store.durable_lsn:
-            # If this leader's pending write commits, no other leader can have committed anything before it.
-            store.when_durable(store.lsn, done)
-        else:
-            try:
-                self.group.read(done)
-            except (NotLeader, NotNow, GroupFailed) as error:
-                self._scheduler.call_soon(done, error)
+            return
+        lsn = store.lsn
+        store.when_replicated(lambda error: store.when_durable(lsn, done) if error is None else done(error))
 
-    # Leadership transfer.
+    def begin_confirmation(self) -> Callable[[Done], None]:
+        """Return a function that calls `done(None)` once it is certain that this node leads the metadata right now.
 
-    def hold(self) -> None:
-        """Make the store refuse writes with `TryAgain` until `release`, except those of `apply_held`."""
-        if self._proposer is not None:
-            self._proposer.is_held = True
-
-    def apply_held(self, ops: Sequence[Op]) -> int:
-        """Write despite `hold` and return the index of the entry. Raises StoreFailed."""
-        store, proposer = self.store, self._proposer
-        if proposer is None:
-            return store.apply(ops).lsn
-        proposer.is_held = False
-        try:
-            return store.apply(ops).lsn
-        finally:
-            proposer.is_held = True
-
-    def release(self) -> None:
-        if self._proposer is not None:
-            self._proposer.is_held = False
+        A commit or a barrier that begins after this call is proof enough, so the function starts a barrier only if
+        there was none. It calls `done(NotLeading)` if the node is deposed. Only a leader may call this.
+        """
+        assert self._proposer is not None
+        return self._proposer.begin_confirmation()
 
     def close(self) -> None:
         """Stop taking part. Later calls from the host are ignored."""

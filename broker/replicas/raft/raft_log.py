@@ -34,6 +34,8 @@ from storage.io.zeros import used_bytes
 _HEAD: Final = Struct(">QQI")
 _FRAME: Final = Struct(">IIQQB")
 _CHECKED: Final = Struct(">QQB")
+_LINGER_MS: Final = 1000
+"""Only a backstop: the host asks for every flush that Raft needs."""
 _READ_BYTES: Final = 4 << 20
 SUFFIX: Final = ".raft"
 MARK: Final = "durable"
@@ -114,7 +116,7 @@ class FileLog:
         self._parts: list[_Part] = []
         self._members: list[tuple[int, bytes]] = []
         """(index, payload) of the entries that change the group's members."""
-        self._flusher = GroupFlusher(scheduler, self, 0)
+        self._flusher = GroupFlusher(scheduler, self, _LINGER_MS)
         self._readonly = readonly
         self.torn: tuple[str, int] | None = None
         """Path and position of what is no entry, where it was looked for (`readonly`): a start cuts it off."""

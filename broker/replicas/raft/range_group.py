@@ -12,7 +12,6 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable, Iterable, Sequence
 
-from broker.replicas.raft import lineage
 from raftish.core import membership
 from raftish.core.entries import Entry, HardState, Kind
 from raftish.core.membership import Membership
@@ -45,8 +44,6 @@ class RangeGroup:
         self._term = 0
         """Of this node's last leadership."""
         self._told_term = 0
-        self.lineage: tuple[int, ...] = ()
-        """Of this node's last leadership (`broker.replicas.raft.lineage`)."""
 
     def join(
         self, host: Host, number: int, hard_state: HardState, *, is_new: bool = False, may_stand: bool = True
@@ -104,8 +101,7 @@ class RangeGroup:
             self.replica.fail(self.group.failure)
         if leader == self._node:
             self._term = term
-            self.lineage = lineage.of_leader(self, term)
-            self.replica.begin_leading(term, self._propose)
+            self.replica.begin_leading(term, self._propose, self._barrier)
         else:
             self.replica.follow(term)
         self._on_leader()
@@ -134,6 +130,10 @@ class RangeGroup:
             return group.propose(payloads, _nobody_waits).first
         except (NotLeader, NotNow, GroupFailed) as refusal:
             raise NotTaken(str(refusal)) from refusal
+
+    def _barrier(self, done: Done) -> None:
+        assert self.group is not None
+        self.group.barrier(done, self._term)
 
     def restore(self, request: SnapshotRequest, done: Done) -> None:
         if self._restore is None:

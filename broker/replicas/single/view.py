@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Protocol
 
 from broker.config.broker_config import BrokerConfig
@@ -56,10 +56,13 @@ class SingleBrokerView:
     def has_committed_in_term(self, partition: Partition) -> bool:
         return True
 
+    def confirm_leadership(self, partitions: Iterable[Partition], done: Callable[[], None]) -> bool:
+        return False
+
     def led_lately(self, partition: Partition) -> bool:
         return False
 
-    def goes_on(self, partition: Partition, *, durable: bool = False) -> bool:
+    def goes_on(self, partition: Partition) -> bool:
         return False
 
     def replica_wait(self, partition: Partition, min_insync_replicas: int) -> None:

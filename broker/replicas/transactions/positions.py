@@ -1,4 +1,4 @@
-"""Where transactions wrote, by the committed log of a range that this node leads.
+"""Where transactions wrote, according to the log of a range that this node leads.
 
 The partitions of a range that others have succeeded are served from these. Where they are on other nodes nobody here
 follows outcomes, and the range's own log is asked: a transaction may be open for longer than any range (KIP-939).
@@ -9,31 +9,47 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 
+from broker.peers.transactions import WrittenSpan
 from broker.replicas.topics import AbsentRange
-from broker.replicas.transactions.outcomes import Outcomes
+from broker.replicas.transactions.outcomes import Outcomes, spans_of
 from storage.log.replicated.replica import RangeReplica
 from txn import keys
 from txn.participant.partition import Partition
-from txn.transaction import WritesBySegment, extend
+from txn.transaction import WritesBySegment, extend, joined, within
 from wire.errors import KafkaError
 
 logger = logging.getLogger("sealog")
 
 
-def committed_of(
-    key: keys.TxnKey, outcomes: Outcomes, log: RangeReplica, partitions: Iterable[Partition]
-) -> dict[Partition, WritesBySegment] | None:
-    """Of a transaction that is not settled, in these partitions of the range at least; None where that cannot be
-    read."""
-    found = outcomes.writes(key)
-    try:
-        for partition in partitions:
-            if isinstance(partition.log, AbsentRange):
-                found[partition] = written_to(log, partition.index, key)
-    except KafkaError as error:
-        logger.warning("what %s wrote to %s cannot be read: %s", key, log.directory, error)
-        return None
-    return found
+def written_spans(
+    key: keys.TxnKey, group: int, outcomes: Outcomes, log: RangeReplica, partitions: Iterable[Partition]
+) -> tuple[list[WrittenSpan], int | None] | None:
+    """Find an unresolved transaction's writes to these partitions in the log of a range.
+
+    Returns:
+        The offsets per partition and segment, and the log position that must be committed for all of them to be, or
+        None if they already are. None instead of the pair if the log cannot be read.
+    """
+    committed = outcomes.writes(key)
+    batches, lsn = log.uncommitted_batches(key)
+    uncommitted: dict[int, WritesBySegment] = {}
+    for index, segment_id, first, last in batches:
+        extend(uncommitted.setdefault(index, {}), segment_id, first, last)
+    spans: list[WrittenSpan] = []
+    for partition in partitions:
+        writes = committed.get(partition, {})
+        if isinstance(partition.log, AbsentRange):
+            try:
+                writes = written_to(log, partition.index, key)
+            except KafkaError as error:
+                logger.warning(
+                    "cannot read the writes of transaction %s in %s: %s", key, log.directory, error
+                )
+                return None
+        spans += spans_of(
+            joined(within(writes, group), uncommitted.get(partition.index, {})), partition.index
+        )
+    return spans, lsn
 
 
 def written_to(log: RangeReplica, index: int, key: keys.TxnKey) -> WritesBySegment:
@@ -47,7 +63,9 @@ def written_to(log: RangeReplica, index: int, key: keys.TxnKey) -> WritesBySegme
     return found
 
 
-def stands_at(log: RangeReplica, partition: Partition, key: keys.TxnKey, term: int, last: int) -> bool | None:
+def is_position_committed(
+    log: RangeReplica, partition: Partition, key: keys.TxnKey, term: int, last: int
+) -> bool | None:
     """T1, of one position in the range; None: not known yet. `log` has a commit in its leader's term."""
     is_served = not isinstance(partition.log, AbsentRange)
     place = partition if is_served else log.partition(partition.index)

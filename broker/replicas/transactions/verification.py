@@ -1,13 +1,9 @@
-"""Transactions at the leaders of ranges: what may be written, and what the coordinator asks (design, section 14).
+"""A range leader's side of transactions. See docs/design.md, "Transactions on a cluster".
 
-    write     the first write of a transaction to a partition asks the coordinator ("admit"); what is let in is kept,
-              and counts as long as no other leader can have closed it
-    close     the coordinator ends the transaction here: no further write of it, and where it wrote
-    stands    whether what it wrote is committed, as soon as that is known
-
-Guarantees: no batch is appended under a transaction that was closed here, in whatever order notes come; what "close"
-says is all that this leader's term holds of it; "stands" is answered by a leader alone, and no only where the position
-can never be committed: it is not in the log of a leader whose own term has a commit.
+The leader accepts a transaction's first write to a partition only after the coordinator has recorded the partition
+(`VerifyWriteRequest`). It remembers that answer until the coordinator closes the transaction here (`CloseRequest`) or
+the leader's term ends. Nothing else is kept in memory: where a transaction wrote is read from the log, so any later
+leader can answer for it.
 """
 
 from __future__ import annotations
@@ -15,10 +11,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Protocol
 
-from broker.api.data.produce import IMPLICIT_ADD_VERSION, TOPIC_ID_VERSION
-from broker.net.call import Call
+from typing_extensions import Buffer
+
 from broker.peers.transactions import (
     AbortRequest,
     Ack,
@@ -33,46 +28,37 @@ from broker.peers.transactions import (
     VerifyWriteRequest,
     WriteVerified,
 )
+from broker.replicas.leader_client import FAILOVER_RETRY
 from broker.replicas.topics import RangeTopics
-from broker.replicas.transactions.outcomes import Outcomes, spans_of
-from broker.replicas.transactions.positions import committed_of, forget_sequences, stands_at
+from broker.replicas.transactions.outcomes import Outcomes
+from broker.replicas.transactions.positions import forget_sequences, is_position_committed, written_spans
 from broker.replicas.view import RangesView
 from raftish.net.rpc import Respond, RpcEndpoint
 from storage.log.replicated.replica import RangeReplica
-from storage.log.sequencing import SequencedRange
 from txn import keys
 from txn.participant.partition import Partition
-from txn.transaction import (
-    UNKNOWN_TERM,
-    SegmentWrite,
-    TopicPartition,
-    WritesBySegment,
-    joined,
-    within,
-)
+from txn.transaction import UNKNOWN_TERM, TopicPartition, may_have_lost
 from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import TRANSACTIONAL_BIT, parse_header
 
 Producer = tuple[int, int]
-"""(producer id, epoch)"""
-LeaderStatus = tuple[int, int]
-"""(range's group, leader epoch)"""
+"""(producer id, producer epoch)"""
+GroupTerm = tuple[int, int]
+"""(Raft group of a range, this leader's term in it)"""
+Unverified = dict[Producer, dict[TopicPartition, GroupTerm]]
 
 
 @dataclass(slots=True, eq=False)
-class Admitted:
-    """A transaction that may write here."""
+class Verified:
+    """A transaction that may write on this node."""
 
     key: keys.TxnKey
-    partitions: dict[TopicPartition, LeaderStatus] = field(default_factory=dict)
-    """Each with the range, and the leader epoch, in which the coordinator let it in last."""
-    writes: dict[Partition, WritesBySegment] = field(default_factory=dict)
-    lsns: dict[SequencedRange, int] = field(default_factory=dict)
-    durable: bool = False
-    """`Transaction.durable`. The positions of such a transaction are read from the committed log."""
+    durable: bool
+    """Its writes are acknowledged only after a flush (`TransactionalId.durable`)."""
+    partitions: dict[TopicPartition, GroupTerm] = field(default_factory=dict)
 
     untraced = True
-    """That it is open is on record by now, where that is due: nothing has to be waited for here."""
+    """Produce need not wait for the metadata store: the coordinator did so before it verified the write."""
 
     @property
     def txn_seq(self) -> int:
@@ -80,35 +66,22 @@ class Admitted:
 
 
 @dataclass(slots=True, eq=False)
-class Closed:
-    """Where a transaction wrote that takes no more writes here: until it is settled, the coordinator may ask again."""
+class _Pending:
+    """A `VerifyWriteRequest` in flight."""
 
-    terms: dict[int, int] = field(default_factory=dict)
-    """By group, the term of this leader's in which it was closed last."""
-    writes: dict[Partition, WritesBySegment] = field(default_factory=dict)
-    lsns: dict[SequencedRange, int] = field(default_factory=dict)
-
-
-@dataclass(slots=True, eq=False)
-class _Asked:
-    """What waits for the coordinator's word, for one producer of one request."""
-
-    producer: Producer
-    wanted: dict[TopicPartition, LeaderStatus]
-    done: Callable[[KafkaError | None], None]
-    moved: Callable[[], None]
+    partitions: dict[TopicPartition, GroupTerm]
+    refused: dict[Producer, KafkaError]
+    done: Callable[[bool], None]
+    """Gets True if the write must be routed again."""
     cancel: Callable[[], None] = lambda: None
-    ended: set[keys.TxnKey] = field(default_factory=set)
-    """What was closed while this waited. Should the word that comes be of one of these, nobody can tell which was first
-    at the coordinator: it is asked again."""
-
-
-class Told(Protocol):
-    def __call__(self, producer: Producer, error: KafkaError | None, *, moved: bool = False) -> None: ...
 
 
 class WriteVerifier:
-    """In place of a node's coordinator, for Produce. `coordinator()` is the number of the node that it is."""
+    """Implements `broker.api.context.CoordinatorAccess` by calling the coordinator's node.
+
+    Args:
+        coordinator: Returns the coordinator's node id, or None while none is known.
+    """
 
     def __init__(
         self,
@@ -123,12 +96,11 @@ class WriteVerifier:
         self._rpc = rpc
         self._outcomes = outcomes
         self._coordinator = coordinator
-        self._open: dict[Producer, Admitted] = {}
-        self._waiting: list[_Asked] = []
-        self._closed: dict[keys.TxnKey, Closed] = {}
+        self._verified: dict[Producer, Verified] = {}
+        self._pending: dict[Producer, list[_Pending]] = {}
         rpc.serve(CloseRequest, self._close)
-        rpc.serve(CheckWritesRequest, self._stands)
-        rpc.serve(ForgetSequencesRequest, self._forget)
+        rpc.serve(CheckWritesRequest, self._check_writes)
+        rpc.serve(ForgetSequencesRequest, self._forget_sequences)
 
     @property
     def admission(self) -> WriteVerifier:
@@ -139,7 +111,7 @@ class WriteVerifier:
         return self
 
     def abort_by_administrator(self, producer_id: int, reply: Callable[[KafkaError | None], None]) -> None:
-        """As `OpenTransactions.abort_by_administrator`, by the coordinator."""
+        """Have the coordinator run `OpenTransactions.abort_by_administrator`."""
 
         def done(response: Ack | Refused | None) -> None:
             assert response is not None
@@ -147,348 +119,262 @@ class WriteVerifier:
 
         self._rpc.start_call(lambda: AbortRequest(producer_id), done, target=self._coordinator)
 
-    # Writing.
+    # Before the Produce handler runs.
 
-    def before_write(
-        self, call: Call, request: Any, write: Callable[[], None], again: Callable[[], None]
-    ) -> None:
-        """Call `write` when the coordinator has said what it must of the transaction; the connection waits. `again`
-        where others have succeeded a range meanwhile."""
-        call.refused_producers = {}
-        asked = self._unknown(call, request)
-        if not asked:
-            write()
-            return
-        call.hold()
-        waiting = len(asked)
-        refused: dict[Producer, KafkaError] = {}
-        has_moved = False
-
-        def told(producer: Producer, error: KafkaError | None, *, moved: bool = False) -> None:
-            nonlocal waiting, has_moved
-            has_moved |= moved
-            if error is not None:
-                refused[producer] = error
-            waiting -= 1
-            if not waiting:
-                call.refused_producers = refused
-                call.release(again if has_moved else write)
-
-        implicit = call.version >= IMPLICIT_ADD_VERSION
-        for producer, wanted in asked.items():
-            self._ask(request.transactional_id, producer, wanted, told, implicit=implicit)
-
-    def _unknown(self, call: Call, request: Any) -> dict[Producer, dict[TopicPartition, LeaderStatus]]:
-        """Of each producer of the request, the partitions led here for which the coordinator must be asked."""
-        found: dict[Producer, dict[TopicPartition, LeaderStatus]] = {}
-        for data in request.topic_data:
-            topic = (
-                self._topics.get_by_id(data.topic_id)
-                if call.version >= TOPIC_ID_VERSION
-                else self._topics.get(data.name)
-            )
-            if topic is None:
+    def unverified(self, batches: Iterable[tuple[Partition, Buffer | None]]) -> Unverified:
+        """Return the partitions led here that the producers of these record batches may not write to yet."""
+        found: Unverified = {}
+        for partition, records in batches:
+            led = self._group_term(partition)
+            if led is None or records is None:
                 continue
-            for part in data.partition_data:
-                if not 0 <= part.index < len(topic.partitions):
-                    continue
-                partition = topic.partitions[part.index]
-                led = self._led_in(partition)
-                if led is None:
-                    continue
-                try:
-                    header = parse_header(part.records)
-                except (KafkaError, TypeError):
-                    continue  # the handler says so
-                producer = header.producer_id, header.producer_epoch
-                if header.attributes & TRANSACTIONAL_BIT and not self._is_still_in(producer, partition, led):
-                    found.setdefault(producer, {})[topic.name, part.index] = led
+            try:
+                header = parse_header(records)
+            except KafkaError:
+                continue  # The Produce handler reports the malformed batch.
+            producer = header.producer_id, header.producer_epoch
+            if header.attributes & TRANSACTIONAL_BIT and not self._is_verified(producer, partition):
+                found.setdefault(producer, {})[partition.topic, partition.index] = led
         return found
 
-    def _led_in(self, partition: Partition) -> LeaderStatus | None:
-        """Where this node takes writes to it; None where it does not lead it."""
+    def verify(
+        self,
+        name: str,
+        unverified: Unverified,
+        refused: dict[Producer, KafkaError],
+        done: Callable[[bool], None],
+        *,
+        implicit: bool,
+    ) -> None:
+        """Ask the coordinator whether these writes belong to open transactions of the transactional id `name`.
+
+        Args:
+            refused: Receives the coordinator's error for each producer that it refuses.
+            done: Called once, in a later event-loop iteration. True means that the request must be routed again.
+            implicit: Transactions v2 (KIP-890): the write itself adds the partitions.
+        """
+        groups = {group for partitions in unverified.values() for group, _ in partitions.values()}
+        for group in groups:
+            replica = self._topics.replica_of(group)
+            if replica is not None and not self._view.group_has_committed_in_term(group):
+                # The coordinator is about to replace the recorded term with this one. That is safe only when what
+                # earlier leaders acknowledged is committed.
+                replica.when_all_committed(lambda _: done(True))
+                return
+        waiting = len(unverified)
+        again = False
+
+        def answered(must_route_again: bool) -> None:
+            nonlocal waiting, again
+            waiting -= 1
+            again |= must_route_again
+            if not waiting:
+                done(again)
+
+        for producer, partitions in unverified.items():
+            self._ask(name, producer, _Pending(partitions, refused, answered), implicit=implicit)
+
+    def _ask(self, name: str, producer: Producer, pending: _Pending, *, implicit: bool) -> None:
+        partitions = tuple(
+            LedPartition(group, *at, term, self._view.loss_term(group))
+            for at, (group, term) in pending.partitions.items()
+        )
+        request = VerifyWriteRequest(name, *producer, implicit, partitions)
+        self._pending.setdefault(producer, []).append(pending)
+        pending.cancel = self._rpc.start_call(
+            lambda: request,
+            partial(self._on_verify_response, producer, pending),
+            target=self._coordinator,
+            retry=FAILOVER_RETRY,
+        )
+
+    def _on_verify_response(
+        self, producer: Producer, pending: _Pending, response: WriteVerified | Refused | RangeRetired | None
+    ) -> None:
+        if pending not in self._pending.get(producer, ()):
+            return  # A CloseRequest arrived first.
+        self._remove_pending(producer, pending)
+        if isinstance(response, Refused):
+            pending.refused[producer] = KafkaError(response.code, response.message)
+        elif isinstance(response, WriteVerified):
+            verified = self._verified.get(producer)
+            if verified is None or verified.txn_seq < response.txn_seq:
+                verified = self._verified[producer] = Verified(
+                    (*producer, response.txn_seq), response.durable
+                )
+            if verified.txn_seq == response.txn_seq:
+                verified.partitions |= pending.partitions
+        pending.done(isinstance(response, RangeRetired))
+
+    def _remove_pending(self, producer: Producer, pending: _Pending) -> None:
+        self._pending[producer].remove(pending)
+        if not self._pending[producer]:
+            del self._pending[producer]
+
+    def _group_term(self, partition: Partition) -> GroupTerm | None:
+        """None if this node does not accept writes to the partition."""
         group = self._topics.group_of(partition)
         if group is None or not self._view.leads(partition) or self._topics.serving_group(partition) != group:
             return None
         return group, partition.log.term
 
-    def _is_in(self, producer: Producer, partition: Partition) -> bool:
-        admitted = self._open.get(producer)
-        led = self._led_in(partition)
-        at = partition.topic, partition.index
-        return admitted is not None and led is not None and admitted.partitions.get(at) == led
+    def _is_verified(self, producer: Producer, partition: Partition) -> bool:
+        # A deposed leader may still say yes here, but it cannot replicate the write, so it never acknowledges it.
+        verified = self._verified.get(producer)
+        led = verified.partitions.get((partition.topic, partition.index)) if verified is not None else None
+        return led is not None and led == self._group_term(partition)
 
-    def _is_still_in(self, producer: Producer, partition: Partition, led: LeaderStatus) -> bool:
-        """Where another leader may have closed it, a batch may be of the next transaction under the same epoch, whose
-        commit would not miss it. A durable transaction's is answered by a majority alone."""
-        return self._is_in(producer, partition) and (
-            self._open[producer].durable or self._view.has_lease(led[0])
-        )
-
-    def _ask(
-        self,
-        name: str,
-        producer: Producer,
-        wanted: dict[TopicPartition, LeaderStatus],
-        told: Told,
-        *,
-        implicit: bool,
-    ) -> None:
-        asked = _Asked(
-            producer,
-            wanted,
-            lambda error: told(producer, error),
-            lambda: told(producer, None, moved=True),
-        )
-        partitions = tuple(
-            LedPartition(group, *at, self._view.lineage(group)) for at, (group, _) in wanted.items()
-        )
-        request = VerifyWriteRequest(name, *producer, implicit, partitions)
-        self._waiting.append(asked)
-        asked.cancel = self._rpc.start_call(
-            lambda: request, partial(self._told, asked), target=self._coordinator
-        )
-
-    def _told(self, asked: _Asked, response: WriteVerified | Refused | RangeRetired | None) -> None:
-        if asked not in self._waiting:
-            return  # closed meanwhile
-        self._waiting.remove(asked)
-        assert response is not None
-        if isinstance(response, RangeRetired):
-            asked.moved()
-            return
-        if isinstance(response, Refused):
-            asked.done(KafkaError(response.code, response.message))
-            return
-        key = (*asked.producer, response.txn_seq)
-        if key in asked.ended:
-            asked.done(_not_now("its transaction was closed while the coordinator was asked"))
-            return
-        admitted = self._open.get(asked.producer)
-        if admitted is not None and admitted.key[2] > key[2]:
-            asked.done(_not_now("a coordinator that is one no more has answered"))
-            return
-        if admitted is None or admitted.key != key:
-            admitted = self._open[asked.producer] = Admitted(key, durable=response.durable)
-        admitted.partitions |= asked.wanted
-        asked.done(None)
+    # Called by the Produce handler (`broker.api.context.WriteVerification`).
 
     def admit_write(
         self, name: str | None, producer_id: int, epoch: int, at: TopicPartition, *, implicit: bool
-    ) -> Admitted:
-        """As `txn.coordinator.verification.Verification.admit_write`, of what was asked for."""
+    ) -> Verified:
+        """Return the transaction that may write to the partition.
+
+        Raises:
+            KafkaError: NOT_LEADER_OR_FOLLOWER if the write is not verified, so that the client retries.
+        """
         if name is None:
             raise KafkaError(
                 ErrorCode.transactional_id_authorization_failed,
                 "a transactional batch without a transactional id",
             )
-        producer = producer_id, epoch
-        admitted = self._open.get(producer)
-        if admitted is None:
-            raise _not_now("it does not lead the partition as it did")
-        self.admit_further(admitted, at, implicit=implicit)
-        return admitted
+        transaction = self._verified.get((producer_id, epoch))
+        if transaction is None:
+            raise _unverified(at)
+        self.admit_further(transaction, at, implicit=implicit)
+        return transaction
 
-    def admit_further(self, transaction: Admitted, at: TopicPartition, *, implicit: bool) -> None:
-        topic, index = at
-        if not self._is_in(transaction.key[:2], self._topics.partition(self._topics.get(topic), index)):
-            raise _not_now("it does not lead the partition as it did")
+    def admit_further(self, transaction: Verified, at: TopicPartition, *, implicit: bool) -> None:
+        producer, partition = transaction.key[:2], self._topics.partition(self._topics.get(at[0]), at[1])
+        if self._verified.get(producer) is not transaction or not self._is_verified(producer, partition):
+            raise _unverified(at)
 
     def is_writing(self, partition: Partition, producer_id: int, epoch: int) -> bool:
         """Whether the producer has an open transaction that wrote to the partition."""
-        if partition.transactions.is_writing(producer_id):
-            return True
         # The partition learns of a batch when Raft commits it, which can be after the batch was acknowledged.
-        admitted = self._open.get((producer_id, epoch))
-        return admitted is not None and partition in admitted.writes
+        return partition.transactions.is_writing(producer_id) or self._is_verified(
+            (producer_id, epoch), partition
+        )
 
     @staticmethod
     def wrote(
-        transaction: Admitted, partition: Partition, segment_id: int, first: int, last: int, lsn: int
+        transaction: Verified, partition: Partition, segment_id: int, first: int, last: int, lsn: int
     ) -> None:
-        if transaction.durable:
-            return
-        write = transaction.writes.setdefault(partition, {}).setdefault(segment_id, SegmentWrite(first, last))
-        # Offsets go back where the group was full and did not take a turn's batches.
-        write.first, write.last = min(write.first, first), last
-        transaction.lsns[partition.log] = lsn
+        """No-op: the log itself records where a transaction wrote."""
 
     @staticmethod
     def when_traced(durable: bool, done: Callable[[Exception | None], None]) -> None:
-        """The coordinator waited for that."""
+        """No-op: the coordinator recorded the transaction before it verified the write."""
         done(None)
 
-    # Ending.
+    # Requests from the coordinator. `respond(None)` makes it retry at the range's current leader.
 
-    def _led(self, group: int, indexes: Iterable[int]) -> tuple[RangeReplica, list[Partition]] | None:
-        """The log of a range that this node leads, and these partitions in order; None where it does not. The range may
-        have been succeeded by others, which have its partitions now."""
-        partitions = self._topics.partitions_of(group)
-        found = [partitions[index] for index in indexes if index in partitions]
+    def _led_replica(self, group: int) -> RangeReplica | None:
+        """The range's log, if this node leads it and has committed in its term. The range may be retired."""
         replica = self._topics.replica_of(group)
-        return (replica, found) if replica is not None and replica.leads and found else None
+        return (
+            replica
+            if replica is not None and replica.leads and self._view.group_has_committed_in_term(group)
+            else None
+        )
 
     def _close(self, peer: int, request: CloseRequest, respond: Respond[CloseResponse]) -> None:
-        """Serve `CloseRequest`.
-
-        What the transaction wrote under a term that is not in the lineage may be lost. If it is durable, that is only
-        what was never answered, so the answer is what is committed of it, when all that this leader took is. An abort
-        waits for that, too, beside its own record: its producer may count on from the sequences that it used.
-        """
         key, group, terms = request.key, request.group, request.terms
-        durable, aborts = request.durable, request.aborts
-        led = self._led(group, terms)
-        if led is None:
+        log = self._led_replica(group)
+        of_range = self._topics.partitions_of(group)
+        partitions = [of_range[index] for index in terms if index in of_range]
+        if log is None or not partitions or max(terms.values()) > log.term:
             respond(None)
             return
-        producer_id, _, txn_seq = key
-        log, partitions = led
-        term, lineage = log.term, self._view.lineage(group)
-        is_all_own = not durable and set(terms.values()) == {term} == set(lineage)
-        if max(terms.values()) > term or (
-            not is_all_own and not self._view.group_has_committed_in_term(group)
-        ):
-            respond(None)
-            return
-        if UNKNOWN_TERM in terms.values() and not self._view.has_lease(group):
-            respond(None)  # a later leader may have let it in
-            return
-        closed = self._closed.get(key)
-        # A repeat comes late: who waits may be the same producer's next transaction, under the same epoch.
-        self._refuse_waiting(key, group, partitions, is_repeat=closed is not None and group in closed.terms)
-        own = self._end_in(key, group, log, partitions)
-        for partition in partitions:
-            if terms[partition.index] not in (*lineage, UNKNOWN_TERM) and (aborts or not durable):
-                # Batches of it may be missing: after its abort its sequences may go on from anywhere.
-                forget_sequences(partition, producer_id, txn_seq)
+        self._revoke(key, group)
+        term, loss_term = log.term, self._view.loss_term(group)
+        if request.aborts or not request.durable:
+            for partition in partitions:
+                if may_have_lost(terms[partition.index], loss_term):
+                    # The producer may continue from any sequence number after the abort.
+                    forget_sequences(partition, key[0], key[2])
 
-        def say(error: Exception | None = None) -> None:
-            if error is not None:
+        def answer(error: Exception | None) -> None:
+            leads = error is None and log.leads and log.term == term
+            found = written_spans(key, group, self._outcomes, log, partitions) if leads else None
+            respond(CloseResponse(term, loss_term, *found) if found is not None else None)
+
+        def confirmed(error: Exception | None) -> None:
+            if error is None:
+                log.when_all_committed(answer)
+            else:
                 respond(None)
-                return
-            # What an earlier leader took is committed by now.
-            before = {} if is_all_own else committed_of(key, self._outcomes, log, partitions)
-            if before is None:
-                respond(None)
-                return
-            written = [
-                span
-                for partition in partitions
-                for span in spans_of(
-                    within(joined(before.get(partition, {}), own.get(partition, {})), group), partition.index
-                )
-            ]
-            respond(CloseResponse(lineage, written))
 
-        if durable or aborts:
-            log.when_all_committed(say)
+        if UNKNOWN_TERM in terms.values():
+            # The coordinator cannot tell whether a later leader verified the transaction, so check that there is none.
+            log.when_replicated(confirmed)
+        elif request.durable or request.aborts:
+            # After an abort the producer continues from its last sequence number, so no later leader may lack it.
+            log.when_all_committed(answer)
         else:
-            say()
+            log.when_written(answer)
 
-    def _refuse_waiting(self, key: keys.TxnKey, group: int, led: list[Partition], *, is_repeat: bool) -> None:
-        """A write that waits for the coordinator's word came too late, should it be of this transaction. Of a repeat
-        that word says whether it is."""
-        places = {(partition.topic, partition.index) for partition in led}
-        for asked in list(self._waiting):
-            wanted = {at for at, (of, _) in asked.wanted.items() if of == group}
-            if asked.producer != key[:2] or not places & wanted:
-                continue
-            if is_repeat:
-                asked.ended.add(key)
-                continue
-            self._waiting.remove(asked)
-            asked.cancel()
-            asked.done(KafkaError(ErrorCode.transaction_abortable, "its transaction is ending"))
+    def _revoke(self, key: keys.TxnKey, group: int) -> None:
+        """Accept no more writes of the transaction to the range."""
+        producer = key[:2]
+        verified = self._verified.get(producer)
+        if verified is not None and verified.key == key:
+            verified.partitions = {at: led for at, led in verified.partitions.items() if led[0] != group}
+            if not verified.partitions:
+                del self._verified[producer]
+        # Under transactions v1 a waiting write does not say which transaction it belongs to. It fails with a
+        # retriable error: the client sends it again if it belongs to the next one.
+        for pending in list(self._pending.get(producer, ())):
+            if any(of == group for of, _ in pending.partitions.values()):
+                self._remove_pending(producer, pending)
+                pending.cancel()
+                pending.done(False)
 
-    def _end_in(
-        self, key: keys.TxnKey, group: int, log: SequencedRange, led: list[Partition]
-    ) -> dict[Partition, WritesBySegment]:
-        """No more of it there; what it wrote under this leader, however often that is asked."""
-        closed = self._closed.setdefault(key, Closed())
-        if closed.terms.get(group) != log.term:
-            # Of an earlier leadership of this node: what is left of that is committed.
-            for partition in led:
-                writes = closed.writes.get(partition, {})
-                for segment_id in within(writes, group):
-                    del writes[segment_id]
-            closed.lsns.pop(log, None)
-        closed.terms[group] = log.term
-        admitted = self._open.get(key[:2])
-        if admitted is not None and admitted.key == key:
-            for partition in led:
-                at = partition.topic, partition.index
-                let_in = admitted.partitions.get(at)
-                if let_in is not None and let_in[0] == group:
-                    del admitted.partitions[at]
-                writes = admitted.writes.get(partition, {})
-                mine = within(writes, group)
-                for segment_id in mine:
-                    del writes[segment_id]
-                if mine and not writes:
-                    del admitted.writes[partition]
-                # What another term of this node's took is committed, and the coordinator finds it so. Where it was let
-                # in to a successor since, this is all of it.
-                if mine and (let_in == (group, log.term) or (let_in is not None and let_in[0] != group)):
-                    closed.writes[partition] = joined(closed.writes.get(partition, {}), mine)
-                    if log in admitted.lsns:
-                        closed.lsns[log] = admitted.lsns[log]
-            if not admitted.partitions and not admitted.writes:
-                del self._open[key[:2]]
-        return closed.writes
-
-    def _stands(self, peer: int, request: CheckWritesRequest, respond: Respond[CheckWritesResponse]) -> None:
-        key, group, term, positions = request.key, request.group, request.term, request.written
-        partitions = self._topics.partitions_of(group)
-        led = self._led(group, partitions)
-        if led is None:
+    def _check_writes(
+        self, peer: int, request: CheckWritesRequest, respond: Respond[CheckWritesResponse]
+    ) -> None:
+        log = self._led_replica(request.group)
+        partitions = self._topics.partitions_of(request.group)
+        if log is None or not partitions:
             respond(None)
-            return
-        log, _ = led
-        closed = self._closed.get(key)
-        if closed is not None and closed.terms.get(group) == log.term and term in self._view.lineage(group):
-            lsn = closed.lsns.get(log, 0)
-            log.when_durable(lsn, lambda error: respond(CheckWritesResponse(True) if error is None else None))
-            return
-        if positions is None:
-            respond(None)
-            return
-        if not self._view.group_has_committed_in_term(group):
-            respond(None)
-            return
-        verdicts = [stands_at(log, partitions[index], key, term, last) for index, _, _, last in positions]
-        if False in verdicts:
-            respond(CheckWritesResponse(False))
+        elif request.lsn is not None and log.term == request.term:
+            log.when_durable(
+                request.lsn, lambda error: respond(CheckWritesResponse(True) if error is None else None)
+            )
         else:
-            respond(CheckWritesResponse(True) if None not in verdicts else None)
+            verdicts = {
+                is_position_committed(log, partitions[span.partition], request.key, request.term, span.last)
+                for span in request.written
+            }
+            is_known = False in verdicts or None not in verdicts
+            respond(CheckWritesResponse(False not in verdicts) if is_known else None)
 
-    def settled(self, key: keys.TxnKey) -> None:
-        """Its header is gone: nobody asks for it any more. It is open here still where another leader closed it."""
-        self._closed.pop(key, None)
-        admitted = self._open.get(key[:2])
-        if admitted is not None and admitted.key == key:
-            del self._open[key[:2]]
-
-    def coordinated_from(self, term: int) -> None:
-        """What began under coordinators of earlier terms and has no header is over; what has one goes on, or ends
-        without another write."""
-        for producer, admitted in list(self._open.items()):
-            if keys.term_of(admitted.key[2]) < term and not self._outcomes.has_header(admitted.key):
-                del self._open[producer]
-        for key in list(self._closed):
-            if keys.term_of(key[2]) < term and not self._outcomes.has_header(key):
-                del self._closed[key]
-
-    def _forget(self, peer: int, request: ForgetSequencesRequest, respond: Respond[Ack]) -> None:
+    def _forget_sequences(self, peer: int, request: ForgetSequencesRequest, respond: Respond[Ack]) -> None:
         """Apply `forget_sequences` to all partitions, once this leader has committed in its term."""
-        producer_id, txn_seq, group = request.producer_id, request.txn_seq, request.group
-        if not self._view.group_has_committed_in_term(group):
+        if not self._view.group_has_committed_in_term(request.group):
             respond(None)
             return
         for topic in self._topics:
             for partition in topic.partitions:
-                forget_sequences(partition, producer_id, txn_seq)
+                forget_sequences(partition, request.producer_id, request.txn_seq)
         respond(Ack())
 
+    # Changes in the metadata.
 
-def _not_now(message: str) -> KafkaError:
+    def resolved(self, key: keys.TxnKey) -> None:
+        """The transaction's record was deleted. It is still verified here if another leader closed it."""
+        verified = self._verified.get(key[:2])
+        if verified is not None and verified.key == key:
+            del self._verified[key[:2]]
+
+    def coordinator_changed(self, term: int) -> None:
+        """Drop the transactions that the coordinator of `term` did not inherit. They are aborted."""
+        for producer, verified in list(self._verified.items()):
+            if keys.term_of(verified.txn_seq) < term and not self._outcomes.has_header(verified.key):
+                del self._verified[producer]
+
+
+def _unverified(at: TopicPartition) -> KafkaError:
+    message = f"the leader of {at[0]}-{at[1]} or the transaction changed while the write was being verified"
     return KafkaError(ErrorCode.not_leader_or_follower, message)

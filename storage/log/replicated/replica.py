@@ -37,6 +37,9 @@ from wire.records.batch import BatchHeader
 Propose = Callable[[Sequence[bytes]], int]
 """Hands payloads to the group, together and in order; the index that the first one got. Raises `NotTaken`."""
 
+Barrier = Callable[[Outcome], None]
+"""Calls back when everything proposed so far is written on a majority, or with an error if this node stops leading."""
+
 _PRODUCER_ID_AT = 43 - 16
 """In a batch without its first 16 bytes; the epoch follows."""
 _PRODUCER = struct.Struct(">qh")
@@ -53,6 +56,7 @@ class RangeReplica(NumberedChain):
     """
 
     _propose: Propose | None = None
+    _barrier: Barrier
     _roll_is_under_way: Roll | None = None
     is_held = False
     """It leads, and takes nothing: another node is to lead."""
@@ -64,6 +68,8 @@ class RangeReplica(NumberedChain):
         self._lost = LostPositions()
         self._waiting: list[tuple[int, Outcome]] = []
         self._waiting_written: list[tuple[int, Outcome]] = []
+        self._waiting_replicated: list[Outcome] = []
+        """Their barrier starts when the queued batches have been proposed."""
         for record in self._uncommitted:
             self._count(record)
 
@@ -89,12 +95,13 @@ class RangeReplica(NumberedChain):
     def durable_lsn(self) -> int:
         return self._committed_lsn
 
-    def begin_leading(self, term: int, propose: Propose) -> None:
+    def begin_leading(self, term: int, propose: Propose, barrier: Barrier) -> None:
         """This node leads its group in `term`, and all entries that its group's log has are written here."""
         self.stop_leading()
         self._take_back_pending()
         self._term = term
         self._propose = propose
+        self._barrier = barrier
 
     def follow(self, term: int) -> None:
         """Another node leads in `term`, or none is known yet."""
@@ -132,7 +139,8 @@ class RangeReplica(NumberedChain):
     def _refuse_waiting(self, error: KafkaError) -> None:
         waiting = self._waiting + self._waiting_written
         self._waiting, self._waiting_written = [], []
-        for _, callback in waiting:
+        replicated, self._waiting_replicated = self._waiting_replicated, []
+        for callback in (*(callback for _, callback in waiting), *replicated):
             self._scheduler.call_soon(callback, error)
 
     def _not_leading(self) -> KafkaError:
@@ -182,6 +190,8 @@ class RangeReplica(NumberedChain):
                 payloads.append(record.payload)
         records[-1].lsn = self._proposed_lsn = self._appended_lsn
         self._hand_over(records, payloads)
+        if self._waiting_replicated:
+            self._start_barrier(self._appended_lsn)
 
     def _hand_over(self, records: list[Uncommitted], payloads: list[bytes]) -> None:
         assert self._propose is not None
@@ -205,6 +215,57 @@ class RangeReplica(NumberedChain):
             self._waiting_written.append((self._appended_lsn, callback))
         else:
             self._scheduler.call_soon(callback, None)
+
+    def was_rolled_back(self, lsn: int) -> bool:
+        return lsn in self._lost
+
+    def when_replicated(self, callback: Outcome) -> None:
+        """Call back when a majority has written everything appended so far and has confirmed this leader.
+
+        No flush is awaited. The callback gets NOT_LEADER_OR_FOLLOWER if the leadership ends first.
+        """
+        if self._propose is None:
+            self._scheduler.call_soon(callback, self._not_leading())
+            return
+        self._waiting_replicated.append(callback)
+        if not self._queue:
+            self._start_barrier(0)
+
+    def _start_barrier(self, proposed_lsn: int) -> None:
+        callbacks, self._waiting_replicated = self._waiting_replicated, []
+
+        def done(error: Exception | None) -> None:
+            tell_all(self._scheduler, callbacks, None if error is None else self._not_leading())
+
+        if proposed_lsn in self._lost:
+            self._scheduler.call_soon(done, self._not_leading())
+        else:
+            self._barrier(done)
+
+    def uncommitted_batches(
+        self, key: tuple[int, int, int]
+    ) -> tuple[list[tuple[int, int, int, int]], int | None]:
+        """Find a transaction's batches that are written here but not committed.
+
+        Returns:
+            (partition, segment id, first offset, last offset) of each, and a position for `when_durable` that covers
+            them all, or None if there are none.
+        """
+        batches: list[tuple[int, int, int, int]] = []
+        lsn = None
+        for record in self._uncommitted:
+            if record.transaction == key and record.log is not None and record.segment is not None:
+                batches.append(
+                    (
+                        record.log.partition,
+                        record.segment.segment_id,
+                        record.base_offset,
+                        record.end_offset - 1,
+                    )
+                )
+                # Only the last record of a proposal has its own position; one byte past its start stands for it.
+                lsn = record.after + 1
+        return batches, lsn
 
     def when_durable(self, lsn: int, callback: Outcome) -> None:
         """Call back when everything up to `lsn` is committed, or will not be known to be by this leader."""

@@ -9,19 +9,18 @@ import pytest
 
 from broker.peers.transactions import CloseRequest, OutcomesRequest
 from broker.replicas.raft.metadata_group import METADATA_GROUP
-from raftish.core.leader import Leadership
 from raftish.core.messages import AppendRequest, AppendResponse, TimeoutNow, VoteRequest
 from raftish.net.envelope import Request
 from tests.simulation.cluster.harness.sim_link import nothing_is_lost
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.simulation.cluster.harness.sim_transactors import (
     PARTITIONS,
-    GivenUp,
     Transactor,
     headers,
     judge,
     led_elsewhere,
 )
+from tests.simulation.cluster.mutants.txn_mutants import answers_without_a_barrier
 from tests.support.peer_messages import peer_message
 from txn import keys
 from wire.apis import ApiKey
@@ -186,22 +185,8 @@ def test_a_deposed_leader_takes_no_batch_under_a_transaction_that_ended_at_its_s
     with scene.unaware(scene.leader, scene.group):
         scene.end({scene.place: b"aborted"}, commit=False)
         scene.add(scene.place)
-        producer.produce(scene.place, [b"lost"], node=scene.leader)
-    with pytest.raises(GivenUp):
-        list(producer.end(True))
-    producer.aborted.append({scene.place: [b"lost"]})
-    scene.judge()
-
-
-def test_a_deposed_coordinator_takes_no_commit_for_a_repeat_of_the_last_that_it_knows():
-    scene = Scene()
-    producer = scene.producer
-    with scene.unaware(scene.controller, METADATA_GROUP) as successor:
-        with patch.object(producer, "any_node", return_value=successor):
-            scene.write({scene.place: b"open"})
-        answer = scene.commit_at(scene.controller)
-    assert answer is None or answer.error_code is not ErrorCode.none
-    scene.end({scene.place: b"open"}, commit=True)
+        assert producer.produce(scene.place, [b"lost"], node=scene.leader) is not ErrorCode.none
+    scene.end({scene.place: b"lost"}, commit=False)
     scene.judge()
 
 
@@ -235,23 +220,48 @@ def list_offsets_after_a_late_timeout_now():
     partition = {"partition_index": scene.place, "current_leader_epoch": -1, "timestamp": -1}
     topics = ({"name": "t", "partitions": (partition,)},)
     answer = scene.cluster.ask(scene.leader, ApiKey.LIST_OFFSETS, 5, replica_id=-1, topics=topics)
-    assert answer.topics[0].partitions[0].error_code is not ErrorCode.none, "the old leader answered"
+    assert answer is None or answer.topics[0].partitions[0].error_code is not ErrorCode.none, (
+        "the old leader answered"
+    )
+
+
+def fetch_beyond_the_end_of_a_deposed_leader():
+    scene = Scene(2)
+    cluster = scene.cluster
+    with scene.unaware(scene.leader, scene.group) as successor:
+        assert scene.producer.produce(scene.place, [b"beyond"], node=successor) is ErrorCode.none
+        answer = cluster.fetch(scene.leader, "t", scene.place, 2)
+    assert answer is None or answer.error_code is not ErrorCode.offset_out_of_range, "the old leader answered"
+
+
+def commit_at_a_deposed_coordinator_with_a_frozen_clock():
+    scene = Scene()
+    host = scene.cluster.members[scene.controller].host
+    with (
+        patch.object(host, "now_ms", return_value=host.now_ms()),
+        scene.unaware(scene.controller, METADATA_GROUP) as successor,
+    ):
+        with patch.object(scene.producer, "any_node", return_value=successor):
+            scene.write({scene.place: b"open"})
+        answer = scene.commit_at(scene.controller)
+    assert answer is None or answer.error_code is not ErrorCode.none, "the old leader answered"
+    scene.end({scene.place: b"open"}, commit=True)
+    scene.judge()
 
 
 @pytest.mark.parametrize(
     "scenario",
     [
+        fetch_beyond_the_end_of_a_deposed_leader,
+        commit_at_a_deposed_coordinator_with_a_frozen_clock,
         offset_fetch_after_a_late_timeout_now,
         commit_after_a_late_timeout_now,
         list_offsets_after_a_late_timeout_now,
     ],
 )
-def test_a_late_timeout_now_does_not_leave_two_leaders_with_a_lease(scenario):
+def test_deposed_leader_answers_nothing_from_memory(scenario):
     scenario()
-    with (
-        patch.object(Leadership, "must_step_down", False),
-        pytest.raises(AssertionError, match="old leader answered"),
-    ):
+    with answers_without_a_barrier(), pytest.raises(AssertionError, match="old leader answered"):
         scenario()
 
 
@@ -285,13 +295,12 @@ def test_a_deposed_leader_does_not_close_for_whoever_leads():
     assert answers == [successor]
 
 
-def test_a_producer_goes_on_where_what_it_aborted_is_lost_with_a_leader():
+def test_producer_keeps_its_sequence_numbers_when_a_leader_fails_during_an_abort():
     """Under the first protocol its sequences count on, and a gap in them would be its end."""
     scene = Scene()
     cluster = scene.cluster
-    scene.lose_appends(scene.leader, scene.group)
     scene.write({scene.place: b"aborted"})
-    cluster.scheduler.call_later(100, cluster.cut_power, scene.leader)
+    cluster.scheduler.call_later(1, cluster.cut_power, scene.leader)
     scene.end({scene.place: b"aborted"}, commit=False)
     cluster.advance(100)
     scene.commit({scene.place: b"next"})

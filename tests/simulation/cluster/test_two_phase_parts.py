@@ -9,7 +9,7 @@ import pytest
 from broker.peers.transactions import CloseRequest, CloseResponse, VerifyWriteRequest, WriteVerified
 from broker.replicas.topics import AbsentRange
 from broker.replicas.transactions.participants import Participants
-from broker.replicas.transactions.positions import stands_at
+from broker.replicas.transactions.positions import is_position_committed
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.simulation.cluster.harness.sim_two_phase import TwoPhaseTransactor
 from tests.simulation.cluster.test_two_phase_commit import outlive, prepared, producer, run, world
@@ -18,7 +18,7 @@ from txn import keys
 from txn.coordinator.commit_protocol import CommitProtocol
 from txn.coordinator.load import take_over
 from txn.multi_producer.state import GroupState, GroupTransaction
-from txn.store import Delete, StoreFailed
+from txn.store import Put, StoreFailed
 from txn.transaction import (
     NEVER_MS,
     LastEnd,
@@ -72,11 +72,11 @@ def recorded(one, *, epoch, **more):
 
 
 def taken_over(view, *, goes_on=False):
-    return take_over(view, lambda name, index: None, lambda: 99, 0, goes_on=goes_on)
+    return take_over(view, lambda name, index: None, lambda: 99, 0, nothing_lost=goes_on)
 
 
 @pytest.mark.parametrize("epoch", [3, 4], ids=["its own", "kept"])
-@pytest.mark.parametrize("goes_on", [False, True], ids=["", "handed over"])
+@pytest.mark.parametrize("goes_on", [False, True], ids=["after a loss", "nothing lost"])
 def test_a_new_coordinator_goes_on_with_what_is_open(epoch, goes_on):
     one = transaction(terms={(20, "t", 0): 4})
     view = recorded(one, epoch=epoch)
@@ -90,13 +90,14 @@ def test_a_new_coordinator_goes_on_with_what_is_open(epoch, goes_on):
     assert not found.ids["y"].lost
 
 
-def test_an_ordinary_one_goes_on_where_it_was_handed_over_alone():
+def test_ordinary_transaction_continues_only_if_nothing_was_lost():
     one = transaction(durable=False)
     assert taken_over(recorded(one, epoch=3), goes_on=True).open
     for view, goes_on in ((recorded(one, epoch=3), False), (recorded(one, epoch=4), True)):
         found = taken_over(view, goes_on=goes_on)
         assert not found.open
-        assert Delete(keys.txn(one.key)) in found.ops
+        assert [each.key for each in found.aborted] == [one.key]
+        assert Put(keys.txn(one.key), found.aborted[0].header(State.ABORTED)) in found.ops
 
 
 def test_the_next_one_goes_on_beside_one_that_is_preparing():
@@ -152,7 +153,7 @@ def test_a_commit_over_another_leader_is_not_refused_and_asks_once():
     coordinator.close(one, ended.append, commit=True)
     ((request, done),) = asked.questions
     assert request == CloseRequest(one.key, 20, {0: 4}, True, False)
-    done(CloseResponse((9,), []))
+    done(CloseResponse(9, 9, [], None))
     assert ended == [None]
     coordinator.when_standing(one, ended.append)
     assert ended == [None, None]
@@ -278,10 +279,10 @@ def test_a_position_is_looked_for_in_the_log_of_the_range_that_is_asked():
     absent = SimpleNamespace(
         index=0, log=AbsentRange(0, 0), log_start_offset=0, high_watermark=0, end_offset=0
     )
-    assert stands_at(log, absent, (7, 3, 1 << 32), 4, 2) is True
-    assert stands_at(log, absent, (7, 3, 1 << 32), 4, 3) is False
+    assert is_position_committed(log, absent, (7, 3, 1 << 32), 4, 2) is True
+    assert is_position_committed(log, absent, (7, 3, 1 << 32), 4, 3) is False
     state.end_offset = 4
-    assert stands_at(log, absent, (7, 3, 1 << 32), 4, 3) is None
+    assert is_position_committed(log, absent, (7, 3, 1 << 32), 4, 3) is None
 
 
 def test_a_kept_transaction_is_ended_by_an_administrator():

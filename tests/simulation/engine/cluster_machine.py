@@ -50,6 +50,7 @@ class ClusterMachine(Machine):
             on_ready=lambda: None,
             on_controller=lambda term: self.count("controllers"),
             fatal=lambda error: process.call_soon(self._gave_up, error),
+            boot_id=f"boot-{self.boots}",
             raft_config=RAFT,
         )
         self.member.advertised = (self.name, 9092)

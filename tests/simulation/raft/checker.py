@@ -5,11 +5,14 @@ It knows nothing of how the core decides. Sources: raft paper, figure 3; dissert
 
 from __future__ import annotations
 
+import copy
+
 from raftish.core import membership as members
 from raftish.core.entries import Entry, Kind
 from raftish.core.messages import (
     AppendRequest,
     AppendResponse,
+    BarrierRequest,
     Heartbeat,
     PreVoteRequest,
     PreVoteResponse,
@@ -75,6 +78,12 @@ class Checker:
         self.leading_since = {}
         self.read_floors = {}
         self.reads_answered = 0
+        self.replicated = {}
+        """term -> (index, its entry's term) of the last barrier completed in that term"""
+        self.elected_with = {}
+        """term -> (loss term, log) of its leader at the election"""
+        self.losses = set()
+        """Terms whose replicated entries a later leader lacked, and said so."""
         self.counts = {}
 
     def add_node(self, node):
@@ -99,7 +108,10 @@ class Checker:
     # What a node heard.
 
     def delivered(self, message, term_before, now_ms):
-        if isinstance(message, AppendRequest | Heartbeat | SnapshotRequest) and message.term >= term_before:
+        if (
+            isinstance(message, AppendRequest | Heartbeat | SnapshotRequest | BarrierRequest)
+            and message.term >= term_before
+        ):
             self.heard[message.target] = now_ms
         elif message.term == term_before:
             self.answers[message.target, message.source] = (message.term, now_ms)
@@ -117,8 +129,8 @@ class Checker:
                     heard.append(other)
             require(raft.membership.is_majority(heard), node, "leads having heard only", heard)
 
-    def read_asked(self, context):
-        self.read_floors[context] = len(self.committed) - 1
+    def read_asked(self, context, last_index):
+        self.read_floors[context] = len(self.committed) - 1, last_index
 
     # What a node handed out.
 
@@ -132,16 +144,44 @@ class Checker:
             self._appended(node, log, entry, raft)
         if raft.is_leader and self.leaders.get(raft.term) != node:
             self._elected(node, log, raft.term)
+            snapshot = copy.copy(log)
+            snapshot.entries = list(log.entries)
+            self.elected_with[raft.term] = raft.loss_term, snapshot
+            for term in self.replicated:
+                self._check_continuity(term, raft.term)
         if output.commit > self.commits[node]:
             self.commit(node, output.commit, raft.term, leads=raft.is_leader)
         for message in output.messages:
             self._said(node, message, now_ms)
-        for ready in output.reads:
-            floor = self.read_floors.pop(ready.context)
-            if ready.index is not None:
+        for result in output.barriers:
+            floor, wanted = self.read_floors.pop(result.context)
+            if result.index is not None:
                 self.reads_answered += 1
-                require(ready.index >= floor, node, "reads at", ready.index, "what is committed up to", floor)
-                require(ready.index <= self.commits[node], node, "reads beyond its commit index")
+                require(
+                    self.commits[node] >= floor, node, "reads at", self.commits[node], "after commit", floor
+                )
+                require(
+                    result.index >= wanted, node, "completes a barrier at", result.index, "before", wanted
+                )
+                self._replicated(raft.term, result.index, log.term_at(result.index))
+
+    def _replicated(self, term, index, entry_term):
+        """A barrier acknowledged the log up to `index` in `term`. Later leaders may have been elected already."""
+        if entry_term is not None and self.replicated.get(term, (0, 0))[0] < index:
+            self.replicated[term] = index, entry_term
+            for later in self.elected_with:
+                self._check_continuity(term, later)
+
+    def _check_continuity(self, term, later):
+        """A replicated entry is in the log of every later leader whose loss term does not say otherwise."""
+        loss_term, log = self.elected_with[later]
+        index, entry_term = self.replicated[term]
+        if later <= term:
+            return
+        kept = index < log.base or log.term_at(index) == entry_term
+        require(kept or loss_term > term, "continuity: the leader of", later, "lacks", index, "of term", term)
+        if not kept:
+            self.losses.add(term)
 
     def _appended(self, node, log, entry: Entry, raft):
         require(entry.index == log.last + 1, node, "leaves a gap before", entry.index)

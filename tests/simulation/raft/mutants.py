@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack, contextmanager
 from unittest.mock import patch
 
-from raftish.core.config import Config
+from raftish.core.barriers import BarrierResult
 from raftish.core.entries import HardState
 from raftish.core.follower import Following
 from raftish.core.leader import Leadership
@@ -14,6 +14,7 @@ from raftish.core.membership import Membership
 from raftish.core.outbox import Outbox
 from raftish.core.progress import Progress
 from raftish.core.raft import Raft
+from raftish.core.suspicion import Suspicion
 
 
 def vote_not_persisted():
@@ -35,7 +36,7 @@ def speaks_before_its_term_is_durable():
 
 def votes_twice():
     def forget(self, message):
-        self.outbox.hard_state = HardState(self.term, None)
+        self.outbox.hard_state = self.outbox.hard_state._replace(vote=None)
         on_vote_request(self, message)
 
     on_vote_request = Raft._on_vote_request
@@ -128,7 +129,6 @@ def follows_the_commit_index_unverified():
 
     def send(self):
         self._round += 1
-        self._rounds.append((self._round, self._raft.now_ms))
         for node in self.progress:
             self._raft.send(
                 _message("Heartbeat")(self._id, node, self._raft.term, self._round, self._raft.commit)
@@ -138,32 +138,6 @@ def follows_the_commit_index_unverified():
     return _both(
         patch.object(Following, "on_heartbeat", follow), patch.object(Leadership, "_send_round", send)
     )
-
-
-def leases_without_drift():
-    """As long as the followers' promise, by a clock that may be slower than theirs."""
-    return patch.object(Config, "lease_ms", property(lambda self: self.election_timeout_ms))
-
-
-def leases_from_the_answer_on():
-    on_heartbeat_response = Leadership.on_heartbeat_response
-
-    def count_from_now(self, message):
-        on_heartbeat_response(self, message)
-        if message.source in self.progress:
-            self.progress[message.source].acked_sent_ms = self._raft.now_ms
-
-    return patch.object(Leadership, "on_heartbeat_response", count_from_now)
-
-
-def leases_go_on_after_handing_over():
-    hold = Leadership.lease_holds
-
-    def forget(self, now_ms):
-        self._handed_over = False
-        return hold(self, now_ms)
-
-    return patch.object(Leadership, "lease_holds", forget)
 
 
 def a_start_forgets_promises():
@@ -176,22 +150,41 @@ def a_start_forgets_promises():
     return patch.object(Raft, "__init__", start)
 
 
-def reads_without_asking_a_majority():
-    def read(self, context):
-        self._raft.give_reads([_ready(context, self._raft.commit)])
+def barrier_does_not_ask_a_majority():
+    def barrier(self, context):
+        self._raft.outbox.output.barriers.append(BarrierResult(context, self._log.last_index))
 
-    return patch.object(Leadership, "read", read)
+    return patch.object(Leadership, "barrier", barrier)
 
 
-def reads_confirmed_by_an_earlier_round():
-    return _both(
-        patch.object(Config, "lease_ms", property(lambda self: 0)),
-        patch.object(
-            Leadership,
-            "_give_reads",
-            lambda self: self._raft.give_reads(self.reads.confirmed(self._round)),
-        ),
-    )
+def barrier_accepts_an_earlier_round():
+    return patch.object(Leadership, "_confirmed_round", lambda self: self._barrier_round)
+
+
+def barrier_does_not_wait_for_replication():
+    return patch.object(Leadership, "_replicated_index", lambda self: self._log.last_index)
+
+
+def power_cut_sets_no_suspect_mark():
+    return patch.object(HardState, "marked_suspect", lambda self: self)
+
+
+def suspect_mark_is_cleared_before_catching_up():
+    return patch.object(Suspicion, "_has_reached", lambda self, target: True)
+
+
+def candidate_ignores_its_own_suspect_mark():
+    loss_term_of_election = Raft._loss_term_of_election
+
+    def trusting(self):
+        with patch.object(self.outbox, "hard_state", self.outbox.hard_state._replace(suspect=False)):
+            return loss_term_of_election(self)
+
+    return patch.object(Raft, "_loss_term_of_election", trusting)
+
+
+def follower_does_not_store_the_loss_term():
+    return patch.object(Raft, "_has_loss_term", lambda self, message: True)
 
 
 def reads_before_its_term_has_a_commit():
@@ -241,13 +234,7 @@ def _message(name):
 _key = _message
 
 
-def _ready(context, index):
-    from raftish.core.reads import ReadReady
-
-    return ReadReady(context, index)
-
-
-FAULTS, STALE = "faults", "stale leaders"
+FAULTS, STALE, POWER = "faults", "stale leaders", "power cuts"
 
 MUTANTS = {
     vote_not_persisted: (FAULTS, 20),
@@ -255,7 +242,7 @@ MUTANTS = {
     votes_twice: (FAULTS, 30),
     votes_for_a_shorter_log: (FAULTS, 50),
     votes_by_length_alone: (FAULTS, 200),
-    commits_an_old_term_by_counting: (FAULTS, 100),
+    commits_an_old_term_by_counting: (FAULTS, 600),
     leader_counts_itself_unflushed: (FAULTS, 10),
     follower_acknowledges_before_the_flush: (FAULTS, 10),
     a_minority_is_enough: (FAULTS, 10),
@@ -264,12 +251,14 @@ MUTANTS = {
     truncates_after_what_a_message_ends_with: (FAULTS, 20),
     does_not_compare_the_entry_before: (FAULTS, 60),
     follows_the_commit_index_unverified: (FAULTS, 30),
-    leases_without_drift: (STALE, 30),
-    leases_from_the_answer_on: (STALE, 30),
-    leases_go_on_after_handing_over: (STALE, 200),
     a_start_forgets_promises: (STALE, 10),
-    reads_without_asking_a_majority: (FAULTS, 20),
-    reads_confirmed_by_an_earlier_round: (STALE, 30),
+    barrier_does_not_ask_a_majority: (FAULTS, 20),
+    barrier_accepts_an_earlier_round: (STALE, 30),
+    barrier_does_not_wait_for_replication: (POWER, 300),
+    power_cut_sets_no_suspect_mark: (POWER, 300),
+    suspect_mark_is_cleared_before_catching_up: (POWER, 300),
+    candidate_ignores_its_own_suspect_mark: (POWER, 300),
+    follower_does_not_store_the_loss_term: (POWER, 300),
     reads_before_its_term_has_a_commit: (FAULTS, 30),
     believes_an_old_write_after_a_truncation: (FAULTS, 100),
     sends_what_was_lost_never_again: (FAULTS, 50),

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.simulation.raft.checker import Violation
-from tests.simulation.raft.mutants import FAULTS, MUTANTS
-from tests.simulation.raft.world import World
+from tests.simulation.raft.mutants import FAULTS, MUTANTS, POWER
+from tests.simulation.raft.world import CONFIG, World
 from tests.support.campaigns import campaign_size
 from tests.support.coverage import untraced
 
@@ -30,6 +32,13 @@ def live_through_faults(seed, voters):
 def live_with_stale_leaders(seed):
     world = World(seed, 3, spare=0, jitter=0.05)
     world.live_with_stale_leaders(STALE_MS)
+    return world.checker
+
+
+@untraced()
+def live_with_power_cuts(seed):
+    world = World(seed, 3, spare=0, config=replace(CONFIG, suspect_timeouts=1))
+    world.live_with_power_cuts(FAULTS_MS)
     return world.checker
 
 
@@ -65,6 +74,29 @@ def test_no_stale_leader_answers_a_read(first):
     run_chunk(first, live_with_stale_leaders)
 
 
+@pytest.mark.parametrize("first", chunks(100, soak=2000))
+def test_every_loss_of_replicated_entries_is_detected(first):
+    checkers = [live_with_power_cuts(seed) for seed in range(first, first + CHUNK)]
+    assert sum(len(checker.losses) for checker in checkers) >= 3, "the seeds must provoke losses"
+
+
+@pytest.mark.parametrize("voters", [3, 5])
+def test_power_cut_of_one_node_at_a_time_is_no_loss(voters):
+    for seed in range(10):
+        world = World(seed, voters, spare=0)
+        for _ in range(6):
+            world.run(800)
+            (leader,) = world.leaders()
+            world.propose(leader)
+            world.run(world.rng.random() * 5)
+            name = leader.name if world.rng.random() < 0.5 else world.rng.choice(list(world.nodes))
+            world.crash(name, power_cut=True)
+            world.start(name)
+        world.run(800)
+        assert {node.raft.loss_term for node in world.nodes.values()} == {0}, seed
+        assert not any(disk.hard_state.suspect for disk in world.disks.values()), seed
+
+
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)
 def test_a_wrong_core_is_found(mutant):
     kind, seeds = MUTANTS[mutant]
@@ -73,6 +105,8 @@ def test_a_wrong_core_is_found(mutant):
             try:
                 if kind == FAULTS:
                     live_through_faults(seed, 3 if seed % 2 else 5)
+                elif kind == POWER:
+                    live_with_power_cuts(seed)
                 else:
                     live_with_stale_leaders(seed)
             except (Violation, AssertionError) as found:

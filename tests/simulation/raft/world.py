@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import heapq
 import random
+from functools import partial
 
 from raftish.core.config import Config
 from raftish.core.entries import HardState, Kind
 from raftish.core.membership import Change, ChangeRefused, Membership, Step, decode
+from raftish.core.messages import AppendRequest
 from raftish.core.raft import NotLeader, NotNow, Raft
 from tests.simulation.raft.checker import Checker
 
 TICK_MS = 10
+LINGER_MS = 30
+CLOCK_DRIFT = 0.3
 CONFIG = Config(
     election_timeout_ms=100,
     heartbeat_ms=25,
     retry_ms=60,
-    clock_drift=0.3,
     max_message_bytes=40,
     max_inflight_messages=4,
     max_inflight_bytes=200,
@@ -35,6 +38,7 @@ class Disk:
         self.entries = []
         self.pending = []
         self.flushing = 0
+        self.wants_flush = False
 
     @property
     def first_index(self):
@@ -85,6 +89,12 @@ class Disk:
         self.pending.clear()
         self.flushing = 0
 
+    def kill(self):
+        """The page cache survives, and the next start flushes it."""
+        if self.pending:
+            self.settle(len(self.pending))
+        self.flushing = 0
+
     def known_members(self):
         known = [(self.base, self.base_membership)]
         known += [(e.index, decode(e.payload)) for e in self.entries if e.kind is Kind.MEMBERSHIP]
@@ -124,7 +134,7 @@ class Node:
     def __init__(self, name, disk, rng):
         self.name = name
         self.disk = disk
-        self.rate = 1 + rng.random() * CONFIG.clock_drift
+        self.rate = 1 + rng.random() * CLOCK_DRIFT
         self.offset = rng.randrange(10_000)
         self.raft = None
         self.paused_until = 0.0
@@ -144,11 +154,13 @@ class World:
         names = range(1, voters + spare + 1)
         self.disks = {name: Disk(first) for name in names}
         self.nodes = {name: Node(name, self.disks[name], self.rng) for name in names}
-        self.checker = Checker(self.disks, config.election_timeout_ms, TICK_MS * (1 + config.clock_drift))
+        self.checker = Checker(self.disks, config.election_timeout_ms, TICK_MS * (1 + CLOCK_DRIFT))
         self.blocked = set()
         self.drop = self.duplicate = 0.0
         self.delay_ms = 3.0
         self.hears_late = None
+        self.starved = set()
+        """Nodes that receive everything except appends."""
         self._contexts = 0
         self.trace = None
         for name in names:
@@ -204,12 +216,18 @@ class World:
         )
         self.drain(node)
 
-    def crash(self, name):
-        node = self.nodes[name]
-        if node.raft is not None:
-            node.raft = None
-            node.disk.crash(self.rng)
-            self.checker.crashed(name)
+    def crash(self, name, *, power_cut=None):
+        """Cut the node's power, or only kill its process. By default the seed decides."""
+        node, disk = self.nodes[name], self.disks[name]
+        if node.raft is None:
+            return
+        node.raft = None
+        if self.rng.random() < 0.6 if power_cut is None else power_cut:
+            disk.crash(self.rng)
+            disk.hard_state = disk.hard_state.marked_suspect()
+        else:
+            disk.kill()
+        self.checker.crashed(name)
 
     def drain(self, node):
         raft = node.raft
@@ -217,6 +235,8 @@ class World:
         self.checker.output(node.name, raft, output, self.clock(node))
         if output.seq:
             node.disk.pending.append(output)
+        if node.disk.pending and (output.flush or output.restore is not None):
+            node.disk.wants_flush = True
             if not node.disk.flushing:
                 self._flush(node)
         if output.restore is not None:
@@ -225,7 +245,7 @@ class World:
             self._send(message)
 
     def _flush(self, node):
-        node.disk.flushing = len(node.disk.pending)
+        node.disk.flushing, node.disk.wants_flush = len(node.disk.pending), False
         self.at(node.flush_ms * self.rng.random() * 2, self._flushed, node, node.incarnation)
 
     def _flushed(self, node, incarnation):
@@ -238,7 +258,7 @@ class World:
         count, disk.flushing = min(disk.flushing, len(disk.pending)), 0
         if count:
             node.raft.persisted(disk.settle(count), self.clock(node))
-        if disk.pending:
+        if disk.pending and disk.wants_flush:
             self._flush(node)
         self.drain(node)
 
@@ -246,6 +266,8 @@ class World:
         if node.incarnation != incarnation or node.raft is None:
             return
         if node.disk.pending:
+            if not node.disk.flushing:
+                self._flush(node)
             self.at(5, self._restore, node, incarnation, request)
         elif self.rng.random() < 0.2:
             node.raft.snapshot_failed(self.clock(node))
@@ -262,6 +284,8 @@ class World:
         if self.trace is not None:
             self.trace(message)
         if (message.source, message.target) in self.blocked or rng.random() < self.drop:
+            return
+        if message.target in self.starved and isinstance(message, AppendRequest):
             return
         delay_ms = rng.random() * self.delay_ms
         if message.target == self.hears_late:
@@ -287,10 +311,10 @@ class World:
     def leaders(self):
         return [node for node in self.nodes.values() if node.raft is not None and node.raft.is_leader]
 
-    def use(self, node, action, *args):
+    def use(self, node, action, *args, **options):
         """Ask one node for something; whether it took it."""
         try:
-            getattr(node.raft, action)(*args, self.clock(node))
+            getattr(node.raft, action)(*args, self.clock(node), **options)
         except (NotLeader, NotNow, ChangeRefused):
             return False
         finally:
@@ -300,12 +324,22 @@ class World:
     def propose(self, node):
         count = self.rng.choice((1, 1, 2, 5))
         payloads = [b"%d.%d" % (self._count, position) for position in range(count)]
-        return self.use(node, "propose", payloads)
+        if self.rng.random() < 0.6:
+            return self.use(node, "propose", payloads)
+        # Like a transactional write: acknowledged by a barrier, and flushed later.
+        taken = self.use(node, "propose", payloads, flush=False)
+        self.read(node)
+        self.at(LINGER_MS, self._lingered, node)
+        return taken
+
+    def _lingered(self, node):
+        if node.raft is not None and node.raft.is_leader and node.raft.leadership.flush():
+            self.drain(node)
 
     def read(self, node):
         self._contexts += 1
-        self.checker.read_asked(self._contexts)
-        if not self.use(node, "read", self._contexts):
+        self.checker.read_asked(self._contexts, node.raft.log.last_index)
+        if not self.use(node, "barrier", self._contexts):
             self.checker.read_floors.pop(self._contexts, None)
 
     def change_members(self, node):
@@ -411,10 +445,44 @@ class World:
         self.delay_ms = 1.0
         for node in self.nodes.values():
             node.flush_ms = 0.5
-            node.rate = self.rng.choice((1.0, 1 + self.config.clock_drift))
+            node.rate = self.rng.choice((1.0, 1 + CLOCK_DRIFT))
         self.at(0, self._read_everywhere)
         self.at(120 + self.rng.random() * 100, self._make_stale)
         self.run(duration_ms)
+
+    def live_with_power_cuts(self, duration_ms):
+        """Slow disks, quick elections and frequent power cuts, so that replicated entries do get lost."""
+        self.drop, self.duplicate, self.delay_ms = 0.02, 0.3, 3.0
+        for node in self.nodes.values():
+            node.flush_ms = 10
+        self.at(0, self._act)
+        self.at(250, self._cut_power)
+        self.run(duration_ms)
+
+    def _cut_power(self):
+        """Let one follower fall behind, so that only unflushed copies of the latest entries exist; then cut power."""
+        rng = self.rng
+        self.at(300 + rng.random() * 200, self._cut_power)
+        self.blocked.clear()
+        self.starved.clear()
+        leaders = self.leaders()
+        if not leaders:
+            return
+        leader = leaders[-1].name
+        lagging, follower = rng.sample([name for name in self.nodes if name != leader], 2)
+        self.starved.add(lagging)
+        cut_ms = 10 + rng.random() * 40
+        for name in rng.choice(([follower], [follower], [leader], [leader, follower])):
+            self.at(cut_ms, partial(self.crash, name, power_cut=rng.random() < 0.9))
+            self.at(cut_ms + rng.random() * 10, self._restart, name)
+        if rng.random() < 0.7:
+            self.at(cut_ms, self.starved.add, follower)
+        self.at(cut_ms + rng.random() * 70, self._isolate, leader)
+
+    def _isolate(self, name):
+        self._cut_off(name)
+        self.starved.clear()
+        self.at(150 + self.rng.random() * 150, self.blocked.clear)
 
     def _read_everywhere(self):
         self.at(3, self._read_everywhere)

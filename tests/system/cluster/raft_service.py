@@ -107,7 +107,7 @@ class Service:
                 if self.hasty:
                     settle(None)
             else:
-                group.read(settle)
+                group.barrier(settle, group.raft.term)
             error = await done
         except (NotLeader, NotNow) as refusal:
             error = refusal

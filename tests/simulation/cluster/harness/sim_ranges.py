@@ -123,6 +123,7 @@ class SimRanges:
             on_controller=lambda term: None,
             fatal=lambda error: self._failed(node, error),
             raft_config=RAFT,
+            boot_id=f"boot-{self.disks[node].boots}",
         )
         member.rpc._report = self.fatal.append  # a node must understand all that its peers send
         member.advertised = (f"sim-{node}", 9092)

@@ -509,11 +509,11 @@ def judge(cluster, transactors):
     check_replicas(cluster, seen)
 
 
-def live_through_handovers(seed, transactions=40):
-    """The same where leaders change by hand-overs alone, of ranges and of the metadata, and where nodes stop cleanly
-    and come back. No transaction may end otherwise than its producer wants it to. How many leaderships were seen,
-    beside the counts. (To a node that is not there nothing is handed over: should it come back in the very moment in
-    which that is given up, there may be an election, which costs what is open.)"""
+def live_through_single_failures(seed, transactions=40):
+    """Transfer leaderships, and stop or cut the power of one node at a time. No producer may see an error.
+
+    Returns the counts of outcomes, leaderships and power cuts.
+    """
     cluster = SimRanges(seed)
     rng = cluster.rng
     cluster.create_topic("t", 6)
@@ -522,6 +522,12 @@ def live_through_handovers(seed, transactions=40):
     goes_on = True
     groups = list(next(iter(cluster.members.values())).topics.ranges)
     terms = {}
+    power_cuts = []
+
+    def has_recovered():
+        replicas = [group for member in cluster.members.values() for group in member.host.groups.values()]
+        is_complete = len(replicas) == 3 * (len(groups) + 1) and not cluster.stopping
+        return is_complete and not any(group.raft.outbox.hard_state.suspect for group in replicas)
 
     def leaderships():
         return {
@@ -536,15 +542,18 @@ def live_through_handovers(seed, transactions=40):
             return
         terms.update(leaderships())
         what = rng.random()
-        if what < 0.5:
+        if what < 0.25:
             ask_for_handover(rng.choice(groups))
-        elif what < 0.75:
+        elif what < 0.4:
             ask_for_handover(METADATA_GROUP)
-        elif what < 0.85:
+        elif what < 0.5:
             for group in (*groups, METADATA_GROUP):
                 ask_for_handover(group)
-        elif len(cluster.members) == 3 and not cluster.stopping:
+        elif has_recovered() and what < 0.6:
             cluster.stop(rng.choice(cluster.names))
+        elif has_recovered():
+            power_cuts.append(rng.choice(cluster.names))
+            cluster.cut_power(power_cuts[-1])
         elif rng.random() < 0.5:
             cluster.start_stopped()
         cluster.scheduler.call_later(int(10 ** rng.uniform(0.3, pace)), event)
@@ -564,4 +573,4 @@ def live_through_handovers(seed, transactions=40):
     for transactor in transactors:
         assert not transactor.ends, (transactor.name, transactor.ends)
     judge(cluster, transactors)
-    return counted(transactors) | {"leaderships": len(terms)}
+    return counted(transactors) | {"leaderships": len(terms), "power cuts": len(power_cuts)}

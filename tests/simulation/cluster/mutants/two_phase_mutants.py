@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 from broker.replicas.transactions import positions, verification
 from broker.replicas.transactions.participants import Participants
-from broker.replicas.transactions.verification import Admitted
+from broker.replicas.transactions.verification import Verified
 from storage.log.replicated.replica import RangeReplica
 from tests.simulation.cluster.mutants.txn_mutants import forgets_where_transactions_wrote
 from txn.coordinator import load
@@ -17,7 +17,7 @@ from txn.coordinator.verification import Verification
 
 def answers_writes_before_a_majority_has_them():
     """As in an ordinary transaction, whose commit would miss what is lost."""
-    return patch.object(verification, "Admitted", lambda key, durable: Admitted(key))
+    return patch.object(verification, "Verified", lambda key, durable: Verified(key, False))
 
 
 def lets_in_before_that_is_on_record():
@@ -26,11 +26,11 @@ def lets_in_before_that_is_on_record():
 
 
 def a_new_coordinator_drops_what_is_open():
-    """As it does with ordinary transactions that nobody handed over."""
+    """As it does with ordinary transactions after a loss."""
     may_go_on = load._may_go_on
 
-    def mutant(found, transaction, held, *, handed_over):
-        return handed_over and may_go_on(found, transaction, held, handed_over=True)
+    def mutant(found, transaction, held, *, nothing_lost):
+        return nothing_lost and may_go_on(found, transaction, held, nothing_lost=True)
 
     return patch.object(load, "_may_go_on", mutant)
 
@@ -39,9 +39,9 @@ def aborts_what_is_kept_with_a_hand_over():
     """A coordinator takes over only what the present holder began."""
     may_go_on = load._may_go_on
 
-    def mutant(found, transaction, held, *, handed_over):
+    def mutant(found, transaction, held, *, nothing_lost):
         is_own = held is not None and (held.producer_id, held.epoch) == transaction.key[:2]
-        return is_own and may_go_on(found, transaction, held, handed_over=handed_over)
+        return is_own and may_go_on(found, transaction, held, nothing_lost=nothing_lost)
 
     return patch.object(load, "_may_go_on", mutant)
 
@@ -65,7 +65,9 @@ def misses_what_another_term_took():
 
 def says_only_what_is_known_elsewhere():
     """A leader leaves out what the log has."""
-    return patch.object(verification, "committed_of", lambda key, outcomes, log, partitions: {})
+    return patch.object(
+        verification, "written_spans", lambda key, group, outcomes, log, partitions: ([], None)
+    )
 
 
 def asks_only_who_serves_the_partition():

@@ -5,67 +5,46 @@ from __future__ import annotations
 from contextlib import ExitStack, contextmanager
 from unittest.mock import patch
 
-from broker.app.metadata_leader import MetadataLeader
-from broker.controller.controller import Controller
-from broker.controller.leadership_transfer import MetadataHandover
+from broker.controller import controller
 from broker.peers.transactions import CheckWritesResponse, PartitionOutcomes
-from broker.replicas.leadership_transfer import RangeHandover
-from broker.replicas.raft import lineage
-from broker.replicas.transactions.coordinator_transfer import HANDED_OVER, CoordinatorTransfer
+from broker.replicas.transactions import participants
 from broker.replicas.transactions.outcomes import Outcomes
 from broker.replicas.transactions.participants import Participants
 from broker.replicas.transactions.resolution import ClusterResolution, Reports
 from broker.replicas.transactions.verification import WriteVerifier
-from txn.coordinator import commit_protocol
+from raftish.host.host import Group
+from storage.log.replicated.replica import RangeReplica
+from txn.coordinator import commit_protocol, load
 from txn.coordinator.commit_protocol import CommitProtocol
 from txn.coordinator.identities import Identities
 from txn.participant.buffer import PartitionTransactions
-from txn.store import Put, StoreFailed
+from txn.store import StoreFailed
+from txn.store.leading import LeaderJournal
 from txn.transaction import State, Transaction
 
 
 def stands_before_it_is_committed():
     """T1: a leader says yes as soon as it is asked."""
     return patch.object(
-        WriteVerifier, "_stands", lambda self, peer, request, respond: respond(CheckWritesResponse(True))
+        WriteVerifier,
+        "_check_writes",
+        lambda self, peer, request, respond: respond(CheckWritesResponse(True)),
     )
 
 
 def takes_writes_after_the_end():
     """A closed transaction may write on."""
-    end_in = WriteVerifier._end_in
-
-    def mutant(self, key, group, log, led):
-        admitted = self._open.get(key[:2])
-        partitions = dict(admitted.partitions) if admitted is not None else {}
-        written = end_in(self, key, group, log, led)
-        if admitted is not None:
-            admitted.partitions.update(partitions)
-            self._open[key[:2]] = admitted
-        return written
-
-    return patch.object(WriteVerifier, "_end_in", mutant)
+    return patch.object(WriteVerifier, "_revoke", lambda self, key, group: None)
 
 
-def says_once_where_it_wrote():
-    """The coordinator, whose first question's answer was lost, hears that nothing was written."""
-    end_in = WriteVerifier._end_in
-
-    def mutant(self, key, group, log, led):
-        again = key in self._closed and group in self._closed[key].terms
-        return {} if again else end_in(self, key, group, log, led)
-
-    return patch.object(WriteVerifier, "_end_in", mutant)
-
-
-def commits_over_a_change_of_leaders():
-    """What an earlier leader of a range may have lost is not missed."""
-    closed = Participants._closed
-    return patch.object(
-        Participants,
-        "_closed",
-        lambda self, transaction, done, *, is_lost: closed(self, transaction, done, is_lost=False),
-    )
+@contextmanager
+def ignores_the_loss_term_of_ranges():
+    """A transaction continues although a range may have lost its writes."""
+    with (
+        patch.object(participants, "may_have_lost", lambda term, loss_term: False),
+        patch.object(controller, "may_have_lost", lambda term, loss_term: False),
+    ):
+        yield
 
 
 def answers_before_the_record_is_durable():
@@ -104,11 +83,12 @@ def a_new_coordinator_aborts_what_is_preparing():
 
 def shows_what_has_no_header():
     """T3: a batch whose transaction nobody remembers is taken for committed."""
-    return patch.object(
-        Outcomes,
-        "_without_header",
-        lambda self, key, ended: self.decide(key, aborted=False) if key[2] >> 32 < ended else None,
-    )
+    outcome = Outcomes._outcome
+
+    def mutant(self, key):
+        return outcome(self, key) or (State.COMMITTED if key[2] >> 32 < self.recovered_term() else None)
+
+    return patch.object(Outcomes, "_outcome", mutant)
 
 
 def shows_what_is_undecided():
@@ -162,8 +142,8 @@ def resolves_at_the_high_watermark():
 def keeps_what_an_older_coordinator_let_in():
     """Leaders are not told that their producers' transactions are over."""
     with ExitStack() as patches:
-        patches.enter_context(patch.object(WriteVerifier, "coordinated_from", lambda self, term: None))
-        patches.enter_context(patch.object(WriteVerifier, "settled", lambda self, key: None))
+        patches.enter_context(patch.object(WriteVerifier, "coordinator_changed", lambda self, term: None))
+        patches.enter_context(patch.object(WriteVerifier, "resolved", lambda self, key: None))
         close = Participants.close
 
         def mutant(self, transaction, done, *, commit):
@@ -186,69 +166,24 @@ def an_untraced_transaction_is_not_missed():
     return patch.object(Identities, "__init__", mutant)
 
 
-def goes_on_before_the_mark_is_taken_back():
-    """A range's leader to which nobody answered its hand-over writes behind its clean mark."""
-    return patch.object(RangeHandover, "_take_back", RangeHandover._end)
+def acknowledges_writes_before_replication():
+    return patch.object(RangeReplica, "when_replicated", RangeReplica.when_written)
 
 
-def goes_on_before_the_coordinators_mark_is_taken_back():
-    """The same of the metadata's leader."""
-    return patch.object(MetadataHandover, "_take_back", lambda self, controller: self._end())
+def verifies_writes_before_replication():
+    """The coordinator's record of the partitions is still only in its own memory."""
+    return patch.object(
+        LeaderJournal, "when_replicated", lambda self, done: self._scheduler.call_soon(done, None)
+    )
 
 
-def takes_lineages_for_intervals():
-    """A term between two of a lineage passes, though all of it is lost."""
-    of_leader = lineage.of_leader
-
-    def mutant(log, term):
-        terms = of_leader(log, term)
-        return tuple(range(terms[0], term + 1))
-
-    return patch.object(lineage, "of_leader", mutant)
+def a_new_coordinator_aborts_what_is_open():
+    return patch.object(load, "_may_go_on", lambda found, transaction, held, *, nothing_lost: False)
 
 
-def keeps_the_term_that_let_it_in_first():
-    """A leader that continues a transaction writes without its own term being kept."""
-    admit = Controller._admit
-
-    def mutant(self, name, producer_id, epoch, places, *, implicit):
-        held = self.coordinator.get(name)
-        before = dict(held.open.terms) if held is not None and held.open is not None else {}
-        transaction = admit(self, name, producer_id, epoch, places, implicit=implicit)
-        transaction.terms |= before
-        return transaction
-
-    return patch.object(Controller, "_admit", mutant)
-
-
-@contextmanager
-def accepts_an_older_coordinators_mark():
-    """A coordinator that has taken over leaves the mark of the one before."""
-    with ExitStack() as patches:
-        begun = CoordinatorTransfer.begun
-
-        def mutant(self):
-            op = begun(self)
-            return Put(op.key, op.value | {HANDED_OVER: self.term}) if self.goes_on else op
-
-        patches.enter_context(patch.object(CoordinatorTransfer, "begun", mutant))
-        yield
-
-
-def serves_before_its_take_over_is_durable():
-    """The next coordinator may go on from the mark before it, as if this one had never been."""
-    serve_all = MetadataLeader._lead_all
-
-    def mutant(self, store, term, life):
-        with patch.object(type(store), "when_durable", lambda self, lsn, done: done(None)):
-            serve_all(self, store, term, life)
-
-    return patch.object(MetadataLeader, "_lead_all", mutant)
-
-
-def leaves_no_headers():
-    """The next coordinator hears of no open transaction."""
-    return patch.object(Controller, "parting_ops", lambda self: self.parting.ops(self.store, ()))
+def answers_without_a_barrier():
+    """A deposed leader answers from its memory."""
+    return patch.object(Group, "barrier", lambda self, done, term: self._host.scheduler.call_soon(done, None))
 
 
 def forgets_where_transactions_wrote():
@@ -261,16 +196,6 @@ def forgets_where_transactions_wrote():
         return record
 
     return patch.object(Transaction, "header", mutant)
-
-
-def says_only_what_it_wrote_itself():
-    """A leader that continues another's term leaves out what that one took."""
-    return patch.object(Outcomes, "writes", lambda self, key: {})
-
-
-def continues_nothing():
-    """Every change of a range's leader may have lost something."""
-    return patch.object(lineage, "of_leader", lambda log, term: (term,))
 
 
 def gives_up_where_the_store_takes_nothing_now():
@@ -290,20 +215,16 @@ def _impatiently(store, scheduler, ops, applied, failed, lazily=False):
 MUTANTS = {
     takes_writes_after_the_end: (0, 60),
     answers_before_the_record_is_durable: (0, 60),
-    shows_what_has_no_header: (0, 60),
     shows_what_is_undecided: (0, 60),
     forgets_what_was_aborted_at_a_start: (0, 60),
     resolves_without_the_aborted_ranges: (0, 60),
     collects_headers_at_once: (0, 60),
     resolves_at_the_high_watermark: (0, 60),
-    keeps_what_an_older_coordinator_let_in: (0, 60),
 }
 """With the first seed and the number of seeds in which each is found."""
 
-HANDOVER_MUTANTS = {
-    leaves_no_headers: (0, 80),
+FAILOVER_MUTANTS = {
+    a_new_coordinator_aborts_what_is_open: (0, 80),
     forgets_where_transactions_wrote: (0, 80),
-    says_only_what_it_wrote_itself: (0, 80),
-    continues_nothing: (0, 80),
 }
-"""Found where leaders change by hand-overs alone; the others of hand-overs by tests of their own."""
+"""Found while one node at a time fails."""

@@ -48,7 +48,10 @@ class View:
     def led_lately(self, partition):
         return self.is_new
 
-    def goes_on(self, partition, *, durable=False):
+    def confirm_leadership(self, partitions, done):
+        return False
+
+    def goes_on(self, partition):
         return self.is_new
 
     def replicas(self, partition):

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 from broker.peers.transactions import OutcomesResponse, PartitionOutcomes
 from broker.replicas.transactions.resolution import ClusterResolution, Reports
-from broker.replicas.transactions.verification import Admitted, WriteVerifier
 from tests.support.sim_loop import SimScheduler
 from txn.coordinator.resolution import PASS_DELAY_MS
 from txn.participant.buffer import PartitionTransactions
@@ -84,11 +82,3 @@ def test_a_report_tells_two_aborted_transactions_apart_where_a_segment_begins():
     assert sorted(ranges) == [(70, 2, 4, 1), (71, 2, 7, 1), (71, 5, 5, 4)]
     # Each segment says so by itself: a replica that is behind may have the first one alone.
     assert segments == [(70, 5), (71, 9)]
-
-
-def test_a_batch_that_a_full_group_did_not_take_is_where_its_repeat_went():
-    """Others before it were taken back, too. A new coordinator would abort for a position that is not in the log."""
-    admitted, partition = Admitted((7, 0, 1)), Mock()
-    WriteVerifier.wrote(admitted, partition, 3, 10, 12, 100)
-    WriteVerifier.wrote(admitted, partition, 3, 4, 6, 200)
-    assert admitted.writes == {partition: {3: SegmentWrite(4, 6)}}

@@ -20,7 +20,6 @@ CONFIG = Config(
     election_timeout_ms=100,
     heartbeat_ms=25,
     retry_ms=60,
-    clock_drift=0.25,
     max_message_bytes=100,
     promote_lag=5,
 )
@@ -51,7 +50,7 @@ class Rig:
     def restart(self):
         self.disk.pending.clear()
         self.sent = []
-        self.reads = []
+        self.barriers = []
         self.restores = []
         self.raft = Raft(
             self.node,
@@ -71,7 +70,7 @@ class Rig:
             self.disk.pending.append(output)
         if output.restore:
             self.restores.append(output.restore)
-        self.reads += output.reads
+        self.barriers += output.barriers
         self.sent += output.messages
         return output.messages
 

@@ -55,17 +55,14 @@ def test_a_transfer_to_a_node_that_never_catches_up_is_cancelled():
     assert rig.use("propose", [b"y"])
 
 
-@pytest.mark.parametrize(("may_stand", "role"), [(True, Role.CANDIDATE), (False, Role.FOLLOWER)])
-def test_a_leader_steps_down_when_a_transfer_is_abandoned_after_timeout_now(may_stand, role):
+def test_leader_accepts_proposals_again_when_timeout_now_has_no_effect():
     rig = Rig().elect()
-    term = rig.raft.term
-    rig.raft.may_stand = may_stand
     rig.use("transfer", 2)
     assert sent(rig.sent, TimeoutNow, 2)
     for _ in range(11):
         rig.wait(10)
-        rig.step(HeartbeatResponse, 3, term, 0)
-    assert (rig.raft.role, rig.raft.term) == (role, term + may_stand)
+        rig.answer_all()
+    assert rig.use("propose", [b"x"])
 
 
 def test_transfer_only_to_another_voter_and_one_at_a_time():
@@ -88,15 +85,6 @@ def test_timeout_now_makes_a_candidate_that_is_not_refused_for_the_leaders_sake(
     other.step(Heartbeat, 2, 1, 1, 0)
     other.step(VoteRequest, 3, 2, 0, 0, True)
     assert only(other.flush(), VoteResponse).granted
-
-
-def test_no_lease_holds_after_timeout_now_went_out():
-    rig = Rig().elect()
-    rig.use("read", "leased")
-    assert [ready.context for ready in rig.reads] == ["leased"]
-    rig.use("transfer", 2)
-    rig.use("read", "asked")
-    assert [ready.context for ready in rig.reads] == ["leased"]
 
 
 # 4.1: one change of members at a time, in force when it is in the log
@@ -251,69 +239,6 @@ def test_a_learner_keeps_no_leader_in_office():
         rig.wait(10)
         rig.step(HeartbeatResponse, 4, 1, 1)
     assert rig.raft.role is Role.FOLLOWER
-
-
-# 6.4: reads
-
-
-def test_a_read_waits_for_the_terms_first_commit():
-    rig = Rig(terms=(1, 1)).elect(answer=False)
-    rig.use("read", "r")
-    rig.acknowledge(2)
-    assert rig.reads == []
-    newest = max(m.round for m in rig.sent if isinstance(m, Heartbeat))
-    rig.step(HeartbeatResponse, 2, 2, newest)
-    assert [(ready.context, ready.index) for ready in rig.reads] == [("r", 3)]
-
-
-def test_a_read_without_lease_needs_an_answer_to_a_later_heartbeat():
-    rig = Rig(config=replace(CONFIG, lease_reads=False)).elect()
-    before = rig.raft.leadership.progress[2].acked_round
-    rig.use("read", "r")
-    rig.step(HeartbeatResponse, 2, 1, before)
-    assert rig.reads == []
-    rig.step(HeartbeatResponse, 3, 1, before + 1)
-    assert [(ready.context, ready.index) for ready in rig.reads] == [("r", 1)]
-
-
-def test_the_reads_of_one_turn_share_a_heartbeat():
-    rig = Rig(config=replace(CONFIG, lease_reads=False)).elect()
-    for name in range(5):
-        rig.raft.read(name, rig.now)
-    assert len(sent(rig.take(), Heartbeat, 2)) == 1
-
-
-def test_a_lease_lasts_from_the_sending_and_for_less_than_the_promise():
-    rig = Rig().elect()
-    for _ in range(4):
-        rig.wait(5)
-        rig.answer_all()
-    (newest,) = {m.round for m in rig.wait(25) if isinstance(m, Heartbeat)}
-    sent_ms = rig.now - rig.now % 25
-    rig.wait(20)
-    rig.step(HeartbeatResponse, 2, 1, newest)
-    assert rig.raft.leadership.lease_until_ms() == sent_ms + 100 / 1.25
-    rig.now = sent_ms + 79
-    rig.use("read", "leased")
-    assert len(rig.reads) == 1
-    rig.now = sent_ms + 80
-    rig.use("read", "asked")
-    assert len(rig.reads) == 1
-
-
-def test_reads_end_with_the_leadership():
-    rig = Rig(config=replace(CONFIG, lease_reads=False)).elect()
-    rig.use("read", "r")
-    rig.step(Heartbeat, 2, 2, 1, 0)
-    assert [(ready.context, ready.index) for ready in rig.reads] == [("r", None)]
-
-
-def test_reads_are_bounded():
-    rig = Rig(config=replace(CONFIG, lease_reads=False, max_pending_reads=3)).elect()
-    for name in range(3):
-        rig.use("read", name)
-    with pytest.raises(NotNow):
-        rig.use("read", 3)
 
 
 # 9.6: pre-vote

@@ -29,6 +29,8 @@ from raftish.core.membership import Change, ChangeRefused, Membership, Step, dec
 from raftish.core.messages import (
     AppendRequest,
     AppendResponse,
+    BarrierRequest,
+    BarrierResponse,
     Heartbeat,
     HeartbeatResponse,
     PreVoteRequest,
@@ -40,7 +42,7 @@ from raftish.core.raft import NotLeader, NotNow, Raft, Role
 from tests.simulation.raft.world import Disk, View
 
 FOLDER = Path(__file__).parent / "transcripts"
-CONFIG = Config(election_timeout_ms=100, heartbeat_ms=30, retry_ms=60, clock_drift=0.25, max_message_bytes=64)
+CONFIG = Config(election_timeout_ms=100, heartbeat_ms=30, retry_ms=60, max_message_bytes=64)
 STEPS = {"add": Step.ADD_LEARNER, "promote": Step.PROMOTE, "remove": Step.REMOVE}
 
 
@@ -77,6 +79,10 @@ def show(message):
         return f"{head} round {message.round}"
     if kind is SnapshotRequest:
         return f"{head} at {message.index_term}/{message.index} [{show_members(message.membership)}]"
+    if kind is BarrierRequest:
+        return f"{head} round {message.round} index {message.index}"
+    if kind is BarrierResponse:
+        return f"{head} round {message.round} written {message.written}"
     if kind is TimeoutNow:
         return head
     return head + (" yes" if message.granted else " no")
@@ -156,7 +162,7 @@ class Scene:
             if output.commit != self.commits[name]:
                 self.commits[name] = output.commit
                 self.say(f"{name}: commit {output.commit}")
-            for ready in output.reads:
+            for ready in output.barriers:
                 outcome = (
                     "is not answered here" if ready.index is None else f"may be answered at {ready.index}"
                 )
@@ -242,7 +248,7 @@ class Scene:
         self._use(name, "propose", [text.encode() for text in texts])
 
     def do_read(self, name, context):
-        self._use(name, "read", context)
+        self._use(name, "barrier", context)
 
     def do_transfer(self, name, target):
         self._use(name, "transfer", int(target))

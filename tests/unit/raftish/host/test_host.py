@@ -238,15 +238,18 @@ def test_what_lingers_is_lost_with_the_leadership(how):
     assert cluster.machines[leader.raft.node_id, 0].texts == []
 
 
-def test_a_read_is_given_where_the_leader_is():
+def test_barrier_succeeds_only_on_the_leader_of_the_given_term():
     cluster = Cluster(groups=1).elect()
     outcomes = []
-    cluster.leader(0).read(outcomes.append)
+    term = cluster.leader(0).raft.term
+    cluster.leader(0).barrier(outcomes.append, term)
     cluster.run_until(lambda: outcomes)
     assert outcomes == [None]
     other = next(host for host in cluster.hosts.values() if not host.groups[0].raft.is_leader)
-    with pytest.raises(NotLeader):
-        other.groups[0].read(outcomes.append)
+    other.groups[0].barrier(outcomes.append, term)
+    cluster.leader(0).barrier(outcomes.append, term - 1)
+    cluster.run_until(lambda: len(outcomes) == 3)
+    assert [type(outcome) for outcome in outcomes[1:]] == [NotLeader, NotLeader]
 
 
 def test_a_proposal_that_another_leaders_entry_replaced_is_lost():
@@ -462,7 +465,7 @@ def test_reads_that_wait_hear_of_the_end_of_the_group():
     cluster.scheduler.advance(195)
     assert leader.raft.is_leader
     outcomes = []
-    leader.read(outcomes.append)
+    leader.barrier(outcomes.append, leader.raft.term)
     leader.fail(OSError("the disk is gone"))
     cluster.scheduler.advance(1)
     assert [type(outcome) for outcome in outcomes] == [GroupFailed]

@@ -16,6 +16,10 @@ from raftish.core.membership import MAX_MEMBERS, Membership
 from raftish.core.messages import (
     AppendRequest,
     AppendResponse,
+    BarrierRequest,
+    BarrierResponse,
+    CatchUpRequest,
+    CatchUpResponse,
     Heartbeat,
     HeartbeatResponse,
     Message,
@@ -55,19 +59,25 @@ def appends(draw):
             else draw(st.binary(max_size=50))
         )
         entries.append(Entry(entry_term, index, kind, payload))
-    return AppendRequest(source, target, term, prev_index, terms[0], draw(U64), tuple(entries))
+    return AppendRequest(
+        source, target, term, prev_index, terms[0], draw(U64), tuple(entries), draw(U64), draw(st.booleans())
+    )
 
 
 MESSAGES = st.one_of(
     st.builds(PreVoteRequest, *HEAD, U64, U64),
     st.builds(PreVoteResponse, *HEAD, st.booleans()),
     st.builds(VoteRequest, *HEAD, U64, U64, st.booleans()),
-    st.builds(VoteResponse, *HEAD, st.booleans()),
+    st.builds(VoteResponse, *HEAD, st.booleans(), st.booleans(), U64),
     appends(),
     st.builds(AppendResponse, *HEAD, st.booleans(), U64, U64, U64),
     st.builds(Heartbeat, *HEAD, U64, U64),
     st.builds(HeartbeatResponse, *HEAD, U64),
-    st.builds(SnapshotRequest, *HEAD, U64, U64, memberships()),
+    st.builds(SnapshotRequest, *HEAD, U64, U64, memberships(), U64),
+    st.builds(BarrierRequest, *HEAD, U64, U64),
+    st.builds(BarrierResponse, *HEAD, U64, U64),
+    st.builds(CatchUpRequest, *HEAD, U64),
+    st.builds(CatchUpResponse, *HEAD, U64, U64),
     st.builds(TimeoutNow, *HEAD),
 )
 
@@ -118,7 +128,7 @@ def test_damage_is_refused_and_what_the_checksum_lets_pass_is_a_message_or_refus
 @pytest.mark.parametrize(
     ("spoil", "word"),
     [
-        (lambda body: b"\2" + body[1:], "version 2"),
+        (lambda body: b"\3" + body[1:], "version 3"),
         (lambda body: body[:1] + b"\x63" + body[2:], "kind 99"),
         (lambda body: body + b"x", "1 bytes after"),
         (lambda body: body[:-1], "payload of 3 bytes"),

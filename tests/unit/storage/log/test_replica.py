@@ -66,7 +66,7 @@ class Rig:
 
     def lead(self, term: int) -> None:
         self.replica.write(None, [Entry(term, self.replica.last_index + 1, NOOP, b"")])
-        self.replica.begin_leading(term, self.propose)
+        self.replica.begin_leading(term, self.propose, lambda done: pytest.fail("no barrier is expected"))
 
     def append(self, partition: int, *, producer: int = -1, sequence: int = 0, number: int = 0) -> Any:
         header, data = make_batch(b"x" * 30, producer_id=producer, base_sequence=sequence)

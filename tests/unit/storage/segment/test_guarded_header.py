@@ -254,7 +254,7 @@ def test_a_replicas_entries_are_guarded_as_well() -> None:
         taken.extend(payloads)  # type: ignore[call-overload]
         return 2
 
-    replica.begin_leading(1, propose)
+    replica.begin_leading(1, propose, lambda done: done(None))
     for value in (b"value 0", b"value 1", b"value 2"):
         replica.append(0, *make_batch(value))
     scheduler.run_ready()

@@ -1,0 +1,316 @@
+"""Open transactions survive the failure of any one node, and abort if acknowledged writes may have been lost."""
+
+from __future__ import annotations
+
+from unittest.mock import DEFAULT, Mock, patch
+
+import pytest
+
+from broker.api.data import produce
+from broker.replicas.raft.metadata_group import METADATA_GROUP
+from raftish.core.messages import AppendRequest, TimeoutNow
+from raftish.core.raft import NotNow, Raft
+from tests.simulation.cluster.harness.sim_link import nothing_is_lost
+from tests.simulation.cluster.harness.sim_ranges import SimRanges
+from tests.simulation.cluster.harness.sim_transactors import (
+    ABORT_AFTER,
+    PARTITIONS,
+    GivenUp,
+    Transactor,
+    add_up,
+    all_seen,
+    check,
+    led_elsewhere,
+    live_through_single_failures,
+)
+from tests.simulation.cluster.mutants import txn_mutants
+from tests.simulation.cluster.mutants.planted import must_be_found
+from tests.support.campaigns import campaign_size
+from txn import keys
+from wire.apis import ApiKey
+from wire.errors import ErrorCode
+
+SEEDS = campaign_size("SEALOG_FAILOVER_SEEDS", 6, soak=120)
+CHUNK = 6
+NEVER_MS = 1e9
+
+
+class Scene:
+    """Three nodes and a producer. `place` is a partition whose `leader` is not the `controller`."""
+
+    def __init__(self, protocol, seed=40):
+        cluster = self.cluster = SimRanges(seed)
+        cluster.create_topic("t", 6)
+        self.producer = Transactor(cluster, "x", "t", PARTITIONS, protocol)
+        # Under transactions v2, a producer's first transaction is flushed when it begins. Later ones are not.
+        self.producer.run(True)
+        cluster.advance(300)
+        self.controller, self.place, self.leader = led_elsewhere(cluster)
+        (self.third,) = set(cluster.names) - {self.controller, self.leader}
+        self.group = cluster.members[self.leader].topics.get("t").group_of(self.place)
+        self.wrote = {}
+
+    def write(self, places=PARTITIONS):
+        if self.producer.protocol == 1:
+            list(self.producer.add(places))
+        for partition in places:
+            values = [f"{partition}-{len(self.wrote.get(partition, ()))}".encode()]
+            self.wrote.setdefault(partition, []).extend(values)
+            list(self.producer.write(partition, values))
+
+    def leaders(self, group):
+        return [
+            node for node, member in self.cluster.members.items() if member.host.groups[group].raft.is_leader
+        ]
+
+    def stall_flushes(self, directory):
+        """From now on, no flush of a file below `directory` completes on any node."""
+        for disk in self.cluster.disks.values():
+            disk.flush_delay_ms = lambda path: NEVER_MS if path.startswith(directory) else 1.0
+
+    def write_to_two_page_caches(self):
+        """Write to all partitions. The controller's replica of `place` gets nothing, and no replica flushes it."""
+        self.cluster.lost = lambda node, number, message: (
+            number == self.group and isinstance(message, AppendRequest) and message.target == self.controller
+        )
+        self.stall_flushes(self.cluster.members[self.leader].topics.replica_of(self.group).directory)
+        self.write()
+
+    def reboot(self, *nodes):
+        """Cut the power of these nodes, lose all that they have not flushed, and start them again."""
+        cluster = self.cluster
+        for node in nodes:
+            cluster.cut_power(node)
+            cluster.disks[node] = cluster.disks[node].crash(0, keep="none")
+        for disk in cluster.disks.values():
+            disk.flush_delay_ms = 1.0
+        cluster.lost = nothing_is_lost
+        cluster.heal()
+
+    def commit(self, *more):
+        """Write to `more` partitions and commit. Check the result against the readers, and return the error code."""
+        producer, code = self.producer, ErrorCode.none
+        try:
+            if more:
+                self.write(more)
+            list(producer.end(True))
+            producer.committed.append(self.wrote)
+        except GivenUp as error:
+            code = error.args[0]
+            producer.aborted.append(self.wrote)
+            list(producer.leave(code))
+        self.cluster.lost = nothing_is_lost
+        self.cluster.heal()
+        producer.run(True)
+        check([producer], all_seen(self.cluster))
+        return code
+
+
+@pytest.mark.parametrize("protocol", [1, 2])
+@pytest.mark.parametrize("victim", ["controller", "leader", "third"])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_open_transaction_survives_the_power_cut_of_any_one_node(protocol, victim, restarts):
+    scene = Scene(protocol)
+    scene.write()
+    if restarts:
+        scene.reboot(getattr(scene, victim))
+    else:
+        scene.cluster.cut_power(getattr(scene, victim))
+    assert scene.commit(*PARTITIONS[:3]) is ErrorCode.none
+    assert scene.producer.ends == {}
+
+
+def test_offsets_of_an_open_transaction_survive_the_power_cut_of_the_coordinator():
+    scene = Scene(2)
+    cluster, producer = scene.cluster, scene.producer
+    partitions = ({"partition_index": 0, "committed_offset": 7, "committed_metadata": ""},)
+    answer = cluster.ask(
+        scene.controller,
+        ApiKey.TXN_OFFSET_COMMIT,
+        5,
+        transactional_id=producer.name,
+        group_id="g",
+        producer_id=producer.producer_id,
+        producer_epoch=producer.epoch,
+        generation_id=-1,
+        member_id="",
+        topics=({"name": "t", "partitions": partitions},),
+    )
+    assert answer.topics[0].partitions[0].error_code is ErrorCode.none
+    scene.reboot(scene.controller)
+    assert scene.commit(scene.place) is ErrorCode.none
+    topics = ({"name": "t", "partition_indexes": (0,)},)
+    answer = cluster.ask(cluster.controller().node_id, ApiKey.OFFSET_FETCH, 7, group_id="g", topics=topics)
+    assert answer.topics[0].partitions[0].committed_offset == 7
+
+
+def test_open_transaction_survives_transfers_of_every_leadership():
+    scene = Scene(2)
+    cluster = scene.cluster
+    for _ in range(3):
+        scene.write()
+        for group in (METADATA_GROUP, *cluster.members[0].topics.ranges):
+            (source,) = scene.leaders(group)
+            target = next(node for node in cluster.names if node != source)
+            cluster.members[source].leaderships.transfer_leadership(group, target)
+            cluster.run_until(lambda group=group, target=target: scene.leaders(group) == [target])
+    assert scene.commit() is ErrorCode.none
+
+
+@pytest.mark.parametrize("of_metadata", [False, True], ids=["range", "metadata"])
+def test_leader_resumes_when_timeout_now_is_lost(of_metadata):
+    scene = Scene(2)
+    cluster, over = scene.cluster, []
+    scene.write()
+    group, source = (METADATA_GROUP, scene.controller) if of_metadata else (scene.group, scene.leader)
+    cluster.lost = lambda node, number, message: isinstance(message, TimeoutNow)
+    cluster.members[source].leaderships.transfer_leadership(group, scene.third, lambda: over.append(True))
+    cluster.run_until(lambda: over)
+    assert scene.leaders(group) == [source]
+    assert scene.commit(*PARTITIONS) is ErrorCode.none
+
+
+def test_batch_that_raft_refuses_while_its_request_is_paused_is_not_acknowledged():
+    scene = Scene(2)
+    cluster, producer = scene.cluster, scene.producer
+    first, second = (p for p in PARTITIONS if cluster.leader("t", p)[0] == scene.leader)
+    scene.write([first, second])
+    version, fields = producer.to_write(first, [b"refused"], producer.take(first, [b"refused"]))
+    _, more = producer.to_write(second, [b"taken"], producer.take(second, [b"taken"]))
+    fields["topic_data"] += more["topic_data"]
+    group = cluster.members[scene.leader].host.groups[scene.group]
+    propose = Mock(wraps=group.propose, side_effect=[NotNow("full"), DEFAULT])
+    with (
+        patch.object(produce, "PARTITION_COST_US", produce.BUDGET_US),
+        patch.object(group, "propose", propose),
+    ):
+        answer = cluster.ask(scene.leader, ApiKey.PRODUCE, version, **fields)
+    assert propose.call_count == 2
+    assert answer.responses[0].partition_responses[0].error_code is ErrorCode.not_leader_or_follower
+
+
+def test_isolated_leader_acknowledges_no_write():
+    def scenario():
+        scene = Scene(2)
+        scene.write()
+        scene.cluster.isolate(scene.leader)
+        return scene.producer.produce(scene.place, [b"lost"], node=scene.leader)
+
+    assert scenario() is not ErrorCode.none
+    with txn_mutants.acknowledges_writes_before_replication():
+        assert scenario() is ErrorCode.none
+
+
+def test_write_waits_until_the_coordinator_has_replicated_its_partition():
+    def scenario():
+        scene = Scene(2)
+        scene.cluster.lost = lambda node, number, message: (
+            number == METADATA_GROUP and isinstance(message, AppendRequest)
+        )
+        return scene.producer.produce(scene.place, [b"unrecorded"], node=scene.leader)
+
+    assert scenario() is None
+    with txn_mutants.verifies_writes_before_replication():
+        assert scenario() is ErrorCode.none
+
+
+def test_surviving_leader_does_not_mix_up_transactions_after_the_metadata_had_a_loss():
+    """Under transactions v1 the next transaction has the same epoch as the one that the new coordinator aborted."""
+
+    def scenario():
+        scene = Scene(1)
+        scene.write([scene.place])
+        cluster = scene.cluster
+        # A real loss needs two power cuts, which would also end the range's leadership.
+        with patch.object(Raft, "_loss_term_of_election", lambda raft: raft.term):
+            cluster.members[scene.controller].leaderships.transfer_leadership(METADATA_GROUP, scene.third)
+            cluster.run_until(lambda: cluster.members[scene.third].node.controller is not None)
+        list(scene.producer.end(False))
+        scene.producer.aborted.append(scene.wrote)
+        scene.wrote = {scene.place: [b"next"]}
+        list(scene.producer.add([scene.place]))
+        list(scene.producer.write(scene.place, [b"next"]))
+        return scene.commit()
+
+    assert scenario() is ErrorCode.none
+    with txn_mutants.keeps_what_an_older_coordinator_let_in(), pytest.raises(ValueError, match="not in list"):
+        scenario()
+
+
+@pytest.mark.parametrize("protocol", [1, 2])
+@pytest.mark.parametrize("writes_again", [False, True])
+def test_transaction_aborts_when_a_range_loses_replicated_writes(protocol, writes_again):
+    def scenario():
+        scene = Scene(protocol)
+        scene.write_to_two_page_caches()
+        scene.reboot(scene.leader, scene.third)
+        scene.cluster.whole()
+        if writes_again:
+            # Reuse the lost sequence number, so that no gap gives the loss away.
+            scene.producer.sequences[scene.place] -= 1
+        return scene.commit(*([scene.place] if writes_again else []))
+
+    assert scenario() in (*ABORT_AFTER, ErrorCode.invalid_producer_epoch)
+    with txn_mutants.ignores_the_loss_term_of_ranges(), pytest.raises(ValueError, match="not in list"):
+        scenario()
+
+
+def test_transaction_aborts_when_the_metadata_lose_its_record():
+    def scenario():
+        scene = Scene(2)
+        scene.stall_flushes("raft/metadata")
+        scene.write(PARTITIONS[:1])
+        scene.cluster.advance(20)
+        scene.reboot(*scene.cluster.names)
+        return scene.commit(PARTITIONS[-1])
+
+    assert scenario() is ErrorCode.invalid_producer_epoch
+    with txn_mutants.an_untraced_transaction_is_not_missed(), pytest.raises(ValueError, match="not in list"):
+        scenario()
+    with txn_mutants.shows_what_has_no_header(), pytest.raises(AssertionError):
+        scenario()
+
+
+@pytest.mark.parametrize("coordinator_too", [False, True])
+def test_write_that_is_lost_after_the_preparing_record_is_never_committed(coordinator_too):
+    def scenario():
+        scene = Scene(2)
+        cluster, producer = scene.cluster, scene.producer
+        scene.write_to_two_page_caches()
+        client = cluster.client(scene.controller)
+        identity = {"producer_id": producer.producer_id, "producer_epoch": producer.epoch}
+        number = client.send(ApiKey.END_TXN, 5, transactional_id="x", committed=True, **identity)
+        view = cluster.members[scene.third].metadata.view
+        cluster.run_until(
+            lambda: any(record.value["state"] == "PREPARING" for _, record in view.scan(keys.TXNS))
+        )
+        cluster.advance(20)
+        scene.reboot(scene.leader, scene.third, *([scene.controller] if coordinator_too else []))
+        cluster.advance(5000)
+        answer = client.answers.get(number)
+        assert answer is None or answer.error_code is not ErrorCode.none, "committed without its write"
+        producer.aborted.append(scene.wrote)
+        check([producer], all_seen(cluster))
+
+    scenario()
+    mutant = (
+        txn_mutants.a_new_coordinator_commits_what_is_preparing
+        if coordinator_too
+        else txn_mutants.stands_before_it_is_committed
+    )
+    with mutant(), pytest.raises(AssertionError):
+        scenario()
+
+
+@pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
+def test_no_transaction_fails_while_one_node_at_a_time_fails(first):
+    seeds = range(first, min(first + CHUNK, SEEDS))
+    counts = add_up(live_through_single_failures, seeds)
+    assert counts["committed"] > 20 * len(seeds)
+    assert counts["leaderships"] > 10 * len(seeds)
+    assert counts["power cuts"] > 2 * len(seeds)
+
+
+@pytest.mark.parametrize("mutant", txn_mutants.FAILOVER_MUTANTS, ids=lambda mutant: mutant.__name__)
+def test_planted_failover_fault_is_found(mutant):
+    must_be_found(live_through_single_failures, mutant, *txn_mutants.FAILOVER_MUTANTS[mutant])
