@@ -6,13 +6,15 @@ from dataclasses import replace
 from typing import Any
 
 from aiokafka.record.default_records import _DefaultRecordBatchPy as ClientBatch
+from aiokafka.record.util import decode_varint_py as decode_varint
 
 from broker.config.broker_config import BrokerConfig
 from broker.metadata.topic import Rules
 from wire.errors import KafkaError
 from wire.records import native, walker
-from wire.records.batch import check_crc
-from wire.records.encoding import iterate_records
+from wire.records.batch import BATCH_HEADER_SIZE, check_crc, parse_header
+from wire.records.compression import decompress
+from wire.records.encoding import Record, iterate_records
 from wire.records.validation import validate_batch
 
 NOW_MS = 1_700_000_000_000
@@ -57,9 +59,26 @@ def check_validation(data: bytes) -> None:
         ours = list(iterate_records(stored))
         assert [record.offset for record in ours] == list(range(header.last_offset_delta + 1))
         assert header.max_timestamp == max(-1, *(record.timestamp for record in ours))
-        if all(name.isascii() for record in ours for name, _ in record.headers):
+        if not _is_beyond_the_client(bytes(stored), ours):
             theirs = [
                 (one.key, one.value, tuple(one.headers), one.timestamp, one.offset)
                 for one in ClientBatch(bytes(stored))
             ]
             assert theirs == ours
+
+
+def _is_beyond_the_client(batch: bytes, records: list[Record]) -> bool:
+    """Kafka accepts three things that aiokafka cannot read, and so does the broker."""
+    body = batch[BATCH_HEADER_SIZE:]
+    if body.startswith(b"\x82SNAPPY\0") and body[8:16] != b"\0\0\0\1" * 2:
+        return True  # another snappy stream version
+    if not all(name.isascii() for record in records for name, _ in record.headers):
+        return True  # a header key that may not be UTF-8
+    body = decompress(parse_header(batch).compression, body, 1 << 27)
+    position = 0
+    while position < len(body):
+        length, position = decode_varint(body, position)
+        if body[position] & 0x80:
+            return True  # the unused record attributes, which aiokafka reads as a varint
+        position += length
+    return False

@@ -173,9 +173,8 @@ def validate_produced(
         before_crc: Called before the first step whose cost grows with the batch. It may raise to prevent that step.
 
     Raises:
-        KafkaError: CORRUPT_MESSAGE (truncated, wrong CRC), MESSAGE_TOO_LARGE, INVALID_TIMESTAMP (the client set log
-            append time), UNSUPPORTED_COMPRESSION_TYPE, UNSUPPORTED_FOR_MESSAGE_FORMAT (magic 0 or 1), or
-            INVALID_RECORD for any other inconsistency.
+        KafkaError: CORRUPT_MESSAGE (truncated, wrong CRC), MESSAGE_TOO_LARGE, UNSUPPORTED_COMPRESSION_TYPE,
+            UNSUPPORTED_FOR_MESSAGE_FORMAT (magic 0 or 1), or INVALID_RECORD for any other inconsistency.
     """
     if records is None:
         raise _invalid("no record batch")
@@ -206,10 +205,8 @@ def validate_produced(
         raise _invalid(f"the base offset of a produced batch must be 0, not {header.base_offset}")
     if record_count <= 0 or record_count != header.last_offset_delta + 1:
         raise _invalid(f"{record_count} records with last offset delta {header.last_offset_delta}")
-    if attributes & (CONTROL_BIT | LOG_APPEND_TIME_BIT):
-        if attributes & CONTROL_BIT:
-            raise _invalid("clients may not write control records")
-        raise KafkaError(ErrorCode.invalid_timestamp, "clients may not set log append time")
+    if attributes & CONTROL_BIT:
+        raise _invalid("clients may not write control records")
     if producer_id >= 0:
         if header.producer_epoch < 0 or header.base_sequence < 0:
             raise _invalid(

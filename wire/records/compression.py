@@ -115,6 +115,8 @@ def _decompress_snappy(data: memoryview, output: memoryview) -> int:
     position = _XERIAL_HEADER_SIZE
     if len(data) < position:
         raise _corrupt("snappy stream header cut off")
+    if _XERIAL_LENGTH.unpack_from(data, len(_XERIAL_MAGIC))[0] < 1:
+        raise _corrupt("snappy stream of a version that the Java client rejects")
     written = blocks = 0
     while position < len(data):
         if blocks * _MIN_BLOCK_BYTES > len(output):

@@ -88,19 +88,6 @@ def _iterate(header: BatchHeader, records: bytes | memoryview) -> Iterator[Recor
         ) from None
 
 
-def renumber(records: bytes | memoryview, header: BatchHeader) -> bytes:
-    """Encode an uncompressed records section again with the offset deltas 0, 1, 2 and so on.
-
-    Raises:
-        MalformedRecordError: The records do not parse.
-    """
-    walker = RecordWalker(records, header.record_count, header.base_timestamp)
-    out = bytearray()
-    while walker.advance():
-        _encode_record(out, Record(*walker.content()), walker.timestamp - header.base_timestamp, walker.index)
-    return bytes(out)
-
-
 def write_varint(out: bytearray, value: int) -> None:
     """Append a zigzag varint; `value` within 64 bits."""
     encoded = (value << 1) ^ (value >> 63)

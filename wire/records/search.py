@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from wire.errors import ErrorCode, KafkaError
-from wire.records.batch import BATCH_HEADER_SIZE, COMPRESSION_NONE, BatchHeader, parse_header
+from wire.records.batch import BATCH_HEADER_SIZE, COMPRESSION_NONE, NO_TIMESTAMP, BatchHeader, parse_header
 from wire.records.cost import Meter, decompress_metered
 from wire.records.native import MalformedRecordError, RecordWalker
 
@@ -42,7 +42,7 @@ def first_at_or_after(
 def with_max_timestamp(
     batch: memoryview, first_offset: int, meter: Meter | None = None
 ) -> TimedOffset | None:
-    """Find the first record with the largest timestamp from `first_offset` on; None if no record has a timestamp.
+    """Find the first record with the largest timestamp from `first_offset` on.
 
     Raises as `first_at_or_after`.
     """
@@ -50,8 +50,9 @@ def with_max_timestamp(
     if header.has_log_append_time:
         return first_at_or_after(batch, header.max_timestamp, first_offset, meter)
     walker, _ = _walk(batch, header, _INT64_MAX, first_offset, meter)
-    if walker.max_timestamp_delta < 0:
-        return None
+    if walker.max_timestamp_delta < 0:  # no record has a timestamp
+        first = first_at_or_after(batch, _INT64_MIN, first_offset, meter)
+        return first and TimedOffset(first.offset, NO_TIMESTAMP)
     return TimedOffset(header.base_offset + walker.max_timestamp_delta, walker.max_timestamp)
 
 

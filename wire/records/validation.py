@@ -19,6 +19,7 @@ from wire.records.batch import (
     COMPRESSION_MASK,
     COMPRESSION_NONE,
     LOG_APPEND_TIME_BIT,
+    NO_TIMESTAMP,
     BatchHeader,
     parse_header,
     rewrite_batch,
@@ -32,13 +33,10 @@ from wire.records.cost import (
     TooExpensiveError,
     decompress_metered,
 )
-from wire.records.encoding import renumber
 from wire.records.native import MalformedRecordError, RecordWalker
 
 MAX_RECORD_ERRORS: Final = 1_000
 """Validation of a batch stops after this many rejected records."""
-MAX_RENUMBERED_BYTES: Final = 4 << 20
-"""Renumbering runs in Python, so wrong offset deltas are repaired only up to this uncompressed size."""
 
 _INT64_MIN: Final = -(1 << 63)
 _INT64_MAX: Final = (1 << 63) - 1
@@ -65,13 +63,13 @@ class RecordRules(Protocol):
 
 
 class RejectedRecordsError(KafkaError):
-    """Individual records break a rule of the topic, so the whole batch is rejected (KIP-467).
+    """The records are malformed or break a rule of the topic, so the whole batch is rejected.
 
     Attributes:
-        record_errors: The index in the batch and the reason, for each such record.
+        record_errors: The index in the batch and the reason, for each record that breaks a rule (KIP-467).
     """
 
-    def __init__(self, code: ErrorCode, message: str, record_errors: Sequence[tuple[int, str]]) -> None:
+    def __init__(self, code: ErrorCode, message: str, record_errors: Sequence[tuple[int, str]] = ()) -> None:
         super().__init__(code, message)
         self.record_errors: Final = record_errors
 
@@ -94,9 +92,9 @@ def validate_batch(
         The batch to append and its header. It is `batch` itself unless something had to be rewritten.
 
     Raises:
-        RejectedRecordsError: INVALID_TIMESTAMP if any timestamp is out of range, else INVALID_RECORD for missing keys.
-        KafkaError: INVALID_RECORD for records that do not decompress or parse, MESSAGE_TOO_LARGE, and the errors of
-            `validate_produced`.
+        RejectedRecordsError: INVALID_TIMESTAMP if any timestamp is out of range. INVALID_RECORD for missing keys and
+            for records that do not decompress or parse.
+        KafkaError: MESSAGE_TOO_LARGE, and the errors of `validate_produced`.
         TooExpensiveError: `meter` is given and the batch is too large for the event loop.
     """
     header = validate_produced(
@@ -112,19 +110,24 @@ def validate_batch(
     records = stored if source == COMPRESSION_NONE else _decompress(source, stored, meter)
     walker = _check_records(records, header, rules, now_ms, meter)
 
-    attributes = header.attributes & ~COMPRESSION_MASK | target
+    if header.attributes & LOG_APPEND_TIME_BIT and (
+        rules.append_time or header.max_timestamp == NO_TIMESTAMP
+    ):
+        raise RejectedRecordsError(
+            ErrorCode.invalid_timestamp, "a producer must not set the LogAppendTime flag"
+        )
+
+    attributes = header.attributes & ~(COMPRESSION_MASK | LOG_APPEND_TIME_BIT) | target
     max_timestamp = walker.max_timestamp
     if rules.append_time:
         attributes |= LOG_APPEND_TIME_BIT
         max_timestamp = now_ms
-    if not walker.is_sequential:
-        records = _renumber(records, header, target, meter)
-    elif target == source:
+    if target == source:
         if attributes == header.attributes and max_timestamp == header.max_timestamp:
             return header, batch
         return _rewritten(header, stored, attributes, max_timestamp, rules)
     if target != COMPRESSION_NONE:
-        level = rules.compression_level if rules.compression_type in CODECS else None
+        level = rules.compression_level
         if meter is not None:
             meter.charge_compressing(target, level, len(records))
         records = compress(target, records, level)
@@ -142,7 +145,7 @@ def _decompress(compression: int, data: memoryview, meter: Meter | None) -> byte
         raise KafkaError(ErrorCode.message_too_large, error.message) from None
     except KafkaError as error:
         # The CRC matched, so the producer wrote these bytes. CORRUPT_MESSAGE would make it send them again.
-        raise KafkaError(ErrorCode.invalid_record, error.message) from None
+        raise RejectedRecordsError(ErrorCode.invalid_record, error.message or "") from None
 
 
 def _check_records(
@@ -171,7 +174,7 @@ def _check_records(
             errors.append((walker.index, reason))
     except MalformedRecordError as error:
         message = f"record {walker.index} of {header.record_count} is malformed: {error}"
-        raise KafkaError(ErrorCode.invalid_record, message) from None
+        raise RejectedRecordsError(ErrorCode.invalid_record, message) from None
     finally:
         if errors and meter is not None:
             meter.spent_us += len(errors) * _RECORD_ERROR_COST_US
@@ -180,21 +183,10 @@ def _check_records(
         index, reason = errors[0]
         message = f"{count} of {header.record_count} records were rejected, first record {index}: {reason}"
         raise RejectedRecordsError(code, message, errors)
+    if not walker.is_sequential:
+        # Kafka stores such a batch if it is uncompressed, and consumers then see wrong offsets.
+        raise RejectedRecordsError(code, "the offset deltas of the records must be 0, 1, 2 and so on")
     return walker
-
-
-def _renumber(records: bytes | memoryview, header: BatchHeader, target: int, meter: Meter | None) -> bytes:
-    """Repair wrong offset deltas where Kafka does, which is whenever compression is involved.
-
-    Kafka stores an uncompressed batch with wrong deltas as it is, and consumers then see wrong offsets.
-    """
-    if header.compression == target == COMPRESSION_NONE or len(records) > MAX_RENUMBERED_BYTES:
-        raise KafkaError(
-            ErrorCode.invalid_record, "the offset deltas of the records must be 0, 1, 2 and so on"
-        )
-    if meter is not None:
-        meter.charge(len(records))
-    return renumber(records, header)
 
 
 def _rewritten(

@@ -120,7 +120,7 @@ def _search(call: Call, partition: Partition, timestamp: int | None, end: int) -
         start = partition.log_start_offset
         if timestamp is None:
             found = yield from call.compute(partial(search.with_max_timestamp, batch.data, start))
-            if found is not None and found.timestamp > best.timestamp:
+            if found is not None and (best is _NOT_FOUND or found.timestamp > best.timestamp):
                 best = found
         else:
             found = yield from call.compute(partial(search.first_at_or_after, batch.data, timestamp, start))

@@ -45,7 +45,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 def _runs_by_default(item: pytest.Item, params: dict[str, object]) -> bool:
     """On three nodes: the raw protocol tests, all scenarios with librdkafka, and one scenario with every client."""
-    if item.path.parent.name == "protocol" or item.path.name == "test_client_admin.py":
+    if item.path.parent.name == "protocol" or item.path.name in (
+        "test_client_admin.py",
+        "test_large_records.py",
+    ):
         return True
     if item.name.startswith(EVERY_CLIENT_ON_THREE_NODES) and params.get("crash") == "abort":
         return True

@@ -125,7 +125,6 @@ def _broken() -> dict[str, bytes]:
         "a control batch": batch_of(record(0, b"\0\0\0\1", b"\0\0\0\0\0\0"), 1, attributes=0x20),
         "two batches": good + good,
         "dirt": b"dirt" * 20,
-        "two records of one offset": batch_of(record(0, None, b"x") * 2, 2),
         "transactional without a producer": batch([b"x"], transactional=True),
         "a time far ahead": batch([b"x"], timestamp_ms=TIMESTAMP_MS * 2),
         "no time": batch([b"x"], timestamp_ms=-1),

@@ -53,11 +53,24 @@ _PRODUCE = (
         sealog=None,
     ),
     Difference(
-        reason="which records of a batch are at fault is not told one by one; the batch's error is the same",
+        reason="records that do not decompress or parse are the producer's fault, not the server's",
         api="produce",
-        field="record_errors",
-        kafka=ANY,
-        sealog=MISSING,
+        field="error_code",
+        kafka="unknown_server_error",
+        sealog="invalid_record",
+        case="records_.*",
+    ),
+    *(
+        Difference(
+            reason="Kafka stores uncompressed records with wrong offset deltas or a length below -1; consumers then "
+            "see wrong offsets or fail",
+            api="produce",
+            field=field,
+            kafka=kafka,
+            sealog=sealog,
+            case="records_(same_offset|key_length_minus_2)-.*",
+        )
+        for field, kafka, sealog in (("error_code", "none", "invalid_record"), ("base_offset", 0, -1))
     ),
     Difference(
         reason="a batch of a producer without an epoch is malformed before it is stale",
@@ -97,7 +110,7 @@ _PRODUCE = (
         field="log_start_offset",
         kafka=0,
         sealog=-1,
-        case="produce_(broken_batches|idempotent|without_a_key).*",
+        case="produce_(broken_batches|idempotent).*",
     ),
     *(
         Difference(

@@ -21,6 +21,7 @@ from tests.support.raw_batches import (
 from tests.support.raw_kafka import ConnectionClosed, RawKafka, api_key, encode_request
 from tests.support.raw_transactions import RawTransactions
 from tests.system.clients.fixtures import Broker
+from tests.system.clients.scenario_tools import eventually
 
 TopicFactory = Callable[..., str]
 MIB = 1 << 20
@@ -248,27 +249,41 @@ def test_bad_acks(raw: RawKafka, topic: TopicFactory) -> None:
     assert response.error_code is ErrorCode.invalid_required_acks
 
 
-def test_a_zip_bomb_stays_packed(raw: RawKafka, topic: TopicFactory) -> None:
-    """A quarter of a GiB in a quarter of a MiB: stored and returned as it came, never unpacked."""
+def test_a_zip_bomb_is_rejected(
+    raw: RawKafka, topic: TopicFactory, sealog_only: Callable[[str], None]
+) -> None:
+    sealog_only("decompression is limited to 128 MiB")
     name = topic()
     bomb = zip_bomb(BOMB_MIB)
     assert len(bomb) < MIB
-    assert raw.produce(name, {0: bomb})[0].error_code is ErrorCode.none
-    got = next(parse(raw.fetch(name, 0, 0).records))
-    assert got.crc_ok
-    assert got.data[16:] == bomb[16:]
+    assert raw.produce(name, {0: bomb})[0].error_code is ErrorCode.message_too_large
+    assert raw.list_offset(name, 0, -1) == 0
 
 
-def test_a_look_up_by_time_survives_a_zip_bomb(raw: RawKafka, topic: TopicFactory) -> None:
+def test_a_highly_compressed_batch_is_stored_as_it_came_and_searched(
+    raw: RawKafka, topic: TopicFactory
+) -> None:
     name = topic()
-    assert raw.produce(name, {0: zip_bomb(BOMB_MIB)})[0].error_code is ErrorCode.none
-    partition = {"partition_index": 0, "current_leader_epoch": -1, "timestamp": TIMESTAMP_MS}
-    response = raw.call("list_offsets", 7, replica_id=-1, topics=[{"name": name, "partitions": [partition]}])
-    answer = response.topics[0].partitions[0]
-    assert (answer.error_code, answer.offset) == (
-        ErrorCode.none,
-        0,
-    ) or answer.error_code is not ErrorCode.none
+    packed = zip_bomb(100)
+    assert raw.produce(name, {0: packed})[0].error_code is ErrorCode.none
+    assert next(parse(raw.fetch(name, 0, 0).records)).data[16:] == packed[16:]
+    assert raw.list_offset(name, 0, TIMESTAMP_MS) == 0
+
+
+def test_writes_with_acks_0_are_not_lost_when_the_producer_closes_at_once(
+    broker: Broker, raw: RawKafka, topic: TopicFactory
+) -> None:
+    """The first is validated in a worker thread, and the rest take many event-loop iterations."""
+    name = topic()
+    frames = []
+    for records in (zip_bomb(4), *[GOOD] * 500):
+        data = [{"name": name, "partition_data": [{"index": 0, "records": records}]}]
+        frame = encode_request("produce", 9, 1, "raw", {"acks": 0, "timeout": 1000, "topic_data": data})
+        frames.append(struct.pack(">i", len(frame)) + frame)
+    with RawKafka(broker.bootstrap) as producer:
+        producer.send_bytes(b"".join(frames))
+    expected = 1 + 500 * next(parse(GOOD)).count
+    eventually(lambda: raw.list_offset(name, 0, -1) == expected, "all writes")
 
 
 def test_a_producer_without_an_id_of_the_broker(raw: RawKafka, topic: TopicFactory) -> None:

@@ -20,6 +20,7 @@ from wire.records.batch import (
     COMPRESSION_LZ4,
     COMPRESSION_SNAPPY,
     COMPRESSION_ZSTD,
+    LOG_APPEND_TIME_BIT,
     TRANSACTIONAL_BIT,
     parse_header,
     rewrite_batch,
@@ -119,13 +120,19 @@ def test_record_errors_are_limited() -> None:
 
 
 @pytest.mark.parametrize("deltas", [(0, 0, 0), (2, 1, 0), (0, 1, 7), (-1, 0, 1)])
-def test_wrong_offset_deltas_are_repaired_where_kafka_does_and_rejected_elsewhere(
-    deltas: tuple[int, ...],
-) -> None:
-    records = b"".join(record(delta, None, b"%d" % number) for number, delta in enumerate(deltas))
-    assert rejection(batch_of(records, 3)).code is ErrorCode.invalid_record
-    stored = validate(batch_of(compress(COMPRESSION_GZIP, records), 3, attributes=COMPRESSION_GZIP))
-    assert [(one.offset, one.value) for one in iterate_records(stored)] == [(0, b"0"), (1, b"1"), (2, b"2")]
+def test_wrong_offset_deltas_are_rejected(deltas: tuple[int, ...]) -> None:
+    records = b"".join(record(delta, None, b"v") for delta in deltas)
+    for codec in (0, COMPRESSION_GZIP):
+        assert (
+            rejection(batch_of(compress(codec, records), 3, attributes=codec)).code
+            is ErrorCode.invalid_record
+        )
+
+
+def test_a_log_append_time_flag_from_the_producer_is_cleared_or_rejected_as_in_kafka() -> None:
+    flagged = batch_of(ONE, 1, attributes=LOG_APPEND_TIME_BIT)
+    assert validate(flagged) == batch_of(ONE, 1)
+    assert rejection(flagged, append_time=True).code is ErrorCode.invalid_timestamp
 
 
 @pytest.mark.parametrize("codec", COMPRESSED)
