@@ -41,13 +41,17 @@ def produce(
     record_bytes: int = 1024,
     compression: str = "none",
     transaction_ms: int = 0,
+    config: Mapping[str, str] | None = None,
 ) -> Throughput:
     """The rate is that of the last three quarters. Raises LoadFailed, also where a record was not acknowledged."""
     address = system if isinstance(system, str) else system.address
+    config = config or {}
+    address = config.get("bootstrap.servers", address)
     args = ["--bootstrap-server", address, "--topic", topic, "--throughput", "-1"]
     args += ["--num-records", str(records), "--record-size", str(record_bytes)]
     args += ["--warmup-records", str(records // 4)]
     args += ["--command-property", *PRODUCER, f"compression.type={compression}"]
+    args += [f"{name}={value}" for name, value in config.items() if name != "bootstrap.servers"]
     if transaction_ms:
         args += ["--transaction-duration-ms", str(transaction_ms), "--transactional-id", f"bulk-{topic}"]
     answer = load.ask("produce", system, args=args)
@@ -64,9 +68,17 @@ def produce(
 
 
 def consume(
-    load: JavaLoad, system: ServerProcess, topic: str, *, partitions: int, records: int
+    load: JavaLoad,
+    system: ServerProcess,
+    topic: str,
+    *,
+    partitions: int,
+    records: int,
+    config: Mapping[str, str] | None = None,
 ) -> Throughput:
     """From the beginning, read_committed. Raises LoadFailed."""
-    answer = load.ask("consume", system, topic=topic, read=list(range(partitions)), records=records)
+    answer = load.ask(
+        "consume", system, topic=topic, read=list(range(partitions)), records=records, config=config or {}
+    )
     megabytes = answer["bytes"] / 1e6
     return Throughput.of(answer, megabytes, megabytes / answer["seconds"])

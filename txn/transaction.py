@@ -306,6 +306,8 @@ class TransactionalId:
     """Requests in this producer's transactions are acknowledged only after a flush, so that no node failure or power
     cut aborts them. InitProducerId decides this for KIP-939 producers and for those with a long transaction timeout.
     See docs/concepts/durable-transactions.md."""
+    owner: str = ""
+    """The principal that last initialized it; see `txn.coordinator.principal_limits`."""
     early_commit_epoch: int = -1
     """The last epoch whose commit came with nothing open, and was asked to come again. In memory alone."""
     open: Transaction | None = None
@@ -328,6 +330,7 @@ class TransactionalId:
             "used_ms": self.used_ms,
             "untraced": self.untraced,
             "durable": self.durable,
+            "owner": self.owner,
         }
 
     @classmethod
@@ -346,6 +349,7 @@ class TransactionalId:
             record.get("used_ms", 0),
             record.get("untraced", False),
             record.get("durable", record["two_phase"]),
+            record.get("owner", ""),
         )
 
     def note_lost(self) -> None:

@@ -31,6 +31,7 @@ class ApiKey(IntEnum):
     SYNC_GROUP = 14
     DESCRIBE_GROUPS = 15
     LIST_GROUPS = 16
+    SASL_HANDSHAKE = 17
     API_VERSIONS = 18
     CREATE_TOPICS = 19
     DELETE_TOPICS = 20
@@ -42,13 +43,21 @@ class ApiKey(IntEnum):
     END_TXN = 26
     WRITE_TXN_MARKERS = 27
     TXN_OFFSET_COMMIT = 28
+    DESCRIBE_ACLS = 29
+    CREATE_ACLS = 30
+    DELETE_ACLS = 31
     DESCRIBE_CONFIGS = 32
     ALTER_CONFIGS = 33
     DESCRIBE_LOG_DIRS = 35
+    SASL_AUTHENTICATE = 36
     CREATE_PARTITIONS = 37
     DELETE_GROUPS = 42
     INCREMENTAL_ALTER_CONFIGS = 44
     OFFSET_DELETE = 47
+    DESCRIBE_CLIENT_QUOTAS = 48
+    ALTER_CLIENT_QUOTAS = 49
+    DESCRIBE_USER_SCRAM_CREDENTIALS = 50
+    ALTER_USER_SCRAM_CREDENTIALS = 51
     DESCRIBE_CLUSTER = 60
     DESCRIBE_PRODUCERS = 61
     DESCRIBE_TRANSACTIONS = 65
@@ -134,6 +143,8 @@ _SPECS: Final = (
     _spec(ApiKey.SYNC_GROUP, "SyncGroup", 0, 5, 4),
     _spec(ApiKey.DESCRIBE_GROUPS, "DescribeGroups", 0, 6, 5),
     _spec(ApiKey.LIST_GROUPS, "ListGroups", 0, 5, 3),
+    # librdkafka needs version 0 advertised. In that version, SASL messages would follow without Kafka's framing.
+    _spec(ApiKey.SASL_HANDSHAKE, "SaslHandshake", 0, 1, _NEVER, min_served=1),
     _spec(ApiKey.API_VERSIONS, "ApiVersions", 0, 4, 3),
     _spec(ApiKey.CREATE_TOPICS, "CreateTopics", 2, 7, 5),
     _spec(ApiKey.DELETE_TOPICS, "DeleteTopics", 1, 6, 4),
@@ -145,13 +156,21 @@ _SPECS: Final = (
     _spec(ApiKey.END_TXN, "EndTxn", 0, 5, 3),
     _spec(ApiKey.WRITE_TXN_MARKERS, "WriteTxnMarkers", 1, 2, 1),
     _spec(ApiKey.TXN_OFFSET_COMMIT, "TxnOffsetCommit", 0, 5, 3),
+    _spec(ApiKey.DESCRIBE_ACLS, "DescribeAcls", 1, 3, 2),
+    _spec(ApiKey.CREATE_ACLS, "CreateAcls", 1, 3, 2),
+    _spec(ApiKey.DELETE_ACLS, "DeleteAcls", 1, 3, 2),
     _spec(ApiKey.DESCRIBE_CONFIGS, "DescribeConfigs", 1, 4, 4),
     _spec(ApiKey.ALTER_CONFIGS, "AlterConfigs", 0, 2, 2),
     _spec(ApiKey.DESCRIBE_LOG_DIRS, "DescribeLogDirs", 1, 4, 2),
+    _spec(ApiKey.SASL_AUTHENTICATE, "SaslAuthenticate", 0, 2, 2),
     _spec(ApiKey.CREATE_PARTITIONS, "CreatePartitions", 0, 3, 2),
     _spec(ApiKey.DELETE_GROUPS, "DeleteGroups", 0, 2, 2),
     _spec(ApiKey.INCREMENTAL_ALTER_CONFIGS, "IncrementalAlterConfigs", 0, 1, 1),
     _spec(ApiKey.OFFSET_DELETE, "OffsetDelete", 0, 0, _NEVER),
+    _spec(ApiKey.DESCRIBE_CLIENT_QUOTAS, "DescribeClientQuotas", 0, 1, 1),
+    _spec(ApiKey.ALTER_CLIENT_QUOTAS, "AlterClientQuotas", 0, 1, 1),
+    _spec(ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS, "DescribeUserScramCredentials", 0, 0, 0),
+    _spec(ApiKey.ALTER_USER_SCRAM_CREDENTIALS, "AlterUserScramCredentials", 0, 0, 0),
     _spec(ApiKey.DESCRIBE_CLUSTER, "DescribeCluster", 0, 2, 0),
     _spec(ApiKey.DESCRIBE_PRODUCERS, "DescribeProducers", 0, 0, 0),
     _spec(ApiKey.DESCRIBE_TRANSACTIONS, "DescribeTransactions", 0, 0, 0),

@@ -125,6 +125,10 @@ class Connection:
         self._pause_bytes = pause_bytes
         self._resume_bytes = pause_bytes // 2 if resume_bytes is None else resume_bytes
 
+    def limit_frames(self, max_frame_bytes: int) -> None:
+        """Change the size limit for later requests."""
+        self._reader.set_limit(max_frame_bytes)
+
     @property
     def pending_requests(self) -> int:
         """Requests taken in whose answers have not been handed out."""

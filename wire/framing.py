@@ -47,6 +47,10 @@ class FrameReader:
         self._length = 0
         self._broken = False
 
+    def set_limit(self, max_frame_bytes: int) -> None:
+        """Change the limit for frames whose length has not arrived yet."""
+        self._max_frame_bytes = max_frame_bytes
+
     @property
     def buffered_bytes(self) -> int:
         """The bytes kept of an unfinished frame."""

@@ -14,6 +14,7 @@ from bench.workloads import (
     growth,
     latency,
     link,
+    security,
     spark,
 )
 
@@ -26,5 +27,6 @@ WORKLOADS: dict[str, ModuleType] = {
     "growth": growth,
     "link": link,
     "cluster": cluster,
+    "security": security,
     "spark": spark,
 }

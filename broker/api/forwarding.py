@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from broker.api.transactions import add_partitions_to_txn, end_txn, txn_offset_commit
+from broker.net import forwarded
 from broker.net.call import Call
 from wire import codec
 from wire.admin import private_api
@@ -34,10 +35,11 @@ def hand_on(relay: Relay, call: Call, request: Any) -> None:
     if call.api_key == ApiKey.END_TXN and call.version < end_txn.BUMP_VERSION:
         _refuse(call, request)
         return
+    client_id = forwarded.pack(call.caller, call.client_id)
     if APIS[call.api_key].is_private:
-        frame = private_api.encode_request(call.api_key, call.correlation_id, call.client_id, request)
+        frame = private_api.encode_request(call.api_key, call.correlation_id, client_id, request)
     else:
-        frame = codec.encode_request(call.api_key, call.version, call.correlation_id, call.client_id, request)
+        frame = codec.encode_request(call.api_key, call.version, call.correlation_id, client_id, request)
 
     def answered(answer: bytes | None) -> None:
         if call.abandoned:

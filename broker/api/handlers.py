@@ -36,6 +36,7 @@ from broker.api.groups import (
     offset_fetch,
     sync_group,
 )
+from broker.api.security import acls, credentials, quotas, sasl
 from broker.api.transactions import (
     add_offsets_to_txn,
     add_partitions_to_txn,
@@ -93,6 +94,15 @@ HANDLERS: Mapping[int, Handler] = {
     ApiKey.CONSUMER_GROUP_HEARTBEAT: consumer_group_heartbeat.handle,
     ApiKey.CONSUMER_GROUP_DESCRIBE: consumer_group_describe.handle,
     ApiKey.DESCRIBE_TOPIC_PARTITIONS: describe_topic_partitions.handle,
+    ApiKey.SASL_HANDSHAKE: sasl.handshake,
+    ApiKey.SASL_AUTHENTICATE: sasl.authenticate,
+    ApiKey.DESCRIBE_ACLS: acls.describe,
+    ApiKey.CREATE_ACLS: acls.create,
+    ApiKey.DELETE_ACLS: acls.delete,
+    ApiKey.DESCRIBE_CLIENT_QUOTAS: quotas.describe,
+    ApiKey.ALTER_CLIENT_QUOTAS: quotas.alter,
+    ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS: credentials.describe,
+    ApiKey.ALTER_USER_SCRAM_CREDENTIALS: credentials.alter,
     ApiKey.SEALOG_GROUP_TRANSACTION: multi_producer.handle,
     ApiKey.SEALOG_LAYOUT: layout.handle,
     ApiKey.SEALOG_CLUSTER: cluster.handle,

@@ -1,6 +1,7 @@
-"""The "authorized operations" of several answers: there are no access rules here, so everybody may do everything.
+"""The "authorized operations" of several responses (KIP-430), as bits numbered like `wire.acls.Operation`.
 
-Source: KIP-430. Bits are the codes of Kafka's AclOperation; what was not asked for is shown as the smallest number.
+Handlers report every operation that exists for the resource type. With authorization on, `broker.security.permissions`
+reduces them to those of the caller.
 """
 
 from __future__ import annotations

@@ -51,6 +51,7 @@ from broker.replicas.record_watch import RecordWatch
 from broker.replicas.seals import SealHandler
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
+from broker.security.access import AccessControl
 from raftish.core.config import Config
 from raftish.core.membership import Membership
 from raftish.core.messages import Message, PeerPayload
@@ -100,6 +101,9 @@ class ClusterNode:
         self.node_id = node_id
         self.advertised = ("", 0)
         """Where clients reach this node; known once it listens."""
+        self.other_listeners: dict[str, Address] = {}
+        """The advertised addresses of the additional listeners, by name."""
+        self.access = AccessControl(config.security, scheduler)
         self._scheduler = scheduler
         self._config = config
         self._new_uuid = new_uuid
@@ -268,6 +272,7 @@ class ClusterNode:
             self._cluster_id,
             self.log_starts,
             self.transactions.admissions,
+            access=self.access,
             has_caught_up=lambda: self._has_caught_up,
             monitor=self.monitor,
         )
@@ -312,6 +317,7 @@ class ClusterNode:
         await catch_up(self._scheduler, self.rpc, self.metadata)
         self._has_caught_up = True
         self.node.on_caught_up()
+        self.access.caught_up()
         # Deferred, so that the watches first deliver the records that were just applied.
         self._scheduler.call_soon(self.replica_manager.on_caught_up)
 
@@ -321,6 +327,7 @@ class ClusterNode:
         self._metadata_group = self.metadata.group
         view = self.metadata.view
         self._settings.watch(view)
+        self.access.watch(view)
         self._records.watch(view)
         self.transactions.watch(view)
         self.log_starts.watch(view)
@@ -488,7 +495,14 @@ class ClusterNode:
         if port and not self._node_join.is_joining:
             serving = self.has_started and not self._is_stopping
             messages.append(
-                NodeHeartbeat(host, port, self._config.broker_rack or None, self._leads_metadata(), serving)
+                NodeHeartbeat(
+                    host,
+                    port,
+                    self._config.broker_rack or None,
+                    self._leads_metadata(),
+                    serving,
+                    self.other_listeners,
+                )
             )
         if self._is_stopping:
             messages.append(NodeStopping())
@@ -536,7 +550,9 @@ class ClusterNode:
         }
         if self._scheduler.monotonic_ms() < self._use_recorded_brokers_until_ms:
             named = {**self._recorded_brokers(members), **named}
-        named[self.node_id] = Broker(self.node_id, *self.advertised, self._config.broker_rack or None)
+        named[self.node_id] = Broker(
+            self.node_id, *self.advertised, self._config.broker_rack or None, self.other_listeners
+        )
         return [named[node] for node in sorted(named)]
 
     def _recorded_brokers(self, members: Iterable[int]) -> dict[int, Broker]:
@@ -545,14 +561,13 @@ class ClusterNode:
             record = self.metadata.view.get(keys.cluster_node(node))
             host, _, port = record.value["address"].rpartition(":") if record is not None else ("", "", "")
             if record is not None and port:
-                found[node] = Broker(node, host, int(port), record.value["rack"] or None)
+                found[node] = Broker(node, host.strip("[]"), int(port), record.value["rack"] or None)
         return found
 
-    def leader_address(self) -> tuple[str, int] | None:
-        """Where clients reach the metadata's leader; None where it is not known, or this node."""
+    def remote_controller(self) -> int | None:
+        """The controller's node id; None if it is this node, unknown, or has not been heard from."""
         leader = self.view.controller()
-        found = self._peer_directory.broker(leader) if leader != self.node_id else None
-        return (found.host, found.port) if found is not None else None
+        return leader if leader != self.node_id and self._peer_directory.broker(leader) is not None else None
 
     # The end.
 

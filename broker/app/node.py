@@ -31,6 +31,7 @@ from broker.replicas.single.layout_load import LayoutBalancer
 from broker.replicas.single.topic_changes import TopicChanges
 from broker.replicas.single.topics import Topics
 from broker.replicas.single.view import SingleBrokerView
+from broker.security.access import AccessControl
 from storage.cleanup.compaction_job import Worker
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
@@ -81,6 +82,9 @@ class Node(StoreServices):
     ) -> None:
         super().__init__(scheduler, config, new_uuid)
         self.advertised = advertised
+        self.other_listeners: dict[str, tuple[str, int]] = {}
+        """The advertised addresses of the additional listeners, by name."""
+        self.access = AccessControl(config.security, scheduler)
         self.read_ahead_budget = Budget(config.limits.read_ahead_bytes)
         self._disk = disk
         self._boot_id = boot_id
@@ -125,6 +129,8 @@ class Node(StoreServices):
                 METADATA_DIRECTORY, 0, "all of its files are missing, though the folder has topics"
             )
         self._restore_settings()
+        self.access.watch(self.store)
+        self.access.caught_up()
         record = self.store.get(keys.NODE)
         before: dict[str, Any] = record.value if record else {}
         term = before.get("starts", 0) + 1
@@ -182,6 +188,8 @@ class Node(StoreServices):
                 durable_threshold_ms=self.config.durable_transaction_threshold_ms,
                 two_phase_commit=self.config.transaction_two_phase_commit,
                 max_open_transactions=self.config.limits.open_transactions,
+                max_open_transactions_per_principal=self.config.limits.open_transactions_per_principal,
+                max_producer_ids_per_principal=self.config.limits.producer_ids_per_principal,
                 max_transactional_ids=self.config.limits.transactional_ids,
             ),
             term=term,

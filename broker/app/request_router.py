@@ -38,6 +38,7 @@ from broker.replicas.log_starts import LogStarts
 from broker.replicas.topics import RangeTopics
 from broker.replicas.transactions.verification import WriteVerifier
 from broker.replicas.view import RangesView
+from broker.security.access import AccessControl
 from storage.io.clock import Scheduler
 from txn.participant.partition import Partition
 from txn.retry import AGAIN_MS
@@ -58,6 +59,8 @@ HERE: Final = frozenset(
         ApiKey.DESCRIBE_PRODUCERS,
         ApiKey.WRITE_TXN_MARKERS,
         ApiKey.DESCRIBE_CLUSTER,
+        ApiKey.SASL_HANDSHAKE,
+        ApiKey.SASL_AUTHENTICATE,
         ApiKey.DESCRIBE_LOG_DIRS,
         ApiKey.SEALOG_INSPECT,
     }
@@ -84,10 +87,12 @@ class RequestRouter:
         cluster_id: Callable[[], str],
         log_starts: LogStarts,
         admissions: WriteVerifier,
+        access: AccessControl,
         has_caught_up: Callable[[], bool],
         monitor: Monitor,
     ) -> None:
         self.monitor = monitor
+        self.access = access
         self.settings = settings
         self.scheduler = scheduler
         self.topics = topics

@@ -19,7 +19,8 @@ from broker.app.compaction_process import CompactionProcess
 from broker.app.event_loop import LoopScheduler
 from broker.app.node import Node
 from broker.app.observability import Observability
-from broker.config.broker_config import BrokerConfig, parse_address
+from broker.app.security import NodeSecurity
+from broker.config.broker_config import BrokerConfig
 from broker.http.listener import bind
 from broker.net.server import Server
 from storage.io.real_disk import RealDisk, boot_id
@@ -66,28 +67,25 @@ async def _serve(config: BrokerConfig, admin_socket: socket.socket | None) -> No
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
     try:
-        host, port = parse_address(config.listen)
-        advertised = parse_address(config.advertised_listener or config.listen)
         node = Node(
             disk,
             LoopScheduler(loop),
             config,
             boot_id=boot_id(),
             new_uuid=uuid.uuid4,
-            advertised=advertised,
+            advertised=("", 0),
             compaction_worker=compaction,
         )
+        security = NodeSecurity(config, node.access, node.scheduler)
         ready: asyncio.Future[None] = loop.create_future()
         # A start makes objects and drops none: the collector would walk over all topics again and again, in vain.
         gc.disable()
         report = node.start(lambda error: ready.set_exception(error) if error else ready.set_result(None))
         await ready
         server = Server(node)
-        bound = await server.listen(host, port)
-        if config.advertised_listener is None:
-            node.advertised = (advertised[0], bound[1])
+        listening = await security.listen(server, node)
         found = report.transactions
-        log.info("sealog listens on %s:%d, data in %s", *bound, data)
+        log.info("sealog listens on %s, data in %s", listening, data)
         log.info(
             "start %d: %d topics, recovered transactions: %d committed, %d aborted, %d still open",
             *(report.term, len(node.topics), found.committed, found.aborted + found.unknown, found.resumed),
@@ -102,6 +100,7 @@ async def _serve(config: BrokerConfig, admin_socket: socket.socket | None) -> No
         observability.stopping()
         await observability.close()
         await server.close()
+        security.close()
         await compaction.close()
         stopped: asyncio.Future[None] = loop.create_future()
         node.stop(lambda _: stopped.set_result(None))  # a failed store has said so itself

@@ -10,7 +10,6 @@ import random
 import secrets
 import signal
 import socket
-import time
 import uuid
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -19,14 +18,17 @@ from broker.app.cluster_node import ClusterNode
 from broker.app.compaction_process import CompactionProcess
 from broker.app.event_loop import LoopScheduler
 from broker.app.observability import Observability
-from broker.config.broker_config import BrokerConfig, ConfigError, parse_address, parse_peers
+from broker.app.security import NodeSecurity
+from broker.config.broker_config import BrokerConfig, ConfigError, parse_peers
+from broker.config.listeners import is_loopback
 from broker.metadata.node_marker import claim
 from broker.net.forwarding_client import LeaderRelay
 from broker.net.server import Server
+from broker.security.tls import TlsContext
 from raftish.core.config import Config
 from raftish.core.messages import Message
 from raftish.net.datagram import Beat
-from raftish.net.transport import Address, Transport
+from raftish.net.transport import Address, PeerTls, Transport
 from storage.io.real_disk import RealDisk, boot_id
 
 log = logging.getLogger("sealog")
@@ -50,6 +52,22 @@ def cluster_secret(config: BrokerConfig) -> bytes:
             f"cluster_secret_file, or ${SECRET_VARIABLE}"
         )
     return secret
+
+
+def _peer_tls(config: BrokerConfig, scheduler: LoopScheduler) -> PeerTls | None:
+    """Raises ConfigError."""
+    files = config.security.peer_tls
+    if files is None:
+        if not all(is_loopback(host) for host, _ in parse_peers(config.peers).values()):
+            log.warning("traffic between nodes is not encrypted and can be altered; set [security.peer_tls]")
+        return None
+    if not files.ca_file:
+        raise ConfigError("security.peer_tls needs ca_file")
+    try:
+        server = TlsContext(files, scheduler.monotonic_ms, client_auth="required").for_server()
+        return PeerTls(server, TlsContext(files, scheduler.monotonic_ms, client_auth=None).current)
+    except ValueError as error:
+        raise ConfigError(f"security.peer_tls: {error}") from error
 
 
 class _Receiver:
@@ -78,10 +96,10 @@ class _Edges:
         self.transport = Transport(
             config.node_id,
             secret,
-            time.time_ns(),
             self.receiver,
             secrets.token_bytes,
             random.random,
+            tls=_peer_tls(config, self.scheduler),
             report=lambda line: log.debug("%s", line),
         )
         self.raft_config = Config(
@@ -90,7 +108,7 @@ class _Edges:
             retry_ms=config.election_timeout_ms / 2,
         )
         self.compaction = CompactionProcess(str(Path(config.data).resolve()))
-        self.relay = LeaderRelay(lambda: self.receiver.member.leader_address())
+        self.relay = LeaderRelay(lambda: self.receiver.member.remote_controller(), self.transport.open_tunnel)
         self.server: Server
 
     def fatal(self, error: Exception) -> None:
@@ -144,14 +162,12 @@ async def serve_cluster(config: BrokerConfig, admin_socket: socket.socket | None
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, edges.stop.set)
         member = edges.receiver.member = _member(edges, peers)
+        security = NodeSecurity(config, member.access, edges.scheduler)
+        edges.transport.accept_tunnel = edges.server.accept_tunnel
         await edges.transport.start(peers[config.node_id], peers)
-        bound = await edges.server.listen(*parse_address(config.listen))
-        if config.advertised_listener is None:
-            member.advertised = (parse_address(config.listen)[0], bound[1])
-        else:
-            member.advertised = parse_address(config.advertised_listener)
+        listening = await security.listen(edges.server, member)
         member.start()
-        log.info("sealog listens on %s:%d, data in %s", *bound, data)
+        log.info("sealog listens on %s, data in %s", listening, data)
         log.info("node %d starts with the peers %s", config.node_id, sorted(peers))
         observability = Observability(member.monitor, edges.server, disk, admin_socket)
         gc.collect()
@@ -168,6 +184,7 @@ async def serve_cluster(config: BrokerConfig, admin_socket: socket.socket | None
         # Nobody is served any more: what is answered from here on would be half a broker's.
         await observability.close()
         await edges.server.close()
+        security.close()
         await edges.compaction.close()
         if not edges.failure:
             stopped = loop.create_future()

@@ -7,39 +7,45 @@ One connection, one call at a time.
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Sequence
-from types import TracebackType
 from typing import Any, ClassVar, Self
 
+from broker.config.listeners import split_address
 from wire.admin import cluster, layouts, private_api
 from wire.admin import multi_producer as messages
 from wire.apis import ApiKey
+from wire.client import PLAINTEXT, ClientSecurity, Connection
 from wire.errors import ErrorCode, KafkaError
 
 
 class PrivateClient:
-    """Talks to the broker at HOST:PORT. Every call raises KafkaError for a refusal, OSError for a broken connection."""
+    """A connection to the broker at HOST:PORT.
+
+    Calls raise KafkaError for a refusal, AuthenticationError for a failed login, and OSError for a broken connection.
+    """
 
     api_key: ClassVar[int]
 
-    def __init__(self, bootstrap_server: str, *, timeout_s: float = 60.0, client_id: str = "sealog") -> None:
-        host, _, port = bootstrap_server.rpartition(":")
-        self._socket = socket.create_connection(
-            (host.removeprefix("[").removesuffix("]"), int(port)), timeout_s
+    def __init__(
+        self,
+        bootstrap_server: str,
+        *,
+        security: ClientSecurity = PLAINTEXT,
+        timeout_s: float = 60.0,
+        client_id: str = "sealog",
+    ) -> None:
+        self.security = security
+        self.connection = Connection(
+            *split_address(bootstrap_server), security=security, timeout_s=timeout_s, client_id=client_id
         )
-        self._client_id = client_id
-        self._correlation_id = 0
 
     def close(self) -> None:
-        self._socket.close()
+        self.connection.close()
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def _ask(self, request: private_api.Request) -> Any:
@@ -49,24 +55,7 @@ class PrivateClient:
         return response
 
     def _exchange(self, request: private_api.Request) -> Any:
-        self._correlation_id += 1
-        self._socket.sendall(
-            private_api.encode_request(self.api_key, self._correlation_id, self._client_id, request)
-        )
-        size = int.from_bytes(self._receive(4), "big")
-        correlation_id, response = private_api.decode_response(self.api_key, self._receive(size))
-        if correlation_id != self._correlation_id:
-            raise OSError(f"answer {correlation_id} to request {self._correlation_id}")
-        return response
-
-    def _receive(self, size_bytes: int) -> bytes:
-        received = bytearray()
-        while len(received) < size_bytes:
-            part = self._socket.recv(size_bytes - len(received))
-            if not part:
-                raise ConnectionError("the broker closed the connection")
-            received += part
-        return bytes(received)
+        return self.connection.ask(self.api_key, request)
 
 
 class GroupTransactionClient(PrivateClient):
@@ -182,7 +171,9 @@ class ClusterClient(PrivateClient):
         response: cluster.Response = self._exchange(request)
         if response.error == ErrorCode.not_controller and response.redirect:
             # Once: a node that was elected meanwhile is not chased.
-            with ClusterClient(response.redirect, client_id=self._client_id) as there:
+            with ClusterClient(
+                response.redirect, security=self.security, client_id=self.connection.client_id
+            ) as there:
                 there_response: cluster.Response = there._ask(request)
                 return there_response
         if response.error:

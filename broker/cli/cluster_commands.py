@@ -103,11 +103,16 @@ def drain(bootstrap_server: str, node: int, undo: bool, dry_run: bool) -> None:
 @wait_option
 @timeout_option
 @dry_run_option
-def remove(bootstrap_server: str, node: int, wait: bool, timeout_s: float, dry_run: bool) -> None:
+@click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
+def remove(bootstrap_server: str, node: int, wait: bool, timeout_s: float, dry_run: bool, yes: bool) -> None:
     """Take NODE out of the cluster for good, whether it is there or not; if it leads, it hands over first.
 
     Its process ends when it hears that it is out. To come back it needs an empty folder, and to be added.
     """
+    if not (yes or dry_run):
+        click.confirm(
+            f"Remove node {node} permanently? It can only rejoin with an empty data directory.", abort=True
+        )
     _change(bootstrap_server, lambda client: client.remove(node, dry_run=dry_run), f"node {node} is leaving")
     if wait and not dry_run:
         _follow(bootstrap_server, going_out, node, timeout_s)

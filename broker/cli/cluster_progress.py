@@ -7,9 +7,11 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from broker.cli.client import ClusterClient
+from broker.cli.connect import client_security
 from broker.metadata.cluster_view import METADATA
 from broker.metadata.node_registry import NodeState
 from wire.admin.cluster import Response
+from wire.client import AuthenticationError
 from wire.errors import KafkaError
 
 POLL_S = 0.5
@@ -86,7 +88,7 @@ def follow(
 def status_of(server: str, *, timeout_s: float) -> Response | None:
     """As this node sees it; None where it does not say."""
     try:
-        with ClusterClient(server, timeout_s=timeout_s) as client:
+        with ClusterClient(server, security=client_security(), timeout_s=timeout_s) as client:
             return client.status()
-    except (OSError, ValueError, KafkaError):
+    except (OSError, ValueError, KafkaError, AuthenticationError):
         return None

@@ -10,14 +10,16 @@ import click
 
 from broker.cli.client import PrivateClient
 from broker.config.broker_config import ConfigError, parse_address
+from wire.client import PLAINTEXT, AuthenticationError, ClientSecurity, read_properties
 from wire.errors import KafkaError
 
 Client = TypeVar("Client", bound=PrivateClient)
 Answer = TypeVar("Answer")
+Command = TypeVar("Command", bound=Callable[..., object])
 
 DEFAULT_PORT = 9092
 
-server_option = click.option(
+_bootstrap_option = click.option(
     "-b",
     "--bootstrap-server",
     metavar="HOST:PORT,...",
@@ -47,6 +49,40 @@ def split_servers(servers: str) -> list[str]:
     return addresses
 
 
+_SECURITY = "sealog.security"
+
+
+def _load_command_config(context: click.Context, _: click.Parameter, path: str | None) -> None:
+    if path is not None:
+        try:
+            context.meta[_SECURITY] = ClientSecurity.from_properties(read_properties(path))
+        except (OSError, ValueError) as error:
+            raise click.BadParameter(f"{path}: {error}") from error
+
+
+command_config_option = click.option(
+    "--command-config",
+    metavar="FILE",
+    envvar="SEALOG_COMMAND_CONFIG",
+    show_envvar=True,
+    expose_value=False,
+    callback=_load_command_config,
+    help="TLS and SASL settings: a properties file for Kafka's Java client or for librdkafka.",
+)
+
+
+def server_option(command: Command) -> Command:
+    """Add the options that say how to reach the cluster."""
+    return _bootstrap_option(command_config_option(command))
+
+
+def client_security() -> ClientSecurity:
+    """The settings from the running command's `--command-config`."""
+    context = click.get_current_context(silent=True)
+    security: ClientSecurity = context.meta.get(_SECURITY, PLAINTEXT) if context is not None else PLAINTEXT
+    return security
+
+
 PAUSE_S = 0.3
 
 
@@ -61,12 +97,14 @@ def ask(
     until = time.monotonic() + patience_s
     while True:
         try:
-            with client_type(server) as client:
+            with client_type(server, security=client_security()) as client:
                 return call(client)
-        except KafkaError as error:
+        except (KafkaError, AuthenticationError) as error:
             raise click.ClickException(str(error)) from error
         except (OSError, ValueError) as error:
             closed = isinstance(error, ConnectionError) and not isinstance(error, ConnectionRefusedError)
             if not closed or time.monotonic() >= until:
-                raise click.ClickException(f"{server}: {error}") from error
+                needs_login = closed and not client_security().uses_sasl
+                hint = "; if the listener requires TLS or SASL, pass --command-config" if needs_login else ""
+                raise click.ClickException(f"{server}: {error}{hint}") from error
         time.sleep(PAUSE_S)

@@ -13,6 +13,10 @@ import click
 from broker.config.broker_config import ConfigError, load
 
 LATER = {
+    "acl": ("broker.cli.security.acls", "acl"),
+    "init": ("broker.cli.security.init", "init"),
+    "quota": ("broker.cli.security.quotas", "quota"),
+    "user": ("broker.cli.security.users", "user"),
     "cluster": ("broker.cli.cluster_commands", "cluster"),
     "dump": ("broker.cli.dump.command", "dump"),
     "group-transactions": ("broker.cli.multi_producer_commands", "group_transactions"),

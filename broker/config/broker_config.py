@@ -12,6 +12,9 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from broker.config.listeners import Listener, resolve_listeners, split_address
+from broker.config.security_config import ListenerConfig, SecurityConfig
+
 Positive = Annotated[int, Meta(ge=1)]
 NotNegative = Annotated[int, Meta(ge=0)]
 
@@ -27,6 +30,9 @@ class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     """Table `[limits]`: everything that grows has one; at a limit a client hears a Kafka error that says so."""
 
     connections: Positive = 4_000
+    connections_per_address: Positive = 4_000
+    unauthenticated_connections_per_address: Positive = 256
+    """Connections from one address that have not finished the TLS handshake and the login."""
     request_bytes: Positive = 100 * MIB
     large_requests_bytes: Positive = 1024 * MIB
     """Of all requests of more than 4 MiB that arrive or are worked on together; the one above it is not read."""
@@ -42,6 +48,9 @@ class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     partitions: Positive = 20_000
     partitions_per_topic: Positive = 10_000
     open_transactions: Positive = 20_000
+    open_transactions_per_principal: Positive = 5_000
+    producer_ids_per_principal: Positive = 100_000
+    """New producer ids per hour. This and the previous limit apply to authenticated clients."""
     transactional_ids: Positive = 1_000_000
     producers_per_topic: Positive = 200_000
     ranges_per_topic: Positive = 256
@@ -51,6 +60,9 @@ class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     groups: Positive = 10_000
     group_members: Positive = 2_000
     offset_metadata_bytes: Positive = 4_096
+    users: Positive = 10_000
+    acls: Positive = 30_000
+    quotas: Positive = 10_000
 
 
 class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
@@ -59,7 +71,7 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     data: str = "sealog-data"
     listen: str = "127.0.0.1:9092"
     advertised_listener: str | None = None
-    """HOST:PORT that clients are sent to; the listening address if not given."""
+    """HOST:PORT that clients are sent to. Default: the listening address, or the host name if that is a wildcard."""
     admin_listen: str | None = None
     """HOST:PORT of the console, metrics and health checks, or "off". If not given: 127.0.0.1:9644, or a free port if
     that one is taken."""
@@ -153,6 +165,9 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     snapshot_log_bytes: Positive = 4 * MIB
     """The metadata store writes a snapshot when its log has grown by this much."""
     limits: Limits = Limits()
+    security: SecurityConfig = msgspec.field(default_factory=SecurityConfig)
+    listeners: dict[str, ListenerConfig] = msgspec.field(default_factory=dict)
+    """Listeners in addition to `listen`, by name. All nodes of a cluster need the same names."""
 
 
 def load(path: str | None, **overrides: object) -> BrokerConfig:
@@ -177,13 +192,19 @@ def load(path: str | None, **overrides: object) -> BrokerConfig:
             f"{path or 'command line'}: group_consumer_heartbeat_interval_ms must be below "
             "group_consumer_session_timeout_ms"
         )
-    parse_address(config.listen)
+    listeners_of(config)
     if config.admin_listen not in (None, "off"):
         parse_address(config.admin_listen)
     parse_peers(config.peers)
-    if config.advertised_listener is not None:
-        parse_address(config.advertised_listener)
     return config
+
+
+def listeners_of(config: BrokerConfig) -> list[Listener]:
+    """All listeners, the default one first. Raises ConfigError."""
+    try:
+        return resolve_listeners(config.listen, config.advertised_listener, config.security, config.listeners)
+    except ValueError as error:
+        raise ConfigError(str(error)) from error
 
 
 def parse_peers(peers: Iterable[str]) -> dict[int, tuple[str, int]]:
@@ -209,7 +230,7 @@ def parse_address(address: str) -> tuple[str, int]:
     Raises:
         ConfigError: it is not of that form.
     """
-    host, colon, port = address.rpartition(":")
-    if not colon or not host or not port.isdigit() or int(port) > 65_535:
-        raise ConfigError(f"{address!r} is not HOST:PORT")
-    return host.removeprefix("[").removesuffix("]"), int(port)
+    try:
+        return split_address(address)
+    except ValueError as error:
+        raise ConfigError(str(error)) from error

@@ -129,9 +129,9 @@ _LONG = frozenset(
 FIELDS: Mapping[str, str] = {
     _NAMES.get(field, field.replace("_", ".")): field
     for field in BrokerConfig.__struct_fields__
-    if field != "limits"
+    if field not in ("limits", "security", "listeners")
 }
-"""The fields of `BrokerConfig` by the names of their settings. The limits are not shown."""
+"""The fields of `BrokerConfig` by the names of their settings. Tables are not shown; `security` holds secrets."""
 
 
 def find(name: str) -> str:

@@ -13,6 +13,7 @@ from typing import Any
 from uuid import UUID
 
 from broker.config.broker_settings import BrokerSettings, Level
+from broker.config.listeners import join_address
 from broker.controller.balancing import RangeBalancer
 from broker.controller.merging import Merging
 from broker.controller.range_placement import RangePlacement
@@ -185,6 +186,8 @@ class Controller(StoreServices):
                 durable_threshold_ms=config.durable_transaction_threshold_ms,
                 two_phase_commit=config.transaction_two_phase_commit,
                 max_open_transactions=limits.open_transactions,
+                max_open_transactions_per_principal=limits.open_transactions_per_principal,
+                max_producer_ids_per_principal=limits.producer_ids_per_principal,
                 max_transactional_ids=limits.transactional_ids,
             ),
             term=self.term,
@@ -416,7 +419,7 @@ class Controller(StoreServices):
                 one = brokers.get(node)
                 changes = {"peer": self._peer_address(node)}
                 if one is not None:
-                    changes |= {"address": f"{one.host}:{one.port}", "rack": one.rack or ""}
+                    changes |= {"address": join_address(one.host, one.port), "rack": one.rack or ""}
                 if node not in known:
                     self.registry.change(node, "found", **changes)
                 elif one is not None:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from broker.config.listeners import DEFAULT_LISTENER
 from broker.metadata.placement import RangeView
 from broker.metadata.read_replica import Replica
 from txn.participant.partition import Partition
@@ -38,6 +39,19 @@ class Broker:
     host: str
     port: int
     rack: str | None = None
+    other_listeners: Mapping[str, tuple[str, int]] = field(default_factory=dict, hash=False)
+    """Advertised addresses by listener name. `host` and `port` are those of the default listener."""
+
+
+def on_listener(brokers: Sequence[Broker], listener: str) -> Sequence[Broker]:
+    """The brokers as a client of this listener reaches them. Those that lack the listener are left out."""
+    if listener == DEFAULT_LISTENER:
+        return brokers
+    return [
+        Broker(one.id, *one.other_listeners[listener], one.rack)
+        for one in brokers
+        if listener in one.other_listeners
+    ]
 
 
 @dataclass(frozen=True, slots=True)

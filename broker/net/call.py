@@ -21,6 +21,8 @@ from typing_extensions import Buffer
 from broker.monitoring.requests import ApiStats
 from broker.net.pacing import BUDGET_US, Pacer, Step
 from broker.net.read_ahead import ReadAhead
+from broker.security.caller import Caller
+from broker.security.login import Login
 from storage.io.histogram import stopwatch
 from wire import codec
 from wire.admin import private_api
@@ -37,6 +39,7 @@ Wait = Callable[[Step], None]
 """Starts something and calls the given function when it has finished."""
 Steps = Generator[int | Wait, None, T]
 """Work that can be paused. It yields an estimated cost in microseconds, or something to wait for."""
+Rewrite = Callable[["Call", Sequence[Buffer]], Steps[Sequence[Buffer]]]
 
 ENTITY_COST_US: Final = 10
 """Looking up, building and encoding one nested message of a response."""
@@ -67,14 +70,16 @@ class Call:
         "abandoned",
         "answered",
         "api_key",
-        "client_host",
+        "caller",
         "client_id",
         "correlation_id",
         "disconnect",
         "first_sequences",
+        "login",
         "meter",
         "read_ahead",
         "refused_producers",
+        "rewrites",
         "size_bytes",
         "started_s",
         "stats",
@@ -87,7 +92,7 @@ class Call:
         version: int,
         correlation_id: int,
         client_id: str | None,
-        client_host: str,
+        caller: Caller,
         deliver: Deliver,
         disconnect: Callable[[str], None],
         pacer: Pacer,
@@ -103,7 +108,11 @@ class Call:
         self.version = version
         self.correlation_id = correlation_id
         self.client_id = client_id or ""
-        self.client_host = client_host
+        self.caller = caller
+        self.login: Login | None = None
+        """The connection's SASL state; None if its listener does not use SASL."""
+        self.rewrites: tuple[Rewrite, ...] = ()
+        """Applied in order to the encoded response; see `broker.net.gate`."""
         self.answered = False
         self.abandoned = False
         """The connection is gone. The handler may stop, because its response would be dropped."""
@@ -123,6 +132,10 @@ class Call:
         self._pacer = pacer
         self._entities = 0
         self._has_deferred = False
+
+    @property
+    def client_host(self) -> str:
+        return self.caller.host
 
     # Pausing.
 

@@ -1,7 +1,7 @@
-"""Hands requests on to the leader over connections of its own, and gives them up where it does not lead any more.
+"""Forwards requests to the controller through tunnels to its peer port, and gives up when it loses its leadership.
 
-A client whose request is given up is cut off, and asks another node: one that is held here for long would have found
-the next leader meanwhile.
+A client whose request is given up is disconnected and asks another node, which finds the new controller sooner than
+waiting here would.
 """
 
 from __future__ import annotations
@@ -15,27 +15,31 @@ from typing import Final, TypeVar
 log = logging.getLogger("sealog")
 
 PATIENCE_S: Final = 0.5
-"""So long no leader may be known."""
+"""How long a request waits while no controller is known."""
+CONNECT_TIMEOUT_S: Final = 2.0
 LOOK_S: Final = 0.05
 MAX_ANSWER_BYTES: Final = 256 << 20
 
-Address = tuple[str, int]
+Tunnel = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 T = TypeVar("T")
 
 
 class _GivenUp(Exception):
-    """There is no leader, or it is another one now."""
+    """There is no controller, or it is another node now."""
 
 
 class LeaderRelay:
-    """A `broker.api.forwarding.Relay`: one request at a time on each of its connections.
+    """A `broker.api.forwarding.Relay` that has one request at a time in each of its tunnels.
 
-    `address` gives where the leader is reached; None where none is known, or this node leads.
+    Args:
+        leader: Returns the controller's node id; None if it is unknown or this node.
+        connect: Opens a tunnel to a node. Raises OSError.
     """
 
-    def __init__(self, address: Callable[[], Address | None]) -> None:
-        self._address = address
-        self._idle: list[tuple[Address, asyncio.StreamReader, asyncio.StreamWriter]] = []
+    def __init__(self, leader: Callable[[], int | None], connect: Callable[[int], Awaitable[Tunnel]]) -> None:
+        self._leader = leader
+        self._open_tunnel = connect
+        self._idle: list[tuple[int, asyncio.StreamReader, asyncio.StreamWriter]] = []
         self._tasks: set[asyncio.Task[None]] = set()
 
     def ask(self, frame: bytes, done: Callable[[bytes | None], None]) -> None:
@@ -46,51 +50,52 @@ class LeaderRelay:
     async def _ask(self, frame: bytes, done: Callable[[bytes | None], None]) -> None:
         answer = None
         try:
-            address, reader, writer = await self._connect()
+            node, reader, writer = await self._connect()
             try:
                 writer.write(frame)
-                answer = await self._while_it_leads(address, _read_answer(reader))
+                answer = await self._while_it_leads(node, _read_answer(reader))
             finally:
                 if answer is not None:
-                    self._idle.append((address, reader, writer))
+                    self._idle.append((node, reader, writer))
                 else:
                     writer.close()
         except (OSError, EOFError, _GivenUp) as error:
-            log.debug("a request could not be handed on to the leader: %s", error)
+            log.debug("a request could not be forwarded to the controller: %s", error)
         done(answer)
 
-    async def _connect(self) -> tuple[Address, asyncio.StreamReader, asyncio.StreamWriter]:
+    async def _connect(self) -> tuple[int, asyncio.StreamReader, asyncio.StreamWriter]:
         """Raises `_GivenUp`."""
         ends = time.monotonic() + PATIENCE_S
         while time.monotonic() < ends:
-            address = self._address()
+            node = self._leader()
             while self._idle:
                 kept = self._idle.pop()
-                if kept[0] == address and not kept[1].at_eof() and not kept[2].is_closing():
+                if kept[0] == node and not kept[1].at_eof() and not kept[2].is_closing():
                     return kept
                 kept[2].close()
-            if address is not None:
+            if node is not None:
                 try:
-                    return address, *await asyncio.wait_for(asyncio.open_connection(*address), PATIENCE_S)
-                except (OSError, TimeoutError):
-                    pass
+                    opening = asyncio.wait_for(self._open_tunnel(node), CONNECT_TIMEOUT_S)
+                    return node, *await self._while_it_leads(node, opening)
+                except OSError as error:
+                    log.debug("no tunnel to node %d: %r", node, error)
             await asyncio.sleep(LOOK_S)
-        raise _GivenUp("none is reached")
+        raise _GivenUp("no controller is reachable")
 
-    async def _while_it_leads(self, address: Address, work: Awaitable[T]) -> T:
-        """Raises `_GivenUp`: a leader that hangs, or cannot be heard, answers nothing and closes nothing."""
+    async def _while_it_leads(self, node: int, work: Awaitable[T]) -> T:
+        """Raises `_GivenUp`. A controller that hangs or is cut off neither responds nor closes the tunnel."""
         task = asyncio.ensure_future(work)
         led = time.monotonic()
         try:
             while not task.done():
                 await asyncio.wait({task}, timeout=LOOK_S)
-                now = self._address()
-                if now == address:
+                now = self._leader()
+                if now == node:
                     led = time.monotonic()
                 elif now is not None or time.monotonic() - led > PATIENCE_S:
                     break
             if not task.done():
-                raise _GivenUp(f"{address[0]}:{address[1]} does not lead any more")
+                raise _GivenUp(f"node {node} is no longer the controller")
             return task.result()
         finally:
             task.cancel()
@@ -100,6 +105,25 @@ class LeaderRelay:
             task.cancel()
         for _, _, writer in self._idle:
             writer.close()
+
+
+async def ask_node(connect: Callable[[int], Awaitable[Tunnel]], node: int, frame: bytes) -> bytes:
+    """Send one frame from `broker.net.forwarded` to any node, and return the response frame with its length prefix.
+
+    Raises:
+        OSError: The node is unreachable, or it closed the tunnel.
+    """
+    reader, writer = await connect(node)
+    try:
+        writer.write(frame)
+        answer = await _read_answer(reader)
+    except EOFError as error:
+        raise ConnectionError(f"node {node} closed the tunnel") from error
+    finally:
+        writer.close()
+    if answer is None:
+        raise ConnectionError(f"the response of node {node} is too large")
+    return answer
 
 
 async def _read_answer(reader: asyncio.StreamReader) -> bytes | None:

@@ -1,4 +1,4 @@
-"""The sockets: asyncio transports around `Session`s, within the limit of connections."""
+"""The sockets: asyncio transports around `Session`s, with TLS, the login deadline and connection limits."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import contextlib
 import logging
 import resource
 import socket
+import ssl
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -15,10 +16,15 @@ from typing import TYPE_CHECKING, Any, cast
 from typing_extensions import Buffer
 
 from broker.monitoring.requests import ApiStats
+from broker.net.connection_limits import ConnectionLimits
 from broker.net.large_reading import LargeReading
 from broker.net.large_requests import LargeRequests
+from broker.net.listener import ListenerSecurity
 from broker.net.session import Session, Transport
+from broker.net.tls_stream import TlsStream
 from broker.net.workers import Workers
+from broker.security.caller import ANONYMOUS, Caller, normalize_host
+from storage.io.clock import Timer
 from wire.framing import FrameError
 
 if TYPE_CHECKING:
@@ -69,9 +75,21 @@ def discard(descriptor: int, size: int) -> int:
 
 
 class ClientProtocol(asyncio.Protocol):
-    """One client's socket. It is the session's transport, too."""
+    """One client's socket. It is the session's transport, too.
 
-    def __init__(self, server: Server) -> None:
+    Args:
+        security: The listener. None stands for a default listener without TLS and SASL.
+        from_peer: The connection is a tunnel from another node, which the peer port has authenticated.
+    """
+
+    def __init__(
+        self, server: Server, security: ListenerSecurity | None = None, *, from_peer: bool = False
+    ) -> None:
+        self.host: str | None = None
+        self._security = security
+        self._from_peer = from_peer
+        self._tls: TlsStream | None = None
+        self._deadline: Timer | None = None
         self._server = server
         self._transport: asyncio.Transport
         self._unsent_bytes = 0
@@ -88,11 +106,73 @@ class ClientProtocol(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES, low=0)
         name = transport.get_extra_info("peername")
-        self.session = self._server.open_session(self, name[0] if name else "?")
-        self._server.joined(self)
+        host = normalize_host(name[0]) if name else "?"
+        self.host = None if self._from_peer else host
+        security = self._security
+        caller = Caller(ANONYMOUS, host, security.listener.name) if security is not None else None
+        self.session = self._server.open_session(self, host, caller=caller, from_peer=self._from_peer)
+        is_secured = security is not None and security.listener.protocol != "PLAINTEXT"
+        self._server.clients.add(self, is_authenticated=not is_secured)
+        if security is not None and is_secured and not self.session.closed:
+            self._secure(security)
+
+    def _secure(self, security: ListenerSecurity) -> None:
+        node = self._server.node
+        timeout_ms = node.config.security.authentication_timeout_ms
+        self._deadline = node.scheduler.call_later(timeout_ms, self.disconnect, "not authenticated in time")
+        if security.listener.mechanisms:
+            self.session.require_login(
+                security.authenticator, security.listener.mechanisms, self._authenticated
+            )
+        if security.tls is not None:
+            self._tls = TlsStream(security.tls.current())
+
+    def _authenticated(self) -> None:
+        self._server.clients.authenticated(self)
+        if self._deadline is not None:
+            self._deadline.cancel()
+            self._deadline = None
+
+    def _receive_tls(self, tls: TlsStream, data: bytes) -> None:
+        assert self._security is not None
+        was_established = tls.is_established
+        try:
+            plaintext = tls.decrypt(data)
+        except ssl.SSLError as error:
+            if not tls.is_established:
+                reason = getattr(error, "verify_message", None) or error.reason
+                self._server.node.access.audit.login_failed(self.session.caller, "TLS", str(reason))
+            log.debug("closing %s: %s", self.host, error)
+            # Unlike an abort, this sends the alert that tells the client why.
+            self._transport.write(tls.take_output())
+            self._transport.close()
+            self.session.lost()
+            return
+        if output := tls.take_output():
+            self._transport.write(output)
+        if tls.is_established and not was_established and not self._security.listener.mechanisms:
+            certificate = tls.client_certificate()
+            caller = (
+                self._security.certified(self.session.caller, certificate)
+                if certificate
+                else self.session.caller
+            )
+            if caller is None:
+                self.disconnect("the client certificate maps to no principal")
+                return
+            self.session.caller = caller
+            self._authenticated()
+        if plaintext:
+            self.session.received(plaintext)
+
+    def disconnect(self, reason: str) -> None:
+        self.session.close(reason)
 
     def data_received(self, data: bytes) -> None:
-        self.session.received(data)
+        if self._tls is None:
+            self.session.received(data)
+        else:
+            self._receive_tls(self._tls, data)
         self._taken_bytes += len(data)
         if not self._wanted or self._rests or self.session.closed:
             return
@@ -110,7 +190,9 @@ class ClientProtocol(asyncio.Protocol):
 
     @property
     def _may_discard(self) -> bool:
-        return CAN_DISCARD and self.session.unwanted_bytes >= DISCARD_FROM_BYTES
+        # Skipping bytes would break a TLS stream, and a tunnel may be one.
+        is_plain = self._tls is None and not self._from_peer
+        return CAN_DISCARD and is_plain and self.session.unwanted_bytes >= DISCARD_FROM_BYTES
 
     def _discard(self) -> None:
         """The transport is paused: what will be refused goes past it."""
@@ -141,13 +223,18 @@ class ClientProtocol(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.session.lost()
-        self._server.left(self)
+        self._server.clients.remove(self)
+        if self._deadline is not None:
+            self._deadline.cancel()
 
     # What the session calls.
 
     def write(self, buffers: Sequence[Buffer]) -> None:
         self._unsent_bytes += sum(memoryview(buffer).nbytes for buffer in buffers)
-        self._transport.writelines(cast(Sequence[memoryview], buffers))
+        if self._tls is None:
+            self._transport.writelines(cast(Sequence[memoryview], buffers))
+        else:
+            self._transport.write(self._tls.encrypt(buffers))
         self._tell_written()
 
     def close(self) -> None:
@@ -189,25 +276,22 @@ class Server:
         )
         self.large_reading = LargeReading(node.scheduler.call_later)
         self.workers = Workers()
-        self._clients: set[ClientProtocol] = set()
-        self._server: asyncio.Server | None = None
+        self.clients: ConnectionLimits[ClientProtocol] = ConnectionLimits(node.config.limits, self._most)
+        self._servers: list[asyncio.Server] = []
+        self._is_open = False
 
-    async def listen(self, host: str, port: int) -> tuple[str, int]:
-        """The address it listens on; port 0 picks a free one."""
+    async def listen(self, host: str, port: int, security: ListenerSecurity | None = None) -> tuple[str, int]:
+        """Open a listener, and return its bound address. Port 0 picks a free one."""
         loop = self._loop = asyncio.get_running_loop()
-        self._server = await loop.create_server(self._new_client, host, port, backlog=1024)
-        name = self._server.sockets[0].getsockname()
+        server = await loop.create_server(lambda: ClientProtocol(self, security), host, port, backlog=1024)
+        self._servers.append(server)
+        self._is_open = True
+        name = server.sockets[0].getsockname()
         return name[0], name[1]
 
-    def switch(self, node: RequestTarget) -> None:
-        """Serve by another one from now on. Who is connected is cut off, and comes again."""
-        if node is self.node:
-            return
-        self.node = node
-        for client in list(self._clients):
-            client.session.close("the leader has changed")
-
-    def open_session(self, transport: Transport, host: str) -> Session:
+    def open_session(
+        self, transport: Transport, host: str, *, caller: Caller | None = None, from_peer: bool = False
+    ) -> Session:
         """Create the session of a client at `host`, whether it has a socket or is in this process."""
         return Session(
             self.node,
@@ -217,15 +301,18 @@ class Server:
             allocate=self.allocate_large,
             offload=self.workers.offload,
             request_stats=self.request_stats,
+            caller=caller,
+            from_peer=from_peer,
         )
 
     @property
     def connection_count(self) -> int:
         """Open client connections."""
-        return len(self._clients)
+        return len(self.clients)
 
-    def _new_client(self) -> ClientProtocol:
-        return ClientProtocol(self)
+    def accept_tunnel(self) -> ClientProtocol | None:
+        """The protocol for a tunnel from another node; None unless this node serves clients."""
+        return ClientProtocol(self, from_peer=True) if self._is_open else None
 
     def _soon(self, callback: Callable[..., None], *args: Any) -> None:
         """From any thread."""
@@ -243,7 +330,7 @@ class Server:
         except FrameError:
             arriving = [
                 (since, client)
-                for client in self._clients
+                for client in self.clients
                 if (since := client.session.arriving_since_ms) is not None
             ]
             since, oldest = min(arriving, key=lambda one: one[0], default=(0, None))
@@ -254,19 +341,11 @@ class Server:
     def count_fault(self) -> None:
         self.faults += 1
 
-    def joined(self, client: ClientProtocol) -> None:
-        self._clients.add(client)
-        limit = min(self.node.config.limits.connections, self._most)
-        if len(self._clients) > limit:
-            client.session.close(f"the limit of {limit} connections is reached")
-
-    def left(self, client: ClientProtocol) -> None:
-        self._clients.discard(client)
-
     async def close(self) -> None:
-        if self._server is not None:
-            self._server.close()
-        for client in list(self._clients):
+        self._is_open = False
+        for server in self._servers:
+            server.close()
+        for client in self.clients:
             client.session.close("the broker stops")
         self.workers.close()
         await asyncio.sleep(0)

@@ -16,13 +16,15 @@ from uuid import UUID
 
 from typing_extensions import Buffer
 
-from broker.config.broker_config import BrokerConfig
-from broker.metadata.topic import TopicView
 from broker.monitoring.requests import ApiStats
+from broker.net import forwarded
 from broker.net.call import Call, Steps
+from broker.net.gate import Gate, GuardedNode
 from broker.net.pacing import BUDGET_US, Offload, Pacer, Step
 from broker.net.read_ahead import ReadAhead
-from storage.io.clock import Scheduler
+from broker.security.authenticator import Authenticator
+from broker.security.caller import ANONYMOUS, Caller
+from broker.security.login import MAX_REQUEST_BYTES, Login
 from storage.io.histogram import stopwatch
 from wire import codec
 from wire.apis import APIS, ApiKey
@@ -51,23 +53,8 @@ class Transport(Protocol):
     def set_reading(self, reading: bool) -> None: ...
 
 
-class TopicsByKey(Protocol):
-    def get(self, name: str) -> TopicView | None: ...
-
-    def get_by_id(self, topic_id: UUID | None) -> TopicView | None: ...
-
-
-class RequestTarget(Protocol):
+class RequestTarget(GuardedNode, Protocol):
     """The node behind a session. Each handler receives this object as its first argument."""
-
-    @property
-    def config(self) -> BrokerConfig: ...
-
-    @property
-    def scheduler(self) -> Scheduler: ...
-
-    @property
-    def topics(self) -> TopicsByKey: ...
 
     @property
     def handlers(self) -> Mapping[int, Callable[[Any, Call, Any], None]]:
@@ -76,7 +63,13 @@ class RequestTarget(Protocol):
 
 
 class Session:
-    """The requests of one connection on their way. `received`, `written` and `lost` come from the socket."""
+    """The requests of one connection on their way. `received`, `written` and `lost` come from the socket.
+
+    Args:
+        peer: The other side's address.
+        caller: Whose requests these are. Default: an anonymous client at `peer` on the default listener.
+        from_peer: The other side is an authenticated node, and each request names its caller (`broker.net.forwarded`).
+    """
 
     def __init__(
         self,
@@ -88,6 +81,8 @@ class Session:
         allocate: Allocate = anonymous_memory,
         offload: Offload | None = None,
         request_stats: defaultdict[int, ApiStats] | None = None,
+        caller: Caller | None = None,
+        from_peer: bool = False,
     ) -> None:
         self._request_stats = defaultdict(ApiStats) if request_stats is None else request_stats
         limits = node.config.limits
@@ -95,6 +90,11 @@ class Session:
         self._handlers: Mapping[int, Callable[[Any, Call, Any], None]] = node.handlers
         self._transport = transport
         self._peer = peer
+        self.caller = caller or Caller(ANONYMOUS, peer)
+        self._from_peer = from_peer
+        self._access = node.access
+        self._gate = Gate(node, from_peer=from_peer)
+        self._login: Login | None = None
         self._on_fault = on_fault
         self._connection = Connection(
             max_frame_bytes=limits.request_bytes,
@@ -141,6 +141,19 @@ class Session:
     def when_idle(self, callback: Step) -> None:
         """Call back once when `is_busy` has become false. Replaces an earlier callback."""
         self._on_idle = callback
+
+    def require_login(
+        self, authenticator: Authenticator, mechanisms: Sequence[str], on_success: Callable[[], None]
+    ) -> None:
+        """Serve nothing but SASL and ApiVersions, in small requests, until the client has authenticated."""
+
+        def succeeded(caller: Caller) -> None:
+            self.caller = caller
+            self._connection.limit_frames(self._node.config.limits.request_bytes)
+            on_success()
+
+        self._login = Login(authenticator, mechanisms, self.caller, succeeded, self.close)
+        self._connection.limit_frames(MAX_REQUEST_BYTES)
 
     def received(self, data: bytes) -> None:
         """Bytes from the peer; they must not change afterwards."""
@@ -216,6 +229,7 @@ class Session:
         self._out.clear()
         self._undone.clear()
         self._pacer.close()
+        self._login = None
         self._on_idle = None
         self._connection.drop()
         self._large = None
@@ -231,6 +245,18 @@ class Session:
     def _dispatch(self, request: Request) -> None:
         key, version = request.api_key, request.api_version
         self._pacer.meter.spent_us += REQUEST_COST_US
+        caller, client_id = self.caller, request.client_id
+        if self._login is not None or self._access.authorizer.enabled:
+            refusal = self._refusal(key)
+            if refusal is not None:
+                self.close(refusal)
+                return
+        if self._from_peer:
+            try:
+                caller, client_id = forwarded.unpack(client_id)
+            except ProtocolError as error:
+                self.close(str(error))
+                return
         if key == ApiKey.API_VERSIONS and version > APIS[key].max_version:
             self._deliver(request, [codec.unsupported_api_versions(request.correlation_id)])
             return
@@ -238,8 +264,8 @@ class Session:
             key,
             version,
             request.correlation_id,
-            request.client_id,
-            self._peer,
+            client_id,
+            caller,
             self._answered,
             self.close,
             self._pacer,
@@ -248,11 +274,18 @@ class Session:
             self._first_sequences,
             stats=self._request_stats[key],
         )
+        call.login = self._login
         self._calls[call] = request
         if key not in LONG_POLLS:
             self._unfinished += 1
             self._unfinished_api = key
         self._run_step(call, partial(self._decode, call, request))
+
+    def _refusal(self, api_key: int) -> str | None:
+        """Why a secured connection is closed instead of having this request decoded."""
+        if not self._access.is_current:
+            return "this node has not caught up with the cluster's users and ACLs"
+        return self._login.refusal(api_key) if self._login is not None else None
 
     def _decode(self, call: Call, request: Request) -> None:
         try:
@@ -272,9 +305,11 @@ class Session:
 
     def _handle(self, call: Call, request: Request, message: Any) -> None:
         request.release_body()
-        self._handlers[call.api_key](self._node, call, message)
+        self._gate.handle(self._handlers[call.api_key], call, message)
 
     def _run_step(self, call: Call, step: Step) -> None:
+        if self._access.quotas.enabled:
+            step = partial(self._gate.timed, call, step)
         try:
             step()
         except MalformedRequest as error:
@@ -289,6 +324,9 @@ class Session:
         self.close("internal error")
 
     def _answered(self, call: Call, buffers: Sequence[Buffer] | None) -> None:
+        if call.rewrites and buffers is not None and not self._closed:
+            self._run_step(call, partial(call.run, self._rewrite(call, buffers)))
+            return
         call.stats.observe(stopwatch() - call.started_s)
         if self._closed:
             return
@@ -297,6 +335,12 @@ class Session:
             self._unfinished -= 1
             if self._undone and not self._unfinished:
                 self._pacer.continue_soon()
+
+    def _rewrite(self, call: Call, buffers: Sequence[Buffer]) -> Steps[None]:
+        rewrites, call.rewrites = call.rewrites, ()
+        for rewrite in rewrites:
+            buffers = yield from rewrite(call, buffers)
+        self._answered(call, buffers)
 
     def _deliver(self, request: Request, buffers: Sequence[Buffer] | None) -> None:
         ready = self._connection.complete(request, buffers)

@@ -6,6 +6,8 @@ the node that the cluster knew under the same node id.
 
 from __future__ import annotations
 
+import msgspec
+
 from broker.peers.fields import NonNegative, Port
 from raftish.net.envelope import PeerMessage, Request
 
@@ -19,6 +21,8 @@ class NodeHeartbeat(PeerMessage, frozen=True, tag=1):
     leads_metadata: bool
     serving: bool
     """The sender has caught up with the metadata, has opened all its replicas and is not stopping."""
+    other_listeners: dict[str, tuple[str, Port]] = msgspec.field(default_factory=dict)
+    """Advertised addresses by listener name. `host` and `port` are those of the default listener."""
 
 
 class NodeStopping(PeerMessage, frozen=True, tag=2):

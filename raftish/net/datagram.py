@@ -1,12 +1,11 @@
-"""The heartbeats of all groups between two nodes, in one datagram.
+"""The heartbeats of all Raft groups between two nodes, in one datagram.
 
-    magic "sR" | version u8 | source u32 | target u32 | incarnation u64 | sequence u64 | count u16 |
+    magic "sR" | version u8 | source u32 | target u32 | sequence u64 | count u16 |
     count x (group u64 | kind u8 | term u64 | round u64 | commit u64) | the first 16 bytes of an HMAC-SHA256 of all that
 
-`kind` is 1 for a heartbeat, 2 for its answer (commit 0). Guarantees of `Gate`: a datagram counts only if a holder of
-the secret made it for this node, and only once. `incarnation` grows with every start of the sender; a receiver that
-has just started knows none yet and may take in old ones until the first new one comes. That shows it an old leader's
-term or round, which mean nothing to a group that is past them, and otherwise only keeps it waiting.
+`kind` is 1 for a heartbeat and 2 for its response, whose commit is 0. The HMAC's key comes from the handshake of the
+sender's stream to the receiver, so it is new whenever either node restarts. Under one key, `Gate` accepts each sequence
+number once. Together these make a recorded datagram useless. Datagrams are not encrypted.
 """
 
 from __future__ import annotations
@@ -20,10 +19,10 @@ from typing import Final
 from raftish.core.messages import Heartbeat, HeartbeatResponse
 from raftish.net.codec import BadMessage
 
-VERSION: Final = 1
+VERSION: Final = 2
 MAX_DATAGRAM_BYTES: Final = 1400
 """Whole in one Ethernet frame; what does not fit goes into another datagram."""
-_HEADER: Final = struct.Struct(">2sBIIQQH")
+_HEADER: Final = struct.Struct(">2sBIIQH")
 _BEAT: Final = struct.Struct(">QBQQQ")
 _MAGIC: Final = b"sR"
 _MAC_BYTES: Final = 16
@@ -39,14 +38,20 @@ def heartbeat_key(secret: bytes) -> bytes:
     return hmac.digest(secret, b"raftish heartbeats 1", hashlib.sha256)
 
 
-class Sender:
-    """To one node. `incarnation` must be higher than in any earlier life of this node."""
+def claimed_source(datagram: bytes) -> int:
+    """The node that a datagram says it is from, to find its `Gate`. Raises `BadMessage`."""
+    if len(datagram) < _HEADER.size:
+        raise BadMessage(f"a datagram of {len(datagram)} bytes")
+    return int(_HEADER.unpack_from(datagram)[2])
 
-    def __init__(self, secret: bytes, node: int, peer: int, incarnation: int) -> None:
+
+class Sender:
+    """Signs datagrams to one node. No two senders may use the same `secret` between the same nodes."""
+
+    def __init__(self, secret: bytes, node: int, peer: int) -> None:
         self._key = heartbeat_key(secret)
         self._node = node
         self._peer = peer
-        self._incarnation = incarnation
         self._sequence = 0
 
     def pack(self, beats: Sequence[Beat]) -> list[bytes]:
@@ -55,11 +60,7 @@ class Sender:
 
     def _pack(self, beats: Sequence[Beat]) -> bytes:
         self._sequence += 1
-        parts = [
-            _HEADER.pack(
-                _MAGIC, VERSION, self._node, self._peer, self._incarnation, self._sequence, len(beats)
-            )
-        ]
+        parts = [_HEADER.pack(_MAGIC, VERSION, self._node, self._peer, self._sequence, len(beats))]
         for group, beat in beats:
             if isinstance(beat, Heartbeat):
                 parts.append(_BEAT.pack(group, 1, beat.term, beat.round, beat.commit))
@@ -70,13 +71,13 @@ class Sender:
 
 
 class Gate:
-    """Lets in what other nodes sent to this one."""
+    """Verifies the datagrams that were signed with one secret."""
 
     def __init__(self, secret: bytes, node: int) -> None:
         self._key = heartbeat_key(secret)
         self._node = node
-        self._peers: dict[int, tuple[int, int, int]] = {}
-        """node -> (incarnation, highest sequence, bits of the WINDOW below it that came)"""
+        self._peers: dict[int, tuple[int, int]] = {}
+        """node -> (highest sequence, bits of the WINDOW below it that came)"""
 
     def open(self, datagram: bytes) -> tuple[int, list[Beat]]:
         """(source, beats). Raises `BadMessage` for what is false, damaged, for another, or was seen before."""
@@ -85,7 +86,7 @@ class Gate:
         body, mac = datagram[:-_MAC_BYTES], datagram[-_MAC_BYTES:]
         if not hmac.compare_digest(mac, hmac.digest(self._key, body, hashlib.sha256)[:_MAC_BYTES]):
             raise BadMessage("a datagram that is not of this cluster")
-        magic, version, source, target, incarnation, sequence, count = _HEADER.unpack_from(body)
+        magic, version, source, target, sequence, count = _HEADER.unpack_from(body)
         if magic != _MAGIC or version != VERSION:
             raise BadMessage(f"a datagram of version {version}")
         if target != self._node or source == self._node:
@@ -93,7 +94,7 @@ class Gate:
         if len(body) != _HEADER.size + count * _BEAT.size:
             raise BadMessage(f"{count} heartbeats in {len(body)} bytes")
         beats = [self._beat(body, _HEADER.size + at * _BEAT.size, source) for at in range(count)]
-        self._admit(source, incarnation, sequence)
+        self._admit(source, sequence)
         return source, beats
 
     def _beat(self, body: bytes, at: int, source: int) -> Beat:
@@ -104,12 +105,8 @@ class Gate:
             return group, HeartbeatResponse(source, self._node, term, round_)
         raise BadMessage(f"a heartbeat of kind {kind}, commit {commit}")
 
-    def _admit(self, source: int, incarnation: int, sequence: int) -> None:
-        known, highest, bits = self._peers.get(source, (-1, 0, 0))
-        if incarnation < known:
-            raise BadMessage(f"a datagram of an earlier life of node {source}")
-        if incarnation > known:
-            highest = bits = 0
+    def _admit(self, source: int, sequence: int) -> None:
+        highest, bits = self._peers.get(source, (0, 0))
         if sequence > highest:
             ahead = min(sequence - highest, WINDOW + 1)
             bits = ((bits << 1 | 1) << (ahead - 1)) & ((1 << WINDOW) - 1)
@@ -119,4 +116,4 @@ class Gate:
             if not 1 <= behind <= WINDOW or bits >> (behind - 1) & 1:
                 raise BadMessage(f"a datagram of node {source} that came before, or too late")
             bits |= 1 << (behind - 1)
-        self._peers[source] = (incarnation, highest, bits)
+        self._peers[source] = (highest, bits)

@@ -1,24 +1,28 @@
-"""The network of a node on asyncio: a TCP stream to each peer for messages, one UDP socket for heartbeats.
+"""A node's network on asyncio: a TCP stream to each peer for messages, and one UDP socket for heartbeats.
 
-Guarantees: sending never waits; what a peer does not take, and what is beyond its bound, is dropped, for raft says
-everything again; nothing comes in from anyone who has not shown the cluster's secret, nor in another node's name; a
-stream that breaks is made anew, later and later. UDP goes through asyncio-dgram. Its queue of received datagrams has no
-bound of its own; the task here empties it in every turn.
+Sending never waits. What a peer does not take within its queue limit is dropped, since Raft sends everything again.
+Nothing is accepted from anyone who has not proved the cluster secret, nor in another node's name. A broken stream is
+reopened with exponential backoff. With `PeerTls`, all streams use mutual TLS. The application can open tunnels: streams
+that are authenticated in the same way and carry its own protocol.
+
+UDP goes through asyncio-dgram, whose receive queue is unbounded; a task here empties it in every event-loop iteration.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import ssl
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Protocol, cast
+from typing import Any, Final, NamedTuple, Protocol, cast
 
 import asyncio_dgram
 
 from raftish.core.messages import Message
 from raftish.net.codec import DEFAULT_MAX_FRAME_BYTES, BadMessage, Frames, decode, encode
-from raftish.net.datagram import Beat, Gate, Sender
+from raftish.net.datagram import Beat, Gate, Sender, claimed_source
 from raftish.net.handshake import (
     CHALLENGE_BYTES,
     HELLO_BYTES,
@@ -31,6 +35,19 @@ from raftish.net.handshake import (
 
 Address = tuple[str, int]
 """Host and port, of both TCP and UDP."""
+
+
+GATES_PER_PEER: Final = 3
+"""Datagram keys of a peer's latest streams that stay valid. Handshakes may complete in another order than they
+began."""
+
+
+class PeerTls(NamedTuple):
+    """Mutual TLS between nodes."""
+
+    server: ssl.SSLContext
+    client: Callable[[], ssl.SSLContext]
+    """Called for each new stream, so that it can return a renewed certificate."""
 
 
 class Receiver(Protocol):
@@ -55,18 +72,27 @@ class TransportLimits:
 
 
 class Transport:
-    """`random_bytes` from a secure source; `jitter` a random part of 1; `report` hears what was refused or broke."""
+    """Connects one node to its peers.
+
+    Args:
+        random_bytes: A cryptographically secure source.
+        jitter: Returns a random number between 0 and 1.
+        report: Gets a line for each refused or broken stream and datagram.
+
+    Attributes:
+        accept_tunnel: Makes the protocol for a tunnel that a peer has opened. It returns None to refuse one.
+    """
 
     def __init__(
         self,
         node: int,
         secret: bytes,
-        incarnation: int,
         receiver: Receiver,
         random_bytes: Callable[[int], bytes],
         jitter: Callable[[], float],
         *,
         limits: TransportLimits | None = None,
+        tls: PeerTls | None = None,
         report: Callable[[str], None] = lambda line: None,
     ) -> None:
         self.node = node
@@ -78,9 +104,11 @@ class Transport:
         self.dropped = 0
         """Messages and datagrams that were not sent."""
         self.strangers = 0
-        self._incarnation = incarnation
+        self.accept_tunnel: Callable[[], asyncio.Protocol | None] = lambda: None
+        self._tls = tls
         self._jitter = jitter
-        self._gate = Gate(secret, node)
+        self._gates: dict[int, deque[Gate]] = {}
+        self._peer_is_up: dict[int, asyncio.Event] = {}
         self._senders: dict[int, Sender] = {}
         self._outgoing: dict[int, _Outgoing] = {}
         self._incoming: set[_Incoming] = set()
@@ -96,7 +124,10 @@ class Transport:
     async def start(self, listen: Address, peers: Mapping[int, Address]) -> None:
         """Raises OSError where it cannot listen."""
         loop = asyncio.get_running_loop()
-        self._server = await loop.create_server(lambda: _Incoming(self), *listen)
+        tls: dict[str, Any] = {}
+        if self._tls is not None:
+            tls = {"ssl": self._tls.server, "ssl_handshake_timeout": self.limits.handshake_ms / 1000}
+        self._server = await loop.create_server(lambda: _Incoming(self), *listen, **tls)
         self._udp = await asyncio_dgram.bind(listen)
         self._tasks = [
             loop.create_task(self._receive_datagrams(self._udp)),
@@ -115,8 +146,6 @@ class Transport:
                 self._outgoing.pop(peer, None)
         for peer, address in wanted.items():
             if peer not in self._keepers:
-                # A sender stays when its peer goes: its numbers must rise should that come back.
-                self._senders.setdefault(peer, Sender(self.secret, self.node, peer, self._incarnation))
                 task = asyncio.get_running_loop().create_task(self._keep_connected(peer, address))
                 self._keepers[peer] = (address, task)
 
@@ -131,7 +160,6 @@ class Transport:
             self._udp.close()
         if self._server is not None:
             self._server.close()
-            await self._server.wait_closed()
 
     # Sending: for `raftish.host.host.Host`.
 
@@ -167,17 +195,43 @@ class Transport:
     def connected(self, peer: int) -> bool:
         return peer in self._outgoing
 
+    async def open_tunnel(self, peer: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Open a stream to the peer's `accept_tunnel` protocol. The caller sets the timeout and closes the stream.
+
+        Raises:
+            OSError: The peer is unknown, unreachable, or not a node of this cluster.
+        """
+        if peer not in self._keepers:
+            raise ConnectionError(f"the address of node {peer} is not known")
+        reader, writer = await asyncio.open_connection(*self._keepers[peer][0], ssl=self._client_tls())
+        handshake = Initiator(self.secret, self.node, peer, self.random_bytes(NONCE_BYTES), is_tunnel=True)
+        with contextlib.ExitStack() as on_failure:
+            on_failure.callback(writer.transport.abort)
+            try:
+                writer.write(handshake.hello())
+                writer.write(handshake.prove(await reader.readexactly(CHALLENGE_BYTES)))
+            except (EOFError, HandshakeFailed) as error:
+                raise ConnectionError(f"handshake with node {peer}: {error}") from error
+            on_failure.pop_all()
+        return reader, writer
+
+    def _client_tls(self) -> ssl.SSLContext | None:
+        return self._tls.client() if self._tls is not None else None
+
     async def _keep_connected(self, peer: int, address: Address) -> None:
         backoff_ms = self.limits.first_backoff_ms
         loop = asyncio.get_running_loop()
+        is_up = self._peer_is_up.setdefault(peer, asyncio.Event())
         while True:
+            is_up.clear()
             stream = _Outgoing(self, peer)
             try:
                 async with asyncio.timeout(self.limits.handshake_ms / 1000):
-                    await loop.create_connection(lambda s=stream: s, *address)  # type: ignore[misc]
+                    await loop.create_connection(lambda s=stream: s, *address, ssl=self._client_tls())
                     await asyncio.shield(stream.ready)
                 # A name is looked up by the stream; the datagrams take what it found.
                 self._udp_addresses[peer] = stream.address
+                self._senders[peer] = Sender(stream.session_key, self.node, peer)
                 self._outgoing[peer] = stream
                 backoff_ms = self.limits.first_backoff_ms
                 await asyncio.shield(stream.closed)
@@ -187,7 +241,10 @@ class Transport:
                 if self._outgoing.get(peer) is stream:
                     del self._outgoing[peer]
                 stream.abort()
-            await asyncio.sleep(backoff_ms * (0.5 + self._jitter()) / 1000)
+            # A restarted peer accepts no heartbeat before it has this stream, so do not let it wait for the backoff.
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(backoff_ms * (0.5 + self._jitter()) / 1000):
+                    await is_up.wait()
             backoff_ms = min(2 * backoff_ms, self.limits.max_backoff_ms)
 
     def admit(self, stream: _Incoming) -> bool:
@@ -196,6 +253,12 @@ class Transport:
         self.strangers += 1
         self._incoming.add(stream)
         return True
+
+    def authenticated(self, peer: int, session_key: bytes) -> None:
+        """A peer has opened its stream of messages. Its datagrams are signed with this key from now on."""
+        self._gates.setdefault(peer, deque(maxlen=GATES_PER_PEER)).appendleft(Gate(session_key, self.node))
+        if peer in self._peer_is_up:
+            self._peer_is_up[peer].set()
 
     def forget(self, stream: _Incoming) -> None:
         self._incoming.discard(stream)
@@ -206,7 +269,7 @@ class Transport:
         while True:
             try:
                 data, _ = await udp.recv()
-                peer, beats = self._gate.open(data)
+                peer, beats = self._open_datagram(data)
             except asyncio_dgram.TransportClosed:
                 return
             except (OSError, BadMessage) as error:
@@ -214,6 +277,16 @@ class Transport:
                 self.report(f"datagram: {error}")
                 continue
             self.receiver.received_beats(peer, beats)
+
+    def _open_datagram(self, data: bytes) -> tuple[int, list[Beat]]:
+        source = claimed_source(data)
+        refusal = None
+        for gate in self._gates.get(source, ()):
+            try:
+                return gate.open(data)
+            except BadMessage as error:
+                refusal = refusal or error
+        raise refusal or BadMessage(f"a datagram of node {source}, which has not opened a stream")
 
     async def _send_datagrams(self, udp: asyncio_dgram.DatagramServer) -> None:
         while True:
@@ -269,6 +342,10 @@ class _Outgoing(_Stream):
         self.ready: asyncio.Future[None] = loop.create_future()
         self.closed: asyncio.Future[None] = loop.create_future()
         self._handshake = Initiator(owner.secret, owner.node, peer, owner.random_bytes(NONCE_BYTES))
+
+    @property
+    def session_key(self) -> bytes:
+        return self._handshake.session_key
 
     @property
     def address(self) -> Address:
@@ -351,11 +428,27 @@ class _Incoming(_Stream):
         if proof is None:
             return
         self._peer = self._handshake.accept(proof)
-        self._handshake = None
+        handshake, self._handshake = self._handshake, None
         self._no_stranger_any_more()
         rest = bytes(self._head)
         self._head.clear()
-        self._receive(rest)
+        if handshake.is_tunnel:
+            self._become_tunnel(rest)
+        else:
+            self.owner.authenticated(self._peer, handshake.session_key)
+            self._receive(rest)
+
+    def _become_tunnel(self, received: bytes) -> None:
+        """Pass the connection on to the application's protocol."""
+        protocol = self.owner.accept_tunnel()
+        if protocol is None:
+            raise HandshakeFailed("this node accepts no tunnels")
+        assert self._transport is not None
+        self.owner.forget(self)
+        self._transport.set_protocol(protocol)
+        protocol.connection_made(self._transport)
+        if received:
+            protocol.data_received(received)
 
     def _receive(self, data: bytes) -> None:
         for frame in self._frames.feed(data):

@@ -8,6 +8,7 @@ from pathlib import Path
 from tests.support.kafka_process import CACHE, require_kafka
 
 TOOLS = {
+    "acls": "org.apache.kafka.tools.AclCommand",
     "broker-api-versions": "org.apache.kafka.tools.BrokerApiVersionsCommand",
     "cluster": "org.apache.kafka.tools.ClusterTool",
     "configs": "kafka.admin.ConfigCommand",
@@ -39,14 +40,15 @@ JAVA = ("java", "-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Xlo
 class KafkaTools:
     """Runs tools against one broker. The classes they have in common are archived once."""
 
-    def __init__(self, bootstrap: str) -> None:
+    def __init__(self, bootstrap: str, *, options: Sequence[str] = ()) -> None:
+        """`options` are what a tool needs to connect, such as `--command-config`."""
         self.bootstrap = bootstrap
         self._jars: Path = require_kafka()
         CACHE.mkdir(parents=True, exist_ok=True)
         self._archive = CACHE / f"tools-{self._jars.name}.jsa"
         if not self._archive.exists():
             made = self._archive.with_suffix(f".{os.getpid()}")
-            command = self._java(f"-XX:ArchiveClassesAtExit={made}", "consumer-groups", "--list")
+            command = self._java(f"-XX:ArchiveClassesAtExit={made}", "consumer-groups", "--list", *options)
             done = subprocess.run(command, text=True, capture_output=True, timeout=TIMEOUT_S)
             assert done.returncode == 0, done.stdout + done.stderr
             made.replace(self._archive)

@@ -11,6 +11,7 @@ from typing import Any
 from broker.app.node import Node, StartReport
 from broker.config.broker_config import BrokerConfig
 from broker.net.session import Session
+from broker.security.caller import Caller
 from storage.cleanup.compaction_job import Job, JobDone
 from storage.cleanup.compaction_rewrite import rewrite
 from storage.segment.format import CorruptLog
@@ -25,7 +26,7 @@ from wire.records.encoding import Record, build_batch
 class SimClient:
     """One connection: requests by fields, answers decoded. It is its session's transport."""
 
-    def __init__(self, node: Node, scheduler: SimScheduler) -> None:
+    def __init__(self, node: Node, scheduler: SimScheduler, *, caller: Caller | None = None) -> None:
         self._scheduler = scheduler
         self._received = bytearray()
         self._asked: list[tuple[int, int, int]] = []
@@ -34,7 +35,7 @@ class SimClient:
         self.answered_at_ms: dict[int, float] = {}
         self.closed = False
         self.reading = True
-        self.session = Session(node, self, "sim")
+        self.session = Session(node, self, "sim", caller=caller)
 
     # The session's transport.
 

@@ -25,11 +25,14 @@ def streams_jars() -> Path:
 class CountWords:
     """One instance of the application; it ends with the `with` block, if it has not been killed before."""
 
-    def __init__(self, bootstrap: str, application: str, source: str, sink: str, state: Path) -> None:
+    def __init__(
+        self, bootstrap: str, application: str, source: str, sink: str, state: Path, *properties: Path
+    ) -> None:
         for program in ("java", "mvn"):
             require_program(program, "no Kafka Streams application can be run")
         path = class_path(SOURCES, streams_jars())
         self.command = [*JAVA, "-cp", path, "CountWords", bootstrap, application, source, sink, str(state)]
+        self.command += map(str, properties)
         self.log = state.with_name(f"{state.name}.log")
         self._process: subprocess.Popen[bytes] | None = None
 

@@ -45,6 +45,12 @@ EDGE = {
     "broker/testing/ports.py",
     "broker/app/event_loop.py",
     "broker/app/serve.py",
+    "broker/app/security.py",
+    "broker/cli/security/init.py",
+    "broker/cli/security/users.py",
+    "broker/security/oauth.py",
+    "wire/client/connection.py",
+    "wire/client/sasl.py",
     "broker/net/server.py",
     "broker/net/workers.py",
 }

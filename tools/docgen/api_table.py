@@ -32,6 +32,8 @@ NOTES = {
     "ConsumerGroupHeartbeat": "the new group protocol (KIP-848); patterns from version 1 on",
     "ConsumerGroupDescribe": "groups of the new protocol",
     "DescribeTopicPartitions": "at most 2000 partitions per answer",
+    "SaslHandshake": "version 0 is advertised for librdkafka, which does not use it",
+    "AlterClientQuotas": "users and client ids; byte rates and request percentage",
     "SealogLayout": "sealog's own: the ranges of a topic, seen, split, merged and sealed (design, section 11)",
     "SealogInspect": "sealog's own: a node's health and its transactions ([console](operations/console.md))",
     "SealogCluster": "sealog's own: the nodes of a cluster, seen and changed ([cluster.md](cluster.md))",

@@ -20,6 +20,7 @@ from txn.coordinator.end_txn import EndTxnHandler
 from txn.coordinator.id_expiry import IdExpiry
 from txn.coordinator.identities import Identities, IdentityReply, InitRequest
 from txn.coordinator.open_transactions import OpenTransactions
+from txn.coordinator.principal_limits import PrincipalLimits
 from txn.coordinator.untraced import IDLE_MS, INTERVAL_MS, UntracedSweep
 from txn.coordinator.verification import Verification
 from txn.multi_producer.sink_expiry import SinkExpiry
@@ -41,6 +42,8 @@ class TxnConfig:
     two_phase_commit: bool = False
     """Whether producers may ask for two-phase commit (KIP-939): transactions that no deadline ends."""
     max_open_transactions: int = 20_000
+    max_open_transactions_per_principal: int = 5_000
+    max_producer_ids_per_principal: int = 100_000
     max_transactional_ids: int = 1_000_000
     max_partitions_per_transaction: int = 20_000
     groups: GroupLimits = field(default_factory=GroupLimits)
@@ -70,6 +73,10 @@ class Coordinator:
             max_ids=config.max_transactional_ids,
             max_timeout_ms=config.max_timeout_ms,
             durable_threshold_ms=config.durable_threshold_ms,
+            principal_limits=PrincipalLimits(
+                max_open_transactions=config.max_open_transactions_per_principal,
+                max_producer_ids_per_hour=config.max_producer_ids_per_principal,
+            ),
             two_phase_enabled=config.two_phase_commit,
         )
         self._ids.fence = ending.fence

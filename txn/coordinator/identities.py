@@ -16,6 +16,7 @@ from msgspec import Struct
 from storage.io.clock import Scheduler
 from txn import keys
 from txn.coordinator.id_blocks import IdBlocks
+from txn.coordinator.principal_limits import PrincipalLimits
 from txn.retry import apply_patiently
 from txn.store import MetaStore, Op, Put, StoreFailed
 from txn.transaction import AbortCause, Transaction, TransactionalId
@@ -44,6 +45,8 @@ class InitRequest:
     epoch: int = -1
     two_phase: bool = False
     keep_prepared: bool = False
+    owner: str = ""
+    """The caller's principal; empty if it did not authenticate."""
 
 
 IdentityReply = Callable[[Identity | KafkaError], None]
@@ -72,7 +75,9 @@ class Identities:
         max_timeout_ms: int,
         durable_threshold_ms: int,
         two_phase_enabled: bool,
+        principal_limits: PrincipalLimits,
     ) -> None:
+        self.principal_limits = principal_limits
         self._store = store
         self._scheduler = scheduler
         self._term = term
@@ -274,6 +279,7 @@ class Identities:
             if (request.producer_id == -1) is not (request.epoch == -1):
                 raise KafkaError(ErrorCode.invalid_request, "an identity is a producer id and an epoch")
             if request.name is None:
+                self.principal_limits.take_producer_id(request.owner, self._scheduler.monotonic_ms())
                 self._allocate_idempotent(reply)
                 return
             self._check(request)
@@ -328,6 +334,7 @@ class Identities:
                 ErrorCode.policy_violation,
                 f"this broker holds its limit of {self._max_ids} transactional ids",
             )
+        self.principal_limits.take_producer_id(request.owner, self._scheduler.monotonic_ms())
         held = TransactionalId(name, self._producer_ids.allocate()[0], 0, request.timeout_ms, self._term)
         self._configure(held, request)
         self._ids[name] = held
@@ -336,6 +343,7 @@ class Identities:
 
     def _configure(self, held: TransactionalId, request: InitRequest) -> None:
         """Apply a new producer's settings. They are stored with the id and hold until its next InitProducerId."""
+        held.owner = request.owner
         held.timeout_ms = request.timeout_ms
         held.two_phase = request.two_phase
         held.durable = request.two_phase or request.timeout_ms > self._durable_threshold_ms

@@ -51,6 +51,9 @@ class OpenTransactions:
     def restore(self) -> None:
         """Take over what is open of the ids that were restored."""
         self._count = sum(held.open is not None for held in self._ids)
+        for held in self._ids:
+            if held.open is not None and held.owner:
+                self._ids.principal_limits.opened(held.name, held.owner)
         self._arm_timer()
 
     @property
@@ -81,6 +84,9 @@ class OpenTransactions:
                 ErrorCode.policy_violation,
                 f"this broker has its limit of {self._max_open} transactions open",
             )
+        if held.owner:
+            self._ids.principal_limits.check_may_open(held.owner)
+            self._ids.principal_limits.opened(held.name, held.owner)
         now_ms = self._scheduler.now_ms()
         deadline_ms = NEVER_MS if held.two_phase else now_ms + held.timeout_ms
         transaction = Transaction(
@@ -119,6 +125,7 @@ class OpenTransactions:
         """The id's transaction came to its end: whoever waited goes on."""
         held.open = None
         self._count -= 1
+        self._ids.principal_limits.closed(held.name)
         self._ids.release(held)
 
     # -- deadlines, and who else ends it

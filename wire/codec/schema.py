@@ -47,7 +47,11 @@ def message_module(api_key: int, version: int, kind: Kind) -> ModuleType:
     spec = APIS.get(api_key)
     if spec is None or not spec.serves(version):
         raise UnknownMessage(f"API {api_key} version {version} is not served")
-    return importlib.import_module(f"kio.schema.{spec.module}.v{version}.{kind}")
+    module = importlib.import_module(f"kio.schema.{spec.module}.v{version}.{kind}")
+    if (spec.name, kind) == ("DescribeTransactions", "response"):
+        # Kafka sends -1 when no transaction is open. kio reads that as None only if the field's type allows None.
+        module.TransactionState.__dataclass_fields__["transaction_start_time"].type |= None
+    return module
 
 
 @cache

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from broker.api.admin.cluster_changes import check_add, check_remove
 from broker.api.context import AdminContext
+from broker.config.listeners import DEFAULT_LISTENER, join_address
 from broker.metadata import node_registry
-from broker.metadata.cluster_view import NO_NODE, ClusterView, RangeStatus
+from broker.metadata.cluster_view import NO_NODE, ClusterView, RangeStatus, on_listener
 from broker.metadata.node_registry import Event, NodeRecord, NodeRegistry, NodeState
 from broker.metadata.placement import Policy, decide
 from broker.net.call import Call
@@ -20,7 +22,7 @@ from wire.errors import ErrorCode, KafkaError
 def handle(node: AdminContext, call: Call, request: messages.Request) -> None:
     view = node.cluster
     if isinstance(request, messages.Status):
-        _answer(call, _status(node, view))
+        _answer(call, _status(node, view, call.caller.listener))
         return
     if isinstance(view, SingleBrokerView):
         why = "this broker serves by itself: nodes of a cluster are started with --node-id and --peers"
@@ -101,9 +103,15 @@ def _plan(node: AdminContext, view: ClusterView, nodes: dict[int, NodeRecord]) -
     )
 
 
-def _status(node: AdminContext, view: ClusterView) -> messages.Response:
+def _status(node: AdminContext, view: ClusterView, listener: str) -> messages.Response:
     registry = NodeRegistry(node.store, node.scheduler.now_ms)
     nodes = _by_themselves(view) | registry.all()
+    if listener != DEFAULT_LISTENER:
+        # The records hold the default listener's addresses, which this client may be unable to use.
+        addresses = {
+            one.id: join_address(one.host, one.port) for one in on_listener(view.brokers(), listener)
+        }
+        nodes = {number: replace(one, address=addresses.get(number, "")) for number, one in nodes.items()}
     return messages.Response(
         cluster_id=node.cluster_id,
         node_id=view.node_id,
@@ -119,7 +127,7 @@ def _by_themselves(view: ClusterView) -> dict[int, NodeRecord]:
     holders = {node for one in view.ranges() for node in one.replicas}
     found = dict.fromkeys(holders, NodeRecord(NodeState.UP.value))
     for one in view.brokers():
-        found[one.id] = NodeRecord(NodeState.UP.value, f"{one.host}:{one.port}", rack=one.rack or "")
+        found[one.id] = NodeRecord(NodeState.UP.value, join_address(one.host, one.port), rack=one.rack or "")
     return found
 
 
@@ -156,7 +164,9 @@ def describe_range(one: RangeStatus) -> messages.Range:
 
 def _redirect(call: Call, view: ClusterView) -> None:
     there: Sequence[str] = [
-        f"{one.host}:{one.port}" for one in view.brokers() if one.id == view.controller() != NO_NODE
+        join_address(one.host, one.port)
+        for one in on_listener(view.brokers(), call.caller.listener)
+        if one.id == view.controller() != NO_NODE
     ]
     _answer(
         call,

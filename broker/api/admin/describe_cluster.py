@@ -6,6 +6,7 @@ from typing import Any
 
 from broker.api.context import NodeContext
 from broker.api.operations import CLUSTER, allowed
+from broker.metadata.cluster_view import on_listener
 from broker.net.call import Call
 from wire.errors import ErrorCode
 
@@ -32,7 +33,7 @@ def handle(node: NodeContext, call: Call, request: Any) -> None:
         controller_id=view.controller(),
         brokers=tuple(
             call.build("DescribeClusterBroker", broker_id=one.id, host=one.host, port=one.port, rack=one.rack)
-            for one in view.brokers()
+            for one in on_listener(view.brokers(), call.caller.listener)
         ),
         cluster_authorized_operations=allowed(CLUSTER, request.include_cluster_authorized_operations),
     )

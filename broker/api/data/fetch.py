@@ -16,7 +16,7 @@ from msgspec import Struct
 from broker.api.context import DataContext
 from broker.api.data import leader_hints
 from broker.metadata import read_replica
-from broker.metadata.cluster_view import NO_NODE
+from broker.metadata.cluster_view import NO_NODE, on_listener
 from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, stepwise
 from broker.net.pacing import BUDGET_US
@@ -372,7 +372,11 @@ class _Fetch:
             call.stats.errors[one.error] += 1
             if one.leader_id != NO_NODE:
                 hinted.append(one)
-        endpoints = leader_hints.endpoints(self._view.brokers(), hinted) if hinted else ()
+        endpoints = (
+            leader_hints.endpoints(on_listener(self._view.brokers(), call.caller.listener), hinted)
+            if hinted
+            else ()
+        )
         self._is_finished = True
         encode = partial(
             encode_fetch_response, call.version, call.correlation_id, results, node_endpoints=endpoints

@@ -11,7 +11,7 @@ from broker.api.admin.create_topics import CREATE_TOPIC_COST_US
 from broker.api.context import AdminContext, NodeContext, TopicAdmin
 from broker.api.operations import CLUSTER, TOPIC, allowed
 from broker.config import topic_names
-from broker.metadata.cluster_view import NO_NODE
+from broker.metadata.cluster_view import NO_NODE, on_listener
 from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, stepwise
 from txn.participant.partition import Partition
@@ -131,7 +131,7 @@ def _answer(node: NodeContext, call: Call, topics: Iterable[Any], asked: bool) -
     call.answer(
         brokers=tuple(
             call.build("MetadataResponseBroker", node_id=one.id, host=one.host, port=one.port, rack=one.rack)
-            for one in view.brokers()
+            for one in on_listener(view.brokers(), call.caller.listener)
         ),
         cluster_id=node.cluster_id,
         controller_id=view.controller(),

@@ -14,7 +14,7 @@ from typing_extensions import Buffer
 
 from broker.api.context import DataContext
 from broker.api.data import leader_hints, retried_batches
-from broker.metadata.cluster_view import NO_NODE, ClusterView, ReplicaWait
+from broker.metadata.cluster_view import NO_NODE, ClusterView, ReplicaWait, on_listener
 from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, stepwise
 from broker.net.pacing import BUDGET_US
@@ -441,7 +441,11 @@ def _answer(state: _Produce) -> None:
         _mark_failed(state)
     call = state.call
     hinted = [one for topic in state.results for one in topic.partitions if one.leader_id != NO_NODE]
-    endpoints = leader_hints.endpoints(state.view.brokers(), hinted) if hinted else ()
+    endpoints = (
+        leader_hints.endpoints(on_listener(state.view.brokers(), call.caller.listener), hinted)
+        if hinted
+        else ()
+    )
     encode = partial(
         encode_produce_response, call.version, call.correlation_id, state.results, node_endpoints=endpoints
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from broker.api.context import NodeContext
-from broker.metadata.cluster_view import GROUP, NO_NODE, TRANSACTION
+from broker.metadata.cluster_view import GROUP, NO_NODE, TRANSACTION, on_listener
 from broker.net.call import Call
 from wire.errors import ErrorCode
 
@@ -16,7 +16,7 @@ def handle(node: NodeContext, call: Call, request: Any) -> None:
     kind = getattr(request, "key_type", GROUP)
     known = kind in (GROUP, TRANSACTION)
     view = node.cluster
-    brokers = {broker.id: broker for broker in view.brokers()}
+    brokers = {broker.id: broker for broker in on_listener(view.brokers(), call.caller.listener)}
 
     def find(key: str) -> dict[str, Any]:
         if not known:

@@ -6,6 +6,7 @@ from typing import Any
 
 from broker.api.context import CoordinatorContext
 from broker.net.call import Call
+from broker.security.caller import ANONYMOUS
 from txn.coordinator.identities import Identity, InitRequest
 from wire.codec.building import to_ms
 from wire.errors import ErrorCode, KafkaError
@@ -39,6 +40,7 @@ def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
             getattr(request, "producer_epoch", -1),
             two_phase=getattr(request, "enable2_pc", False),
             keep_prepared=getattr(request, "keep_prepared_txn", False),
+            owner="" if call.caller.principal == ANONYMOUS else call.caller.principal,
         ),
         reply,
     )

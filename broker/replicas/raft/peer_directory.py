@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Final, Protocol
 
 from broker.config.broker_config import parse_address
+from broker.config.listeners import join_address
 from broker.metadata.cluster_view import Broker
 from broker.peers.membership import NodeHeartbeat, NodeStopping
 from broker.peers.protocol import CODEC
@@ -127,14 +128,14 @@ class PeerDirectory:
     def addresses_of(self, nodes: Iterable[int]) -> dict[int, str]:
         """Return HOST:PORT of each of these nodes whose address is known."""
         found = {node: self.address(node) for node in nodes}
-        return {node: f"{at[0]}:{at[1]}" for node, at in sorted(found.items()) if at is not None}
+        return {node: join_address(*at) for node, at in sorted(found.items()) if at is not None}
 
     # Receiving.
 
     def on_heartbeat(self, node: int, heartbeat: NodeHeartbeat) -> None:
         if heartbeat.serving:
             self.stopped.discard(node)
-        broker = Broker(node, heartbeat.host, heartbeat.port, heartbeat.rack)
+        broker = Broker(node, heartbeat.host, heartbeat.port, heartbeat.rack, heartbeat.other_listeners)
         self._heartbeats[node] = (broker, self._scheduler.monotonic_ms(), heartbeat.leads_metadata)
         self._empty.pop(node, None)
 

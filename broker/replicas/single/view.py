@@ -18,6 +18,7 @@ class SingleBroker(Protocol):
 
     config: BrokerConfig
     advertised: tuple[str, int]
+    other_listeners: dict[str, tuple[str, int]]
 
     @property
     def topics(self) -> Iterable[Topic]: ...
@@ -41,7 +42,11 @@ class SingleBrokerView:
 
     def brokers(self) -> Sequence[Broker]:
         config = self._node.config
-        return (Broker(config.node_id, *self._node.advertised, config.broker_rack or None),)
+        return (
+            Broker(
+                config.node_id, *self._node.advertised, config.broker_rack or None, self._node.other_listeners
+            ),
+        )
 
     def controller(self) -> int:
         return self.node_id

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from broker.app.cluster_node import ClusterNode
@@ -111,8 +112,8 @@ class ClusterMachine(Machine):
     # -- `broker.api.forwarding.Relay`
 
     def ask(self, frame: bytes, done: Callable[[bytes | None], None]) -> None:
-        address = self.member.leader_address()
-        if address is None:
+        controller = self.member.remote_controller()
+        if controller is None:
             self.process.call_soon(done, None)
             return
         there = self._other(self.member.view.controller())
@@ -132,11 +133,13 @@ class ClusterMachine(Machine):
         def arrived() -> None:
             if there.serving:
                 RelayedTo(
-                    there.new_session, frame, lambda answer: carry((there.number, self.number), end, answer)
+                    partial(there.new_session, from_peer=True),
+                    frame,
+                    lambda answer: carry((there.number, self.number), end, answer),
                 )
 
         def look() -> None:
-            if not (asked.alive and there.serving) or self.member.leader_address() != address:
+            if not (asked.alive and there.serving) or self.member.remote_controller() != controller:
                 end(None)
             elif not is_over:
                 asker.call_later(1000 * LOOK_S, look)

@@ -109,9 +109,9 @@ class Machine:
     def _new_uuid(self) -> uuid.UUID:
         return uuid.UUID(int=self.random.getrandbits(128), version=4)
 
-    def new_session(self, transport: Any) -> Session:
+    def new_session(self, transport: Any, *, from_peer: bool = False) -> Session:
         assert self.node is not None
-        return Session(self.node, transport, "sim", on_fault=self._session_fault)
+        return Session(self.node, transport, "sim", on_fault=self._session_fault, from_peer=from_peer)
 
     def _callback_failed(self, error: Exception) -> None:
         trace = "".join(traceback.format_exception(error)[-4:])

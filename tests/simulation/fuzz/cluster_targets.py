@@ -106,7 +106,7 @@ def _check_message(frame: bytes) -> None:
 def _datagrams() -> list[bytes]:
     beats = [(number, Heartbeat(1, 2, 5, 7, 100 + number)) for number in range(3)]
     answers = [(number, HeartbeatResponse(1, 2, 5, 7)) for number in range(3)]
-    sender = Sender(SECRET, 1, 2, incarnation=9)
+    sender = Sender(SECRET, 1, 2)
     return [*sender.pack(beats), *sender.pack([*beats, *answers]), *sender.pack([beats[0]] * MAX_BEATS)]
 
 
@@ -125,8 +125,8 @@ def _check_datagram(datagram: bytes) -> None:
         source, beats = gate.open(signed)
     except BadMessage:
         return
-    incarnation, sequence = struct.unpack_from(">QQ", signed, 11)
-    again = Sender(SECRET, source, 2, incarnation)
+    (sequence,) = struct.unpack_from(">Q", signed, 11)
+    again = Sender(SECRET, source, 2)
     again._sequence = sequence - 1
     assert again._pack(beats) == signed
     try:

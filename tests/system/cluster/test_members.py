@@ -102,7 +102,7 @@ def test_three_nodes_become_five_and_two_of_the_first_go_under_load(tmp_path):
         gone = [leader, next(node for node in (0, 1, 2) if node != leader)]
         stays = next(node for node in (0, 1, 2) if node not in gone)
         for node in gone:
-            removed = command(brokers, stays, "remove", str(node), "--timeout", "60")
+            removed = command(brokers, stays, "remove", str(node), "--yes", "--timeout", "60")
             assert removed.exit_code == 0, f"{removed.output}\n{brokers.logs()}"
             assert f"node {node} is out" in removed.output
             assert brokers.ended(node) == 1

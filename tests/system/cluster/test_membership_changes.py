@@ -95,7 +95,7 @@ def through_changes(folder):
             f"it does not come back\n{brokers.logs()}",
         )
         # One of the first goes: the one that it was told of. Its replicas go first.
-        removed = command(brokers, 1, "remove", "0", "--timeout", "120")
+        removed = command(brokers, 1, "remove", "0", "--yes", "--timeout", "120")
         assert removed.exit_code == 0, f"{removed.output}\n{brokers.logs()}"
         assert "node 0 gives its replicas away" in removed.output
         assert "node 0 is out" in removed.output

@@ -118,7 +118,7 @@ def test_it_is_seen_from_any_node_and_drained_under_load(brokers, work):
     for words, said in (
         (("add", "7", "--peer", "nowhere"), "where is the node reached?"),
         (("add", str(other), "--peer", "127.0.0.1:1"), "the node is up: add is not possible"),
-        (("remove", "9"), "the node is not known"),
+        (("remove", "9", "--yes"), "the node is not known"),
     ):
         refused = command(brokers, other, *words)
         assert refused.exit_code == 1

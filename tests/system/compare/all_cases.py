@@ -8,6 +8,7 @@ from tests.system.compare import (  # noqa: F401
     cases_of_groups,
     cases_of_produce,
     cases_of_records,
+    cases_of_security,
     cases_of_settings,
     cases_of_transactional_writes,
     cases_of_transactions,

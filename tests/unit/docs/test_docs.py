@@ -7,9 +7,10 @@ from pathlib import Path
 
 import msgspec
 
-from broker.config.broker_config import BrokerConfig, Limits
+from broker.config.broker_config import BrokerConfig, Limits, listeners_of
+from broker.config.security_config import ListenerConfig, OAuthConfig, SecurityConfig, TlsConfig
 from tests.system.clients.features import markdown
-from tools.docgen import topic_settings
+from tools.docgen import permissions, topic_settings
 from tools.docgen.api_table import NOTES, api_table
 from tools.docgen.differences_table import differences_table
 from wire.apis import APIS
@@ -41,6 +42,7 @@ def test_the_settings_in_the_operations_guide_are_all_of_them_with_their_default
     shown = msgspec.toml.decode(block[1])
     msgspec.convert(shown, BrokerConfig)
     defaults = msgspec.to_builtins(BrokerConfig())
+    del defaults["security"], defaults["listeners"]  # in the security guide
     assert set(shown) | {"limits"} == set(defaults)
     assert set(shown["limits"]) == set(Limits.__struct_fields__)
     assert shown["limits"] == defaults["limits"]
@@ -63,6 +65,19 @@ def test_every_command_of_the_entry_script_is_named_in_its_help() -> None:
     head = script.split("set -euo")[0]
     for word in words:
         assert f"./run {word}" in head
+
+
+def test_the_permissions_page_is_up_to_date() -> None:
+    """Fix it with: python -m tools.docgen.permissions"""
+    assert permissions.PAGE.read_text(encoding="utf-8") == permissions.permissions_page()
+
+
+def test_the_security_guide_has_valid_examples_and_names_every_setting() -> None:
+    text = (ROOT / "docs" / "operations" / "security.md").read_text(encoding="utf-8")
+    for example in re.findall(r"```toml\n(.*?)```", text, re.DOTALL):
+        listeners_of(msgspec.toml.decode(example, type=BrokerConfig))
+    for table in (SecurityConfig, TlsConfig, OAuthConfig, ListenerConfig):
+        assert [name for name in table.__struct_fields__ if name not in text] == []
 
 
 def test_the_topic_settings_page_is_up_to_date() -> None:

@@ -50,7 +50,7 @@ class Relay:
         if there is None or there is member or (self.node, leader) in self.cluster.cut:
             done(None)
         else:
-            RelayedTo(lambda transport: Session(there.node, transport, "relay"), frame, done)
+            RelayedTo(lambda transport: Session(there.node, transport, "relay", from_peer=True), frame, done)
 
 
 class SimCompaction:

@@ -11,6 +11,7 @@ from broker.api.forwarding import hand_on
 from broker.api.handlers import HANDLERS
 from broker.config.broker_config import BrokerConfig
 from broker.net.forwarding_client import LeaderRelay
+from broker.security.access import AccessControl
 from tests.support.sim_loop import SimScheduler
 from tests.support.sim_node import SimClient
 from wire.apis import ApiKey
@@ -42,7 +43,12 @@ class Leader:
 
     async def start(self):
         self.server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
-        return self.server.sockets[0].getsockname()
+        return self.server.sockets[0].getsockname()[1]
+
+
+def connect(port):
+    """In these tests a node's id is its port."""
+    return asyncio.open_connection("127.0.0.1", port)
 
 
 def ask(relay):
@@ -54,27 +60,27 @@ def ask(relay):
 async def test_answers_come_back_over_one_connection():
     leader = Leader()
     address = await leader.start()
-    relay = LeaderRelay(lambda: address)
+    relay = LeaderRelay(lambda: address, connect)
     assert [await ask(relay) for _ in range(3)] == [ANSWER] * 3
     assert leader.connections == 1
     relay.close()
 
 
 async def test_without_a_leader_a_request_is_given_up_soon():
-    relay = LeaderRelay(lambda: None)
+    relay = LeaderRelay(lambda: None, connect)
     began = time.monotonic()
     assert await ask(relay) is None
     assert time.monotonic() - began < SOON_S
     relay.close()
 
 
-@pytest.mark.parametrize("next_leader", [None, ("127.0.0.1", 1)])
+@pytest.mark.parametrize("next_leader", [None, 1])
 async def test_a_request_that_hangs_at_a_leader_is_given_up_when_that_leads_no_more(next_leader):
     """A process that is stopped answers nothing and closes nothing; a new leader may be known or not."""
 
     leader = Leader(hangs=True)
     known = await leader.start()
-    relay = LeaderRelay(lambda: known)
+    relay = LeaderRelay(lambda: known, connect)
     told = ask(relay)
     await leader.asked.wait()
     done, _ = await asyncio.wait({told}, timeout=0.7)
@@ -87,7 +93,7 @@ async def test_a_request_that_hangs_at_a_leader_is_given_up_when_that_leads_no_m
 async def test_a_leader_that_comes_within_the_patience_is_asked():
     address = await Leader().start()
     known = None
-    relay = LeaderRelay(lambda: known)
+    relay = LeaderRelay(lambda: known, connect)
     told = ask(relay)
     await asyncio.sleep(0)
     known = address
@@ -108,6 +114,7 @@ class OfAnother:
 
     def __init__(self, scheduler):
         self.scheduler, self.config, self.cluster = scheduler, BrokerConfig(), None
+        self.access = AccessControl(self.config.security, scheduler)
         self.handlers = {key: lambda _, call, request: hand_on(NoLeader(), call, request) for key in HANDLERS}
 
 

@@ -26,6 +26,7 @@ from broker.metadata.node_registry import (
 )
 from broker.net.call import Call
 from broker.net.pacing import Pacer
+from broker.security.caller import ANONYMOUS, Caller
 from tests.support.broker_process import BrokerProcess
 from tests.support.sim_node import SimNode
 from txn import keys
@@ -169,7 +170,9 @@ def ask(world, request):
         told.append(private_api.decode_response(ApiKey.SEALOG_CLUSTER, frame[4:])[1])
 
     pacer = Pacer(world.scheduler, None, lambda _, step: step(), lambda: None)
-    call = Call(ApiKey.SEALOG_CLUSTER, 0, 1, "sim", "sim", deliver, lambda reason: None, pacer)
+    call = Call(
+        ApiKey.SEALOG_CLUSTER, 0, 1, "sim", Caller(ANONYMOUS, "sim"), deliver, lambda reason: None, pacer
+    )
     handler.handle(world.node, call, request)
     world.scheduler.run_until(lambda: bool(told))
     return told[0]
@@ -285,7 +288,7 @@ def test_commands_follow_the_node_that_takes_changes():
     assert run(here, "add", "4", "--peer", "h:1", "--rack", "r", "--no-wait").output.startswith(
         "node 4 may start"
     )
-    assert run(here, "remove", "3", "--no-wait").output.startswith("node 3 is leaving")
+    assert run(here, "remove", "3", "--no-wait", "--yes").output.startswith("node 3 is leaving")
     assert asked[0] == Drain(node=3)
     assert asked[2:] == [Add(node=4, peer="h:1", rack="r"), Remove(node=3)]
     nobody = Server(

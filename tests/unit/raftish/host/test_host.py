@@ -40,10 +40,11 @@ class Texts:
 class Wire:
     """From one node to the others, as bytes, 2 ms long."""
 
-    def __init__(self, cluster, node, incarnation):
+    def __init__(self, cluster, node):
         self.cluster = cluster
         self.node = node
-        self.senders = {peer: Sender(SECRET, node, peer, incarnation) for peer in cluster.names}
+        self.senders = {peer: Sender(SECRET, node, peer) for peer in cluster.names}
+        self.gates = {peer: Gate(SECRET, peer) for peer in cluster.names}
         self.messages = self.datagrams = 0
 
     def send(self, peer, messages):
@@ -55,9 +56,7 @@ class Wire:
     def send_beats(self, peer, beats):
         for datagram in self.senders[peer].pack(beats):
             self.datagrams += 1
-            gate = self.cluster.gates.get(peer)
-            if gate is not None:
-                self._pass(peer, "received_beats", *gate.open(datagram))
+            self._pass(peer, "received_beats", *self.gates[peer].open(datagram))
 
     def _pass(self, peer, what, *args):
         if self.node not in self.cluster.cut and peer not in self.cluster.cut:
@@ -76,18 +75,15 @@ class Cluster:
         self.rng = random.Random(seed)
         self.scheduler = SimScheduler()
         self.disks = {n: SimDisk(self.scheduler, flush_delay_ms=flush_delay_ms) for n in self.names}
-        self.hosts, self.machines, self.gates, self.wires = {}, {}, {}, {}
+        self.hosts, self.machines, self.wires = {}, {}, {}
         self.cut = set()
-        self.starts = 0
         for node in self.names:
             self.start(node)
 
     def start(self, node):
-        self.starts += 1
         disk, scheduler = self.disks[node], self.scheduler
         hard_states = FileHardStates(disk, scheduler, "hard-states")
-        self.gates[node] = Gate(SECRET, node)
-        wire = self.wires[node] = Wire(self, node, self.starts)
+        wire = self.wires[node] = Wire(self, node)
         host = self.hosts[node] = Host(
             node, CONFIG, scheduler, hard_states, wire, self.rng.random, tick_ms=10
         )

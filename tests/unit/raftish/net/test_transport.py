@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import socket
 
 import pytest
 import uvloop
 
+from broker.security.certificates import CertificateAuthority
+from broker.security.tls import TlsContext
 from raftish.core.entries import Entry, Kind
 from raftish.core.messages import AppendRequest, Heartbeat, TimeoutNow
 from raftish.net.codec import encode
 from raftish.net.datagram import Sender
 from raftish.net.handshake import CHALLENGE_BYTES, Acceptor, Initiator
-from raftish.net.transport import Transport, TransportLimits
+from raftish.net.transport import PeerTls, Transport, TransportLimits
 from tests.support.broker_process import free_port
+from tests.support.certificates import write_certificate
 
 SECRET = b"a secret"
 FAST = TransportLimits(first_backoff_ms=5, max_backoff_ms=20, handshake_ms=2000)
@@ -34,17 +38,17 @@ class Heard:
 
 
 class Node:
-    def __init__(self, node, *, secret=SECRET, limits=FAST, incarnation=1):
+    def __init__(self, node, *, secret=SECRET, limits=FAST, tls=None):
         self.heard = Heard()
         self.lines = []
         self.transport = Transport(
             node,
             secret,
-            incarnation,
             self.heard,
-            lambda size: bytes(range(size)),
+            os.urandom,
             lambda: 0.0,
             limits=limits,
+            tls=tls,
             report=self.lines.append,
         )
 
@@ -108,7 +112,7 @@ def test_a_peer_that_comes_back_is_found_again(run):
             await until(lambda: not one.transport.connected(2))
             one.transport.send(2, [(1, append(1, 2))])
             assert one.transport.dropped == 1
-            again = Node(2, incarnation=2)
+            again = Node(2)
             await again.transport.start(addresses[2], addresses)
             await until(lambda: one.transport.connected(2))
             one.transport.send(2, [(1, append(1, 2))])
@@ -207,17 +211,89 @@ def test_what_a_peer_does_not_take_is_dropped_and_never_waited_for(run):
     run(go())
 
 
-def test_datagrams_that_are_not_the_clusters_are_passed_over(run):
+def send_datagrams(address, *datagrams):
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as out:
+        for datagram in datagrams:
+            out.sendto(datagram, address)
+
+
+def test_forged_and_replayed_datagrams_are_refused_even_after_the_receiver_restarts(run):
     async def go():
-        one = Node(1)
-        async with nodes(one) as addresses:
-            (good,) = Sender(SECRET, 2, 1, 1).pack([(1, Heartbeat(2, 1, 1, 1, 0))])
-            (forged,) = Sender(b"another", 2, 1, 1).pack([(1, Heartbeat(2, 1, 1, 1, 0))])
-            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as out:
-                for datagram in (forged, b"", b"x" * 2000, good, good):
-                    out.sendto(datagram, addresses[1])
-            await until(lambda: len(one.lines) >= 4)
-            assert one.heard.beats == [(2, [(1, Heartbeat(2, 1, 1, 1, 0))])]
+        one, two, restarted = Node(1), Node(2), Node(1)
+        beats = [(1, Heartbeat(2, 1, 1, 1, 0))]
+
+        def refused(node):
+            return sum(line.startswith("datagram") for line in node.lines)
+
+        async with nodes(one, two) as addresses:
+            await until(lambda: two.transport.connected(1) and 2 in one.transport._gates)
+            (recorded,) = two.transport._senders[1].pack(beats)
+            (forged,) = Sender(b"another", 2, 1).pack(beats)
+            send_datagrams(addresses[1], forged, b"", b"x" * 2000, recorded, recorded)
+            await until(lambda: refused(one) == 4)
+            assert one.heard.beats == [(2, beats)]
+
+            await one.transport.close()
+            await asyncio.sleep(0)
+            await restarted.transport.start(addresses[1], addresses)
+            await until(lambda: 2 in restarted.transport._gates)
+            send_datagrams(addresses[1], recorded)
+            await until(lambda: refused(restarted) == 1)
+            assert restarted.heard.beats == []
+            await restarted.transport.close()
+
+    run(go())
+
+
+class Echo(asyncio.Protocol):
+    def connection_made(self, transport):
+        self.transport = transport
+
+    def data_received(self, data):
+        self.transport.write(data)
+        self.transport.close()
+
+
+def peer_tls(directory, name, authority, trusted, host="127.0.0.1"):
+    files = write_certificate(directory, name, authority, hosts=[host], trusted=trusted)
+    server = TlsContext(files, lambda: 0, client_auth="required")
+    return PeerTls(server.for_server(), TlsContext(files, lambda: 0, client_auth=None).current)
+
+
+def test_messages_and_tunnels_work_over_mutual_tls(run, tmp_path):
+    authority = CertificateAuthority.create()
+
+    async def go():
+        one, two = (Node(n, tls=peer_tls(tmp_path, f"node-{n}", authority, authority)) for n in (1, 2))
+        two.transport.accept_tunnel = Echo
+        async with nodes(one, two):
+            await until(lambda: one.transport.connected(2))
+            one.transport.send(2, [(1, append(1, 2, 100_000))])
+            await until(lambda: two.heard.messages)
+            reader, writer = await one.transport.open_tunnel(2)
+            writer.write(b"ping")
+            assert await reader.readexactly(4) == b"ping"
+            writer.close()
+
+    run(go())
+
+
+@pytest.mark.parametrize("flaw", ["untrusted", "wrong host", "no TLS"])
+def test_the_secret_alone_does_not_get_past_mutual_tls(run, tmp_path, flaw):
+    authority = CertificateAuthority.create()
+    issuer = CertificateAuthority.create() if flaw == "untrusted" else authority
+    flawed = peer_tls(
+        tmp_path, "two", issuer, authority, "elsewhere" if flaw == "wrong host" else "127.0.0.1"
+    )
+
+    async def go():
+        one = Node(1, tls=peer_tls(tmp_path, "one", authority, authority))
+        two = Node(2, tls=None if flaw == "no TLS" else flawed)
+        async with nodes(one, two):
+            await until(lambda: len(one.lines) >= 3 and (flaw == "wrong host" or len(two.lines) >= 3))
+            assert not one.transport.connected(2)
+            # Only a server's name is checked. A client is identified by its issuer and the cluster secret.
+            assert flaw == "wrong host" or 2 not in one.transport._gates
 
     run(go())
 

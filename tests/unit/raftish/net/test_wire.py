@@ -169,7 +169,7 @@ def beats(count, source=1, target=2):
 
 
 def test_the_heartbeats_of_many_groups_share_a_datagram():
-    sender, gate = Sender(SECRET, 1, 2, 10), Gate(SECRET, 2)
+    sender, gate = Sender(SECRET, 1, 2), Gate(SECRET, 2)
     (datagram,) = sender.pack(beats(MAX_BEATS))
     assert len(datagram) <= MAX_DATAGRAM_BYTES
     assert gate.open(datagram) == (1, beats(MAX_BEATS))
@@ -178,7 +178,7 @@ def test_the_heartbeats_of_many_groups_share_a_datagram():
 
 
 def test_a_datagram_counts_once():
-    sender, gate = Sender(SECRET, 1, 2, 10), Gate(SECRET, 2)
+    sender, gate = Sender(SECRET, 1, 2), Gate(SECRET, 2)
     datagrams = [sender.pack(beats(1))[0] for _ in range(WINDOW + 2)]
     order = list(range(WINDOW + 2))
     random.Random(1).shuffle(order)
@@ -196,17 +196,8 @@ def test_a_datagram_counts_once():
             gate.open(datagram)
 
 
-def test_a_datagram_of_an_earlier_life_is_refused():
-    gate = Gate(SECRET, 2)
-    (old,) = Sender(SECRET, 1, 2, 10).pack(beats(1))
-    (new,) = Sender(SECRET, 1, 2, 11).pack(beats(1))
-    gate.open(new)
-    with pytest.raises(BadMessage, match="earlier life"):
-        gate.open(old)
-
-
 def test_what_a_stranger_recorded_for_another_or_changed_is_refused():
-    (datagram,) = Sender(SECRET, 1, 2, 10).pack(beats(3))
+    (datagram,) = Sender(SECRET, 1, 2).pack(beats(3))
     with pytest.raises(BadMessage, match="not of this cluster"):
         Gate(b"another secret", 2).open(datagram)
     with pytest.raises(BadMessage, match="from 1 to 2"):
@@ -222,7 +213,7 @@ def test_what_a_stranger_recorded_for_another_or_changed_is_refused():
 
 def test_a_refused_datagram_does_not_move_the_window():
     gate = Gate(SECRET, 2)
-    sender = Sender(SECRET, 1, 2, 10)
+    sender = Sender(SECRET, 1, 2)
     (first,), (second,) = sender.pack(beats(1)), sender.pack(beats(1))
     with pytest.raises(BadMessage):
         gate.open(second[:-1] + b"x")

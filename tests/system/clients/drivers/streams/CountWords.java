@@ -1,3 +1,7 @@
+import java.io.IOException;
+import java.io.StringReader;
+import java.nio.file.Files;
+import java.nio.file.Path;
 import java.util.Properties;
 import org.apache.kafka.clients.consumer.ConsumerConfig;
 import org.apache.kafka.clients.producer.ProducerConfig;
@@ -14,11 +18,15 @@ import org.apache.kafka.streams.kstream.Produced;
  * How often did each word come? Every record of the input is a word; every one gives a record of the output, the word
  * and its count so far. The words go through a repartition topic, the counts are kept in a store with a changelog.
  *
- * <p>Arguments: bootstrap, application id, input, output, folder of the state. Runs until it is killed.
+ * <p>Arguments: bootstrap, application id, input, output, folder of the state, and optionally a properties file. Runs
+ * until it is killed.
  */
 public final class CountWords {
-    public static void main(String[] args) throws InterruptedException {
+    public static void main(String[] args) throws InterruptedException, IOException {
         Properties settings = new Properties();
+        if (args.length > 5) {
+            settings.load(new StringReader(Files.readString(Path.of(args[5]))));
+        }
         settings.put(StreamsConfig.BOOTSTRAP_SERVERS_CONFIG, args[0]);
         settings.put(StreamsConfig.APPLICATION_ID_CONFIG, args[1]);
         settings.put(StreamsConfig.STATE_DIR_CONFIG, args[4]);

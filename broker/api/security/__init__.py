@@ -1,0 +1,1 @@
+"""Handlers of the SASL, credential, ACL and quota APIs."""

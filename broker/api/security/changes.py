@@ -1,0 +1,77 @@
+"""What the handlers that change users, ACLs and quotas share.
+
+Each item of a request is read, checked and written within one step, so pausing between items loses no update.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Final
+
+from broker.api.context import CoordinatorContext
+from broker.net.call import Call, Steps
+from broker.net.pacing import Step
+from txn.store import Op, StoreFailed
+from wire import codec
+from wire.errors import ErrorCode, KafkaError
+
+READ_COST_US: Final = 10
+WRITE_COST_US: Final = 100
+
+
+def write(node: CoordinatorContext, op: Op) -> None:
+    """Apply one change. Raises KafkaError."""
+    try:
+        node.store.apply([op])
+    except StoreFailed as failure:
+        raise _storage_error(failure) from failure
+
+
+def check_room(node: CoordinatorContext, prefix: str, limit: int, what: str) -> None:
+    """Raises KafkaError(POLICY_VIOLATION) if there may be no more records with this prefix."""
+    if node.store.count(prefix) >= limit:
+        raise KafkaError(ErrorCode.policy_violation, f"the cluster has its limit of {limit} {what}")
+
+
+def answer_when_durable(
+    node: CoordinatorContext, call: Call, field: str, results: Sequence[dict[str, Any]]
+) -> Steps[None]:
+    """Respond when everything written so far is durable and in force on this node, or has failed.
+
+    This waits even if the request wrote nothing: an earlier request for the same change may not be durable yet.
+    """
+    errors: list[Exception | None] = []
+
+    def wait(resume: Step) -> None:
+        def durable(error: Exception | None) -> None:
+            errors.append(error)
+            resume()
+
+        node.store.when_durable(node.store.lsn, durable)
+
+    yield wait
+    if errors[0] is not None:
+        failed = result(_storage_error(errors[0]))
+        results = [one if one.get("error_code") else one | failed for one in results]
+    answer(call, field, results)
+
+
+def answer(call: Call, field: str, results: Sequence[dict[str, Any]], **fields: Any) -> None:
+    """Respond with an array of results, each of which may contain further arrays."""
+    size = sum(
+        1 + sum(len(part) for part in one.values() if isinstance(part, list)) for one in results[:1_001]
+    )
+    encode = partial(
+        codec.respond, call.api_key, call.version, call.correlation_id, **{field: results}, **fields
+    )
+    call.answer_encoded(encode, size)
+
+
+def result(error: KafkaError | None) -> dict[str, Any]:
+    """The error fields of a result."""
+    return {"error_code": error.code, "error_message": error.message} if error else {"error_message": None}
+
+
+def _storage_error(error: Exception) -> KafkaError:
+    return KafkaError(ErrorCode.kafka_storage_error, f"the change may not have been stored: {error}")

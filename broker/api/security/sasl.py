@@ -1,0 +1,38 @@
+"""SaslHandshake (key 17) and SaslAuthenticate (key 36). The state is in `broker.security.login`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from broker.api.context import NodeContext
+from broker.net.call import Call
+from broker.security.login import SaslReply
+from wire.errors import ErrorCode, KafkaError
+
+
+def handshake(node: NodeContext, call: Call, request: Any) -> None:
+    if call.login is None:
+        call.answer(error_code=ErrorCode.illegal_sasl_state)
+        return
+    code = ErrorCode.none
+    try:
+        call.login.handshake(request.mechanism)
+    except KafkaError as refused:
+        code = refused.code
+    call.answer(error_code=code, mechanisms=call.login.mechanisms)
+
+
+def authenticate(node: NodeContext, call: Call, request: Any) -> None:
+    if call.login is None:
+        call.answer(error_code=ErrorCode.illegal_sasl_state, error_message="this listener does not use SASL")
+        return
+
+    def answer(reply: SaslReply | KafkaError) -> None:
+        if isinstance(reply, KafkaError):
+            call.answer(error_code=reply.code, error_message=reply.message)
+        else:
+            call.answer(auth_bytes=reply.message, session_lifetime=reply.session_lifetime_ms)
+
+    # The connection's next request must not be looked at before the outcome is known.
+    call.hold()
+    call.login.authenticate(request.auth_bytes, lambda reply: call.release(lambda: answer(reply)))

@@ -1,0 +1,1 @@
+"""`sealog init`, `sealog user`, `sealog acl` and `sealog quota`."""

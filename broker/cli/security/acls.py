@@ -1,0 +1,194 @@
+"""`sealog acl`: access control lists."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, Final
+
+import click
+
+from broker.cli.connect import server_option
+from broker.cli.security.requests import check, print_table, request
+from wire.acls import CLUSTER_NAME, WILDCARD, Acl, Operation, PatternType, Permission, ResourceType
+from wire.apis import ApiKey
+
+OPERATIONS: Final[dict[str, Operation]] = {
+    one.name.lower().replace("_", "-"): one for one in Operation if one is not Operation.ANY
+}
+PRODUCER: Final = {ResourceType.TOPIC: Operation.WRITE, ResourceType.TRANSACTIONAL_ID: Operation.WRITE}
+CONSUMER: Final = {ResourceType.TOPIC: Operation.READ, ResourceType.GROUP: Operation.READ}
+
+_RULE_OPTIONS: Final = (
+    click.option(
+        "--principal", required=True, help="Such as User:alice or User:*. A bare name means User:NAME."
+    ),
+    click.option(
+        "--topic", "topics", multiple=True, help="A topic, or * for all. Repeatable, like the next two."
+    ),
+    click.option("--group", "groups", multiple=True, help="A consumer group."),
+    click.option(
+        "--transactional-id", "transactional_ids", multiple=True, help="A transactional id or Spark sink id."
+    ),
+    click.option("--cluster", is_flag=True, help="The cluster."),
+    click.option("--prefixed", is_flag=True, help="The names are prefixes."),
+    click.option(
+        "--operation", "operations", multiple=True, type=click.Choice(list(OPERATIONS), case_sensitive=False)
+    ),
+    click.option("--producer", is_flag=True, help="Write on the topics and transactional ids."),
+    click.option("--consumer", is_flag=True, help="Read on the topics and groups."),
+    click.option("--host", default=WILDCARD, show_default=True, help="The client's IP address."),
+    click.option("--deny", is_flag=True, help="Deny instead of allow. A denial wins over any other rule."),
+)
+
+
+def _rule_options(command: Callable[..., None]) -> Callable[..., None]:
+    for option in reversed(_RULE_OPTIONS):
+        command = option(command)
+    return command
+
+
+@click.group()
+def acl() -> None:
+    """Manage who may do what."""
+
+
+@acl.command("list")
+@server_option
+@click.option("--principal", help="Only the ACLs of this principal.")
+@click.option("--topic", help="Only the ACLs that apply to this topic, prefixes and wildcards included.")
+def list_acls(bootstrap_server: str, principal: str | None, topic: str | None) -> None:
+    """List ACLs."""
+    response = request(
+        bootstrap_server,
+        ApiKey.DESCRIBE_ACLS,
+        resource_type_filter=ResourceType.ANY if topic is None else ResourceType.TOPIC,
+        resource_name_filter=topic,
+        pattern_type_filter=PatternType.MATCH,
+        principal_filter=principal and _principal(principal),
+        operation=Operation.ANY,
+        permission_type=Permission.ANY,
+    )
+    _print(_acl(resource, entry) for resource in response.resources for entry in resource.acls)
+
+
+@acl.command()
+@server_option
+@_rule_options
+def add(bootstrap_server: str, **options: Any) -> None:
+    """Add an ACL for each operation on each resource."""
+    acls = _acls(**options)
+    creations = [
+        {
+            "resource_type": one.resource_type,
+            "resource_name": one.name,
+            "resource_pattern_type": one.pattern,
+            "principal": one.principal,
+            "host": one.host,
+            "operation": one.operation,
+            "permission_type": one.permission,
+        }
+        for one in acls
+    ]
+    check(request(bootstrap_server, ApiKey.CREATE_ACLS, creations=creations).results)
+    _print(acls)
+
+
+@acl.command()
+@server_option
+@_rule_options
+def remove(bootstrap_server: str, **options: Any) -> None:
+    """Remove exactly the ACLs that `add` creates with the same options."""
+    filters = [
+        {
+            "resource_type_filter": one.resource_type,
+            "resource_name_filter": one.name,
+            "pattern_type_filter": one.pattern,
+            "principal_filter": one.principal,
+            "host_filter": one.host,
+            "operation": one.operation,
+            "permission_type": one.permission,
+        }
+        for one in _acls(**options)
+    ]
+    results = request(bootstrap_server, ApiKey.DELETE_ACLS, filters=filters).filter_results
+    check(results)
+    removed = [_acl(one, one) for result in results for one in result.matching_acls]
+    if not removed:
+        raise click.ClickException("no such ACL; see `sealog acl list`")
+    _print(removed)
+
+
+def _acls(
+    *,
+    principal: str,
+    topics: tuple[str, ...],
+    groups: tuple[str, ...],
+    transactional_ids: tuple[str, ...],
+    cluster: bool,
+    prefixed: bool,
+    operations: tuple[str, ...],
+    producer: bool,
+    consumer: bool,
+    host: str,
+    deny: bool,
+) -> list[Acl]:
+    resources = {
+        ResourceType.TOPIC: topics,
+        ResourceType.GROUP: groups,
+        ResourceType.TRANSACTIONAL_ID: transactional_ids,
+        ResourceType.CLUSTER: (CLUSTER_NAME,) if cluster else (),
+    }
+    if not any(resources.values()):
+        raise click.UsageError("name a resource: --topic, --group, --transactional-id or --cluster")
+    roles = [role for role, is_chosen in ((PRODUCER, producer), (CONSUMER, consumer)) if is_chosen]
+    permission = Permission.DENY if deny else Permission.ALLOW
+    acls = []
+    for resource_type, names in resources.items():
+        granted = {OPERATIONS[name] for name in operations}
+        granted |= {role[resource_type] for role in roles if resource_type in role}
+        if names and not granted:
+            raise click.UsageError(
+                f"give an --operation for the {resource_type.name.lower().replace('_', ' ')}"
+            )
+        is_prefix = prefixed and resource_type is not ResourceType.CLUSTER
+        pattern = PatternType.PREFIXED if is_prefix else PatternType.LITERAL
+        acls += [
+            Acl(resource_type, name, pattern, _principal(principal), host, operation, permission)
+            for name in names
+            for operation in sorted(granted)
+        ]
+    return acls
+
+
+def _principal(text: str) -> str:
+    return text if ":" in text else f"User:{text}"
+
+
+def _acl(resource: Any, entry: Any) -> Acl:
+    return Acl.from_codes(
+        resource.resource_type,
+        resource.resource_name,
+        resource.pattern_type,
+        entry.principal,
+        entry.host,
+        entry.operation,
+        entry.permission_type,
+    )
+
+
+def _print(acls: Iterable[Acl]) -> None:
+    print_table(
+        ("PRINCIPAL", "HOST", "PERMISSION", "OPERATION", "RESOURCE", "NAME", "PATTERN"),
+        (
+            (
+                one.principal,
+                one.host,
+                one.permission.name,
+                one.operation.name,
+                one.resource_type.name,
+                one.name,
+                one.pattern.name,
+            )
+            for one in acls
+        ),
+    )

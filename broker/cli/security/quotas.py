@@ -1,0 +1,86 @@
+"""`sealog quota`: limits on what a user or client id may use of each node."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import click
+
+from broker.cli.connect import Command, server_option
+from broker.cli.security.requests import check, print_table, request
+from broker.security.quotas import QuotaKind
+from wire.apis import ApiKey
+
+DEFAULT: Final = "<default>"
+
+
+def _entity_options(command: Command) -> Command:
+    for option in (
+        click.option(
+            "--default-client-id", is_flag=True, help="Each client id that has no quota of its own."
+        ),
+        click.option("--client-id", help="One client id."),
+        click.option("--default-user", is_flag=True, help="Each user that has no quota of its own."),
+        click.option("--user", help="One user, without the prefix User:."),
+    ):
+        command = option(command)
+    return command
+
+
+@click.group()
+def quota() -> None:
+    """Manage client quotas. Each node applies them separately."""
+
+
+@quota.command("list")
+@server_option
+def list_quotas(bootstrap_server: str) -> None:
+    """List all quotas."""
+    rows = []
+    for entry in request(bootstrap_server, ApiKey.DESCRIBE_CLIENT_QUOTAS).entries:
+        names = {part.entity_type: part.entity_name or DEFAULT for part in entry.entity}
+        rows += [
+            (names.get("user", "-"), names.get("client-id", "-"), one.key, f"{one.value:.15g}")
+            for one in entry.values
+        ]
+    print_table(("USER", "CLIENT-ID", "QUOTA", "LIMIT"), sorted(rows))
+
+
+@quota.command("set")
+@server_option
+@_entity_options
+@click.option(
+    "--producer-byte-rate", type=click.IntRange(min=1), help="Bytes per second that it may produce."
+)
+@click.option("--consumer-byte-rate", type=click.IntRange(min=1), help="Bytes per second that it may fetch.")
+@click.option("--request-percentage", type=float, help="Percent of the node's event loop that it may use.")
+def set_quota(bootstrap_server: str, **options: Any) -> None:
+    """Set quotas for a user, a client id, or a user's client id. Its other quotas stay."""
+    ops = [
+        {"key": kind.value, "value": float(options[kind])} for kind in QuotaKind if options[kind] is not None
+    ]
+    if not ops:
+        raise click.UsageError("give --producer-byte-rate, --consumer-byte-rate or --request-percentage")
+    _alter(bootstrap_server, options, ops)
+
+
+@quota.command()
+@server_option
+@_entity_options
+def delete(bootstrap_server: str, **options: Any) -> None:
+    """Delete all quotas of a user, a client id, or a user's client id."""
+    _alter(bootstrap_server, options, [{"key": kind.value, "remove": True} for kind in QuotaKind])
+
+
+def _alter(server: str, options: dict[str, Any], ops: list[dict[str, Any]]) -> None:
+    entity = []
+    for entity_type, option in (("user", "user"), ("client-id", "client_id")):
+        name, is_default = options[option], options[f"default_{option}"]
+        if name is not None and is_default:
+            raise click.UsageError(f"--{entity_type} and --default-{entity_type} exclude each other")
+        if name is not None or is_default:
+            entity.append({"entity_type": entity_type, "entity_name": name})
+    if not entity:
+        raise click.UsageError("give --user, --default-user, --client-id or --default-client-id")
+    check(request(server, ApiKey.ALTER_CLIENT_QUOTAS, entries=[{"entity": entity, "ops": ops}]).entries)
+    click.echo("Updated the quotas.")

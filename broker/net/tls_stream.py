@@ -1,0 +1,56 @@
+"""The server side of TLS for one connection, without I/O.
+
+The event loop's own TLS transport is not used because it reports a connection only after the handshake, which would
+exempt handshakes from the connection limits, and because it hides how much of a response is still unsent.
+"""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Sequence
+from typing import Final
+
+from typing_extensions import Buffer
+
+_RECORD_BYTES: Final = 16 << 10
+
+
+class TlsStream:
+    """Ciphertext in, plaintext out, and the reverse. Methods raise `ssl.SSLError` when the connection must end."""
+
+    def __init__(self, context: ssl.SSLContext) -> None:
+        self.is_established = False
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+
+    def client_certificate(self) -> bytes | None:
+        """The verified certificate in DER form; None if the client sent none."""
+        return self._tls.getpeercert(binary_form=True)
+
+    def decrypt(self, ciphertext: bytes) -> bytes:
+        """The plaintext that is complete so far. Afterwards, send `take_output()` to the client."""
+        self._incoming.write(ciphertext)
+        records = []
+        try:
+            if not self.is_established:
+                self._tls.do_handshake()
+                self.is_established = True
+            # An empty read means that the client has said goodbye. It closes the socket next.
+            while self._incoming.pending and (record := self._tls.read(_RECORD_BYTES)):
+                records.append(record)
+        except ssl.SSLWantReadError:
+            return b"".join(records)
+        if self._incoming.pending:
+            raise ssl.SSLError("data after the end of the TLS session")
+        return b"".join(records)
+
+    def encrypt(self, buffers: Sequence[Buffer]) -> bytes:
+        """The ciphertext to send."""
+        # Joined first, since each write would make at least one TLS record of its own.
+        self._tls.write(b"".join(buffers))
+        return self._outgoing.read()
+
+    def take_output(self) -> bytes:
+        """Handshake messages and alerts that are due to the client."""
+        return self._outgoing.read()

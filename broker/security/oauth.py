@@ -1,0 +1,118 @@
+"""Verifies OAUTHBEARER tokens: signed JWTs, checked against the identity provider's key set (KIP-768)."""
+
+from __future__ import annotations
+
+import logging
+import math
+import ssl
+import time
+from http.client import HTTPException
+from typing import Final
+from urllib.parse import urlsplit
+from urllib.request import HTTPRedirectHandler, HTTPSHandler, build_opener
+
+import jwt
+
+from broker.config.listeners import is_loopback
+from broker.config.security_config import OAuthConfig
+from broker.security.mechanisms import Identity, LoginFailed, LoginUnavailable
+
+log = logging.getLogger("sealog")
+
+ALGORITHMS: Final = frozenset(
+    {"RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA"}
+)
+"""Asymmetric algorithms only: `none` proves nothing, and HMAC would let a public key serve as the secret."""
+MIN_FETCH_INTERVAL_S: Final = 10
+"""Anybody can send a token with an unknown key id, which must not turn into a flood of requests to the provider."""
+FETCH_TIMEOUT_S: Final = 5
+MAX_KEY_SET_BYTES: Final = 1 << 20
+
+
+class _NoRedirects(HTTPRedirectHandler):
+    """A redirect could lead from HTTPS to plain HTTP."""
+
+    def redirect_request(self, *_: object, **__: object) -> None:
+        return None
+
+
+class TokenVerifier:
+    """Blocks while it fetches keys, so it belongs on one worker thread.
+
+    Raises:
+        ValueError: The configuration cannot be used.
+    """
+
+    def __init__(self, config: OAuthConfig) -> None:
+        url = urlsplit(config.jwks_url)
+        if url.scheme not in ("https", "file") and not (
+            url.scheme == "http" and is_loopback(url.hostname or "")
+        ):
+            raise ValueError(
+                "jwks_url must be an https: or file: URL, or an http: URL on the loopback address"
+            )
+        try:
+            context = ssl.create_default_context(cafile=config.ca_file or None)
+        except OSError as error:
+            raise ValueError(f"cannot load {config.ca_file}: {error}") from error
+        self._opener = build_opener(HTTPSHandler(context=context), _NoRedirects)
+        self._config = config
+        self._keys: list[jwt.PyJWK] = []
+        self._fetched_at = -math.inf
+
+    def verify(self, token: str) -> Identity:
+        """Check the signature, issuer, audience and validity period.
+
+        Raises:
+            LoginFailed: The token is not valid. The reason does not quote it.
+            LoginUnavailable: The key set has never been fetched.
+        """
+        config = self._config
+        try:
+            header = jwt.get_unverified_header(token)
+            algorithm = header.get("alg")
+            if not isinstance(algorithm, str) or algorithm not in ALGORITHMS:
+                raise LoginFailed("the token is not signed with an asymmetric algorithm")
+            key = self._key(header.get("kid"))
+            # The algorithm is the key's own, whatever the token says.
+            claims = jwt.decode(
+                token,
+                key,
+                algorithms=[key.algorithm_name],
+                issuer=config.issuer,
+                audience=config.audience,
+                leeway=config.clock_skew_ms / 1000,
+                options={"require": ["exp", "iss", "aud"]},
+            )
+            expires_ms = int(claims["exp"]) * 1000 + config.clock_skew_ms
+        except (jwt.PyJWTError, ValueError, TypeError, OverflowError, RecursionError) as error:
+            raise LoginFailed(f"the token is not valid: {type(error).__name__}") from None
+        user = claims.get(config.principal_claim)
+        if not isinstance(user, str):
+            raise LoginFailed(f"the token has no claim {config.principal_claim!r}")
+        return Identity(user, expires_ms)
+
+    def _key(self, key_id: str | None) -> jwt.PyJWK:
+        age_s = time.monotonic() - self._fetched_at
+        is_due = age_s * 1000 >= self._config.jwks_refresh_ms
+        if is_due or (age_s >= MIN_FETCH_INTERVAL_S and not self._candidates(key_id)):
+            self._fetch()
+        if not self._keys:
+            raise LoginUnavailable("the identity provider's keys could not be fetched")
+        candidates = self._candidates(key_id)
+        if len(candidates) != 1:
+            raise LoginFailed("the token does not name one of the identity provider's keys")
+        return candidates[0]
+
+    def _candidates(self, key_id: str | None) -> list[jwt.PyJWK]:
+        return [key for key in self._keys if key_id in (None, key.key_id)]
+
+    def _fetch(self) -> None:
+        """Replace the keys. If the provider is unreachable, the previous keys stay in use."""
+        try:
+            with self._opener.open(self._config.jwks_url, timeout=FETCH_TIMEOUT_S) as response:
+                keys = jwt.PyJWKSet.from_json(response.read(MAX_KEY_SET_BYTES).decode()).keys
+            self._keys = [key for key in keys if key.key_type != "oct" and key.public_key_use != "enc"]
+        except (OSError, HTTPException, ValueError, AttributeError, jwt.PyJWTError) as error:
+            log.error("cannot fetch the OAuth key set %s: %s", self._config.jwks_url, error)
+        self._fetched_at = time.monotonic()

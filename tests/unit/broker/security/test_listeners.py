@@ -1,0 +1,105 @@
+"""Listener settings, principal mapping, connection limits and client properties."""
+
+import pickle
+
+import pytest
+
+from broker.config.broker_config import ConfigError, Limits, listeners_of, load
+from broker.net.connection_limits import ConnectionLimits
+from broker.security.tls import PrincipalMapper
+from wire.client import ClientSecurity, read_properties
+
+
+@pytest.mark.parametrize(
+    ("text", "address"),
+    [("PLAINTEXT://host:9092", ("host", 9092)), ("[::1]:9092", ("::1", 9092)), ("host:1", ("host", 1))],
+)
+def test_advertised_addresses_are_parsed(text, address):
+    assert listeners_of(load(None, advertised_listener=text))[0].advertised == address
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"advertised_listener": "0.0.0.0:9092"}, "cannot connect"),
+        ({"advertised_listener": "PLAINTEXT://[::]:9092"}, "cannot connect"),
+        ({"advertised_listener": "host:0"}, "cannot connect"),
+        ({"advertised_listener": "a:1,b:2"}, "not HOST:PORT"),
+        ({"advertised_listener": "PLAINTEXT://a:1,PLAINTEXT://b:2"}, "further listeners"),
+        ({"listen": "SASL_SSL://host:9092"}, "which is PLAINTEXT"),
+        ({"security": {"protocol": "SSL"}}, r"\[security.tls\]"),
+        ({"security": {"protocol": "SASL_PLAINTEXT", "mechanisms": ["OAUTHBEARER"]}}, r"\[security.oauth\]"),
+        ({"security": {"super_users": ["admin"]}}, "super_users"),
+        ({"security": {"authorisation": True}}, "unknown field"),
+        ({"listeners": {"default": {"listen": "a:1", "protocol": "PLAINTEXT"}}}, "cannot name"),
+        (
+            {"listeners": {"a": {"listen": "a:1", "protocol": "PLAINTEXT", "client_auth": "required"}}},
+            "does not use",
+        ),
+    ],
+)
+def test_settings_that_cannot_work_are_refused_at_start(settings, message):
+    with pytest.raises(ConfigError, match=message):
+        load(None, **settings)
+
+
+def test_principal_mapping_rules():
+    mapper = PrincipalMapper(["RULE:^CN=(.*?),OU=Services.*$/$1/", r"RULE:^CN=(.*?),O=(.*?)$/$1\/$2/L"])
+    assert mapper.user_of_subject("CN=Billing,OU=Services,O=X") == "Billing"
+    assert mapper.user_of_subject("CN=Alice,O=X") == "alice/x"
+    assert mapper.user_of_subject("O=X") is None
+    assert PrincipalMapper(["DEFAULT"]).user_of_subject("CN=a,O=X") == "CN=a,O=X"
+    for rule in ("RULE:(/x/", "RULE:a/$2/", "default"):
+        with pytest.raises(ValueError, match="principal mapping rule"):
+            PrincipalMapper([rule])
+
+
+class Connected:
+    def __init__(self, limits, host, *, is_authenticated=True):
+        self.host, self.is_open = host, True
+        limits.add(self, is_authenticated=is_authenticated)
+
+    def disconnect(self, reason):
+        self.is_open = False
+
+
+def test_connections_are_limited_per_address():
+    limits = ConnectionLimits(
+        Limits(connections_per_address=2, unauthenticated_connections_per_address=1), 100
+    )
+    first = Connected(limits, "a", is_authenticated=False)
+    assert not Connected(limits, "a", is_authenticated=False).is_open
+    limits.authenticated(first)
+    assert Connected(limits, "a", is_authenticated=False).is_open
+    assert not Connected(limits, "a").is_open
+    assert all(Connected(limits, host).is_open for host in ("b", None, None, None))
+    limits.remove(first)
+    assert Connected(limits, "a").is_open
+
+
+def test_at_the_total_limit_a_stranger_makes_room():
+    limits = ConnectionLimits(Limits(connections=2), 100)
+    known, stranger = Connected(limits, "a"), Connected(limits, "b", is_authenticated=False)
+    assert Connected(limits, "c").is_open
+    assert (known.is_open, stranger.is_open, Connected(limits, "d").is_open) == (True, False, False)
+
+
+def test_java_and_librdkafka_properties_mean_the_same(tmp_path):
+    java = tmp_path / "java.properties"
+    java.write_text(
+        "# a comment\nsecurity.protocol = sasl_ssl\nsasl.mechanism: PLAIN\nssl.truststore.type=PEM\n"
+        "ssl.truststore.location=/ca.pem\nsasl.jaas.config=org.apache.PlainLoginModule required \\\n"
+        '  username="alice" \\\n  password="se cr;et\\\\"=";\n'
+    )
+    native = {"security.protocol": "SASL_SSL", "sasl.mechanisms": "PLAIN", "ssl.ca.location": "/ca.pem"}
+    security = ClientSecurity.from_properties(
+        native | {"sasl.username": "alice", "sasl.password": 'se cr;et"='}
+    )
+    assert (
+        ClientSecurity.from_properties(read_properties(str(java)))
+        == security
+        == pickle.loads(pickle.dumps(security))
+    )
+    assert "cr;et" not in repr(security)
+    with pytest.raises(ValueError, match="PEM"):
+        ClientSecurity.from_properties({"ssl.truststore.location": "trust.jks"})
