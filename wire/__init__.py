@@ -1,4 +1,4 @@
 """The Kafka protocol as bytes: framing, the API table, codecs and record batches.
 
-No sockets, no state beyond one connection's byte stream, and no import of any other package of the project.
+This package imports no other package of the project.
 """

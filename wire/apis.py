@@ -1,9 +1,8 @@
-"""The table of the APIs served: their keys, names and version ranges.
+"""The supported APIs: their keys, names and version ranges.
 
-Guarantee: this is the one place that says which versions exist here. Connection, codec and the ApiVersions
-answer all read it; an API is served if and only if it has a row.
+This table is the only place that lists them. The connection, the codec and the ApiVersions response all read it.
 
-Source: "Supported API versions" of Kafka 4.2, and docs/design.md for what real clients ask.
+Source: "Supported API versions" of Kafka 4.2.
 """
 
 from __future__ import annotations

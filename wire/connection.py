@@ -1,10 +1,9 @@
-"""One client's connection as a protocol machine: bytes in, requests out; answers in, bytes out in order.
+"""The protocol state of one client connection: bytes become requests, and responses become bytes. Does no I/O.
 
-Guarantee: requests may be completed in any order, their answers leave in the order of the requests (clients
-pipeline, and match answers by order). `queued_bytes` covers everything held for this peer, so that a caller
-that stops reading while `should_pause` bounds memory. Sans I/O.
+Requests may be completed in any order, but their responses are released in request order, which is how pipelining
+clients match them. The caller bounds its memory use by not reading from the socket while `should_pause` is true.
 
-    WAITING -> COMPLETED (behind another) -> SENT        WAITING -> SENT (first in line)
+A request goes from WAITING to SENT, through COMPLETED if an earlier request is still waiting.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ _NO_BODY: Final = memoryview(b"")
 
 
 def all_of_it(_: object) -> int:
-    """For `most_bytes`: a batch of any size."""
+    """The default for `most_bytes`: keep batches of any size."""
     return DEFAULT_MAX_FRAME_BYTES
 
 
@@ -41,7 +40,7 @@ class RequestState(Enum):
 
 
 class Request:
-    """A request as received. `body` is a read-only view of the message behind the header."""
+    """A received request. `body` is a read-only view of the message after the header."""
 
     __slots__ = (
         "answer",
@@ -68,21 +67,21 @@ class Request:
         size_bytes: int,
     ) -> None:
         self.correlation = correlation
-        """Its place in the connection's order, counted from 0."""
+        """The request's position on its connection, from 0."""
         self.api_key = api_key
         self.api_version = api_version
         self.correlation_id = correlation_id
-        """The client's own number; goes back in the answer's header."""
+        """Chosen by the client, and returned in the response header."""
         self.client_id = client_id
         self.header_flexible = header_flexible
         self.body = body
         self.size_bytes = size_bytes
-        """What it took on the wire: length, header and body."""
+        """The size on the wire: length field, header and body."""
         self.state = RequestState.WAITING
         self.answer: Sequence[Buffer] = ()
 
     def release_body(self) -> None:
-        """Let go of the body once it is decoded: a long poll should not pin what arrived with it."""
+        """Drop the body once it is decoded, so that a long poll does not keep the receive buffer alive."""
         self.body = _NO_BODY
 
     def __repr__(self) -> str:
@@ -93,7 +92,7 @@ class Request:
 
 
 class Connection:
-    """The protocol state of one connection. When `receive` raises, close it: the stream cannot be read on."""
+    """The protocol state of one connection. If `receive` raises, the connection must be closed."""
 
     def __init__(
         self,
@@ -105,17 +104,21 @@ class Connection:
         allocate: Allocate = anonymous_memory,
         most_bytes: MostBytes = all_of_it,
     ) -> None:
-        """Limits for one peer; `allocate` gives memory for its large requests; of records of more than
-        `most_bytes`, which will be refused, only the beginning is kept.
+        """Set the limits for one peer.
 
-        `should_pause` holds above `pause_bytes` or from `max_pending_requests` on; `may_resume` once both are
-        at half (or at `resume_bytes`). A frame still arriving does not count: one larger than `pause_bytes`
-        gets through.
+        Args:
+            max_frame_bytes: The largest request.
+            max_pending_requests: `should_pause` is true from this many unanswered requests on.
+            pause_bytes: `should_pause` is true above this many `queued_bytes`. A frame that is still arriving does
+                not count, so a larger one can get through.
+            resume_bytes: `may_resume` needs `queued_bytes` at or below this; half of `pause_bytes` by default.
+            allocate: Provides the memory for large requests.
+            most_bytes: Returns a topic's largest batch size. Only the header of a larger batch is kept.
         """
         self._reader = FrameReader(max_frame_bytes, allocate)
         self._most_bytes = most_bytes
         self._oversized: OversizedRecords | None = None
-        """Looks through the large frame that is arriving."""
+        """Scans the large frame that is arriving."""
         self._pending: deque[Request] = deque()
         self._next_correlation = 0
         self._request_bytes = 0
@@ -131,22 +134,22 @@ class Connection:
 
     @property
     def pending_requests(self) -> int:
-        """Requests taken in whose answers have not been handed out."""
+        """The number of received requests whose responses have not been released."""
         return len(self._pending)
 
     @property
     def queued_bytes(self) -> int:
-        """Requests whose answers are not out, plus answers that are not flushed to the peer."""
+        """The size of the pending requests plus `unsent_bytes`."""
         return self._request_bytes + self._answer_bytes
 
     @property
     def unsent_bytes(self) -> int:
-        """Answers that are not flushed to the peer."""
+        """The size of the responses that have not been written to the socket."""
         return self._answer_bytes
 
     @property
     def holds_enough(self) -> bool:
-        """Answers that have not left are above the limit: no further request should be worked on."""
+        """Whether so much is unsent that no further request should be started."""
         return self._answer_bytes > self._pause_bytes
 
     @property
@@ -156,7 +159,7 @@ class Connection:
 
     @property
     def should_pause(self) -> bool:
-        """Stop reading the socket: this peer has as much in hand as it may."""
+        """Whether the caller should stop reading from the socket."""
         return (
             self._request_bytes + self._answer_bytes > self._pause_bytes
             or len(self._pending) >= self._max_pending
@@ -170,10 +173,13 @@ class Connection:
         )
 
     def receive(self, data: bytes) -> list[Request]:
-        """Take bytes from the peer; the requests they complete. `data` must not change afterwards.
+        """Take bytes from the peer and return the requests that they complete. `data` must not be modified later.
 
-        Raises FrameError for an impossible length, ProtocolError for an unknown API or version or for a bad
-        header: for a large request as soon as its beginning is here.
+        A large request is checked as soon as its first bytes arrive.
+
+        Raises:
+            FrameError: A length is invalid.
+            ProtocolError: A header is malformed, or its API or version is not supported.
         """
         return self._taken(self._reader.feed(data))
 
@@ -184,16 +190,16 @@ class Connection:
 
     @property
     def unwanted_bytes(self) -> int:
-        """The next bytes from the peer that nobody will look at. They may be handed to `receive`, or only counted."""
+        """How many of the next bytes will be discarded. The caller may skip them and call `pass_over`."""
         large = self._reader.large
         return 0 if large is None else large.unwanted_bytes
 
     def pass_over(self, size: int) -> list[Request]:
-        """So many unwanted bytes have come, and are gone; the request they complete. Raises as `receive` does."""
+        """Count `size` discarded bytes and return the request that they complete. Raises as `receive`."""
         return self._taken(self._reader.pass_over(size))
 
     def drop(self) -> None:
-        """The connection has ended: let go of what is here of a request. Nothing is taken any more."""
+        """Release the unfinished request, because the connection has ended."""
         self._reader.drop()
         self._oversized = None
 
@@ -226,11 +232,14 @@ class Connection:
         return requests
 
     def complete(self, request: Request, buffers: Sequence[Buffer] | None) -> list[Buffer]:
-        """Hand in the answer to a request; what can be written now, in order, maybe nothing.
+        """Record the response to a request, and return the buffers that can now be written, in order.
 
-        `buffers` hold the whole response with its length prefix; None for a request that gets none (acks=0).
-        Call `note_written` once bytes have left. Raises ValueError for a request that was completed before or
-        is another connection's.
+        Args:
+            request: A waiting request of this connection.
+            buffers: The whole response frame, or None if the request has no response (Produce with acks=0).
+
+        Raises:
+            ValueError: The request is already completed, or belongs to another connection.
         """
         pending = self._pending
         place = request.correlation - pending[0].correlation if pending else -1
@@ -256,7 +265,7 @@ class Connection:
         return out
 
     def note_written(self, size_bytes: int) -> None:
-        """So many bytes of what `complete` handed out have been flushed to the peer."""
+        """Record that `size_bytes` of the buffers from `complete` have been written to the socket."""
         if not 0 <= size_bytes <= self._answer_bytes:
             raise ValueError(f"{size_bytes} bytes written of {self._answer_bytes} handed out")
         self._answer_bytes -= size_bytes

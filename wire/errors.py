@@ -1,7 +1,4 @@
-"""Kafka's error codes, and the exception that carries one to whoever answers the client.
-
-Guarantee: a `KafkaError` always names a code a client knows; its message is for the client and for the log.
-"""
+"""Kafka's error codes, and the exception that carries one to the request handler."""
 
 from __future__ import annotations
 
@@ -15,9 +12,9 @@ NO_ERROR: Final = ErrorCode.none
 
 
 class KafkaError(Exception):
-    """A refusal that Kafka has a code for.
+    """A failure that has a Kafka error code.
 
-    `message` goes to the client where the response has a field for it; None where the code says it all.
+    `message` is sent to the client if the response has a field for it. It is None if the code says enough.
     """
 
     def __init__(self, code: ErrorCode, message: str | None = None) -> None:
@@ -27,7 +24,7 @@ class KafkaError(Exception):
 
     @property
     def retriable(self) -> bool:
-        """Whether clients try again by themselves on this code."""
+        """Whether clients retry automatically after this error."""
         return self.code.retriable
 
     def __str__(self) -> str:

@@ -1,8 +1,7 @@
 """Kafka's framing: every message is preceded by its length in 4 bytes.
 
-Guarantee: whatever the bytes and however they are split, the reader holds at most one unfinished frame of at
-most `max_frame_bytes`, takes memory for bytes that arrived and never for a length that was claimed, and copies a
-byte at most once (not at all where a whole frame came in one piece).
+The reader holds at most one unfinished frame. It uses memory only for bytes that have arrived, never for a length
+that the peer claims. It copies each byte at most once, and not at all if a frame arrives in one piece.
 """
 
 from __future__ import annotations
@@ -15,15 +14,15 @@ from typing import Final
 _LENGTH: Final = struct.Struct(">i")
 LENGTH_SIZE: Final = 4
 LARGE_FRAME_BYTES: Final = 4 << 20
-"""A frame above that is large: it gets memory of its own, of its whole size, which becomes real as bytes arrive."""
+"""A larger frame gets a memory mapping of its own, whose pages are allocated as the bytes arrive."""
 
 
 class FrameError(Exception):
-    """A length no frame can have. The stream cannot be read on: close the connection."""
+    """A frame has an invalid length. The rest of the stream cannot be parsed, so the connection must be closed."""
 
 
 Allocate = Callable[[int], memoryview]
-"""Writable memory of so many bytes that becomes real where it is written to. Raises FrameError: there is no room."""
+"""Returns a writable buffer of the given size whose pages are allocated on first use. Raises FrameError at a limit."""
 
 
 def anonymous_memory(size_bytes: int) -> memoryview:
@@ -31,7 +30,7 @@ def anonymous_memory(size_bytes: int) -> memoryview:
 
 
 class FrameReader:
-    """Cuts a byte stream into frames. Sans I/O."""
+    """Splits a byte stream into frames. Does no I/O."""
 
     __slots__ = ("_allocate", "_broken", "_frame", "_large", "_length", "_max_frame_bytes", "_prefix")
 
@@ -39,11 +38,11 @@ class FrameReader:
         self._max_frame_bytes = max_frame_bytes
         self._allocate = allocate
         self._prefix = b""
-        """Of an unfinished frame: the bytes of its length, while they are fewer than four."""
+        """The first bytes of an unfinished frame's length field."""
         self._frame: bytearray | None = None
-        """Of an unfinished frame: its bytes so far, once the length is known."""
+        """The bytes of an unfinished frame, once its length is known."""
         self._large: LargeFrame | None = None
-        """The same of a large one."""
+        """The unfinished frame, if it is larger than `LARGE_FRAME_BYTES`."""
         self._length = 0
         self._broken = False
 
@@ -53,7 +52,7 @@ class FrameReader:
 
     @property
     def buffered_bytes(self) -> int:
-        """The bytes kept of an unfinished frame."""
+        """How many bytes of an unfinished frame have arrived."""
         kept = self._frame if self._large is None else self._large
         return len(self._prefix) + (0 if kept is None else len(kept))
 
@@ -63,10 +62,12 @@ class FrameReader:
         return self._large
 
     def feed(self, data: bytes) -> list[memoryview]:
-        """Take the next bytes of the stream; the frames they complete, without their lengths, read-only.
+        """Take the next bytes of the stream and return the frames that they complete, without their length fields.
 
-        Frames are views of `data` where they can be: it must not change. Raises FrameError on a length below
-        0 or above the limit, then and on every later call.
+        The frames may be views of `data`, so the caller must not modify it.
+
+        Raises:
+            FrameError: A length is negative or above the limit. Every later call raises too.
         """
         if self._broken:
             raise FrameError("the stream is broken")
@@ -93,19 +94,19 @@ class FrameReader:
         return frames
 
     def pass_over(self, size: int) -> list[memoryview]:
-        """So many unwanted bytes of the large frame have come: the frame, where they were its last."""
+        """Count `size` discarded bytes of the large frame. Return the frame if that completes it."""
         if self._large is None:
             raise ValueError("no large frame is arriving")
         self._large.pass_over(size)
         return self._whole()
 
     def drop(self) -> None:
-        """Let go of what is here of a frame. Nothing is taken any more."""
+        """Release the unfinished frame. The reader accepts no more data."""
         self._broken = True
         self._prefix, self._frame, self._large = b"", None, None
 
     def _whole(self) -> list[memoryview]:
-        """The large frame if it is."""
+        """Return the large frame if it is complete."""
         if self._large is None or not self._large.is_whole:
             return []
         frame, self._large = self._large.view.toreadonly(), None
@@ -123,7 +124,7 @@ class FrameReader:
             raise
 
     def _resume(self, view: memoryview, frames: list[memoryview]) -> int:
-        """Go on with the unfinished frame; the position in `view` behind what it took."""
+        """Continue the unfinished frame. Return how many bytes of `view` it took."""
         position = 0
         if self._large is None and self._frame is None:
             position = LENGTH_SIZE - len(self._prefix)
@@ -154,10 +155,9 @@ class FrameReader:
 
 
 class LargeFrame:
-    """A frame in memory of its own, which its bytes fill one after the other.
+    """A frame with its own memory mapping, filled as its bytes arrive.
 
-    What nobody will look at is left out as it comes: its memory is never written to, so it never becomes real, and
-    reads as zeros.
+    A part that is not needed can be left out. Its pages are never written, so they take no memory and read as zeros.
     """
 
     __slots__ = ("_filled", "_left_out_from", "_left_out_to", "view")
@@ -168,7 +168,7 @@ class LargeFrame:
         self._left_out_from = self._left_out_to = 0
 
     def __len__(self) -> int:
-        """The bytes that are here, those left out included."""
+        """The number of bytes that have arrived, including those left out."""
         return self._filled
 
     @property
@@ -176,22 +176,22 @@ class LargeFrame:
         return self._filled == len(self.view)
 
     def leave_out(self, start: int, stop: int) -> None:
-        """From now on, of what has not come. One part at a time: this one comes to its end before the next is named."""
+        """Discard the bytes from `start` to `stop` that have not arrived yet. Replaces the previous range."""
         self._left_out_from, self._left_out_to = start, min(stop, len(self.view))
 
     @property
     def unwanted_bytes(self) -> int:
-        """So many bytes, the next ones, are left out."""
+        """How many of the next bytes are left out."""
         return max(0, self._left_out_to - self._filled) if self._filled >= self._left_out_from else 0
 
     def pass_over(self, size: int) -> None:
-        """So many of the unwanted bytes have come."""
+        """Count `size` left-out bytes that the caller has discarded."""
         if not 0 <= size <= self.unwanted_bytes:
             raise ValueError(f"{size} bytes passed over of {self.unwanted_bytes} that are left out")
         self._filled += size
 
     def take(self, data: memoryview) -> int:
-        """How many bytes of `data` are its own."""
+        """Append the bytes of `data` that belong to this frame, and return their number."""
         size = min(len(data), len(self.view) - self._filled)
         taken = 0
         while taken < size:

@@ -1,7 +1,4 @@
-"""The few Kafka types that are read and written by hand.
-
-Guarantee: byte for byte what the generated schemas write; a string too long for its field is a ValueError.
-"""
+"""Encoding and decoding of the few Kafka types that the hand-written codecs need."""
 
 from __future__ import annotations
 
@@ -19,7 +16,7 @@ _MAX_UNSIGNED_VARINT: Final = 0x7FFFFFFF
 
 @dataclass(slots=True)
 class NodeEndpoint:
-    """Where the leader lives that an error NOT_LEADER_OR_FOLLOWER points to (KIP-951)."""
+    """The address of the leader that a NOT_LEADER_OR_FOLLOWER error refers to (KIP-951)."""
 
     node_id: int
     host: str
@@ -32,9 +29,11 @@ class VarintTooLong(ValueError):
 
 
 def read_unsigned_varint(data: bytes | memoryview, position: int) -> tuple[int, int]:
-    """An unsigned varint and the position behind it.
+    """Return an unsigned varint and the position after it.
 
-    Raises IndexError where the data ends inside it, VarintTooLong for more than any field may have.
+    Raises:
+        IndexError: The data ends inside the varint.
+        VarintTooLong: The value has more than 31 bits.
     """
     result = 0
     for shift in (0, 7, 14, 21, 28):
@@ -63,7 +62,11 @@ def pack_unsigned_varint(value: int) -> bytes:
 
 
 def pack_string(value: str | None, flexible: bool) -> bytes:
-    """A string behind its length (flexible: a varint of one more than it; else two bytes). None is null."""
+    """Encode a nullable string: a compact string if `flexible`, else one with a two-byte length.
+
+    Raises:
+        ValueError: The string is too long for a two-byte length.
+    """
     if value is None:
         return b"\0" if flexible else b"\xff\xff"
     encoded = value.encode()
@@ -79,7 +82,7 @@ def pack_array_length(count: int, flexible: bool) -> bytes:
 
 
 def pack_tagged_fields(fields: Sequence[tuple[int, bytes]]) -> bytes:
-    """A section of tagged fields (tag, encoded value), which must come in the order of tags."""
+    """Encode a section of tagged fields from (tag, encoded value) pairs, which must be sorted by tag."""
     if not fields:
         return b"\0"
     out = bytearray(pack_unsigned_varint(len(fields)))

@@ -1,10 +1,9 @@
-"""Messages to and from bytes, for every API and version served.
+"""Encoding and decoding of the messages of every supported API version.
 
-Guarantee: decoding refuses (MalformedRequest) anything that is not exactly one message of the version named,
-and never allocates by a number it read; unknown tagged fields are ignored. Encoding gives whole frames:
-length prefix, header and message. Schemas are loaded when first needed.
+Decoding raises MalformedRequest for anything that is not a message of the given version. It ignores unknown tagged
+fields and never allocates by a number that it has read. Encoding returns whole frames, with length field and header.
 
-Produce and Fetch responses have encoders of their own (`wire.codec.produce_codec`, `wire.codec.fetch_codec`).
+Produce and Fetch responses have faster encoders in `wire.codec.produce_codec` and `wire.codec.fetch_codec`.
 """
 
 from __future__ import annotations
@@ -86,7 +85,7 @@ def decode_request(api_key: int, version: int, body: Body, max_items: int = MAX_
 
 
 def decode_response(api_key: int, version: int, frame: Body) -> tuple[int, Any]:
-    """For tests and tools: (correlation id, response) of a frame without its length prefix."""
+    """Return the correlation id and the response in a frame that has no length field. For clients and tests."""
     if APIS[api_key].is_private:
         return private_api.decode_response(api_key, frame)
     size = 4
@@ -138,7 +137,7 @@ def respond(api_key: int, version: int, correlation_id: int, /, **fields: Any) -
 def encode_request(
     api_key: int, version: int, correlation_id: int, client_id: str | None, entity: Any
 ) -> bytes:
-    """For tests and tools: a whole request frame."""
+    """Return a whole request frame."""
     header = _REQUEST_HEADER.pack(0, api_key, version, correlation_id) + pack_string(client_id, False)
     return _frame(header + b"\0" if APIS[api_key].is_flexible(version) else header, entity)
 
@@ -151,10 +150,10 @@ def _frame(header: bytes, entity: Any) -> bytes:
 
 
 def unsupported_api_versions(correlation_id: int) -> bytes:
-    """The answer to an ApiVersions request of a version that is not served, as a whole frame.
+    """Return the response frame for an ApiVersions request of an unsupported version.
 
-    In the form of version 0 with UNSUPPORTED_VERSION, and listing ApiVersions alone: given more keys, some
-    clients go on without asking again (KIP-511).
+    It is a version 0 response with UNSUPPORTED_VERSION that lists only ApiVersions. Given more keys, some clients
+    continue without asking again (KIP-511).
     """
     spec = APIS[ApiKey.API_VERSIONS]
     return _UNSUPPORTED_API_VERSIONS.pack(

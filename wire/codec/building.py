@@ -1,8 +1,8 @@
-"""Messages built from keyword arguments and plain dicts, the same way for every version.
+"""Builds messages from keyword arguments and dicts, in the same way for every version.
 
-Guarantee: a field that this version lacks is dropped, one that is not given gets its default, and a name that
-no version has is an error at once, so that a typing mistake never becomes a missing field. Nested messages
-may be given as dicts, times in milliseconds, errors as numbers.
+A field that the version lacks is dropped, and an omitted field gets its default. A name that no version has raises
+TypeError, so a typo cannot turn into a missing field. Nested messages may be given as dicts, times as milliseconds,
+and error codes as numbers.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def build(api_key: int, version: int, name: str | None, /, **fields: Any) -> Any
 
 
 def build_request(api_key: int, version: int, name: str | None, /, **fields: Any) -> Any:
-    """The same for requests."""
+    """Like `build`, for requests."""
     return _builder(api_key, version, "request", name)(fields)
 
 
@@ -97,7 +97,7 @@ _CONVERSIONS: Final[Mapping[str, _Convert]] = {
 
 
 class _Builder:
-    """Builds one message class of one version. Made once and kept."""
+    """Builds instances of one message class. Builders are cached."""
 
     __slots__ = ("_conversions", "_defaults", "_dropped", "_entity", "_key")
 
@@ -126,7 +126,7 @@ class _Builder:
         return self._entity(**values)
 
     def nested(self, value: Any) -> Any:
-        """A nested message from a dict; what is built already passes."""
+        """Build a nested message from a dict. A message that is already built is returned as it is."""
         return self(value) if isinstance(value, dict) else value
 
     def _drop(self, name: str) -> None:

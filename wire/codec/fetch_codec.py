@@ -55,7 +55,7 @@ _EMPTY_COMPACT: Final = 1
 
 
 class FetchPartitionResult(Struct):
-    """What one partition has to answer. Offsets are -1 where an error leaves them unknown."""
+    """One partition's part of the response. Offsets are -1 after an error."""
 
     partition: int
     error: ErrorCode = NO_ERROR
@@ -70,7 +70,7 @@ class FetchPartitionResult(Struct):
 
 
 class FetchTopicResult(Struct):
-    """The partitions of one topic. Which of name and id goes out is the version's choice."""
+    """The results of one topic. The version decides whether the name or the id is encoded."""
 
     name: str
     topic_id: UUID | None

@@ -24,10 +24,10 @@ MAX_ITEMS: Final = 60_000
 """The limit for array items and tagged fields in one request; three bytes can decode to an object of a hundred. A
 request that names 20,000 topics with one partition each has 40,000."""
 MAX_RESPONSE_ITEMS: Final = 250_000
-"""The same in a response, which tools read."""
+"""The corresponding limit for a response, which clients and tools decode."""
 
 Body = bytes | memoryview
-"""A message's bytes, read-only: kio takes no others."""
+"""A message's bytes. They must be read-only, because kio accepts no other buffers."""
 
 _INT16: Final = struct.Struct(">h").unpack_from
 _INT32: Final = struct.Struct(">i").unpack_from
@@ -52,7 +52,7 @@ _FIXED_SIZES: Final = {
 
 
 class MalformedRequest(Exception):
-    """Bytes that cannot be the message they should be. Close the connection they came from."""
+    """The bytes are not a valid message. The connection that they came from must be closed."""
 
 
 class TooManyItemsError(MalformedRequest):
@@ -60,24 +60,24 @@ class TooManyItemsError(MalformedRequest):
 
 
 class _State:
-    """What one walk carries along: the items still allowed, and what to cut out."""
+    """The state of one check: how many more items are allowed, and which bytes to remove."""
 
     __slots__ = ("cuts", "items_left", "lifted")
 
     def __init__(self, max_items: int, lifted: list[Body] | None = None) -> None:
         self.items_left = max_items
         self.lifted = lifted
-        """Where records are to be left out of the message, and kept as views of it: those so far, in order."""
+        """If not None, record fields are removed from the message and collected here as views."""
         self.cuts: list[tuple[int, int, bytes]] = []
-        """(start, stop, what stands there instead), for tagged fields the schema does not know."""
+        """(start, stop, replacement) for each part of the message to rewrite, such as an unknown tagged field."""
 
 
 Walk = Callable[[Body, int, _State], int]
-"""Takes body, position and state; returns the position behind what it walked over."""
+"""Takes the body, a position and the state. Returns the position after the part that it checked."""
 
 
 Guard = Callable[[Body], Body]
-"""Returns the message body, or where it held unknown tagged fields a copy without them."""
+"""Returns the message body, or a copy without its unknown tagged fields if it has any."""
 
 
 @cache
@@ -93,8 +93,11 @@ def guard_for(entity: EntityClass, max_items: int = MAX_ITEMS) -> Guard:
 def lifting_guard_for(
     entity: EntityClass, max_items: int = MAX_ITEMS
 ) -> Callable[[Body], tuple[Body, list[Body]]]:
-    """The guard of a message that is too large to be copied: (the message with every record field that is not null
-    left empty, what stood in those fields, as views). It raises MalformedRequest."""
+    """Return the guard for a message that is too large to copy.
+
+    The guard returns the message with its non-null record fields emptied, and views of their contents. It raises
+    MalformedRequest.
+    """
     guard = _guard(entity)
 
     def lifting(body: Body) -> tuple[Body, list[Body]]:
@@ -294,8 +297,7 @@ def _array_walk(field: FieldSchema, flexible: bool, skip: int) -> Walk:
 
 
 def _stride(entity: EntityClass) -> tuple[int, bool]:
-    """The size of an item whose fields are all of fixed size, its tag count included; else 0. And whether it
-    has a tag count."""
+    """Return the size of an item with only fixed-size fields (else 0), and whether it has a tag count."""
     size = 0
     for field in fields_of(entity):
         if field.tag is None:

@@ -1,9 +1,6 @@
-"""The header of a request.
+"""Parsing of request headers. Nothing is allocated for a length that the peer claims.
 
-Guarantee: parsing looks at the header's bytes only, allocates nothing by a claimed length, and fails with
-ProtocolError on anything but a header of an API and version that are served.
-
-Source: Kafka's RequestHeader, versions 1 and 2; the client id is a plain string in both (KIP-511).
+Source: Kafka's RequestHeader, versions 1 and 2. The client id is a non-compact string in both (KIP-511).
 """
 
 from __future__ import annotations
@@ -21,11 +18,11 @@ _FIXED: Final = struct.Struct(">hhih")
 _MAX_HEADER_TAGS: Final = 64
 _API: Final = struct.Struct(">hh")
 MAX_OTHER_REQUEST_BYTES: Final = 16 << 20
-"""Of requests that carry no records: what decoding one may cost others is bounded by that."""
+"""The size limit for requests other than Produce. It bounds the cost of decoding one."""
 
 
 class ProtocolError(Exception):
-    """The peer does not speak the protocol, or a version nobody serves. Close this connection, no other."""
+    """The peer sent an invalid header or an unsupported API version. Its connection must be closed."""
 
 
 class RequestHeader(Struct, frozen=True):
@@ -39,10 +36,12 @@ class RequestHeader(Struct, frozen=True):
 
 
 def parse_request_header(frame: memoryview) -> RequestHeader:
-    """Read the header at the start of a frame.
+    """Parse the header at the start of a frame.
 
-    ApiVersions passes in any version, since it must be answered in any; every other API only in those served.
-    Raises ProtocolError.
+    ApiVersions is accepted in any version, because a client uses it to learn the supported ones.
+
+    Raises:
+        ProtocolError: The header is malformed, or its API or version is not supported.
     """
     try:
         api_key, api_version, correlation_id, client_id_size = _FIXED.unpack_from(frame)
@@ -76,7 +75,7 @@ def parse_request_header(frame: memoryview) -> RequestHeader:
 
 
 def check_large_request(frame: LargeFrame) -> None:
-    """Refuse a large request by its beginning, before all the rest has come. Raises ProtocolError."""
+    """Reject a large request by its first bytes, before the rest arrives. Raises ProtocolError."""
     if len(frame) < _API.size:
         return
     api_key, api_version = _API.unpack_from(frame.view)

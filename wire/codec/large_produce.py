@@ -1,7 +1,6 @@
-"""Decoding of Produce requests that are too large to be copied.
+"""Decodes Produce requests that are too large to copy.
 
-Guarantee: the same message as the ordinary decoder's, but for the records of each partition, which are a view of the
-request where those are a copy.
+The result equals that of the ordinary decoder, except that each partition's records are a view of the request.
 """
 
 from __future__ import annotations
@@ -19,11 +18,11 @@ from wire.framing import LARGE_FRAME_BYTES
 
 
 def decode(version: int, body: Body, max_items: int) -> Any:
-    """Raises MalformedRequest, and what kio raises for values that do not fit."""
+    """Raises MalformedRequest, and kio's errors for invalid values."""
     entity = message_class(ApiKey.PRODUCE, version, "request")
     safe, lifted = lifting_guard_for(entity, max_items)(body)
     if len(safe) > LARGE_FRAME_BYTES:
-        raise MalformedRequest(f"{len(safe)} bytes of a Produce beside its records")
+        raise MalformedRequest(f"{len(safe)} bytes of a Produce request beside its records")
     message, _ = _reader(version)(safe, 0)
     views = iter(lifted)
     return replace(

@@ -1,9 +1,8 @@
-"""Finds in a large Produce, while it arrives, records that will be refused by their size, so that nobody keeps them.
+"""Finds batches above their topic's size limit while a large Produce request arrives, so that they take no memory.
 
-Guarantee: what `look` has the frame leave out is the inside of a records field, behind a batch's header, of more bytes
-than its topic takes: whatever the header says, the answer is an error, and the same one as if all had been kept.
-(Where the topic's limit is raised before the request is whole, the zeros in its place fail the batch's CRC.) What is
-not understood at once is kept, and decoding decides; a frame costs so many steps at most, whatever is in it.
+Only the header of such a batch is kept, which is enough to reject it with MESSAGE_TOO_LARGE. If the limit is raised
+before the request is complete, the zeros in place of the records fail the CRC check, and the client retries. The
+scan gives up on anything unusual, and after `MAX_STEPS`; the rest of the request is then kept.
 """
 
 from __future__ import annotations
@@ -20,14 +19,14 @@ from wire.packing import read_unsigned_varint
 from wire.records.batch import BATCH_HEADER_SIZE
 
 MostBytes = Callable[[str | UUID], int]
-"""How large a batch the topic of this name or id takes."""
+"""Returns the largest batch size, in bytes, of the topic with this name or id."""
 
 LEFT_OUT_FROM_BYTES: Final = 256 << 10
-"""Records below that are kept in any case."""
+"""Smaller batches are always kept."""
 MAX_STEPS: Final = 1_000
-"""Lengths and counts that are read of one frame: those of some hundred partitions."""
+"""How many lengths and counts are read from one frame: enough for a few hundred partitions."""
 MAX_HEAD_BYTES: Final = 256 << 10
-"""Where so much has come and the request's header is not whole, nobody looks on."""
+"""The scan stops if the request header is still incomplete after this many bytes."""
 
 _INT16: Final = struct.Struct(">h")
 _INT32: Final = struct.Struct(">i")
@@ -37,20 +36,20 @@ _TOPIC_ID_BYTES: Final = 16
 _ACKS_AND_TIMEOUT: Final = 6
 
 _Steps = Generator[None, None, None]
-"""Yields where it waits for more bytes."""
+"""Yields when it needs more bytes."""
 _Number = Generator[None, None, int]
-"""The same; returns a number."""
+"""Like `_Steps`, and returns a number."""
 
 
 class OversizedRecords:
-    """Looks through one frame."""
+    """Scans one frame."""
 
     def __init__(self, frame: LargeFrame, most_bytes: MostBytes) -> None:
         self.frame = frame
         self._steps: _Steps | None = _look(frame, most_bytes)
 
     def look(self) -> None:
-        """As far as there are bytes."""
+        """Scan the bytes that have arrived so far."""
         if self._steps is not None:
             try:
                 next(self._steps)
@@ -91,7 +90,7 @@ def _look(frame: LargeFrame, most_bytes: MostBytes) -> _Steps:
 
 
 class _Fields:
-    """Reads one field after the other, waiting where its bytes have not come. Sizes of null are 0."""
+    """Reads consecutive fields, yielding until their bytes have arrived. The size of null is 0."""
 
     __slots__ = ("_flexible", "_frame", "_steps_left", "position")
 
@@ -102,7 +101,7 @@ class _Fields:
         self.position = position
 
     def wait_for(self, size: int) -> _Steps:
-        """Raises ValueError where there have been too many steps."""
+        """Yield until `size` more bytes have arrived. Raises ValueError after `MAX_STEPS` calls."""
         self._steps_left -= 1
         if self._steps_left < 0:
             raise ValueError("too much to look through")

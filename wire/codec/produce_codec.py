@@ -1,9 +1,6 @@
-"""Produce responses, versions 3 to 13, by struct.
+"""A hand-written encoder for Produce responses, versions 3 to 13. Its output equals the generated schema's.
 
-Guarantee: byte for byte what the generated schema writes for the same values, at a tenth of the cost.
-
-Source: Kafka's ProduceResponse message; KIP-467 (record errors), KIP-951 (current leader), KIP-516 (topic
-ids).
+Source: Kafka's ProduceResponse message; KIP-467 (record errors), KIP-951 (current leader), KIP-516 (topic ids).
 """
 
 from __future__ import annotations
@@ -42,13 +39,13 @@ _PLAIN_REST_V9: Final = bytes((1, 0, 0))
 
 
 class ProducePartitionResult(Struct):
-    """What became of one partition's batch."""
+    """The outcome of one partition's batch."""
 
     partition: int
     error: ErrorCode = NO_ERROR
     base_offset: int = -1
     log_append_time: int = -1
-    """Milliseconds; -1 where records keep their own time."""
+    """In milliseconds; -1 unless the topic uses LogAppendTime."""
     log_start_offset: int = -1
     error_message: str | None = None
     record_errors: Sequence[tuple[int, str | None]] = ()
@@ -58,7 +55,7 @@ class ProducePartitionResult(Struct):
 
 
 class ProduceTopicResult(Struct):
-    """The partitions of one topic. Which of name and id goes out is the version's choice."""
+    """The results of one topic. The version decides whether the name or the id is encoded."""
 
     name: str
     topic_id: UUID | None
@@ -117,7 +114,7 @@ def _pack_partition(version: int, result: ProducePartitionResult) -> bytes:
 
 
 def _pack_rest(version: int, result: ProducePartitionResult) -> bytes:
-    """Everything behind the log start offset, in full."""
+    """Encode the fields after the log start offset."""
     flexible = version >= FIRST_FLEXIBLE
     out = bytearray(pack_array_length(len(result.record_errors), flexible))
     for index, message in result.record_errors:

@@ -1,7 +1,6 @@
-"""The message schemas, as the codec needs them: which fields a message of a version has, and of what kind.
+"""Describes the fields of each message version, by inspecting kio's generated classes.
 
-Guarantee: one reading of kio's generated classes, shared by everything that depends on their layout. Modules
-are imported when a version is first met and kept: start-up does not pay for messages nobody sends.
+A schema module is imported when its version is first used, which keeps start-up fast.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ class UnknownMessage(LookupError):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class FieldSchema:
-    """One field of a message. Untagged fields lie on the wire in the order of `fields_of`."""
+    """One field of a message. Untagged fields are encoded in the order of `fields_of`."""
 
     name: str
     kafka_type: str
@@ -38,7 +37,7 @@ class FieldSchema:
     nullable: bool
     tag: int | None
     default: Any
-    """MISSING where the schema has none."""
+    """MISSING if the schema has no default."""
 
 
 @cache
@@ -56,7 +55,7 @@ def message_module(api_key: int, version: int, kind: Kind) -> ModuleType:
 
 @cache
 def message_class(api_key: int, version: int, kind: Kind, name: str | None = None) -> EntityClass:
-    """A class of that module by its name, or the whole message's. Raises UnknownMessage."""
+    """Return the nested class called `name`, or the class of the whole message. Raises UnknownMessage."""
     module = message_module(api_key, version, kind)
     for candidate in vars(module).values():
         if (

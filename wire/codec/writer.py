@@ -1,8 +1,7 @@
-"""Messages to bytes, compiled from their schemas.
+"""Message encoders, compiled from the schemas.
 
-Guarantee: byte for byte what kio's own writer gives for the same message, several times faster: a run of fields of
-fixed size is one struct, an array of numbers another. A value that does not fit its field raises (struct.error,
-TypeError or ValueError) before anything goes out.
+The output equals that of kio's writer, but adjacent fixed-size fields and arrays of numbers are each packed with one
+struct, which is faster. A value that does not fit its field raises struct.error, TypeError or ValueError.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from wire.codec.schema import MISSING, EntityClass, FieldSchema, fields_of
 from wire.packing import pack_array_length, pack_string, pack_tagged_fields
 
 Write = Callable[[bytearray, Any], None]
-"""Appends a message, or one value, to the bytes."""
+"""Appends the encoding of a message or a value to a buffer."""
 
 _CODES: Final = {
     "bool": "?",
@@ -73,7 +72,7 @@ def _sequence_writer(steps: list[Write]) -> Write:
 
 
 def _run_writer(run: list[FieldSchema]) -> Write:
-    """Fields of fixed size, one after the other, as one struct."""
+    """Write adjacent fixed-size fields with one struct."""
     pack = struct.Struct(">" + "".join(_CODES[field.kafka_type] for field in run)).pack
     values_of = attrgetter(*(field.name for field in run))
     if len(run) == 1:
@@ -204,7 +203,7 @@ def _array_writer(field: FieldSchema, flexible: bool) -> Write:
 
 
 def _tags_writer(tagged: list[FieldSchema]) -> Write:
-    """Tagged fields that differ from their defaults; the others are absent, which means the default."""
+    """Write the tagged fields that differ from their defaults."""
     if not tagged:
 
         def write_none(out: bytearray, message: Any) -> None:

@@ -21,7 +21,7 @@ BATCH_HEADER_SIZE: Final = 61
 LOG_OVERHEAD: Final = 12
 """Base offset and batch length: the bytes that `batch_length` does not count."""
 CRC_START: Final = 21
-"""The CRC covers everything from the attributes on; what precedes them may be rewritten freely."""
+"""The CRC covers everything from the attributes on, so the fields before it can be rewritten without it."""
 MAGIC: Final = 2
 
 COMPRESSION_NONE: Final = 0
@@ -51,7 +51,7 @@ _ABORT_RECORD: Final = bytes([32, 0, 0, 0, 8]) + bytes(4) + bytes([12]) + bytes(
 
 
 class BatchHeader(Struct):
-    """The fixed fields of a batch, in the order of the wire; offsets are records, timestamps milliseconds."""
+    """The fixed fields of a batch, in wire order. Timestamps are in milliseconds."""
 
     base_offset: int
     size_bytes: int
@@ -101,10 +101,10 @@ class BatchHeader(Struct):
 
 
 def parse_header(buffer: Buffer, position: int = 0) -> BatchHeader:
-    """Read the batch header at `position`. Needs the header's bytes only, not the whole batch's.
+    """Parse the batch header at `position`. The records need not be in `buffer`.
 
-    Raises KafkaError: UNSUPPORTED_FOR_MESSAGE_FORMAT for magic 0 and 1, CORRUPT_MESSAGE for what cannot be
-    a batch.
+    Raises:
+        KafkaError: UNSUPPORTED_FOR_MESSAGE_FORMAT for magic 0 and 1, CORRUPT_MESSAGE for an invalid header.
     """
     try:
         header = BatchHeader(*_HEADER.unpack_from(buffer, position))
@@ -149,7 +149,7 @@ def batch_crc(batch: Buffer) -> int:
 
 
 def check_crc(batch: Buffer, header: BatchHeader) -> None:
-    """Raise KafkaError(CORRUPT_MESSAGE) unless the CRC stored in exactly one batch holds."""
+    """Raise KafkaError(CORRUPT_MESSAGE) if the CRC is wrong. `batch` must be exactly one batch."""
     actual = crc32c(memoryview(batch)[CRC_START:])
     if actual != header.crc:
         raise KafkaError(
@@ -225,9 +225,9 @@ def _invalid(message: str) -> KafkaError:
 
 
 def assign(batch: Buffer, base_offset: int, leader_epoch: int) -> tuple[bytes, memoryview]:
-    """Give one batch its offset and leader epoch without touching what the CRC covers and without a copy.
+    """Set a batch's base offset and leader epoch without copying it. The CRC does not cover these fields.
 
-    Returns the rewritten first 16 bytes and a view of the rest; one after the other they are the batch.
+    Returns the new first 16 bytes and a view of the rest.
     """
     view = memoryview(batch)
     return _PREFIX.pack(base_offset, len(view) - LOG_OVERHEAD, leader_epoch), view[_MAGIC_AT:]
