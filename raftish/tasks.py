@@ -10,6 +10,9 @@ ways:
 - Cancellation is immediate and cannot be caught: the coroutine is closed, so `finally` and `with` blocks run but may
   not await. A task that is cancelled while it runs stops at its next `await` of a future.
 
+A task whose scheduler is dropped, as in a simulated power cut, is closed later by the garbage collector. A `finally`
+block should therefore only release resources, and never complete or cancel a future.
+
 Only the futures of this module can be awaited. Nothing here is thread-safe. See docs/internals/peer-protocol.md,
 "Coroutines".
 """
@@ -278,14 +281,20 @@ async def gather(awaitables: Iterable[Awaitable[T]]) -> list[T]:
         elif not remaining:
             all_done.set_result(None)
 
-    for future in futures:
-        future.add_done_callback(one_done)
-    try:
-        if futures:
-            await all_done
-    finally:
+    def cancel_all() -> None:
         for future in futures:
             future.cancel()
+
+    # Not a `finally` block: the garbage collector runs that for an abandoned task, and must not resume other tasks.
+    all_done.on_cancel = cancel_all
+    for future in futures:
+        future.add_done_callback(one_done)
+    if futures:
+        try:
+            await all_done
+        except Exception:
+            cancel_all()
+            raise
     return [future.result() for future in futures]
 
 

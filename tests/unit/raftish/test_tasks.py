@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 
 import pytest
 
@@ -196,6 +197,19 @@ def test_cancellation_reaches_through_timeout_and_gather(scheduler):
     scheduler.run_until_idle()
     assert log == [("a", 0), ("b", 0)]
     assert scheduler.monotonic_ms() == 0
+
+
+def test_collecting_an_abandoned_task_resumes_and_cancels_nothing():
+    cancelled = []
+
+    def abandon():
+        future = Future()
+        future.on_cancel = lambda: cancelled.append(True)
+        TaskScope().spawn(timeout(SimScheduler(), 100, gather([future])))
+
+    abandon()
+    gc.collect()
+    assert not cancelled
 
 
 def test_a_signal_wakes_each_waiter_once_in_order():
