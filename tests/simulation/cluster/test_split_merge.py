@@ -256,6 +256,7 @@ def test_a_close_that_comes_again_ends_no_write_of_the_next_transaction():
     admit = served[VerifyWriteRequest]
 
     def late(*call):
+        served[VerifyWriteRequest] = admit
         close(*closes[-1], lambda _: None)
         admit(*call)
 

@@ -10,7 +10,6 @@ from functools import partial
 
 import pytest
 
-from broker.replicas.raft.metadata_group import METADATA_GROUP
 from broker.replicas.topics import AbsentRange
 from raftish.core.messages import AppendRequest
 from tests.simulation.cluster.harness.sim_link import nothing_is_lost
@@ -30,10 +29,10 @@ from tests.simulation.cluster.harness.sim_two_phase import NOTHING, TwoPhaseTran
 from tests.simulation.cluster.mutants.planted import must_be_found
 from tests.simulation.cluster.mutants.two_phase_mutants import (
     MUTANTS,
-    answers_writes_before_a_majority_has_them,
+    acknowledges_writes_before_their_flush,
     asks_only_who_serves_the_partition,
-    lets_in_before_that_is_on_record,
     says_what_is_not_committed_yet,
+    verifies_writes_before_the_record_is_flushed,
 )
 from tests.support.campaigns import campaign_size
 from wire.apis import ApiKey
@@ -248,58 +247,27 @@ def test_what_is_shown_here_is_not_so_of_ordinary_transactions():
 # Nothing is answered that could be lost.
 
 
-def cut_off_while_it_writes():
-    """A range's leader takes a write that reaches no other node, and dies."""
-    cluster = world()
-    one = producer(cluster)
-    wrote = prepared(one)
-    controller, place, leader = led_elsewhere(cluster)
-    cluster.isolate(leader)
-    sequence = one.take(place, [b"more"])
-    answered = one.produce(place, [b"more"], node=leader, sequence=sequence)
-    assert answered is not ErrorCode.none, "answered before a majority has it"
-    cluster.run_until(lambda: cluster.leader("t", place, asking=controller)[0] not in (leader, -1))
-    cluster.heal()
-    cluster.whole()
-    run(one._until(lambda: one.produce(place, [b"more"], sequence=sequence)))
-    wrote[place].append(b"more")
-    run(one.end(True))
-    one.committed.append(wrote)
-    check([one], all_seen(cluster))
-
-
-def test_a_write_is_answered_when_a_majority_has_it():
-    cut_off_while_it_writes()
-    with answers_writes_before_a_majority_has_them(), pytest.raises(AssertionError, match="majority"):
-        cut_off_while_it_writes()
-
-
-def cut_off_while_it_lets_in():
-    """The coordinator dies before anybody else knows where the transaction writes."""
+def write_while_flushes_stall(directory, partition):
+    """Return the answer to a durable producer's second write while no node can flush files below `directory`."""
     cluster = world()
     one = producer(cluster)
     run(one.begin())
-    controller = cluster.controller().node_id
-    first, second = [p for p in PARTITIONS if cluster.leader("t", p)[0] != controller][:2]
-    run(one.write(first, [b"first"]))
-    cluster.lost = lambda node, number, message: (
-        (node, number) == (controller, METADATA_GROUP) and isinstance(message, AppendRequest)
-    )
-    answered = one.produce(second, [b"second"], sequence=0)
-    assert answered is not ErrorCode.none, "let in without a record"
-    cluster.cut_power(controller)
-    cluster.lost = nothing_is_lost
-    cluster.heal()
-    run(one._until(lambda: one.produce(second, [b"second"], sequence=0)))
-    run(one.end(True))
-    one.committed.append({first: [b"first"], second: [b"second"]})
-    check([one], all_seen(cluster))
+    run(one.write(0, [b"first"]))
+    for disk in cluster.disks.values():
+        disk.flush_delay_ms = lambda path: 1e9 if path.startswith(directory) else 1.0
+    return one.produce(partition, [b"second"])
 
 
-def test_a_write_is_answered_when_it_is_on_record_where_it_went():
-    cut_off_while_it_lets_in()
-    with lets_in_before_that_is_on_record(), pytest.raises(AssertionError, match="record"):
-        cut_off_while_it_lets_in()
+def test_durable_write_is_acknowledged_only_when_it_is_flushed():
+    assert write_while_flushes_stall("ranges", 0) is None
+    with acknowledges_writes_before_their_flush():
+        assert write_while_flushes_stall("ranges", 0) is ErrorCode.none
+
+
+def test_durable_write_waits_until_its_partition_is_flushed_in_the_metadata():
+    assert write_while_flushes_stall("raft/metadata", PARTITIONS[-1]) is None
+    with verifies_writes_before_the_record_is_flushed():
+        assert write_while_flushes_stall("raft/metadata", PARTITIONS[-1]) is ErrorCode.none
 
 
 def committed_over_a_write_that_is_under_way():
@@ -327,7 +295,7 @@ def committed_over_a_write_that_is_under_way():
     cluster.cut_power(leader)
     cluster.lost = nothing_is_lost
     cluster.run_until(lambda: number in client.answers)
-    assert client.answers[number].error_code is ErrorCode.none
+    assert client.answers[number].error_code is ErrorCode.none, "the commit was refused"
     cluster.heal()
     one.committed.append(wrote)
     one.unknown.append({place: [b"stray"]})
@@ -337,7 +305,7 @@ def committed_over_a_write_that_is_under_way():
 
 def test_a_commit_is_of_what_is_committed():
     committed_over_a_write_that_is_under_way()
-    with says_what_is_not_committed_yet(), pytest.raises(AssertionError, match="position"):
+    with says_what_is_not_committed_yet(), pytest.raises(AssertionError, match="commit was refused"):
         committed_over_a_write_that_is_under_way()
 
 

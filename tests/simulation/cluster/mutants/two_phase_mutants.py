@@ -12,17 +12,17 @@ from tests.simulation.cluster.mutants.txn_mutants import forgets_where_transacti
 from txn.coordinator import load
 from txn.coordinator.commit_protocol import CommitProtocol
 from txn.coordinator.open_transactions import OpenTransactions
-from txn.coordinator.verification import Verification
+from txn.store import MetaStore
 
 
-def answers_writes_before_a_majority_has_them():
+def acknowledges_writes_before_their_flush():
     """As in an ordinary transaction, whose commit would miss what is lost."""
     return patch.object(verification, "Verified", lambda key, durable: Verified(key, False))
 
 
-def lets_in_before_that_is_on_record():
-    """A coordinator that dies leaves no trace of where the transaction wrote."""
-    return patch.object(Verification, "when_traced", lambda self, durable, done: done(None))
+def verifies_writes_before_the_record_is_flushed():
+    """A power cut leaves no trace of where the transaction wrote."""
+    return patch.object(MetaStore, "when_durable", lambda self, lsn, done: self.when_replicated(done))
 
 
 def a_new_coordinator_drops_what_is_open():
