@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-from typing import Any
 
 from broker.net.call import Call
 from broker.net.session import RequestTarget
 from wire import apis
 from wire.errors import ErrorCode
+from wire.request_types import ApiVersionsRequest
 
 FEATURES = {
     # The new consumer group protocol (KIP-848).
@@ -24,7 +24,7 @@ FEATURES_FROM_0_VERSION = 4
 _SOFTWARE = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9\-.]*[a-zA-Z0-9])?")
 
 
-def handle(node: RequestTarget, call: Call, request: Any) -> None:
+def handle(node: RequestTarget, call: Call, request: ApiVersionsRequest) -> None:
     features = FEATURES if call.version >= FEATURES_VERSION else {}
     if call.version >= FEATURES_VERSION and not (
         _SOFTWARE.fullmatch(request.client_software_name)

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from broker.api.admin.config_resources import Resource, alter
 from broker.api.context import AdminContext
 from broker.net.call import Call
 from wire.errors import ErrorCode, KafkaError
+from wire.request_types import AlterConfigsRequest, AlterConfigsResource
 
 
-def handle(node: AdminContext, call: Call, request: Any) -> None:
+def handle(node: AdminContext, call: Call, request: AlterConfigsRequest) -> None:
     alter(node, call, request, _replaced)
 
 
-def _replaced(_: Resource, wanted: Any) -> dict[str, str | None]:
+def _replaced(_: Resource, wanted: AlterConfigsResource) -> dict[str, str | None]:
     """What is not named goes back to its default."""
     for config in wanted.configs:
         if config.value is None:

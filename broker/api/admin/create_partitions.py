@@ -13,10 +13,11 @@ from broker.metadata.assignment import Assignment
 from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, stepwise
 from wire.errors import ErrorCode, KafkaError
+from wire.request_types import CreatePartitionsRequest, CreatePartitionsTopic
 
 
 @stepwise
-def handle(node: AdminContext, call: Call, request: Any) -> Steps[None]:
+def handle(node: AdminContext, call: Call, request: CreatePartitionsRequest) -> Steps[None]:
     results: dict[str, Any] = {}
     waiting = 1
     times = Counter(wanted.name for wanted in request.topics)
@@ -59,7 +60,7 @@ def handle(node: AdminContext, call: Call, request: Any) -> Steps[None]:
     arrived()
 
 
-def _assignment(node: AdminContext, topic: TopicView, wanted: Any) -> Assignment:
+def _assignment(node: AdminContext, topic: TopicView, wanted: CreatePartitionsTopic) -> Assignment:
     """Return the replicas of each new partition, or nothing if the request leaves that open."""
     if wanted.assignments is None:
         return ()

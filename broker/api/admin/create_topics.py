@@ -13,12 +13,13 @@ from broker.metadata.assignment import Assignment
 from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, stepwise
 from wire.errors import ErrorCode, KafkaError
+from wire.request_types import CreateTopicsCreatableTopic, CreateTopicsRequest
 
 CREATE_TOPIC_COST_US = 1_000
 
 
 @stepwise
-def handle(node: AdminContext, call: Call, request: Any) -> Steps[None]:
+def handle(node: AdminContext, call: Call, request: CreateTopicsRequest) -> Steps[None]:
     results: list[Any] = []
     waiting = 1
     times = Counter(topic.name for topic in request.topics)
@@ -62,7 +63,7 @@ def handle(node: AdminContext, call: Call, request: Any) -> Steps[None]:
     arrived()
 
 
-def _assignment(node: AdminContext, wanted: Any) -> Assignment:
+def _assignment(node: AdminContext, wanted: CreateTopicsCreatableTopic) -> Assignment:
     """Return the replicas of each partition in partition order, or nothing if the request leaves that open."""
     if not wanted.assignments:
         return ()

@@ -12,10 +12,11 @@ from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, stepwise
 from broker.net.pacing import BUDGET_US
 from wire.errors import ErrorCode, KafkaError
+from wire.request_types import DeleteTopicsRequest
 
 
 @stepwise
-def handle(node: AdminContext, call: Call, request: Any) -> Steps[None]:
+def handle(node: AdminContext, call: Call, request: DeleteTopicsRequest) -> Steps[None]:
     if call.version >= 6:
         wanted = [(state.name, state.topic_id) for state in request.topics]
     else:

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from broker.api.context import NodeContext
 from broker.api.operations import CLUSTER, allowed
 from broker.metadata.cluster_view import on_listener
 from broker.net.call import Call
 from wire.errors import ErrorCode
+from wire.request_types import DescribeClusterRequest
 
 _BROKERS, _CONTROLLERS = 1, 2
 
 
-def handle(node: NodeContext, call: Call, request: Any) -> None:
+def handle(node: NodeContext, call: Call, request: DescribeClusterRequest) -> None:
     endpoint_type = getattr(request, "endpoint_type", _BROKERS)
     if endpoint_type != _BROKERS:
         known = endpoint_type == _CONTROLLERS

@@ -12,9 +12,10 @@ from broker.config.broker_settings import Entry, Level, Source, broker_level
 from broker.config.topic_settings import Setting
 from broker.net.call import Call, once_each
 from wire.errors import ErrorCode, KafkaError
+from wire.request_types import DescribeConfigsRequest, DescribeConfigsResource
 
 
-def handle(node: NodeContext, call: Call, request: Any) -> None:
+def handle(node: NodeContext, call: Call, request: DescribeConfigsRequest) -> None:
     results = once_each(
         request.resources,
         lambda resource: _resource(node, call, request, resource),
@@ -23,7 +24,9 @@ def handle(node: NodeContext, call: Call, request: Any) -> None:
     call.answer(results=results)
 
 
-def _resource(node: NodeContext, call: Call, request: Any, resource: Any) -> Any:
+def _resource(
+    node: NodeContext, call: Call, request: DescribeConfigsRequest, resource: DescribeConfigsResource
+) -> Any:
     try:
         entries = list(_entries(node, resource.resource_type, resource.resource_name))
     except KafkaError as refused:
@@ -94,7 +97,7 @@ def _topic_entry(
     return Entry(setting.name, setting.type.config_type, False, values, setting.documentation), tuple(chain)
 
 
-def _config(call: Call, request: Any, entry: Entry, chain: _Chain) -> Any:
+def _config(call: Call, request: DescribeConfigsRequest, entry: Entry, chain: _Chain) -> Any:
     return call.build(
         "DescribeConfigsResourceResult",
         name=entry.name,

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any
 
 from broker.api.context import NodeContext
 from broker.metadata.topic import TopicView
 from broker.net.call import Call
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode
+from wire.request_types import DescribeLogDirsRequest
 
 
-def handle(node: NodeContext, call: Call, request: Any) -> None:
+def handle(node: NodeContext, call: Call, request: DescribeLogDirsRequest) -> None:
     """Sizes are of the partitions' entries; segments are shared by the partitions of a range, preallocated space and
     indexes are nobody's. Free space is not reported."""
     topics = (
@@ -49,7 +49,9 @@ def handle(node: NodeContext, call: Call, request: Any) -> None:
     )
 
 
-def _wanted(node: NodeContext, request: Any) -> Iterator[tuple[TopicView | None, Sequence[Partition]]]:
+def _wanted(
+    node: NodeContext, request: DescribeLogDirsRequest
+) -> Iterator[tuple[TopicView | None, Sequence[Partition]]]:
     if request.topics is None:
         yield from ((topic, topic.partitions) for topic in list(node.topics))
         return

@@ -11,13 +11,14 @@ from broker.config import topic_names
 from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, stepwise
 from wire.errors import ErrorCode
+from wire.request_types import DescribeTopicPartitionsRequest
 
 MAX_PARTITIONS = 2_000
 """Per answer, whatever is asked for (Kafka's max.request.partition.size.limit)."""
 
 
 @stepwise
-def handle(node: NodeContext, call: Call, request: Any) -> Steps[None]:
+def handle(node: NodeContext, call: Call, request: DescribeTopicPartitionsRequest) -> Steps[None]:
     cursor = request.cursor
     start = (cursor.topic_name, cursor.partition_index) if cursor is not None else ("", 0)
     named = {topic.name for topic in request.topics}

@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from broker.api.admin.config_resources import Resource, alter
 from broker.api.context import AdminContext
 from broker.config.value_types import split_list
 from broker.net.call import Call
 from wire.errors import ErrorCode, KafkaError
+from wire.request_types import IncrementalAlterConfigsAlterConfigsResource, IncrementalAlterConfigsRequest
 
 _SET, _DELETE, _APPEND, _SUBTRACT = 0, 1, 2, 3
 
 
-def handle(node: AdminContext, call: Call, request: Any) -> None:
+def handle(node: AdminContext, call: Call, request: IncrementalAlterConfigsRequest) -> None:
     alter(node, call, request, _changed)
 
 
-def _changed(resource: Resource, wanted: Any) -> dict[str, str | None]:
+def _changed(
+    resource: Resource, wanted: IncrementalAlterConfigsAlterConfigsResource
+) -> dict[str, str | None]:
     values: dict[str, str | None] = dict(resource.stored())
     for config in wanted.configs:
         name, value, operation = config.name, config.value, config.config_operation

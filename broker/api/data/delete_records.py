@@ -13,6 +13,7 @@ from broker.api.data.acknowledged_writes import catch_up
 from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, stepwise
 from wire.errors import ErrorCode, KafkaError
+from wire.request_types import DeleteRecordsPartition, DeleteRecordsRequest
 
 _HIGH_WATERMARK = -1
 _NOTHING = -1
@@ -22,7 +23,7 @@ _MOVE_COST_US = 300
 
 
 @stepwise
-def handle(node: DataContext, call: Call, request: Any) -> Steps[None]:
+def handle(node: DataContext, call: Call, request: DeleteRecordsRequest) -> Steps[None]:
     by_topic: dict[str, dict[int, Any]] = {}
     for wanted in request.topics:
         by_topic.setdefault(wanted.name, {}).update((one.partition_index, one) for one in wanted.partitions)
@@ -79,7 +80,7 @@ def handle(node: DataContext, call: Call, request: Any) -> Steps[None]:
     arrived()
 
 
-def _offset(node: DataContext, topic: TopicView | None, wanted: Any) -> int:
+def _offset(node: DataContext, topic: TopicView | None, wanted: DeleteRecordsPartition) -> int:
     partition = node.topics.partition(topic, wanted.partition_index)
     assert topic is not None
     view = node.cluster

@@ -31,6 +31,7 @@ from wire.codec.fetch_codec import (
     encode_fetch_response,
 )
 from wire.errors import ErrorCode, KafkaError
+from wire.request_types import FetchPartition, FetchRequest
 
 TOPIC_ID_VERSION = 13
 LATE_MS = 4
@@ -45,7 +46,7 @@ _SKIP_COST_US = 1_000
 
 
 @stepwise
-def handle(node: DataContext, call: Call, request: Any) -> Steps[None]:
+def handle(node: DataContext, call: Call, request: FetchRequest) -> Steps[None]:
     # Other epochs begin or end a session, whatever its id: what they ask for is a full fetch.
     if getattr(request, "session_epoch", FULL_FETCH) not in (FULL_FETCH, BEGIN_SESSION):
         call.answer_raw(
@@ -97,7 +98,7 @@ class _Fetch:
         "_woken",
     )
 
-    def __init__(self, node: DataContext, call: Call, request: Any) -> None:
+    def __init__(self, node: DataContext, call: Call, request: FetchRequest) -> None:
         self._node = node
         self._call = call
         self._request = request
@@ -134,7 +135,7 @@ class _Fetch:
         find_topic = self._node.topics.get_by_id if by_id else self._node.topics.get
         seen: set[tuple[Any, int]] = set()
         for at, wanted in enumerate(self._request.topics):
-            key = wanted.topic_id if by_id else wanted.topic
+            key: Any = wanted.topic_id if by_id else wanted.topic
             entries: list[Any] = []
             for one in wanted.partitions:
                 if (key, one.partition) not in seen:
@@ -268,7 +269,7 @@ class _Fetch:
 
         return sorted(self._order, key=is_kept, reverse=True)
 
-    def _read_one(self, topic: TopicView | None, one: Any, left: int, *, first: bool) -> _Read:
+    def _read_one(self, topic: TopicView | None, one: FetchPartition, left: int, *, first: bool) -> _Read:
         partition: Partition | None = None
         try:
             if topic is None and self._call.version >= TOPIC_ID_VERSION:

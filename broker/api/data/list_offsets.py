@@ -18,6 +18,7 @@ from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
 from wire.records import search
 from wire.records.search import TimedOffset
+from wire.request_types import ListOffsetsPartition, ListOffsetsRequest
 
 _LATEST, _EARLIEST, _MAX_TIMESTAMP, _EARLIEST_LOCAL, _LATEST_TIERED = -1, -2, -3, -4, -5
 _EARLIEST_PENDING_UPLOAD = -6
@@ -31,7 +32,7 @@ _READ_COST_US = 1_000
 
 
 @stepwise
-def handle(node: NodeContext, call: Call, request: Any) -> Steps[None]:
+def handle(node: NodeContext, call: Call, request: ListOffsetsRequest) -> Steps[None]:
     committed = getattr(request, "isolation_level", 0) == _READ_COMMITTED
     by_topic: dict[str, list[Any]] = {}
     for topic in request.topics:
@@ -58,7 +59,7 @@ def handle(node: NodeContext, call: Call, request: Any) -> Steps[None]:
 
 
 def _look_up(
-    node: NodeContext, call: Call, name: str, wanted: Any, *, committed: bool
+    node: NodeContext, call: Call, name: str, wanted: ListOffsetsPartition, *, committed: bool
 ) -> Steps[dict[str, Any]]:
     timestamp = wanted.timestamp
     if call.version < _SINCE.get(timestamp, 0):
@@ -94,7 +95,7 @@ def _look_up(
     }
 
 
-def _led_partition(node: NodeContext, call: Call, name: str, wanted: Any) -> Partition:
+def _led_partition(node: NodeContext, call: Call, name: str, wanted: ListOffsetsPartition) -> Partition:
     """Return the partition if this node may report its offsets. Raises KafkaError."""
     partition = node.topics.partition(node.topics.get(name), wanted.partition_index)
     if not node.cluster.leads(partition):

@@ -16,20 +16,23 @@ from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, stepwise
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
+from wire.request_types import MetadataRequest, MetadataRequestTopic
 
 TOPIC_ID_VERSION = 12
 """Versions 10 and 11 have the field already; there a topic still goes by its name."""
 _LEADERSHIP_COST_US = 20
 
 
-def handle(node: AdminContext, call: Call, request: Any) -> None:
+def handle(node: AdminContext, call: Call, request: MetadataRequest) -> None:
     """Answer on the controller, which creates missing topics if the request and the settings allow it."""
     may_create = node.config.auto_create_topics and getattr(request, "allow_auto_topic_creation", True)
     describe(node, call, request, node.topics if may_create else None)
 
 
 @stepwise
-def describe(node: NodeContext, call: Call, request: Any, creator: TopicAdmin | None = None) -> Steps[None]:
+def describe(
+    node: NodeContext, call: Call, request: MetadataRequest, creator: TopicAdmin | None = None
+) -> Steps[None]:
     """Answer from this node's view. A missing topic is created by `creator`, or reported as unknown."""
     wanted = request.topics
     asked = getattr(request, "include_topic_authorized_operations", False)
@@ -85,7 +88,7 @@ def describe(node: NodeContext, call: Call, request: Any, creator: TopicAdmin | 
     arrived()
 
 
-def _named(one: Any) -> tuple[UUID | None, str | None]:
+def _named(one: MetadataRequestTopic) -> tuple[UUID | None, str | None]:
     topic_id = getattr(one, "topic_id", None)
     return (topic_id, None) if topic_id is not None else (None, one.name)
 

@@ -13,14 +13,15 @@ from broker.api.data.fetch import check_leader_epoch
 from broker.net.call import Call
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
+from wire.request_types import OffsetForLeaderEpochOffsetForLeaderPartition, OffsetForLeaderEpochRequest
 
 _UNDEFINED = -1
 
 
-def handle(node: NodeContext, call: Call, request: Any) -> None:
+def handle(node: NodeContext, call: Call, request: OffsetForLeaderEpochRequest) -> None:
     view = node.cluster
 
-    def one(name: str, wanted: Any) -> Any:
+    def one(name: str, wanted: OffsetForLeaderEpochOffsetForLeaderPartition) -> Any:
         code, epoch, end_offset = ErrorCode.none, _UNDEFINED, _UNDEFINED
         try:
             partition = node.topics.partition(node.topics.get(name), wanted.partition)

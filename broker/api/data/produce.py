@@ -28,6 +28,7 @@ from wire.errors import NO_ERROR, ErrorCode, KafkaError
 from wire.records.batch import LOG_APPEND_TIME_BIT, NO_TIMESTAMP, TRANSACTIONAL_BIT, BatchHeader
 from wire.records.cost import TooExpensiveError
 from wire.records.validation import RejectedRecordsError, validate_batch
+from wire.request_types import ProducePartitionProduceData, ProduceRequest
 
 IMPLICIT_ADD_VERSION = 12
 """From here on the produce itself adds its partition to the transaction (KIP-890)."""
@@ -74,7 +75,7 @@ class _Produce:
         "written",
     )
 
-    def __init__(self, call: Call, request: Any, now_ms: int, view: ClusterView) -> None:
+    def __init__(self, call: Call, request: ProduceRequest, now_ms: int, view: ClusterView) -> None:
         self.call = call
         self.view = view
         self.transactional_id: str | None = request.transactional_id
@@ -101,7 +102,7 @@ class _Produce:
 
 
 @stepwise
-def handle(node: DataContext, call: Call, request: Any) -> Steps[None]:
+def handle(node: DataContext, call: Call, request: ProduceRequest) -> Steps[None]:
     state = _Produce(call, request, node.scheduler.now_ms(), node.cluster)
     has_valid_acks = state.acks in (-1, 0, 1)
     by_id = call.version >= TOPIC_ID_VERSION
@@ -109,7 +110,7 @@ def handle(node: DataContext, call: Call, request: Any) -> Steps[None]:
     meter = call.meter
     for data in request.topic_data:
         results: list[ProducePartitionResult] = []
-        key = data.topic_id if by_id else data.name
+        key: Any = data.topic_id if by_id else data.name
         state.results.append(ProduceTopicResult("" if by_id else key, key if by_id else None, results))
         for part in data.partition_data:
             if meter.spent_us >= BUDGET_US:
@@ -139,7 +140,9 @@ def _pause(node: DataContext, state: _Produce, cost_us: int = 0) -> Steps[None]:
     _resumed(node, state)
 
 
-def _validate_in_worker(state: _Produce, topic: TopicView, part: Any) -> Steps[_Validated]:
+def _validate_in_worker(
+    state: _Produce, topic: TopicView, part: ProducePartitionProduceData
+) -> Steps[_Validated]:
     allow_zstd = state.call.version >= ZSTD_VERSION
     validate = partial(validate_batch, part.records, topic.rules, state.now_ms, allow_zstd)
     _pausing(state)
@@ -177,7 +180,7 @@ def _append(
     state: _Produce,
     topic: TopicView | None,
     key: Any,
-    part: Any,
+    part: ProducePartitionProduceData,
     validated: _Validated | None,
 ) -> ProducePartitionResult | None:
     """Validate and append one partition's batch. `key` is the topic's name or id, as in the request.
@@ -279,7 +282,11 @@ def _append(
 
 
 def _rejected(
-    state: _Produce, partition: Partition | None, key: Any, part: Any, error: KafkaError
+    state: _Produce,
+    partition: Partition | None,
+    key: Any,
+    part: ProducePartitionProduceData,
+    error: KafkaError,
 ) -> ProducePartitionResult:
     result = ProducePartitionResult(
         part.index, _code_for(state.call, error.code), error_message=error.message

@@ -9,12 +9,13 @@ from broker.api.operations import GROUP, allowed
 from broker.groups import ConsumerMemberDescription
 from broker.net.call import Call, once_each
 from wire.errors import ErrorCode
+from wire.request_types import ConsumerGroupDescribeRequest
 
 _CLASSIC, _CONSUMER = 0, 1
 """Kinds of members (version 1 and above)."""
 
 
-def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: ConsumerGroupDescribeRequest) -> None:
     asked = request.include_authorized_operations
     call.answer(groups=once_each(request.group_ids, lambda group_id: _group(node, call, group_id, asked)))
 

@@ -9,11 +9,12 @@ from broker.api.context import CoordinatorContext
 from broker.groups import HeartbeatRequest, HeartbeatResult
 from broker.net.call import Call
 from wire.codec.building import to_ms
+from wire.request_types import ConsumerGroupHeartbeatRequest
 
 NAMES_ITSELF_VERSION = 1
 
 
-def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: ConsumerGroupHeartbeatRequest) -> None:
     def reply(result: HeartbeatResult) -> None:
         call.answer(
             error_code=result.error,

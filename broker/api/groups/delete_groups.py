@@ -10,12 +10,13 @@ from broker.groups import group_views
 from broker.net.call import Call, Steps, stepwise
 from txn.store import StoreFailed
 from wire.errors import ErrorCode
+from wire.request_types import DeleteGroupsRequest
 
 _DELETE_COST_US = 1_000
 
 
 @stepwise
-def handle(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
+def handle(node: CoordinatorContext, call: Call, request: DeleteGroupsRequest) -> Steps[None]:
     results: dict[str, ErrorCode] = {}
     waiting = 1
 

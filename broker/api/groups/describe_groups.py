@@ -9,11 +9,12 @@ from broker.api.operations import GROUP, allowed
 from broker.groups import CLASSIC_TYPE, GroupState, group_views
 from broker.net.call import Call, once_each
 from wire.errors import ErrorCode
+from wire.request_types import DescribeGroupsRequest
 
 NOT_FOUND_VERSION = 6
 
 
-def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: DescribeGroupsRequest) -> None:
     asked = getattr(request, "include_authorized_operations", False)
     call.answer(groups=once_each(request.groups, lambda group_id: _group(node, call, group_id, asked)))
 

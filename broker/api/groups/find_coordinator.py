@@ -8,11 +8,12 @@ from broker.api.context import NodeContext
 from broker.metadata.cluster_view import GROUP, NO_NODE, TRANSACTION, on_listener
 from broker.net.call import Call
 from wire.errors import ErrorCode
+from wire.request_types import FindCoordinatorRequest
 
 BATCHED_VERSION = 4
 
 
-def handle(node: NodeContext, call: Call, request: Any) -> None:
+def handle(node: NodeContext, call: Call, request: FindCoordinatorRequest) -> None:
     kind = getattr(request, "key_type", GROUP)
     known = kind in (GROUP, TRANSACTION)
     view = node.cluster

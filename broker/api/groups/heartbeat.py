@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from broker.api.context import CoordinatorContext
 from broker.net.call import Call
+from wire.request_types import HeartbeatRequest
 
 
-def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: HeartbeatRequest) -> None:
     code = node.groups.heartbeat(
         request.group_id,
         request.generation_id,

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from broker.api.context import CoordinatorContext
 from broker.groups import JoinRequest, JoinResult
 from broker.net.call import Call
 from wire.codec.building import to_ms
 from wire.errors import ErrorCode
+from wire.request_types import JoinGroupRequest
 
 KNOWN_MEMBER_VERSION = 4
 NULLABLE_PROTOCOL_VERSION = 7
@@ -17,7 +16,7 @@ MAX_PROTOCOLS = 100
 """Clients offer a few assignors. Every rebalance compares the lists of all members."""
 
 
-def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: JoinGroupRequest) -> None:
     def reply(result: JoinResult) -> None:
         protocol_name = result.protocol_name
         if protocol_name is None and call.version < NULLABLE_PROTOCOL_VERSION:

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from broker.api.context import CoordinatorContext
 from broker.groups.group_views import all_groups
 from broker.net.call import Call
 from wire.errors import ErrorCode
+from wire.request_types import ListGroupsRequest
 
 
-def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: ListGroupsRequest) -> None:
     states = {state.strip().lower() for state in getattr(request, "states_filter", ())}
     types = {kind.strip().lower() for kind in getattr(request, "types_filter", ())}
     call.answer(
@@ -30,6 +29,6 @@ def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
     )
 
 
-def answer_empty(call: Call, request: Any, code: ErrorCode) -> None:
+def answer_empty(call: Call, request: ListGroupsRequest, code: ErrorCode) -> None:
     """Answer on a node that coordinates no consumer group."""
     call.answer(error_code=code, groups=())

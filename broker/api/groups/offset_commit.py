@@ -12,13 +12,14 @@ from broker.net.call import Call, Steps, stepwise
 from txn.store import StoreFailed
 from txn.transaction import PendingOffset, TopicPartition
 from wire.errors import ErrorCode
+from wire.request_types import OffsetCommitRequest
 
 MEMBER_EPOCH_VERSION = 9
 TOPIC_ID_VERSION = 10
 
 
 @stepwise
-def handle(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
+def handle(node: CoordinatorContext, call: Call, request: OffsetCommitRequest) -> Steps[None]:
     checked = yield from check_offsets(node, request.topics)
     generation = getattr(request, "generation_id_or_member_epoch", -1)
     refused = node.groups.validate_offset_commit(
@@ -139,7 +140,7 @@ def check_offsets(node: CoordinatorContext, topics: Any) -> Steps[CheckedOffsets
     return checked
 
 
-def _fail(call: Call, request: Any, codes: Codes) -> None:
+def _fail(call: Call, request: OffsetCommitRequest, codes: Codes) -> None:
     _answer(
         call,
         request,
@@ -150,7 +151,7 @@ def _fail(call: Call, request: Any, codes: Codes) -> None:
     )
 
 
-def _answer(call: Call, request: Any, codes: Codes) -> None:
+def _answer(call: Call, request: OffsetCommitRequest, codes: Codes) -> None:
     by_id = call.version >= TOPIC_ID_VERSION
     call.answer(
         topics=(

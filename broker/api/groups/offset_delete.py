@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from broker.api.context import CoordinatorContext
 from broker.groups import group_views
 from broker.net.call import Call, Steps, stepwise
 from txn.store import StoreFailed
 from txn.transaction import TopicPartition
 from wire.errors import ErrorCode
+from wire.request_types import OffsetDeleteRequest
 
 
 @stepwise
-def handle(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
+def handle(node: CoordinatorContext, call: Call, request: OffsetDeleteRequest) -> Steps[None]:
     if not request.group_id:
         call.answer(error_code=ErrorCode.invalid_group_id, topics=())
         return
@@ -56,7 +55,7 @@ def handle(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
     node.store.when_durable(lsn, durable)
 
 
-def _answer(call: Call, request: Any, codes: dict[TopicPartition, ErrorCode]) -> None:
+def _answer(call: Call, request: OffsetDeleteRequest, codes: dict[TopicPartition, ErrorCode]) -> None:
     call.answer(
         error_code=ErrorCode.none,
         topics=(

@@ -10,6 +10,7 @@ from broker.api.context import CoordinatorContext
 from broker.net.call import Call, once_each
 from txn.transaction import TopicPartition
 from wire.errors import ErrorCode
+from wire.request_types import OffsetFetchRequest, OffsetFetchRequestGroup
 
 TOP_ERROR_VERSION = 2
 BATCHED_VERSION = 8
@@ -19,7 +20,7 @@ _Seen = set[tuple[str, str | UUID | None, int]]
 """The (group, topic, partition) entries that the response already has. Each can hold kilobytes of metadata."""
 
 
-def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: OffsetFetchRequest) -> None:
     stable = getattr(request, "require_stable", False)
     seen: _Seen = set()
     if call.version >= BATCHED_VERSION:
@@ -50,7 +51,9 @@ def _unavailable(node: CoordinatorContext) -> ErrorCode:
     return ErrorCode.coordinator_not_available if node.store.failure is not None else ErrorCode.none
 
 
-def _group(node: CoordinatorContext, call: Call, group: Any, stable: bool, seen: _Seen) -> Any:
+def _group(
+    node: CoordinatorContext, call: Call, group: OffsetFetchRequestGroup, stable: bool, seen: _Seen
+) -> Any:
     refused = node.groups.validate_offset_fetch(
         group.group_id, getattr(group, "member_id", None), getattr(group, "member_epoch", -1)
     )

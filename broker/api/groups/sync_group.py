@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from broker.api.context import CoordinatorContext
 from broker.groups import SyncRequest, SyncResult
 from broker.net.call import Call
+from wire.request_types import SyncGroupRequest
 
 PROTOCOL_REQUIRED_VERSION = 5
 
 
-def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: SyncGroupRequest) -> None:
     def reply(result: SyncResult) -> None:
         call.answer(
             error_code=result.error,

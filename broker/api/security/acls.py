@@ -20,12 +20,13 @@ from broker.security import records
 from txn.store import Delete
 from wire.acls import CLUSTER_NAME, WILDCARD, Acl, AclFilter, Operation, PatternType, Permission, ResourceType
 from wire.errors import ErrorCode, KafkaError
+from wire.request_types import CreateAclsRequest, DeleteAclsRequest, DescribeAclsRequest
 
 MAX_NAME_CHARS: Final = 1_024
 
 
 @stepwise
-def describe(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
+def describe(node: CoordinatorContext, call: Call, request: DescribeAclsRequest) -> Steps[None]:
     try:
         found = yield from _matching(node, _filter(node, request))
     except KafkaError as refused:
@@ -39,7 +40,7 @@ def describe(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
 
 
 @stepwise
-def create(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
+def create(node: CoordinatorContext, call: Call, request: CreateAclsRequest) -> Steps[None]:
     results = []
     for creation in request.creations:
         try:
@@ -55,7 +56,7 @@ def create(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
 
 
 @stepwise
-def delete(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
+def delete(node: CoordinatorContext, call: Call, request: DeleteAclsRequest) -> Steps[None]:
     """An ACL that several filters match is reported for the first of them."""
     results = []
     for one in request.filters:

@@ -23,13 +23,16 @@ from broker.security import records
 from broker.security.caller import MAX_USER_NAME_CHARS, is_valid_user_name
 from broker.security.credentials import Credential, UserCredentials
 from wire.errors import ErrorCode, KafkaError
+from wire.request_types import AlterUserScramCredentialsRequest, DescribeUserScramCredentialsRequest
 from wire.scram import MAX_ITERATIONS, MIN_ITERATIONS, ScramMechanism
 
 MAX_SALT_BYTES: Final = 256
 
 
 @stepwise
-def describe(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
+def describe(
+    node: CoordinatorContext, call: Call, request: DescribeUserScramCredentialsRequest
+) -> Steps[None]:
     security = node.config.security
     names = [user.name for user in request.users or ()] or records.user_names(node.store, security)
     results: list[dict[str, Any]] = []
@@ -51,10 +54,11 @@ def describe(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
 
 
 @stepwise
-def alter(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
+def alter(node: CoordinatorContext, call: Call, request: AlterUserScramCredentialsRequest) -> Steps[None]:
     """All changes to one user succeed or fail together."""
     changes: dict[str, list[Any]] = {}
-    for change in (*request.deletions, *request.upsertions):
+    requested: tuple[Any, ...] = (*request.deletions, *request.upsertions)
+    for change in requested:
         changes.setdefault(change.name, []).append(change)
         yield 1
     results = []

@@ -18,6 +18,7 @@ from broker.net.call import Call, Steps, stepwise
 from broker.security import records
 from broker.security.quotas import DEFAULT, QuotaEntity, QuotaKind
 from wire.errors import ErrorCode, KafkaError
+from wire.request_types import AlterClientQuotasRequest, DescribeClientQuotasRequest
 
 ENTITY_TYPES: Final = ("user", "client-id")
 """In the order of the fields of `QuotaEntity`."""
@@ -28,7 +29,7 @@ _EXACT, _DEFAULT, _ANY = 0, 1, 2
 
 
 @stepwise
-def describe(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
+def describe(node: CoordinatorContext, call: Call, request: DescribeClientQuotasRequest) -> Steps[None]:
     components = {one.entity_type: one for one in request.components}
     if len(components) < len(request.components) or not all(map(_is_valid, request.components)):
         call.answer(
@@ -70,7 +71,7 @@ def _matches(component: Any, name: str) -> bool:
 
 
 @stepwise
-def alter(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
+def alter(node: CoordinatorContext, call: Call, request: AlterClientQuotasRequest) -> Steps[None]:
     seen: set[QuotaEntity] = set()
     results = []
     for entry in request.entries:

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from broker.api.context import NodeContext
 from broker.net.call import Call
 from broker.security.login import SaslReply
 from wire.errors import ErrorCode, KafkaError
+from wire.request_types import SaslAuthenticateRequest, SaslHandshakeRequest
 
 
-def handshake(node: NodeContext, call: Call, request: Any) -> None:
+def handshake(node: NodeContext, call: Call, request: SaslHandshakeRequest) -> None:
     if call.login is None:
         call.answer(error_code=ErrorCode.illegal_sasl_state)
         return
@@ -22,7 +21,7 @@ def handshake(node: NodeContext, call: Call, request: Any) -> None:
     call.answer(error_code=code, mechanisms=call.login.mechanisms)
 
 
-def authenticate(node: NodeContext, call: Call, request: Any) -> None:
+def authenticate(node: NodeContext, call: Call, request: SaslAuthenticateRequest) -> None:
     if call.login is None:
         call.answer(error_code=ErrorCode.illegal_sasl_state, error_message="this listener does not use SASL")
         return

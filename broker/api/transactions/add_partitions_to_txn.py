@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -10,12 +10,17 @@ from broker.api.context import CoordinatorContext
 from broker.api.transactions.txn_errors import code_for
 from broker.net.call import Call, Steps, stepwise
 from wire.errors import ErrorCode, KafkaError
+from wire.request_types import (
+    AddPartitionsToTxnRequest,
+    AddPartitionsToTxnTopic,
+    AddPartitionsToTxnTransaction,
+)
 
 BATCHED_VERSION = 4
 
 
 @stepwise
-def handle(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
+def handle(node: CoordinatorContext, call: Call, request: AddPartitionsToTxnRequest) -> Steps[None]:
     if call.version < BATCHED_VERSION:
 
         def reply(codes: dict[tuple[str, int], ErrorCode]) -> None:
@@ -40,7 +45,7 @@ def handle(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
         if not waiting:
             call.answer(error_code=ErrorCode.none, results_by_transaction=results)
 
-    def report(transaction: Any, codes: dict[tuple[str, int], ErrorCode]) -> None:
+    def report(transaction: AddPartitionsToTxnTransaction, codes: dict[tuple[str, int], ErrorCode]) -> None:
         results.append(
             call.build(
                 "AddPartitionsToTxnResult",
@@ -65,10 +70,10 @@ def handle(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
     arrived()
 
 
-def refuse_all(call: Call, request: Any, code: ErrorCode) -> None:
+def refuse_all(call: Call, request: AddPartitionsToTxnRequest, code: ErrorCode) -> None:
     """Answer the same about every partition."""
 
-    def codes(topics: Any) -> dict[tuple[str, int], ErrorCode]:
+    def codes(topics: Sequence[AddPartitionsToTxnTopic]) -> dict[tuple[str, int], ErrorCode]:
         return {(topic.name, index): code for topic in topics for index in topic.partitions}
 
     if call.version < BATCHED_VERSION:
@@ -94,7 +99,7 @@ def _add(
     name: str,
     producer_id: int,
     epoch: int,
-    topics: Any,
+    topics: Sequence[AddPartitionsToTxnTopic],
     reply: Any,
     *,
     verify_only: bool = False,
@@ -136,7 +141,9 @@ def _exists(node: CoordinatorContext, at: tuple[str, int]) -> bool:
     return topic is not None and 0 <= at[1] < len(topic.partitions)
 
 
-def _results(call: Call, topics: Any, codes: dict[tuple[str, int], ErrorCode]) -> Iterator[Any]:
+def _results(
+    call: Call, topics: Sequence[AddPartitionsToTxnTopic], codes: dict[tuple[str, int], ErrorCode]
+) -> Iterator[Any]:
     return (
         call.build(
             "AddPartitionsToTxnTopicResult",

@@ -9,11 +9,12 @@ from broker.api.context import NodeContext
 from broker.net.call import Call
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
+from wire.request_types import DescribeProducersRequest
 
 _NONE = -1
 
 
-def handle(node: NodeContext, call: Call, request: Any) -> None:
+def handle(node: NodeContext, call: Call, request: DescribeProducersRequest) -> None:
     seen: set[tuple[str, int]] = set()
 
     def one(name: str, index: int) -> Any:

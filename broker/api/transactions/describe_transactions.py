@@ -8,11 +8,12 @@ from broker.api.context import CoordinatorContext
 from broker.api.transactions.transaction_states import state_name
 from broker.net.call import Call, once_each
 from wire.errors import ErrorCode
+from wire.request_types import DescribeTransactionsRequest
 
 _NO_TIME = -1
 
 
-def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: DescribeTransactionsRequest) -> None:
     call.answer(
         transaction_states=once_each(request.transactional_ids, lambda name: _state(node, call, name))
     )

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from broker.api.context import CoordinatorContext
 from broker.api.transactions.txn_errors import code_for
 from broker.net.call import Call
 from txn.coordinator.identities import Identity
 from wire.errors import ErrorCode, KafkaError
+from wire.request_types import EndTxnRequest
 
 BUMP_VERSION = 5
 
 
-def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: EndTxnRequest) -> None:
     def reply(result: Identity | KafkaError) -> None:
         if isinstance(result, Identity):
             call.answer(

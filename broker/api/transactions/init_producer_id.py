@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from broker.api.context import CoordinatorContext
 from broker.net.call import Call
 from broker.security.caller import ANONYMOUS
 from txn.coordinator.identities import Identity, InitRequest
 from wire.codec.building import to_ms
 from wire.errors import ErrorCode, KafkaError
+from wire.request_types import InitProducerIdRequest
 
 PRODUCER_FENCED_VERSION = 4
 """Older clients hear INVALID_PRODUCER_EPOCH instead of PRODUCER_FENCED."""
 
 
-def handle(node: CoordinatorContext, call: Call, request: Any) -> None:
+def handle(node: CoordinatorContext, call: Call, request: InitProducerIdRequest) -> None:
     def reply(result: Identity | KafkaError) -> None:
         if isinstance(result, Identity):
             ongoing = result.ongoing or (-1, -1)

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from broker.api.context import CoordinatorContext
 from broker.api.transactions.transaction_states import KNOWN, state_name
 from broker.groups.patterns import compile_pattern
 from broker.net.call import Call, Steps, stepwise
 from wire.errors import ErrorCode, KafkaError
+from wire.request_types import ListTransactionsRequest
 
 _NO_DURATION = -1
 
 
 @stepwise
-def handle(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
+def handle(node: CoordinatorContext, call: Call, request: ListTransactionsRequest) -> Steps[None]:
     """The duration is that of a running transaction: an id without one is longer than nothing."""
     states, producer_ids = set(request.state_filters), set(request.producer_id_filters)
     longer_than_ms = getattr(request, "duration_filter", _NO_DURATION)
@@ -53,7 +52,7 @@ def handle(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
     )
 
 
-def answer_empty(call: Call, request: Any, code: ErrorCode) -> None:
+def answer_empty(call: Call, request: ListTransactionsRequest, code: ErrorCode) -> None:
     """Answer on a node that coordinates no transactions."""
     unknown = tuple(sorted(set(request.state_filters) - KNOWN))
     call.answer(error_code=code, unknown_state_filters=unknown, transaction_states=())

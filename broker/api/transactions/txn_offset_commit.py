@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from broker.api.context import CoordinatorContext
 from broker.api.groups.offset_commit import Codes, check_offsets, of_an_empty_group
 from broker.api.transactions.txn_errors import code_for
 from broker.net.call import Call, Steps, stepwise
 from wire.errors import ErrorCode, KafkaError
+from wire.request_types import TxnOffsetCommitRequest
 
 IMPLICIT_ADD_VERSION = 5
 MEMBER_VERSION = 3
 
 
 @stepwise
-def handle(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
+def handle(node: CoordinatorContext, call: Call, request: TxnOffsetCommitRequest) -> Steps[None]:
     checked = yield from check_offsets(node, request.topics)
     refused = ErrorCode.none if request.group_id else ErrorCode.invalid_group_id
     if refused is ErrorCode.none and call.version >= MEMBER_VERSION:
@@ -62,13 +61,13 @@ def handle(node: CoordinatorContext, call: Call, request: Any) -> Steps[None]:
     )
 
 
-def refuse_all(call: Call, request: Any, code: ErrorCode) -> None:
+def refuse_all(call: Call, request: TxnOffsetCommitRequest, code: ErrorCode) -> None:
     """Answer the same about every offset."""
     at = ((topic.name, one.partition_index) for topic in request.topics for one in topic.partitions)
     _answer(call, request, dict.fromkeys(at, code))
 
 
-def _answer(call: Call, request: Any, codes: Codes) -> None:
+def _answer(call: Call, request: TxnOffsetCommitRequest, codes: Codes) -> None:
     call.answer(
         topics=(
             call.build(

@@ -7,16 +7,16 @@ coordinator and fences the producer, as its timeout would have done. To commit s
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
 
 from broker.api.context import DataContext
 from broker.net.call import Call, Steps, stepwise
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
+from wire.request_types import WriteTxnMarkersRequest, WriteTxnMarkersWritableTxnMarker
 
 
 @stepwise
-def handle(node: DataContext, call: Call, request: Any) -> Steps[None]:
+def handle(node: DataContext, call: Call, request: WriteTxnMarkersRequest) -> Steps[None]:
     codes: dict[tuple[int, str, int], ErrorCode] = {}
     view = node.cluster
     waiting = 1
@@ -60,14 +60,16 @@ def handle(node: DataContext, call: Call, request: Any) -> Steps[None]:
     arrived()
 
 
-def _is_still_open(node: DataContext, at: tuple[int, str, int], marker: Any) -> bool:
+def _is_still_open(
+    node: DataContext, at: tuple[int, str, int], marker: WriteTxnMarkersWritableTxnMarker
+) -> bool:
     try:
         return _is_open(node.topics.partition(node.topics.get(at[1]), at[2]), marker)
     except KafkaError:
         return False  # the topic or the marker's transaction is gone, so there is nothing to abort
 
 
-def _is_open(partition: Partition, marker: Any) -> bool:
+def _is_open(partition: Partition, marker: WriteTxnMarkersWritableTxnMarker) -> bool:
     """
     Raises:
         KafkaError: INVALID_PRODUCER_EPOCH for an epoch older than what is open, or than the last that wrote.
@@ -84,7 +86,9 @@ def _is_open(partition: Partition, marker: Any) -> bool:
     return found
 
 
-def _answer(call: Call, request: Any, codes: dict[tuple[int, str, int], ErrorCode]) -> None:
+def _answer(
+    call: Call, request: WriteTxnMarkersRequest, codes: dict[tuple[int, str, int], ErrorCode]
+) -> None:
     call.answer(
         markers=(
             call.build(
