@@ -1,8 +1,10 @@
-"""Consumer groups as pure state machines, of the classic protocol (JoinGroup, SyncGroup, Heartbeat, LeaveGroup) and of
-the new one (ConsumerGroupHeartbeat, KIP-848), which is in `consumer`.
+"""Consumer group coordination as state machines without I/O.
 
-`groups` is all that the rest of the broker needs. Of the classic protocol start reading at `coordinator`; `rebalance`
-and `join` are the protocol, `group` the bookkeeping.
+This package implements the classic protocol (JoinGroup, SyncGroup, Heartbeat, LeaveGroup). The `consumer`
+subpackage implements the consumer protocol (ConsumerGroupHeartbeat, KIP-848).
+
+The rest of the broker uses the `Groups` facade. To read the classic protocol, start at `coordinator`; `join` and
+`rebalance` hold the protocol logic, and `group` holds the state.
 """
 
 from broker.groups.config import GroupConfig

@@ -1,4 +1,4 @@
-"""Limits and delays of consumer groups, checked when they are made."""
+"""Limits and delays for consumer groups."""
 
 from __future__ import annotations
 
@@ -7,36 +7,36 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupConfig:
-    """Raises ValueError for values that contradict each other."""
+    """Consumer group settings. Construction raises ValueError for invalid or inconsistent values."""
 
     min_session_timeout_ms: int = 6_000
-    """Kafka's group.min.session.timeout.ms; a shorter one is refused with INVALID_SESSION_TIMEOUT."""
+    """Kafka's group.min.session.timeout.ms. A join with a shorter timeout gets INVALID_SESSION_TIMEOUT."""
 
     max_session_timeout_ms: int = 1_800_000
     """Kafka's group.max.session.timeout.ms."""
 
     initial_rebalance_delay_ms: int = 0
-    """Kafka's group.initial.rebalance.delay.ms: how long an empty group waits for more than its first member.
+    """Kafka's group.initial.rebalance.delay.ms: how long a new group waits for more members to join.
 
-    Every further member extends the wait by as much again, up to the group's rebalance timeout.
+    The delay is repeated while new members keep arriving, up to the group's rebalance timeout.
     """
 
     new_member_join_timeout_ms: int = 300_000
-    """How long a member that never was in a generation may sit in a held JoinGroup.
+    """How long the first JoinGroup of a new member may stay unanswered before the member is removed.
 
-    It cannot send heartbeats yet, so nothing else would tell that its client is gone.
+    The member cannot heartbeat yet, so this timeout is the only way to detect that its client has died.
     """
 
     max_groups: int = 20_000
-    """Groups with or without members; a join that would create one more gets GROUP_MAX_SIZE_REACHED."""
+    """Limit on all groups, empty ones included. A join that would exceed it gets GROUP_MAX_SIZE_REACHED."""
 
     max_members_per_group: int = 5_000
-    """Kafka's group.max.size. Ids handed out and not used yet (KIP-394) have a limit of the same size."""
+    """Kafka's group.max.size. The same limit applies separately to pending member ids (KIP-394)."""
 
     max_memory_bytes: int = 256 * 1024 * 1024
-    """What all members of all groups together may take: ids, protocol metadata and assignments.
+    """Memory budget for the ids, protocol metadata and assignments of all members of all groups.
 
-    A join or an assignment that would pass it gets GROUP_MAX_SIZE_REACHED and changes nothing.
+    A join or an assignment that would exceed it is rejected with GROUP_MAX_SIZE_REACHED.
     """
 
     def __post_init__(self) -> None:

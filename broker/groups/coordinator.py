@@ -1,15 +1,14 @@
-"""The group coordinator: Kafka's classic consumer groups, complete and without I/O.
+"""The group coordinator for Kafka's classic protocol, without I/O.
 
-Guarantees: those of `rebalance` and `join`, and
+Invariants, in addition to those of `rebalance` and `join`:
 
-- The coordinator never looks at a clock, rolls dice or touches a disk: every call brings the time, member
-  ids and durability come from outside, answers go out through callbacks. The same calls give the same
-  answers.
-- After `load`, members of a stable group go on as if nothing had happened: same ids, same generation.
-- Callbacks run when the call that caused them has finished, so a reply may call straight back in.
+- The coordinator is deterministic. The caller supplies the time, member ids and storage, and responses are
+  delivered through callbacks.
+- After `load`, the members of a stable group continue with the same member ids and generation.
+- Callbacks run after the triggering call has finished changing state, so they may re-enter the coordinator.
 
-Times are milliseconds of one clock that does not go backwards; a monotonic one, since a wall clock that is
-set forward would end every session at once.
+Times are in milliseconds and must come from a monotonic clock: a wall clock that jumps forward would expire every
+session at once.
 """
 
 from __future__ import annotations
@@ -43,11 +42,13 @@ from wire.errors import ErrorCode
 
 
 class GroupCoordinator:
-    """All groups of one broker.
+    """Coordinates all classic groups of one broker.
 
-    `new_member_id(prefix)` makes a unique member id from a client id or a group instance id. `store` is
-    told when a generation's assignment arrives, when a static member is replaced in a stable group, when a
-    group becomes empty and when it is deleted; calls for one group must become durable in their order.
+    Args:
+        new_member_id: Returns a unique member id for a prefix (a client id or a group instance id).
+        store: Persists a group's record. Called when a generation's assignment arrives, a static member of a stable
+            group is replaced, a group becomes empty or a group is deleted. Writes for one group must become durable
+            in call order.
     """
 
     def __init__(self, config: GroupConfig, *, new_member_id: Callable[[str], str], store: Store) -> None:
@@ -58,15 +59,16 @@ class GroupCoordinator:
 
     @property
     def rebalancer(self) -> Rebalancer:
-        """The groups and what they share, for the coordinator of the other protocol."""
+        """The state that this coordinator shares with the consumer protocol's coordinator."""
         return self._rebalancer
 
-    # -- start and time
+    # -- loading and timers
 
     def load(self, records: Mapping[str, Mapping[str, Any]], now_ms: int) -> None:
-        """Restore groups from what `store` was given, before anything else is asked; sessions start afresh.
+        """Restore groups from stored records and restart their sessions. Call this before any request.
 
-        Raises BadGroupRecord for a record that cannot be read.
+        Raises:
+            BadGroupRecord: A record cannot be read.
         """
         rebalancer = self._rebalancer
         with self._outbox:
@@ -76,37 +78,37 @@ class GroupCoordinator:
                 for member in group.members.values():
                     rebalancer.start_session(group, member)
                 if len(group.members) > rebalancer.config.max_members_per_group:
-                    # The limit was lowered: the rebalance sheds those who join last.
+                    # The limit was lowered. The rebalance evicts the members that join last.
                     rebalancer.prepare(group)
 
     def reconfigure(self, config: GroupConfig) -> None:
-        """Go on under other limits and delays: what asks for something new meets them."""
+        """Apply new limits and delays to subsequent requests."""
         self._rebalancer.config = config
         self._joiner.config = config
 
     def next_deadline(self) -> int | None:
-        """When to call `tick` next: nothing ends earlier, maybe later. None while nothing is waited for."""
+        """Return the time at which to call `tick` next, or None if no timeout is pending."""
         return self._rebalancer.deadlines.next_ms()
 
     def tick(self, now_ms: int) -> None:
-        """End what has run out: sessions, joins, syncs, handed-out ids.
+        """Expire sessions, join and sync phases, and pending member ids that have timed out.
 
-        The work of one call is bounded; `next_deadline` is not after `now_ms` where another call is needed.
+        Each call does bounded work. If more is due, `next_deadline` returns a time at or before `now_ms`.
         """
         with self._outbox:
             self._advance(now_ms)
             self._rebalancer.deadlines.tick(self._rebalancer.now_ms)
 
-    # -- the members' requests
+    # -- member requests
 
     def join(self, request: JoinRequest, now_ms: int, reply: JoinReply) -> None:
-        """JoinGroup. `reply` is called once, when the generation is complete or the join is refused."""
+        """Handle JoinGroup. `reply` is called once, when the join phase completes or the join is rejected."""
         with self._outbox:
             self._advance(now_ms)
             self._joiner.join(request, reply)
 
     def sync(self, request: SyncRequest, now_ms: int, reply: SyncReply) -> None:
-        """SyncGroup. `reply` is called once, when the assignment is durable or the sync is refused."""
+        """Handle SyncGroup. `reply` is called once, when the assignment is durable or the sync is rejected."""
         with self._outbox:
             self._advance(now_ms)
             self._sync(request, reply)
@@ -114,9 +116,11 @@ class GroupCoordinator:
     def heartbeat(
         self, group_id: str, generation_id: int, member_id: str, group_instance_id: str | None, now_ms: int
     ) -> ErrorCode:
-        """Heartbeat: NONE, or REBALANCE_IN_PROGRESS to make the member join again; both prolong its session.
+        """Handle Heartbeat.
 
-        INVALID_GROUP_ID, UNKNOWN_MEMBER_ID, FENCED_INSTANCE_ID, ILLEGAL_GENERATION otherwise.
+        Returns:
+            NONE, or REBALANCE_IN_PROGRESS if the member must rejoin; both extend the session. Otherwise
+            INVALID_GROUP_ID, UNKNOWN_MEMBER_ID, FENCED_INSTANCE_ID or ILLEGAL_GENERATION.
         """
         self._advance(now_ms)
         if not group_id:
@@ -135,9 +139,9 @@ class GroupCoordinator:
         return ErrorCode.none
 
     def leave(self, request: LeaveRequest, now_ms: int) -> LeaveResult:
-        """LeaveGroup: members go at once, static ones too; the others rebalance.
+        """Handle LeaveGroup: remove the members immediately, static ones included, and rebalance the rest.
 
-        INVALID_GROUP_ID for the whole; UNKNOWN_MEMBER_ID or FENCED_INSTANCE_ID for a member.
+        The result carries INVALID_GROUP_ID for the request, or UNKNOWN_MEMBER_ID or FENCED_INSTANCE_ID per member.
         """
         with self._outbox:
             self._advance(now_ms)
@@ -170,12 +174,14 @@ class GroupCoordinator:
         transactional: bool,
         now_ms: int,
     ) -> ErrorCode:
-        """Whether these may commit offsets for the group; a commit outside transactions counts as heartbeat.
+        """Check that a client may commit offsets. A non-transactional commit also counts as a heartbeat.
 
-        Without member and generation (-1): anybody while the group has no members, and within a transaction
-        always, since TxnOffsetCommit below version 3 carries neither (KIP-447). Otherwise
-        UNKNOWN_MEMBER_ID, FENCED_INSTANCE_ID, ILLEGAL_GENERATION; and REBALANCE_IN_PROGRESS between a
-        member's join and its assignment.
+        A commit without a member id and with generation -1 is accepted if the group is empty. In a transaction it
+        is always accepted, because TxnOffsetCommit before version 3 carries neither field (KIP-447).
+
+        Returns:
+            NONE, UNKNOWN_MEMBER_ID, FENCED_INSTANCE_ID, ILLEGAL_GENERATION, or REBALANCE_IN_PROGRESS for a
+            non-transactional commit while the group waits for its assignment.
         """
         self._advance(now_ms)
         group = self._groups.get(group_id)
@@ -200,14 +206,14 @@ class GroupCoordinator:
     # -- administration
 
     def list_groups(self) -> list[GroupOverview]:
-        """Every group that has or had members; those that only hold offsets are not known here."""
+        """Return every group that has or had members. Groups that only have offsets are not included."""
         return [
             GroupOverview(group.group_id, group.protocol_type or "", group.state)
             for group in self._groups.values()
         ]
 
     def describe(self, group_id: str) -> GroupDescription | None:
-        """None for a group that is not known here, which Kafka shows as Dead."""
+        """Describe a group, or return None if it is unknown (Kafka reports such a group as Dead)."""
         group = self._groups.get(group_id)
         if group is None:
             return None
@@ -233,7 +239,10 @@ class GroupCoordinator:
         )
 
     def delete(self, group_id: str, reply: Callable[[ErrorCode], None]) -> None:
-        """DeleteGroups: `reply` once the deletion is durable; GROUP_ID_NOT_FOUND, NON_EMPTY_GROUP at once."""
+        """Handle DeleteGroups for one group.
+
+        `reply` is called when the deletion is durable, or immediately with GROUP_ID_NOT_FOUND or NON_EMPTY_GROUP.
+        """
         with self._outbox:
             group = self._groups.get(group_id)
             if group is None:
@@ -248,7 +257,7 @@ class GroupCoordinator:
 
                 self._rebalancer.store(group_id, None, done)
 
-    # -- inside
+    # -- internals
 
     def _advance(self, now_ms: int) -> None:
         if now_ms > self._rebalancer.now_ms:
@@ -277,7 +286,7 @@ class GroupCoordinator:
             self._rebalancer.assign(group, request.assignments)
 
     def _leave(self, group: Group, leaving: LeavingMember) -> ErrorCode:
-        """Remove one member or handed-out id, without setting off what follows from it."""
+        """Remove one member or pending member id without starting a rebalance."""
         if self._rebalancer.remove_pending(group, leaving.member_id):
             return ErrorCode.none
         member_id = leaving.member_id

@@ -1,8 +1,8 @@
-"""Deadlines that move far more often than they fire.
+"""A timer heap for deadlines that are postponed far more often than they fire.
 
-Guarantee: `tick` fires what is due, earliest first, and nothing that was cancelled or moved past now. Moving a
-deadline later, which is what each heartbeat does, is one assignment and no heap operation, and `tick` looks only
-at entries whose time has come: ten thousand members that live cost nothing per tick.
+`tick` fires due deadlines, earliest first, and never one that was cancelled or postponed. Postponing a deadline, as
+every heartbeat does, is one assignment and no heap operation. `tick` only inspects entries that are due, so its
+cost does not grow with the number of live members.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 
 WORK_PER_TICK = 250
-"""Entries that one tick handles at most: after a restart all sessions are set to the same moment."""
+"""Maximum heap entries per tick. Needed because all sessions get the same deadline after a restart."""
 
 
 class Deadline:
-    """A point in time that may be set, moved and cancelled; `fire(now_ms)` runs when it is met."""
+    """A deadline that can be set, moved and cancelled. `fire(now_ms)` runs when it expires."""
 
     __slots__ = ("_armed_ms", "_due_ms", "fire")
 
@@ -27,12 +27,12 @@ class Deadline:
 
     @property
     def due_ms(self) -> int | None:
-        """When it fires; None when it is not set."""
+        """The expiry time, or None if the deadline is not set."""
         return self._due_ms
 
 
 class Deadlines:
-    """A heap of deadlines, lazily kept."""
+    """A heap of deadlines whose stale entries are removed lazily."""
 
     def __init__(self) -> None:
         self._heap: list[tuple[int, int, Deadline]] = []
@@ -40,7 +40,7 @@ class Deadlines:
         self._live = 0
 
     def __len__(self) -> int:
-        """Deadlines that are set."""
+        """Return the number of deadlines that are set."""
         return self._live
 
     def set(self, deadline: Deadline, due_ms: int) -> None:
@@ -52,13 +52,13 @@ class Deadlines:
             self._arm(deadline, due_ms)
 
     def cancel(self, deadline: Deadline) -> None:
-        """Forget a deadline; one that is not set stays so."""
+        """Cancel a deadline. Does nothing if it is not set."""
         if deadline._due_ms is not None:
             deadline._due_ms = None
             self._live -= 1
 
     def next_ms(self) -> int | None:
-        """When to `tick` next: no deadline is due earlier, though some that moved may be later. None: never."""
+        """Return a lower bound on the next expiry time, or None if no deadline is set."""
         heap = self._heap
         while heap:
             at_ms, _, deadline = heap[0]
@@ -68,9 +68,9 @@ class Deadlines:
         return None
 
     def tick(self, now_ms: int) -> None:
-        """Fire what is due at `now_ms`, including what firing sets at or before it.
+        """Fire the deadlines due at `now_ms`, including those that the callbacks set meanwhile.
 
-        The work is bounded: where more is due than one call may do, `next_ms` is not after `now_ms` afterwards.
+        Handles at most `WORK_PER_TICK` entries. If more are due, `next_ms` returns a time at or before `now_ms`.
         """
         heap = self._heap
         for _ in range(WORK_PER_TICK):
@@ -79,7 +79,7 @@ class Deadlines:
             at_ms, deadline = self._drop_first()
             due_ms = deadline._due_ms
             if due_ms is None or deadline._armed_ms is not None:
-                continue  # cancelled, or overtaken by an earlier setting of the same deadline
+                continue  # cancelled, or superseded by another heap entry
             if due_ms > at_ms:
                 self._arm(deadline, due_ms)
             else:
@@ -97,7 +97,7 @@ class Deadlines:
         deadline._armed_ms = at_ms
         self._sequence += 1
         heappush(self._heap, (at_ms, self._sequence, deadline))
-        # Cancelled and overtaken entries stay until their time; clients that come and go must not pile them up.
+        # Stale entries stay in the heap until their time. Sweep them so that client churn cannot grow the heap.
         if len(self._heap) > 64 + 4 * self._live:
             self._sweep()
 
@@ -112,4 +112,4 @@ class Deadlines:
             else:
                 kept.append(entry)
         heapify(kept)
-        self._heap[:] = kept  # in place: tick and next_ms hold on to the list
+        self._heap[:] = kept  # in place, because tick and next_ms hold a reference

@@ -1,7 +1,7 @@
-"""One consumer group and its members: pure bookkeeping, no timers and no answers.
+"""The state of one classic consumer group and its members. Timers and responses are in `rebalance`.
 
-Guarantee: the counts kept here (joins held, protocols in common, memory) always agree with the members,
-whatever the order of calls; every change of state goes along an edge of `states.TRANSITIONS`.
+Invariants: the derived counts (waiting joins, protocol support, memory) always match the members, and every state
+change follows `states.TRANSITIONS`.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from broker.groups.states import TRANSITIONS, GroupState, ImpossibleTransition
 from wire.errors import ErrorCode
 
 MEMBER_OVERHEAD_BYTES = 1024
-"""A generous guess at what a member takes beside its strings and bytes."""
+"""A generous estimate of a member's memory use, excluding its strings and bytes."""
 
 PENDING_BYTES = 512
-"""The same for an id that was handed out and not used yet."""
+"""Estimated memory use of a pending member id (KIP-394)."""
 
 
 class Budget:
-    """Memory that all groups share; a limit that is asked, never enforced behind a caller's back."""
+    """The memory budget shared by all groups. It is advisory: callers check `fits` before they allocate."""
 
     __slots__ = ("limit_bytes", "used_bytes")
 
@@ -35,7 +35,7 @@ class Budget:
 
 
 class Member:
-    """A member of a group and what it waits for."""
+    """A group member and its unanswered requests."""
 
     __slots__ = (
         "assignment",
@@ -69,12 +69,11 @@ class Member:
         self.client_id = client_id
         self.client_host = client_host
         self.session_timeout_ms = session_timeout_ms
-        # A timeout of zero would end a rebalance before anybody could join; version 0 of JoinGroup has none
-        # at all.
+        # JoinGroup v0 has no rebalance timeout, and a timeout of zero would end a rebalance immediately.
         self.rebalance_timeout_ms = rebalance_timeout_ms if rebalance_timeout_ms > 0 else session_timeout_ms
         self.protocols: Protocols = tuple(protocols)
         self.session = Deadline(_unbound)
-        """When it is given up; bound by whoever keeps the time."""
+        """The session deadline. `Rebalancer.start_session` sets its callback."""
         self.assignment = assignment
         self.is_new = False
         self.join_reply: JoinReply | None = None
@@ -82,7 +81,7 @@ class Member:
 
     @property
     def is_static(self) -> bool:
-        """KIP-345: known by its instance id, kept when it misses a rebalance."""
+        """Whether the member has an instance id, and so stays in the group if it misses a rebalance (KIP-345)."""
         return self.group_instance_id is not None
 
     @property
@@ -91,21 +90,21 @@ class Member:
 
     @property
     def size_bytes(self) -> int:
-        """Memory it takes, roughly."""
+        """The member's estimated memory use."""
         ids = len(self.member_id) + len(self.group_instance_id or "") + len(self.client_id)
         return MEMBER_OVERHEAD_BYTES + ids + protocols_size_bytes(self.protocols) + len(self.assignment)
 
     def metadata(self, protocol_name: str | None) -> bytes:
-        """Its metadata for a protocol; empty where it has none."""
+        """Return the member's metadata for a protocol, or b"" if it does not support the protocol."""
         return next((metadata for name, metadata in self.protocols if name == protocol_name), b"")
 
     def vote(self, candidates: set[str]) -> str:
-        """Its most preferred protocol among candidates, which it supports all."""
+        """Return the member's preferred protocol among `candidates`, all of which it supports."""
         return next(name for name, _ in self.protocols if name in candidates)
 
 
 class Group:
-    """A classic group: members in the order of joining, the current generation and its leader."""
+    """A classic group: its members in join order, its current generation and its leader."""
 
     def __init__(self, group_id: str, budget: Budget) -> None:
         self.group_id = group_id
@@ -117,27 +116,27 @@ class Group:
         self.members: dict[str, Member] = {}
         self.static_ids: dict[str, str] = {}
         self.pending: dict[str, Deadline] = {}
-        """Member ids handed out (KIP-394) that have not joined yet, and when they lapse."""
+        """Member ids that were issued but have not joined yet (KIP-394), with their deadlines."""
         self.unsynced: set[str] = set()
         """Members of this generation that have not sent SyncGroup."""
         self.storing_generation: int | None = None
-        """The generation whose assignment is on its way to the store."""
+        """The generation whose assignment is being written to the store."""
         self.initial = False
-        """This rebalance found the group empty, so it may wait for more members than have joined."""
+        """Whether the current rebalance started from an empty group, so that the initial delay applies."""
         self.newcomer = False
-        """A member joined since the initial delay was set last."""
+        """Whether a member has joined since the initial delay was last started."""
         self.initial_rest_ms = 0
         """How much longer the initial delay may be extended."""
         self.join_deadline = Deadline(_unbound)
-        """When the joining ends without those who are missing."""
+        """When the join phase ends, even if members are missing."""
         self.sync_deadline = Deadline(_unbound)
-        """When members that have not synced are given up."""
+        """When members that have not sent SyncGroup are removed."""
         self._budget = budget
         self._joins_held = 0
         self._support: Counter[str] = Counter()
 
     def transition_to(self, state: GroupState) -> None:
-        """Raises ImpossibleTransition where the table has no such edge."""
+        """Change the state. Raises ImpossibleTransition if `TRANSITIONS` does not allow the change."""
         if state not in TRANSITIONS[self.state]:
             raise ImpossibleTransition(self.group_id, self.state, state)
         self.state = state
@@ -146,21 +145,21 @@ class Group:
 
     @property
     def joins_held(self) -> int:
-        """Members whose JoinGroup waits for an answer."""
+        """The number of members with an unanswered JoinGroup."""
         return self._joins_held
 
     @property
     def all_joined(self) -> bool:
-        """Whether no member and no handed-out id is missing from the running rebalance."""
+        """Whether every member has rejoined and no member id is pending."""
         return self._joins_held == len(self.members) and not self.pending
 
     @property
     def rebalance_timeout_ms(self) -> int:
-        """The longest of the members'; 0 without members."""
+        """The largest rebalance timeout of any member, or 0 for an empty group."""
         return max((member.rebalance_timeout_ms for member in self.members.values()), default=0)
 
     def add(self, member: Member, protocol_type: str) -> None:
-        """A new member. The first one of an empty group sets the protocol type and leads."""
+        """Add a member. The first member of an empty group sets the protocol type and becomes the leader."""
         if not self.members:
             self.protocol_type = protocol_type
         self.members[member.member_id] = member
@@ -171,7 +170,7 @@ class Group:
         self._count(member, 1)
 
     def remove(self, member: Member) -> None:
-        """Forget a member; its held requests must have been taken. The eldest follows a removed leader."""
+        """Remove a member whose requests have been answered. If it was the leader, the oldest member succeeds it."""
         del self.members[member.member_id]
         if member.group_instance_id is not None:
             del self.static_ids[member.group_instance_id]
@@ -181,10 +180,10 @@ class Group:
         self._count(member, -1)
 
     def replace_static(self, old: Member, new: Member) -> None:
-        """Put a static member's new incarnation in the old one's place: assignment, leadership and all."""
+        """Replace a static member with its new instance, which inherits its leadership and sync status."""
         led = self.leader_id == old.member_id
         unsynced = old.member_id in self.unsynced
-        # Not remove and add: the group must not look empty, nor another member lead, in between.
+        # Avoid remove() and add(): the group must not appear empty or change its leader in between.
         del self.members[old.member_id]
         self.unsynced.discard(old.member_id)
         self._count(old, -1)
@@ -204,7 +203,7 @@ class Group:
         session_timeout_ms: int,
         rebalance_timeout_ms: int,
     ) -> None:
-        """What a member says anew when it joins again."""
+        """Update a member's protocols and timeouts from a new JoinGroup."""
         self._count(member, -1)
         member.protocols = tuple(protocols)
         member.session_timeout_ms = session_timeout_ms
@@ -212,25 +211,25 @@ class Group:
         self._count(member, 1)
 
     def add_pending(self, member_id: str, deadline: Deadline) -> None:
-        """An id handed out, to be joined with before the deadline."""
+        """Register an issued member id. The client must join with it before `deadline`."""
         self.pending[member_id] = deadline
         self._budget.used_bytes += PENDING_BYTES
 
     def remove_pending(self, member_id: str) -> Deadline | None:
-        """Forget an id that was handed out; None where it was not."""
+        """Remove a pending member id and return its deadline, or None if the id was not pending."""
         deadline = self.pending.pop(member_id, None)
         if deadline is not None:
             self._budget.used_bytes -= PENDING_BYTES
         return deadline
 
     def find(self, member_id: str, group_instance_id: str | None) -> Member | None:
-        """A member by its id, or by its instance id when it gives no member id."""
+        """Find a member by member id, or by instance id if the member id is empty."""
         if not member_id and group_instance_id is not None:
             member_id = self.static_ids.get(group_instance_id, "")
         return self.members.get(member_id)
 
     def check_member(self, member_id: str, group_instance_id: str | None) -> ErrorCode:
-        """NONE, UNKNOWN_MEMBER_ID, or FENCED_INSTANCE_ID when another member goes by this instance id."""
+        """Return NONE, UNKNOWN_MEMBER_ID, or FENCED_INSTANCE_ID if another member owns the instance id."""
         if group_instance_id is not None:
             known_id = self.static_ids.get(group_instance_id)
             if known_id is None:
@@ -239,10 +238,10 @@ class Group:
                 return ErrorCode.fenced_instance_id
         return ErrorCode.none if member_id in self.members else ErrorCode.unknown_member_id
 
-    # -- held requests
+    # -- unanswered requests
 
     def hold_join(self, member: Member, reply: JoinReply) -> JoinReply | None:
-        """Keep a JoinGroup waiting; returns the reply of an earlier one that it supersedes."""
+        """Park a JoinGroup. Returns the callback of the earlier JoinGroup that it supersedes, if any."""
         superseded = member.join_reply
         if superseded is None:
             self._joins_held += 1
@@ -250,7 +249,7 @@ class Group:
         return superseded
 
     def take_join(self, member: Member) -> JoinReply | None:
-        """The held JoinGroup's reply, to be called by the taker; None when none is held."""
+        """Remove and return the callback of the member's parked JoinGroup, if any. The caller must invoke it."""
         reply = member.join_reply
         if reply is not None:
             member.join_reply = None
@@ -258,14 +257,14 @@ class Group:
         return reply
 
     def take_sync(self, member: Member) -> SyncReply | None:
-        """The held SyncGroup's reply, to be called by the taker; None when none is held."""
+        """Remove and return the callback of the member's parked SyncGroup, if any. The caller must invoke it."""
         reply, member.sync_reply = member.sync_reply, None
         return reply
 
     # -- generations
 
     def supports(self, protocol_type: str, names: Iterable[str]) -> bool:
-        """Whether somebody with these protocols can be in the group: one of them is common to all members."""
+        """Return whether a client may join: all current members must support one of the protocols in `names`."""
         if not self.members:
             return bool(protocol_type) and any(True for _ in names)
         if self.protocol_type != protocol_type:
@@ -273,13 +272,13 @@ class Group:
         return any(self._support[name] == len(self.members) for name in names)
 
     def select_protocol(self) -> str:
-        """The protocol common to all members with most votes; the eldest voters' choice where even."""
+        """Elect a protocol that all members support, by most votes. Ties favour the oldest member's choice."""
         candidates = {name for name, count in self._support.items() if count == len(self.members)}
         votes = Counter(member.vote(candidates) for member in self.members.values())
         return max(votes, key=votes.__getitem__)
 
     def elect_joined_leader(self) -> bool:
-        """See that the leader is a member that has joined this rebalance; False when nobody has."""
+        """Make sure that the leader is a member that has rejoined. Returns False if no member has rejoined."""
         leader = self.members.get(self.leader_id or "")
         if leader is None or leader.join_reply is None:
             leader = next((member for member in self.members.values() if member.join_reply is not None), None)
@@ -289,7 +288,7 @@ class Group:
         return True
 
     def next_generation(self) -> None:
-        """End the joining: a new generation, of the members there are."""
+        """End the join phase and start a new generation with the current members."""
         self.transition_to(GroupState.COMPLETING_REBALANCE if self.members else GroupState.EMPTY)
         self.generation_id += 1
         self.protocol_name = self.select_protocol() if self.members else None
@@ -298,7 +297,7 @@ class Group:
         self.unsynced = set(self.members)
 
     def joined_members(self) -> tuple[JoinedMember, ...]:
-        """All members with their metadata for the chosen protocol: what the leader assigns by."""
+        """Return all members with their metadata for the selected protocol, as input for the leader's assignor."""
         return tuple(
             JoinedMember(member.member_id, member.group_instance_id, member.metadata(self.protocol_name))
             for member in self.members.values()
@@ -312,7 +311,7 @@ class Group:
         members: tuple[JoinedMember, ...] = (),
         skip_assignment: bool = False,
     ) -> JoinResult:
-        """The current generation as a member is told of it, as if led by `leader_id` where that is given."""
+        """Build a JoinGroup response for the current generation. `leader_id` overrides the reported leader."""
         return JoinResult(
             member_id=member_id,
             generation_id=self.generation_id,
@@ -324,14 +323,14 @@ class Group:
         )
 
     def assignment_growth_bytes(self, assignments: Mapping[str, bytes]) -> int:
-        """How much more memory these assignments take than the present ones."""
+        """Return how many more bytes `assignments` would use than the current assignments."""
         return sum(
             len(assignments.get(member_id, b"")) - len(member.assignment)
             for member_id, member in self.members.items()
         )
 
     def assign(self, assignments: Mapping[str, bytes]) -> None:
-        """Every member's assignment; empty for those not named."""
+        """Set every member's assignment. Members missing from `assignments` get an empty one."""
         self._budget.used_bytes += self.assignment_growth_bytes(assignments)
         for member_id, member in self.members.items():
             member.assignment = assignments.get(member_id, b"")
@@ -345,9 +344,9 @@ class Group:
 
 
 def _unbound(now_ms: int) -> None:
-    raise RuntimeError(f"a deadline fired at {now_ms} that nobody bound")
+    raise RuntimeError(f"a deadline without a callback fired at {now_ms} ms")
 
 
 def protocols_size_bytes(protocols: Sequence[tuple[str, bytes]]) -> int:
-    """Memory that protocol names and metadata take."""
+    """Return the total size of the protocol names and metadata."""
     return sum(len(name) + len(metadata) for name, metadata in protocols)

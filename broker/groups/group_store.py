@@ -1,6 +1,6 @@
-"""What consumer groups keep in the metadata store: where each record lies, and how a change gets there.
+"""Persists consumer group records in the metadata store.
 
-Guarantee: a change of a group is one atomic batch, and changes become durable in the order in which they came.
+Each change to a group is one atomic batch, and changes become durable in the order they were made.
 """
 
 from __future__ import annotations
@@ -15,7 +15,11 @@ from wire.errors import ErrorCode, KafkaError
 
 
 class GroupStore:
-    """`stored` is called after each change's `done`, since what follows from that may have set a deadline."""
+    """Reads and writes group records.
+
+    Args:
+        stored: Called after each change's `done` callback, which may have set a new deadline.
+    """
 
     def __init__(self, store: MetaStore, scheduler: Scheduler, stored: Callable[[], None]) -> None:
         self._store = store
@@ -23,7 +27,7 @@ class GroupStore:
         self._stored = stored
 
     def load(self) -> dict[str, StoredGroup]:
-        """All groups that ever stored anything but offsets."""
+        """Return the stored records of all groups, excluding committed offsets."""
         found: dict[str, StoredGroup] = {}
         for key, record in self._store.scan(keys.GROUPS):
             group_id, rest = keys.parse_group(key)
@@ -40,7 +44,7 @@ class GroupStore:
         return found
 
     def change(self, group_id: str, change: GroupChange, done: Callable[[Exception | None], None]) -> None:
-        """Write and delete what the change says; `done` when that is durable, or with the error."""
+        """Apply a change atomically. Calls `done(None)` once it is durable, or `done(error)` on failure."""
         state = change.state
         if state is not None and not state["members"]:
             state = {**state, "empty_since_ms": self._scheduler.now_ms()}
@@ -67,7 +71,7 @@ class GroupStore:
         self._store.when_durable(lsn, stored)
 
     def empty_since_ms(self, group_id: str) -> int:
-        """When the last member left, by the wall clock; 0 where that is not known."""
+        """Return the wall-clock time at which the last member left, or 0 if it is unknown."""
         record = self._store.get(keys.group_state(group_id))
         since_ms: int = record.value.get("empty_since_ms", 0) if record is not None else 0
         return since_ms

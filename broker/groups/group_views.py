@@ -1,6 +1,6 @@
-"""Groups as an administrator sees them: those with members, now or before, and those that only hold offsets.
+"""Admin views of groups, combining membership state with committed offsets.
 
-A group that nobody ever joined exists as long as it has offsets, and is shown as Empty, as in Kafka.
+As in Kafka, a group that never had members exists while it has offsets and is reported as Empty.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from broker.groups.consumer.embedded import MalformedProtocol, read_subscription
 from txn.participant.offsets import GroupOffsets
 
 CONSUMER_PROTOCOL = "consumer"
-"""The protocol type of consumers: their metadata names the topics they subscribe to."""
+"""The protocol type used by consumers, whose member metadata lists the subscribed topics."""
 
 
 class GroupSource(Protocol):
-    """The two places that know consumer groups: the membership state and the committed offsets."""
+    """The two sources of group information: membership state and committed offsets."""
 
     @property
     def groups(self) -> Groups: ...
@@ -26,7 +26,7 @@ class GroupSource(Protocol):
 
 
 def all_groups(node: GroupSource) -> list[GroupOverview]:
-    """Every group once."""
+    """List all groups, including those that only have offsets."""
     groups = {group.group_id: group for group in node.groups.list_groups()}
     for group_id in node.offsets.group_ids():
         if group_id not in groups:
@@ -35,7 +35,7 @@ def all_groups(node: GroupSource) -> list[GroupOverview]:
 
 
 def describe(node: GroupSource, group_id: str) -> GroupDescription | None:
-    """None for a group that does not exist."""
+    """Describe a group, or return None if it has neither membership state nor offsets."""
     described = node.groups.describe(group_id)
     if described is not None:
         return described
@@ -45,10 +45,10 @@ def describe(node: GroupSource, group_id: str) -> GroupDescription | None:
 
 
 def subscribed_topics(group: GroupDescription) -> frozenset[str] | None:
-    """The topics that the members of a group of consumers read; None where that cannot be said now.
+    """Return the topics that a group's members subscribe to, or None if they cannot be determined.
 
-    A group of the new protocol knows; a stable classic group's members say it in their metadata. No members, no
-    topics. Other kinds of groups, and groups that rebalance, do not say.
+    A KIP-848 group tracks its subscriptions. For a stable classic group they are parsed from the member metadata.
+    They are unknown during a classic rebalance and for protocol types other than "consumer".
     """
     if group.topics is not None:
         return group.topics

@@ -1,10 +1,10 @@
-"""All consumer groups of a broker, whatever their protocol: one door for the request handlers.
+"""The facade through which request handlers reach the consumer groups of both protocols.
 
-Guarantees: those of the two coordinators behind it, and that a group id is known to one of them at a time. A
-request goes to the coordinator that has the group; a group changes sides when a member of the other protocol joins
-it or the last one is gone (`consumer.migration`).
+A group id belongs to either the classic coordinator or the consumer (KIP-848) coordinator, never both, and each
+request is routed to the owner. Ownership can change when a member of the other protocol joins or when the last
+KIP-848 member leaves; see `consumer.migration`.
 
-Times are milliseconds of one clock that does not go backwards.
+Times are in milliseconds of a monotonic clock.
 """
 
 from __future__ import annotations
@@ -44,10 +44,12 @@ from wire.errors import ErrorCode
 
 
 class Groups:
-    """Both coordinators of one broker.
+    """The classic and consumer group coordinators of one broker.
 
-    `new_member_id(prefix)` makes a unique member id. `store` is given whatever of a group has to outlive a crash.
-    `topics` are those of the broker.
+    Args:
+        topics: The broker's topics, used to resolve subscriptions.
+        new_member_id: Returns a unique member id for a prefix.
+        store: Persists changes to a group.
     """
 
     def __init__(
@@ -67,13 +69,13 @@ class Groups:
         self._shared = self._classic.rebalancer
         self._consumer = ConsumerCoordinator(consumer_config, self._shared, topics, store, new_member_id)
 
-    # -- start and time
+    # -- loading and timers
 
     def load(self, stored: Mapping[str, StoredGroup], now_ms: int) -> None:
-        """Restore groups from what `store` was given, before anything else is asked; sessions start afresh.
+        """Restore groups from stored records and restart their sessions. Call this before any request.
 
         Raises:
-            BadGroupRecord: a record that cannot be read.
+            BadGroupRecord: A record cannot be read.
         """
         classic = {
             group_id: records.state
@@ -90,29 +92,29 @@ class Groups:
                     self._shared.prepare(self._shared.groups[group_id])
 
     def reconfigure(self, config: GroupConfig) -> None:
-        """Go on under other limits and delays: what asks for something new meets them."""
+        """Apply new limits and delays to subsequent requests."""
         self._classic.reconfigure(config)
 
     def next_deadline(self) -> int | None:
-        """When to call `tick` next: nothing ends earlier, maybe later. None while nothing is waited for."""
+        """Return the time at which to call `tick` next, or None if no timeout is pending."""
         return self._classic.next_deadline()
 
     def tick(self, now_ms: int) -> None:
-        """End what has run out. The work of one call is bounded, as `GroupCoordinator.tick` says."""
+        """Process expired timeouts. Each call does bounded work; see `GroupCoordinator.tick`."""
         self._classic.tick(now_ms)
 
-    # -- members of the new protocol
+    # -- consumer protocol (KIP-848)
 
     def consumer_heartbeat(self, request: HeartbeatRequest, now_ms: int, reply: HeartbeatReply) -> None:
-        """ConsumerGroupHeartbeat. `reply` is called once, when what it tells of is durable."""
+        """Handle ConsumerGroupHeartbeat. `reply` is called once, after the state it reports is durable."""
         with self._shared.outbox:
             self._advance(now_ms)
             self._consumer.heartbeat(request, reply)
 
-    # -- members of the classic protocol
+    # -- classic protocol
 
     def join(self, request: JoinRequest, now_ms: int, reply: JoinReply) -> None:
-        """JoinGroup: to the group as it is; one without members becomes a classic one."""
+        """Handle JoinGroup. An empty KIP-848 group is replaced by a classic group when a new member joins."""
         with self._shared.outbox:
             self._advance(now_ms)
             group = self._consumer.groups.get(request.group_id)
@@ -120,7 +122,7 @@ class Groups:
                 self._consumer.classic_members.join(group, request, reply)
                 return
             if group is not None and request.member_id == NO_MEMBER_ID:
-                self._consumer.delete(group, _nobody_waits)
+                self._consumer.delete(group, _ignore_result)
             elif group is None and self._is_full(request):
                 refused = JoinResult(error=ErrorCode.group_max_size_reached, member_id=NO_MEMBER_ID)
                 self._shared.outbox.add(reply, refused)
@@ -128,7 +130,7 @@ class Groups:
             self._classic.join(request, now_ms, reply)
 
     def sync(self, request: SyncRequest, now_ms: int, reply: SyncReply) -> None:
-        """SyncGroup. `reply` is called once."""
+        """Handle SyncGroup. `reply` is called once."""
         with self._shared.outbox:
             self._advance(now_ms)
             group = self._consumer.groups.get(request.group_id)
@@ -142,7 +144,7 @@ class Groups:
     def heartbeat(
         self, group_id: str, generation_id: int, member_id: str, group_instance_id: str | None, now_ms: int
     ) -> ErrorCode:
-        """Heartbeat: NONE, or REBALANCE_IN_PROGRESS to make the member join again."""
+        """Handle Heartbeat. REBALANCE_IN_PROGRESS tells the member to rejoin."""
         group = self._consumer.groups.get(group_id)
         if group is None:
             return self._classic.heartbeat(group_id, generation_id, member_id, group_instance_id, now_ms)
@@ -153,7 +155,7 @@ class Groups:
             )
 
     def leave(self, request: LeaveRequest, now_ms: int) -> LeaveResult:
-        """LeaveGroup: members go at once, whatever their protocol."""
+        """Handle LeaveGroup. Members of either protocol are removed immediately."""
         group = self._consumer.groups.get(request.group_id)
         if group is None:
             return self._classic.leave(request, now_ms)
@@ -175,10 +177,13 @@ class Groups:
         partitions: Iterable[tuple[UUID, int]] = (),
         knows_epochs: bool = False,
     ) -> ErrorCode:
-        """Whether these may commit offsets of these partitions for the group.
+        """Check that a client may commit offsets for the group.
 
-        `generation_id` may be a member epoch; `knows_epochs` says that the request's version speaks of them
-        (OffsetCommit 9 and above), and has an error for a group that does not exist.
+        Args:
+            generation_id: The generation, or the member epoch in a KIP-848 group.
+            partitions: The (topic id, partition) pairs being committed.
+            knows_epochs: Whether the request version supports member epochs and GROUP_ID_NOT_FOUND (OffsetCommit v9
+                and later).
         """
         group = self._consumer.groups.get(group_id)
         if group is not None:
@@ -203,31 +208,34 @@ class Groups:
         )
 
     def validate_offset_fetch(self, group_id: str, member_id: str | None, member_epoch: int) -> ErrorCode:
-        """Whether a member may fetch the group's offsets; only groups of the new protocol look at members."""
+        """Check that a client may fetch the group's offsets. Only KIP-848 groups validate the member."""
         group = self._consumer.groups.get(group_id)
         return ErrorCode.none if group is None else self._consumer.check_fetch(group, member_id, member_epoch)
 
     # -- administration
 
     def list_groups(self) -> list[GroupOverview]:
-        """Every group that has or had members; those that only hold offsets are not known here."""
+        """Return every group that has or had members. Groups that only have offsets are not included."""
         return self._classic.list_groups() + [
             GroupOverview(group.group_id, PROTOCOL_TYPE, group.state, CONSUMER_TYPE)
             for group in self._consumer.groups.values()
         ]
 
     def describe(self, group_id: str) -> GroupDescription | None:
-        """What groups of both protocols have in common. None for a group that is not known here."""
+        """Describe a group of either protocol, or return None if it is unknown."""
         group = self._consumer.groups.get(group_id)
         return self._classic.describe(group_id) if group is None else self._overall(group)
 
     def describe_consumer_group(self, group_id: str) -> ConsumerGroupDescription | None:
-        """None for a group that is not known here, or is a classic one."""
+        """Describe a KIP-848 group, or return None if the group is unknown or classic."""
         group = self._consumer.groups.get(group_id)
         return None if group is None else self._consumer.describe(group)
 
     def delete(self, group_id: str, reply: Callable[[ErrorCode], None]) -> None:
-        """DeleteGroups: `reply` once the deletion is durable; GROUP_ID_NOT_FOUND, NON_EMPTY_GROUP at once."""
+        """Handle DeleteGroups for one group.
+
+        `reply` is called when the deletion is durable, or immediately with GROUP_ID_NOT_FOUND or NON_EMPTY_GROUP.
+        """
         group = self._consumer.groups.get(group_id)
         if group is None:
             self._classic.delete(group_id, reply)
@@ -240,13 +248,13 @@ class Groups:
                 group, lambda error: reply(ErrorCode.none if error is None else store_error(error))
             )
 
-    # -- inside
+    # -- internals
 
     def _advance(self, now_ms: int) -> None:
         self._shared.now_ms = max(self._shared.now_ms, now_ms)
 
     def _is_full(self, request: JoinRequest) -> bool:
-        """Whether the join would make one group too many; the classic coordinator counts only its own."""
+        """Return whether the join would exceed `max_groups`, counting the groups of both protocols."""
         known = self._shared.groups
         if not request.group_id or request.member_id or request.group_id in known:
             return False
@@ -276,5 +284,5 @@ class Groups:
         )
 
 
-def _nobody_waits(error: Exception | None) -> None:
-    """An empty group that could not be deleted is found again by the next start, and gives way again."""
+def _ignore_result(error: Exception | None) -> None:
+    """A failed deletion is harmless: the empty group is reloaded at the next start and can be replaced again."""

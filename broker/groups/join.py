@@ -1,10 +1,8 @@
-"""JoinGroup: who may join, as whom, and what it sets off.
+"""JoinGroup handling for classic groups, with the checks in the same order as in Kafka.
 
-Guarantee: a join either is refused and changes nothing (but for the member it sheds from an oversized
-group), or is held, or is answered with the current generation; a static member's new incarnation takes its
-place without a rebalance where the group is stable and its protocol would stay the same (KIP-345, KIP-814).
-
-Source: Kafka's JoinGroup in classic groups, its order of checks included.
+A join is rejected, parked until the rebalance completes, or answered with the current generation. A rejected join
+changes nothing, except that it evicts the member from an oversized group. A restarted static member replaces its
+old instance without a rebalance if the group is stable and the selected protocol stays the same (KIP-345, KIP-814).
 """
 
 from __future__ import annotations
@@ -21,7 +19,7 @@ from wire.errors import ErrorCode
 
 
 class Joiner:
-    """Handles JoinGroup for all groups, inside the shared outbox."""
+    """Handles JoinGroup for all classic groups. Must be called inside the shared `Outbox` context."""
 
     def __init__(self, rebalancer: Rebalancer, new_member_id: Callable[[str], str]) -> None:
         self._rebalancer = rebalancer
@@ -30,7 +28,7 @@ class Joiner:
         self._new_member_id = new_member_id
 
     def join(self, request: JoinRequest, reply: JoinReply) -> None:
-        """Answers through `reply`, once: now or when the rebalance completes."""
+        """Handle one JoinGroup. `reply` is called once, immediately or when the join phase completes."""
         config = self.config
         if not request.group_id:
             return self._refuse(reply, ErrorCode.invalid_group_id, request.member_id)
@@ -50,7 +48,7 @@ class Joiner:
     def _join_group(self, group: Group, request: JoinRequest, reply: JoinReply) -> None:
         member = group.find(request.member_id, request.group_instance_id)
         if not self._has_room(group, member):
-            self._shed(group, request.member_id, member)
+            self._evict(group, request.member_id, member)
             self._refuse(reply, ErrorCode.group_max_size_reached, NO_MEMBER_ID)
         elif not group.supports(request.protocol_type, [name for name, _ in request.protocols]):
             self._refuse(reply, ErrorCode.inconsistent_group_protocol, request.member_id)
@@ -61,7 +59,7 @@ class Joiner:
         elif request.group_instance_id is not None and member is not None:
             self._replace_static(group, member, request, reply)
         elif request.group_instance_id is None and request.require_known_member_id:
-            self._hand_out_id(group, request, reply)
+            self._issue_member_id(group, request, reply)
         else:
             member_id = self._new_member_id(request.group_instance_id or request.client_id)
             self._add(group, member_id, request, reply)
@@ -69,15 +67,15 @@ class Joiner:
     # -- limits
 
     def _has_room(self, group: Group, member: Member | None) -> bool:
-        """Kafka's group.max.size. The replacement of a static member takes no room of its own."""
+        """Check Kafka's group.max.size. Replacing a static member does not count as growth."""
         limit = self.config.max_members_per_group
         if group.state is GroupState.PREPARING_REBALANCE:
-            # Those who have joined count, not the members there are: a group that is too large since the
-            # limit was lowered sheds those who come last.
+            # Count only the members that have rejoined, so that a group above a lowered limit evicts the members
+            # that rejoin last.
             return group.joins_held < limit or (member is not None and member.join_reply is not None)
         return member is not None or len(group.members) < limit
 
-    def _shed(self, group: Group, member_id: str, member: Member | None) -> None:
+    def _evict(self, group: Group, member_id: str, member: Member | None) -> None:
         if member is not None:
             self._rebalancer.remove(group, member)
             self._rebalancer.after_removal(group)
@@ -89,9 +87,9 @@ class Joiner:
         size_bytes += MEMBER_OVERHEAD_BYTES if member is None else -protocols_size_bytes(member.protocols)
         return self._rebalancer.budget.fits(size_bytes)
 
-    # -- newcomers
+    # -- new members
 
-    def _hand_out_id(self, group: Group, request: JoinRequest, reply: JoinReply) -> None:
+    def _issue_member_id(self, group: Group, request: JoinRequest, reply: JoinReply) -> None:
         if len(group.pending) >= self.config.max_members_per_group:
             return self._refuse(reply, ErrorCode.group_max_size_reached, NO_MEMBER_ID)
         member_id = self._new_member_id(request.client_id)
@@ -108,7 +106,7 @@ class Joiner:
         self._rebalancer.start_session(group, member, self.config.new_member_join_timeout_ms)
         self._rebalancer.prepare_or_complete(group)
 
-    # -- members
+    # -- known members
 
     def _join_known(self, group: Group, request: JoinRequest, reply: JoinReply) -> None:
         member_id = request.member_id
@@ -121,13 +119,13 @@ class Joiner:
         unchanged = member.protocols == tuple(request.protocols)
         leads = member_id == group.leader_id
         if group.state is GroupState.COMPLETING_REBALANCE and unchanged:
-            # The answer to its first JoinGroup got lost.
+            # A retry: the response to the first JoinGroup was lost.
             members = group.joined_members() if leads else ()
             self._outbox.add(reply, group.join_result(member_id, members=members))
         elif group.state is GroupState.STABLE and unchanged and not leads:
             self._outbox.add(reply, group.join_result(member_id))
         else:
-            # A stable leader that joins again wants a rebalance: the topics changed, say, and only it knows.
+            # The leader of a stable group rejoins to request a rebalance, for example because topics changed.
             self._hold(group, member, request, reply)
             self._rebalancer.prepare_or_complete(group)
         return None
@@ -138,11 +136,11 @@ class Joiner:
         if superseded is not None:
             self._refuse(superseded, ErrorCode.rebalance_in_progress, member.member_id)
 
-    # -- static members that return without their member id
+    # -- static members that rejoin without a member id
 
     def _replace_static(self, group: Group, old: Member, request: JoinRequest, reply: JoinReply) -> None:
         rebalancer = self._rebalancer
-        # Two instances of the same name: the elder one is told to stop.
+        # Fence the old instance.
         rebalancer.answer_join(
             group, old, JoinResult(error=ErrorCode.fenced_instance_id, member_id=old.member_id)
         )
@@ -150,17 +148,17 @@ class Joiner:
         rebalancer.deadlines.cancel(old.session)
         member = _new_member(self._new_member_id(request.group_instance_id or ""), request)
         member.assignment = old.assignment
-        told_leader_id = group.leader_id
+        previous_leader_id = group.leader_id
         group.replace_static(old, member)
         group.hold_join(member, reply)
         rebalancer.start_session(group, member)
         if group.state is GroupState.PREPARING_REBALANCE:
             rebalancer.complete_if_joined(group)
         elif group.state is GroupState.STABLE and group.select_protocol() == group.protocol_name:
-            done = partial(self._replacement_stored, group, member, request, told_leader_id)
+            done = partial(self._replacement_stored, group, member, request, previous_leader_id)
             rebalancer.store(group.group_id, make_record(group), done)
         else:
-            # While completing, the leader may be assigning to the member id that is no more.
+            # In CompletingRebalance the leader may be assigning partitions to the old member id.
             rebalancer.prepare(group)
 
     def _replacement_stored(
@@ -168,12 +166,12 @@ class Joiner:
         group: Group,
         member: Member,
         request: JoinRequest,
-        told_leader_id: str | None,
+        previous_leader_id: str | None,
         error: Exception | None,
     ) -> None:
         with self._outbox:
             if group.state is not GroupState.STABLE or group.members.get(member.member_id) is not member:
-                return  # a rebalance began: the member has joined it and is answered by it
+                return  # a rebalance has started and will answer the parked join
             leads = member.member_id == group.leader_id
             if error is not None:
                 result = JoinResult(error=store_error(error), member_id=NO_MEMBER_ID)
@@ -181,9 +179,9 @@ class Joiner:
                 members = group.joined_members() if leads else ()
                 result = group.join_result(member.member_id, members=members, skip_assignment=leads)
             else:
-                # Told of its former id as the leader's, a returning leader does not assign anew: in a
-                # stable group nobody would hear of it.
-                result = group.join_result(member.member_id, leader_id=told_leader_id)
+                # Report the old leader id so that a returning leader does not compute a new assignment, which a
+                # stable group would never distribute.
+                result = group.join_result(member.member_id, leader_id=previous_leader_id)
             self._rebalancer.answer_join(group, member, result)
 
     def _refuse(self, reply: JoinReply, error: ErrorCode, member_id: str) -> None:

@@ -1,8 +1,8 @@
-"""What goes into the group coordinator and what comes out: plain data without a protocol version.
+"""Requests and results of the group coordinator, independent of protocol versions.
 
-The request handlers turn Kafka's messages into these and back; whatever depends on the version of a request
-is a flag here. Strings that Kafka's older versions cannot hold as null (protocol names below JoinGroup v7)
-are None here and become "" there.
+The API handlers convert between these and Kafka's messages. Version-dependent behaviour is expressed as flags. A
+string that older versions cannot encode as null (the protocol name before JoinGroup v7) is None here and an empty
+string on the wire.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from broker.groups.states import GroupState
 from wire.errors import ErrorCode
 
 Protocols: TypeAlias = tuple[tuple[str, bytes], ...]
-"""(name, metadata) by preference. The metadata is the members' business: the coordinator never reads it."""
+"""(name, metadata) pairs in order of preference. The metadata is opaque to the classic coordinator."""
 
 NO_MEMBER_ID = ""
 NO_GENERATION = -1
 
 CLASSIC_TYPE = "classic"
 CONSUMER_TYPE = "consumer"
-"""Types of groups, as ListGroups names them: of the classic protocol, and of the new one (KIP-848)."""
+"""Group types as reported by ListGroups: the classic protocol and the consumer protocol (KIP-848)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,23 +33,23 @@ class JoinRequest:
     group_id: str
     member_id: str = NO_MEMBER_ID
     group_instance_id: str | None = None
-    """KIP-345: the name of a static member, which outlives its member ids."""
+    """The id of a static member, which stays the same across restarts (KIP-345)."""
     client_id: str = ""
     client_host: str = ""
     session_timeout_ms: int
     rebalance_timeout_ms: int = -1
-    """Zero or less (version 0 has no such field): the session timeout."""
+    """If zero or negative, the session timeout is used. Version 0 has no such field."""
     protocol_type: str
     protocols: Sequence[tuple[str, bytes]]
     require_known_member_id: bool = False
-    """KIP-394, true for version 4 and above: a dynamic member is first told its id, then joins with it."""
+    """True from version 4: a dynamic member is first issued an id and must rejoin with it (KIP-394)."""
     can_skip_assignment: bool = False
-    """KIP-814, true for version 9 and above: a returning static leader is told the members, not to assign."""
+    """True from version 9: a returning static leader gets the member list but skips assignment (KIP-814)."""
 
 
 @dataclass(frozen=True, slots=True)
 class JoinedMember:
-    """One member as the leader sees it; `metadata` belongs to the chosen protocol."""
+    """A member as reported to the leader, with its metadata for the selected protocol."""
 
     member_id: str
     group_instance_id: str | None
@@ -58,7 +58,7 @@ class JoinedMember:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JoinResult:
-    """`members` is filled for the leader alone."""
+    """A JoinGroup response. Only the leader receives `members`."""
 
     error: ErrorCode = ErrorCode.none
     member_id: str
@@ -95,7 +95,7 @@ class SyncResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeavingMember:
-    """Without a member id the instance id alone names a static member: removal by an administrator."""
+    """A member to remove. An administrator removes a static member by instance id alone."""
 
     member_id: str = NO_MEMBER_ID
     group_instance_id: str | None = None
@@ -123,7 +123,7 @@ class LeaveResult:
 
     @property
     def single_error(self) -> ErrorCode:
-        """The one error code that versions 0-2 can carry."""
+        """The error to report in versions 0-2, which have no per-member errors."""
         if self.error is ErrorCode.none and self.members:
             return self.members[0].error
         return self.error
@@ -163,9 +163,9 @@ class GroupDescription:
     leader_id: str | None
     members: tuple[MemberDescription, ...]
     group_type: str = CLASSIC_TYPE
-    """DescribeGroups shows no groups of another type."""
+    """DescribeGroups reports only classic groups."""
     topics: frozenset[str] | None = None
-    """The names of the topics that its members subscribe to, where the group itself knows them."""
+    """The subscribed topic names. Set only for KIP-848 groups, whose coordinator tracks them."""
 
 
 JoinReply: TypeAlias = Callable[[JoinResult], None]

@@ -1,9 +1,13 @@
-"""Offsets of groups that are gone, and then the groups, are forgotten after a while (Kafka's offsets.retention).
+"""Expires committed offsets and empty groups (Kafka's offsets.retention.minutes).
 
-An offset expires when nobody can need it: of a group without members, so long after both its commit and the last
-member's leaving; of a stable group of consumers, so long after its commit, if no member reads the topic any more; of
-a group that nobody ever joined, so long after its commit. What an open transaction holds stays. An empty group without
-offsets goes too. Source: Kafka's OffsetMetadataManager; KIP-211, KIP-496.
+An offset expires when the retention time has passed:
+
+- in an empty group, since both the commit and the departure of the last member;
+- in a group with known subscriptions, since the commit, if no member subscribes to the topic;
+- in a group that never had members, since the commit.
+
+Offsets with a pending transactional commit are kept. An empty group without offsets is deleted. Source: Kafka's
+OffsetMetadataManager; KIP-211, KIP-496.
 """
 
 from __future__ import annotations
@@ -16,15 +20,15 @@ from storage.io.clock import Scheduler, Timer
 from txn.participant.offsets import GroupOffsets
 from txn.store import MetaStore, StoreFailed
 
-OFFSETS_PER_TURN = 2_000
-"""A sweep looks at so many offsets, and then lets others have their turn."""
+OFFSETS_PER_STEP = 2_000
+"""A sweep yields to the event loop after inspecting this many offsets."""
 
 DeleteGroup = Callable[[str], None]
 EmptySince = Callable[[str], int]
 
 
 class OffsetExpiry:
-    """Sweeps in intervals, a bounded piece per turn of the loop. Times in milliseconds of the wall clock."""
+    """Sweeps all groups periodically, in bounded steps. Times are wall-clock milliseconds."""
 
     def __init__(
         self,
@@ -36,8 +40,13 @@ class OffsetExpiry:
         delete_group: DeleteGroup,
         empty_since_ms: EmptySince,
     ) -> None:
-        """`describe`: a group that has or had members. `group_ids`: all groups. `empty_since_ms`: when the last member
-        left; 0 where that is not known."""
+        """Create an idle sweeper; `configure` starts it.
+
+        Args:
+            describe: Describes a group, or returns None if it never had members.
+            group_ids: Lists all groups.
+            empty_since_ms: Returns when a group's last member left, or 0 if that is unknown.
+        """
         self._store = store
         self._scheduler = scheduler
         self._offsets = offsets
@@ -51,14 +60,14 @@ class OffsetExpiry:
         self._sweep: Iterator[None] | None = None
 
     def configure(self, retention_ms: int, interval_ms: int) -> None:
-        """Sweep from now on, every `interval_ms`."""
+        """Set the retention time and restart the periodic sweep."""
         self._retention_ms = retention_ms
         self._interval_ms = interval_ms
         self.close()
         self._arm()
 
     def close(self) -> None:
-        """No more sweeps."""
+        """Stop sweeping."""
         self._sweep = None
         if self._timer is not None:
             self._timer.cancel()
@@ -74,13 +83,13 @@ class OffsetExpiry:
 
     def _step(self, sweep: Iterator[None]) -> None:
         if self._sweep is not sweep:
-            return  # closed, or begun anew
+            return  # closed or restarted
         try:
             next(sweep)
         except StopIteration:
             self._arm()
         except StoreFailed:
-            return  # the store has said so to everyone
+            return  # the store reports its own failure
         else:
             self._scheduler.call_soon(self._step, sweep)
 
@@ -88,19 +97,19 @@ class OffsetExpiry:
         seen = 0
         for group_id in self._group_ids():
             seen += 1 + self._expire(group_id)
-            if seen >= OFFSETS_PER_TURN:
+            if seen >= OFFSETS_PER_STEP:
                 seen = 0
                 yield
 
     def _expire(self, group_id: str) -> int:
-        """Look at one group; how many offsets it has."""
+        """Expire one group's offsets and return how many were inspected."""
         group = self._describe(group_id)
         empty = group is None or group.state in (GroupState.EMPTY, ConsumerGroupState.EMPTY)
         read: frozenset[str] = frozenset()
         empty_since_ms = 0
         if group is not None and empty:
             if not group.generation_id:
-                return 0  # somebody is about to join it for the first time
+                return 0  # its first member is about to join
             empty_since_ms = self._empty_since_ms(group_id)
         elif group is not None:
             subscribed = subscribed_topics(group)

@@ -1,7 +1,7 @@
-"""Calls to the outside, held back until the state they tell of is complete.
+"""Defers callbacks until the coordinator's state is consistent.
 
-Guarantee: a callback handed to an `Outbox` runs after the public call that caused it has finished changing
-state, in the order of adding, exactly once; so a reply may call straight back into the coordinator.
+Each callback runs exactly once, in the order added, after the public call that queued it has finished changing
+state. A callback may therefore re-enter the coordinator.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ Args = TypeVarTuple("Args")
 
 
 class Outbox:
-    """A context manager around each public call; the outermost one delivers."""
+    """A re-entrant context manager around each public call. The outermost exit runs the callbacks."""
 
     def __init__(self) -> None:
         self._calls: deque[Callable[[], None]] = deque()
@@ -39,7 +39,7 @@ class Outbox:
         while self._calls:
             try:
                 self._calls.popleft()()
-            except Exception as error:  # noqa: BLE001 - raised below, when everybody has been called
+            except Exception as error:  # noqa: BLE001 - re-raised after all callbacks have run
                 failure = failure or error
         if failure is not None:
             raise failure

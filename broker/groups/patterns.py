@@ -1,7 +1,6 @@
-"""Regular expressions that come from clients.
+"""Compiles regular expressions supplied by clients.
 
-Guarantee: matching takes time linear in the text, whatever the pattern (RE2), and a compiled pattern is bounded in
-memory.
+RE2 guarantees matching in linear time for any pattern, and the memory of a compiled pattern is capped.
 """
 
 from __future__ import annotations
@@ -20,17 +19,17 @@ _KEPT: Final = 64
 
 @lru_cache(maxsize=_KEPT)
 def compile_pattern(pattern: str) -> Any:
-    """A compiled pattern with `fullmatch(text)`.
+    """Compile a pattern and return an object with a `fullmatch(text)` method.
 
     Raises:
-        KafkaError: INVALID_REGULAR_EXPRESSION.
+        KafkaError: INVALID_REGULAR_EXPRESSION if the pattern is invalid or too long.
     """
     if len(pattern) > MAX_PATTERN_CHARS:
         raise KafkaError(
             ErrorCode.invalid_regular_expression,
             f"a pattern of {len(pattern)} characters; the limit is {MAX_PATTERN_CHARS}",
         )
-    # Its library is loaded when the first pattern comes: most brokers never see one.
+    # Import lazily, because most brokers never receive a pattern.
     re2: Any = import_module("re2")
     options = re2.Options()
     options.max_mem = _MEMORY_BYTES

@@ -1,7 +1,7 @@
-"""The durable form of a group: plain data for msgpack, written when a generation is complete.
+"""The stored form of a classic group: plain data for msgpack, written when a generation completes.
 
-Guarantee: `read_record(make_record(group))` gives back the same generation, members and assignments.
-Unknown keys are left alone, so that whoever stores a record may add its own.
+`read_record(make_record(group))` restores the same generation, members and assignments. Unknown keys are ignored,
+so callers may add their own to a record.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ RECORD_VERSION = 1
 
 
 class BadGroupRecord(ValueError):
-    """A stored group that this version cannot read, or that contradicts itself."""
+    """A stored group record is inconsistent or cannot be read by this version."""
 
 
 def make_record(group: Group, assignments: Mapping[str, bytes] | None = None) -> GroupRecord:
-    """The group as it is, or as it will be once the leader's `assignments` are in force."""
+    """Serialize a group. `assignments`, if given, replaces the members' current assignments in the record."""
     return {
         "version": RECORD_VERSION,
         "generation": group.generation_id,
@@ -47,7 +47,11 @@ def make_record(group: Group, assignments: Mapping[str, bytes] | None = None) ->
 
 
 def read_record(group_id: str, record: Mapping[str, Any], budget: Budget) -> Group:
-    """A stable or empty group; its deadlines are the caller's to set. Raises BadGroupRecord."""
+    """Restore a stable or empty group. The caller must set its deadlines.
+
+    Raises:
+        BadGroupRecord: The record is malformed or has an unknown version.
+    """
     group = Group(group_id, budget)
     try:
         if record["version"] != RECORD_VERSION:

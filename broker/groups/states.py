@@ -1,7 +1,6 @@
-"""The states of a consumer group and the only ways from one to another.
+"""The states of a classic consumer group and the allowed transitions.
 
-Guarantee: a group is always in exactly one of these states, and no code can move it along an edge that is
-not in `TRANSITIONS`: an attempt raises instead of leaving a group that no member can make sense of.
+A transition that is not listed in `TRANSITIONS` raises `ImpossibleTransition`.
 """
 
 from __future__ import annotations
@@ -19,16 +18,16 @@ class GroupState(Enum):
     """No members. The generation is kept, so that it never repeats while the group exists."""
 
     PREPARING_REBALANCE = "PreparingRebalance"
-    """Waiting for members to (re)join; joins are held until all have, or the rebalance timeout ends."""
+    """Waiting for members to rejoin. Joins are parked until all have arrived or the rebalance times out."""
 
     COMPLETING_REBALANCE = "CompletingRebalance"
-    """Members know the new generation; their syncs are held until the leader's assignment is durable."""
+    """Members know the new generation. Their syncs are parked until the leader's assignment is durable."""
 
     STABLE = "Stable"
-    """Every member of the generation can have its assignment."""
+    """The generation's assignment is durable and available to every member."""
 
     DEAD = "Dead"
-    """Deleted; nothing leads out of here."""
+    """Deleted. This state is final."""
 
 
 TRANSITIONS: Final[Mapping[GroupState, frozenset[GroupState]]] = MappingProxyType(
@@ -43,7 +42,7 @@ TRANSITIONS: Final[Mapping[GroupState, frozenset[GroupState]]] = MappingProxyTyp
 
 
 class ImpossibleTransition(RuntimeError):
-    """A group was told to go where `TRANSITIONS` has no edge: a defect of this package, never of a client."""
+    """A transition outside `TRANSITIONS` was attempted. This is a bug in the coordinator, not a client error."""
 
     def __init__(self, group_id: str, current: GroupState, wanted: GroupState) -> None:
         super().__init__(f"group {group_id!r} cannot go from {current.value} to {wanted.value}")

@@ -1,5 +1,6 @@
-"""Consumer groups of the new protocol (KIP-848): the broker assigns, members reconcile one by one.
+"""The consumer group protocol of KIP-848: the broker computes assignments and members reconcile incrementally.
 
-Start reading at `coordinator`. A member's way is in `member` and `reconcile`, the group's books in `group`, what
-moves it on in `core`; `heartbeat` serves its members, `classic_members` and `migration` those of the old protocol.
+Start reading at `coordinator`. `member` and `reconcile` hold the member state machine, `group` the group state, and
+`core` the assignment, timers and persistence. `heartbeat` serves KIP-848 members; `classic_members` and `migration`
+serve classic members during an upgrade or downgrade.
 """

@@ -1,11 +1,11 @@
-"""Server side assignors: who should have which partitions (KIP-848, "Server side assignors").
+"""Server-side partition assignors (KIP-848, "Server side assignors").
 
-Guarantees, for each of them: every partition of every subscribed topic goes to exactly one member that is
-subscribed to it; the same input gives the same output; the work is bounded.
+Every assignor is deterministic, does bounded work, and assigns each partition of each subscribed topic to exactly
+one subscriber of that topic.
 
-`uniform` makes the members' shares as even as their subscriptions allow, with as few moves as that takes: equal
-up to one partition where all subscribe to the same topics. `range` gives each member a run of adjacent partitions
-of every topic, in the members' order, so that topics with the same number of partitions are split alike.
+`uniform` balances partition counts as far as the subscriptions allow while moving few partitions. With identical
+subscriptions the counts differ by at most one. `range` gives each member a contiguous range of every topic, so
+topics with equal partition counts are co-partitioned.
 """
 
 from __future__ import annotations
@@ -20,33 +20,33 @@ from uuid import UUID
 from broker.groups.consumer.member import Partitions
 
 MAX_ROUNDS: Final = 16
-"""How often `uniform` goes over topics whose subscribers overlap, at most; each round evens out a good part."""
+"""Maximum number of balancing passes that `uniform` makes when subscriptions overlap."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Subscriber:
-    """A member as an assignor sees it."""
+    """An assignor's view of a member."""
 
     topics: frozenset[UUID]
-    """Those of its topics that exist."""
+    """The ids of the subscribed topics that exist."""
     instance_id: str | None = None
     current: Partitions = field(default_factory=dict)
-    """Its target so far."""
+    """The member's current target assignment."""
 
 
 Assignor: TypeAlias = Callable[[Mapping[str, Subscriber], Mapping[UUID, int]], dict[str, Partitions]]
-"""(subscribers by member id, partition count by topic id) -> each member's partitions.
+"""(subscribers by member id, partition count by topic id) -> partitions by member id.
 
-Every subscribed topic must have a count. Members that get nothing are left out of the result.
+Every subscribed topic must have a count. Members without partitions are omitted from the result.
 """
 
 _TopicPartition: TypeAlias = tuple[UUID, int]
 
 
 def assign_range(members: Mapping[str, Subscriber], counts: Mapping[UUID, int]) -> dict[str, Partitions]:
-    """Static members come first, by instance id, so that they keep their place; then the others by member id."""
+    """Assign contiguous ranges. Static members sort first, by instance id, so restarts keep their ranges."""
     subscribers: dict[UUID, list[str]] = {}
-    for member_id in sorted(members, key=lambda each: _place(each, members[each])):
+    for member_id in sorted(members, key=lambda each: _sort_key(each, members[each])):
         for topic_id in members[member_id].topics:
             subscribers.setdefault(topic_id, []).append(member_id)
     shares: dict[str, dict[UUID, frozenset[int]]] = {}
@@ -61,18 +61,18 @@ def assign_range(members: Mapping[str, Subscriber], counts: Mapping[UUID, int]) 
     return dict(shares)
 
 
-def _place(member_id: str, member: Subscriber) -> tuple[bool, str, str]:
+def _sort_key(member_id: str, member: Subscriber) -> tuple[bool, str, str]:
     return member.instance_id is None, member.instance_id or "", member_id
 
 
 def assign_uniform(members: Mapping[str, Subscriber], counts: Mapping[UUID, int]) -> dict[str, Partitions]:
-    """Keep what each has, hand out what nobody has, then move partitions from the most to the least loaded."""
+    """Keep current assignments, assign free partitions, then move partitions from the most to the least loaded."""
     loads = dict.fromkeys(members, 0)
     pools = _pools(members)
     for pool in pools:
         pool.keep_current(loads, members, counts)
     for pool in pools:
-        pool.hand_out(loads)
+        pool.assign_free(loads)
     for _ in range(MAX_ROUNDS):
         moved = sum([pool.even_out(loads) for pool in pools])
         if not moved or len(pools) == 1:
@@ -89,9 +89,9 @@ def assign_uniform(members: Mapping[str, Subscriber], counts: Mapping[UUID, int]
 
 
 class _Pool:
-    """Topics with the same subscribers: any of their partitions can be any of these members'.
+    """A set of topics with identical subscribers, so that any partition can go to any of those members.
 
-    `loads` is how many partitions each member has, those of other pools included.
+    The `loads` arguments give each member's partition count across all pools.
     """
 
     def __init__(self, member_ids: list[str]) -> None:
@@ -122,8 +122,8 @@ class _Pool:
             if number not in taken[topic_id]
         ]
 
-    def hand_out(self, loads: dict[str, int]) -> None:
-        """Each partition that nobody has goes to the member with the least."""
+    def assign_free(self, loads: dict[str, int]) -> None:
+        """Give each unassigned partition to the least loaded member."""
         if not self.unassigned:
             return
         least = [(loads[member_id], order) for order, member_id in enumerate(self.member_ids)]
@@ -137,10 +137,10 @@ class _Pool:
         self.unassigned = []
 
     def even_out(self, loads: dict[str, int]) -> int:
-        """Move partitions while a member has at least two more than another; how many were moved.
+        """Move partitions while two members differ by two or more, and return the number moved.
 
-        Of two that a partition moves between, neither passes the other. So a giver never becomes the least
-        loaded nor a taker the most, and it does no harm that the other heap does not hear of the move.
+        A move never inverts the order of its two members. A giver therefore never becomes the least loaded, nor a
+        taker the most loaded, and their stale entries in the other heap are harmless.
         """
         least = [(loads[member_id], order) for order, member_id in enumerate(self.member_ids)]
         most = [
@@ -170,7 +170,7 @@ class _Pool:
 
 
 def _pools(members: Mapping[str, Subscriber]) -> list[_Pool]:
-    """The pools, fewest subscribers first: whoever can choose least is served first."""
+    """Group topics into pools, ordered by subscriber count so that the most constrained are assigned first."""
     subscribers: dict[UUID, list[str]] = {}
     for member_id in sorted(members):
         for topic_id in members[member_id].topics:
@@ -188,4 +188,4 @@ def _pools(members: Mapping[str, Subscriber]) -> list[_Pool]:
 ASSIGNORS: Final[Mapping[str, Assignor]] = MappingProxyType(
     {"uniform": assign_uniform, "range": assign_range}
 )
-"""By the names that clients and the configuration use."""
+"""Assignors by the name used in client and broker settings."""

@@ -1,10 +1,10 @@
-"""Members that speak the classic protocol in a group of the new one, while a group is migrated (KIP-848).
+"""Serves classic-protocol members of a KIP-848 group during a migration.
 
-Guarantee: a classic client sees what it knows. It joins without waiting for others, is never the leader, gets
-its assignment by SyncGroup, and hears REBALANCE_IN_PROGRESS from its heartbeat whenever it should join again: to
-give up partitions, to take some that have become free, or to catch up with a new target.
+The client sees the normal classic protocol. Its JoinGroup does not wait for other members, it is never the leader,
+and it gets its assignment from SyncGroup. Heartbeat returns REBALANCE_IN_PROGRESS whenever it must rejoin: to
+revoke partitions, to take partitions that were released, or to catch up with a new target assignment.
 
-Its generation is its member epoch. Source: Kafka's group coordinator.
+The member epoch serves as the generation. Source: Kafka's group coordinator.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from broker.groups.consumer.embedded import (
     write_assignment,
 )
 from broker.groups.consumer.group import ConsumerGroup, size_bytes
-from broker.groups.consumer.member import ClassicSide, Member, MemberState, Profile, without_epochs
+from broker.groups.consumer.member import ClassicMetadata, Member, MemberState, Profile, without_epochs
 from broker.groups.consumer.migration import Migration, by_topic_id, by_topic_name, not_joined
 from broker.groups.messages import (
     NO_MEMBER_ID,
@@ -41,7 +41,7 @@ from wire.errors import ErrorCode, KafkaError
 
 
 class ClassicMembers:
-    """Handles the classic group APIs for groups of the new protocol, inside the shared outbox."""
+    """Handles the classic APIs for KIP-848 groups. Must be called inside the shared `Outbox` context."""
 
     def __init__(self, core: Core, migration: Migration, new_member_id: Callable[[str], str]) -> None:
         self._core = core
@@ -51,7 +51,7 @@ class ClassicMembers:
     # -- JoinGroup
 
     def join(self, group: ConsumerGroup, request: JoinRequest, reply: JoinReply) -> None:
-        """Answers through `reply`, once: when what it tells of is durable."""
+        """Handle JoinGroup. `reply` is called once, after the state it reports is durable."""
         try:
             self._join(group, request, reply)
         except KafkaError as refused:
@@ -85,25 +85,25 @@ class ClassicMembers:
             member = replace(before, profile=profile)
             core.check_memory(profile.size_bytes - old.size_bytes)
 
-        # From here on nothing is refused.
+        # Validation is complete. The code below changes the group and must not reject the request.
         if predecessor is not None:
             target = group.target_of(predecessor.member_id)
-            core.take_out(group, predecessor)
+            core.remove_member(group, predecessor)
             group.set_target(member_id, target)
         if member != group.members.get(member_id):
             group.put(member)
         changed = (profile.topics, profile.pattern) != (old.topics, old.pattern)
-        core.look_at_topics(group, changed=changed)
-        core.move_on(group)
+        core.update_group_epoch(group, changed=changed)
+        core.update_target(group)
         core.watch(group, member)
         owned = by_topic_id(subscription.owned, core.topics)
         member = core.reconcile(group, member, owned, subscription_changed=changed)
         if predecessor is not None and self._migration.may_downgrade(group):
             self._migration.downgrade(group, (member, reply))
             return
-        # It has its rebalance timeout to fetch the assignment.
-        core.end_time(group, member)
-        core.give_time(group, member)
+        # The member must send SyncGroup within its rebalance timeout.
+        core.cancel_rebalance_timer(group, member)
+        core.start_rebalance_timer(group, member)
         result = JoinResult(
             member_id=member_id,
             generation_id=member.epoch,
@@ -115,7 +115,7 @@ class ClassicMembers:
     # -- SyncGroup
 
     def sync(self, group: ConsumerGroup, request: SyncRequest, reply: SyncReply) -> None:
-        """Answers through `reply`, once: when what it tells of is durable."""
+        """Handle SyncGroup. `reply` is called once, after the state it reports is durable."""
         try:
             member = self._check_sync(group, request)
         except KafkaError as refused:
@@ -123,7 +123,7 @@ class ClassicMembers:
             return
         side = member.profile.classic
         assert side is not None
-        self._core.end_time(group, member)
+        self._core.cancel_rebalance_timer(group, member)
         self._core.touch(group, member)
         assigned = by_topic_name(without_epochs(member.assigned), self._core.topics)
         result = SyncResult(
@@ -144,7 +144,7 @@ class ClassicMembers:
         if request.protocol_name not in (None, side.protocols[0][0]):
             raise KafkaError(ErrorCode.inconsistent_group_protocol)
         if _is_behind(group, member):
-            self._core.give_time(group, member)
+            self._core.start_rebalance_timer(group, member)
             raise KafkaError(ErrorCode.rebalance_in_progress)
         return member
 
@@ -153,24 +153,24 @@ class ClassicMembers:
     def heartbeat(
         self, group: ConsumerGroup, generation_id: int, member_id: str, group_instance_id: str | None
     ) -> ErrorCode:
-        """NONE, or REBALANCE_IN_PROGRESS to make the member join again; both prolong its session."""
+        """Handle Heartbeat. REBALANCE_IN_PROGRESS tells the member to rejoin and also extends its session."""
         core = self._core
         try:
             member = _member(group, member_id, group_instance_id, generation_id)
         except KafkaError as refused:
             return refused.code
         core.touch(group, member)
-        # Whoever comes moves the group on: there may be nobody else to notice that topics have changed.
-        core.look_at_topics(group, changed=False)
-        core.move_on(group)
-        can_go_on = member.state is MemberState.WAITING and not group.waits_in_vain(member)
-        if _is_behind(group, member) or member.state is MemberState.REVOKING or can_go_on:
-            core.give_time(group, member)
+        # The group may have no KIP-848 member whose heartbeat would notice a topic change.
+        core.update_group_epoch(group, changed=False)
+        core.update_target(group)
+        can_advance = member.state is MemberState.WAITING and not group.is_blocked(member)
+        if _is_behind(group, member) or member.state is MemberState.REVOKING or can_advance:
+            core.start_rebalance_timer(group, member)
             return ErrorCode.rebalance_in_progress
         return ErrorCode.none
 
     def leave(self, group: ConsumerGroup, request: LeaveRequest) -> LeaveResult:
-        """Members of either protocol go at once, static ones too."""
+        """Handle LeaveGroup. Members of either protocol are removed immediately, static ones included."""
         left: list[LeftMember] = []
         leaving: dict[str, Member] = {}
         for one in request.members:
@@ -193,15 +193,12 @@ class ClassicMembers:
 
 
 def _subscription(group: ConsumerGroup, request: JoinRequest) -> Subscription:
-    """
-    Raises:
-        KafkaError: INCONSISTENT_GROUP_PROTOCOL.
-    """
+    """Parse the request's subscription. Raises KafkaError with INCONSISTENT_GROUP_PROTOCOL."""
     names = [name for name, _ in request.protocols]
     if request.protocol_type != PROTOCOL_TYPE or not names or not group.supports_classic(names):
         raise KafkaError(ErrorCode.inconsistent_group_protocol)
     try:
-        # Whatever protocol a group would choose, its metadata must be good, and all of them say the same.
+        # A downgrade may select any of the protocols, so validate them all. They list the same topics.
         subscriptions = [read_subscription(metadata) for _, metadata in request.protocols]
     except MalformedProtocol as malformed:
         raise KafkaError(ErrorCode.inconsistent_group_protocol, str(malformed)) from malformed
@@ -209,10 +206,10 @@ def _subscription(group: ConsumerGroup, request: JoinRequest) -> Subscription:
 
 
 def _find(group: ConsumerGroup, request: JoinRequest, member_id: str) -> tuple[Member | None, Member | None]:
-    """(the member whose place is taken, the member as it was); None for neither.
+    """Return (the static member being replaced, the joining member's previous state); either may be None.
 
     Raises:
-        KafkaError: UNKNOWN_MEMBER_ID, FENCED_INSTANCE_ID.
+        KafkaError: UNKNOWN_MEMBER_ID or FENCED_INSTANCE_ID.
     """
     instance_id = request.group_instance_id
     existing = group.members.get(member_id)
@@ -240,16 +237,17 @@ def _profile(request: JoinRequest, subscription: Subscription, old: Profile) -> 
         rebalance_timeout_ms=timeout_ms if timeout_ms > 0 else request.session_timeout_ms,
         topics=subscription.topics,
         assignor=old.assignor,
-        classic=ClassicSide(request.session_timeout_ms, tuple(request.protocols)),
+        classic=ClassicMetadata(request.session_timeout_ms, tuple(request.protocols)),
     )
 
 
 def _member(
     group: ConsumerGroup, member_id: str, group_instance_id: str | None, generation_id: int
 ) -> Member:
-    """
+    """Look up a classic member and check its generation.
+
     Raises:
-        KafkaError: UNKNOWN_MEMBER_ID, FENCED_INSTANCE_ID, ILLEGAL_GENERATION.
+        KafkaError: UNKNOWN_MEMBER_ID, FENCED_INSTANCE_ID or ILLEGAL_GENERATION.
     """
     if group_instance_id is None:
         member = group.members.get(member_id)
@@ -265,5 +263,5 @@ def _member(
 
 
 def _is_behind(group: ConsumerGroup, member: Member) -> bool:
-    """Whether there is a newer target than the one the member has come to, and it need not revoke first."""
+    """Return whether the member's epoch is behind the target assignment and it has nothing to revoke first."""
     return member.epoch < group.assignment_epoch and member.state is not MemberState.REVOKING

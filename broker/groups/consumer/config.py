@@ -1,4 +1,4 @@
-"""Limits and intervals of consumer groups of the new protocol, checked when they are made."""
+"""Settings for KIP-848 consumer groups."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from broker.groups.consumer.assignors import ASSIGNORS
 
 
 class MigrationPolicy(Enum):
-    """Kafka's group.consumer.migration.policy: which way a group with members may change its protocol.
+    """Kafka's group.consumer.migration.policy: the directions in which a non-empty group may change protocol.
 
-    A group without members takes the protocol of whoever joins, whatever the policy.
+    An empty group always takes the protocol of the first member that joins.
     """
 
     BIDIRECTIONAL = "bidirectional"
@@ -30,20 +30,22 @@ class MigrationPolicy(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConsumerConfig:
-    """Raises ValueError for values that contradict each other."""
+    """KIP-848 group settings. Construction raises ValueError for invalid or inconsistent values."""
 
     session_timeout_ms: int = 45_000
-    """Kafka's group.consumer.session.timeout.ms: a member that is not heard of for so long is out."""
+    """Kafka's group.consumer.session.timeout.ms. A member that sends no heartbeat for this long is removed."""
 
     heartbeat_interval_ms: int = 5_000
-    """Kafka's group.consumer.heartbeat.interval.ms, as the longest: while there are few members they are asked
-    to come more often, since a member hears of a change only when it comes."""
+    """Kafka's group.consumer.heartbeat.interval.ms, used as an upper bound.
+
+    Members learn of changes only by heartbeat, so the interval is shorter while there are few members.
+    """
 
     assignment_interval_ms: int = 1_000
-    """Kafka's group.consumer.assignment.interval.ms, as the longest: a small group is assigned anew at once."""
+    """Kafka's group.consumer.assignment.interval.ms, used as an upper bound. Small groups reassign immediately."""
 
     assignors: tuple[str, ...] = ("uniform", "range")
-    """Kafka's group.consumer.assignors. The first is that of groups whose members name none."""
+    """Kafka's group.consumer.assignors. The first is the default when no member requests one."""
 
     migration_policy: MigrationPolicy = MigrationPolicy.BIDIRECTIONAL
 
@@ -55,4 +57,6 @@ class ConsumerConfig:
         unknown = [name for name in self.assignors if name not in ASSIGNORS]
         if unknown or not self.assignors or len(set(self.assignors)) < len(self.assignors):
             known = ", ".join(ASSIGNORS)
-            raise ValueError(f"assignors must name some of {known}, each once; not {list(self.assignors)}")
+            raise ValueError(
+                f"assignors must list one or more of {known} without duplicates, got {list(self.assignors)}"
+            )

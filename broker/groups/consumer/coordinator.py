@@ -1,9 +1,9 @@
-"""The coordinator of consumer groups of the new protocol (KIP-848), without I/O.
+"""The group coordinator for the KIP-848 consumer protocol, without I/O.
 
-Guarantees: those of `core`, `heartbeat`, `classic_members` and `migration`, and
+Invariants, in addition to those of `core`, `heartbeat`, `classic_members` and `migration`:
 
-- It never looks at a clock, rolls dice or touches a disk, as the classic coordinator does not.
-- After `load`, members go on as if nothing had happened: same epochs, same assignments.
+- The coordinator is deterministic. The caller supplies the time, member ids and storage.
+- After `load`, members continue with the same epochs and assignments.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from wire.errors import ErrorCode
 
 
 class ConsumerCoordinator:
-    """All groups of the new protocol of one broker, beside the classic ones that `rebalancer` has."""
+    """Coordinates all KIP-848 groups of one broker. It shares timers and limits with the classic `rebalancer`."""
 
     def __init__(
         self,
@@ -48,16 +48,16 @@ class ConsumerCoordinator:
         self.groups = self._core.groups
 
     def load(self, stored: Mapping[str, StoredGroup]) -> None:
-        """Restore groups, before anything else is asked; sessions start afresh.
+        """Restore groups from stored records and restart their sessions. Call this before any request.
 
         Raises:
-            BadGroupRecord: a record that cannot be read.
+            BadGroupRecord: A record cannot be read.
         """
         for group_id, records in stored.items():
             self._core.adopt(read_group(group_id, records))
 
     def heartbeat(self, request: HeartbeatRequest, reply: HeartbeatReply) -> None:
-        """ConsumerGroupHeartbeat. `reply` is called once, when what it tells of is durable."""
+        """Handle ConsumerGroupHeartbeat. `reply` is called once, after the state it reports is durable."""
         self._heartbeats.heartbeat(request, reply)
 
     def check_commit(
@@ -71,13 +71,15 @@ class ConsumerCoordinator:
         transactional: bool,
         knows_epochs: bool,
     ) -> ErrorCode:
-        """Whether these offsets may be committed (KIP-848, KIP-1251).
+        """Check that a client may commit offsets for `partitions` (KIP-848, KIP-1251).
 
-        By anybody while there are no members, and in a transaction without member and epoch. By a member in its
-        epoch, or in an older one that is not older than its ownership of each of the partitions.
+        A commit without a member epoch is accepted if the group is empty, or if it is transactional and names no
+        member. A member may commit with its current epoch, or with an older one if it has owned every partition
+        since that epoch.
 
-        UNKNOWN_MEMBER_ID, UNSUPPORTED_VERSION (a member of the new protocol in a request without epochs),
-        STALE_MEMBER_EPOCH, or ILLEGAL_GENERATION for members of the classic protocol and in transactions.
+        Returns:
+            NONE; UNKNOWN_MEMBER_ID; UNSUPPORTED_VERSION if a KIP-848 member uses a request version without epochs;
+            or, for a wrong epoch, STALE_MEMBER_EPOCH (ILLEGAL_GENERATION for classic members and in transactions).
         """
         if member_epoch < 0 and not group.members:
             return ErrorCode.none
@@ -91,16 +93,17 @@ class ConsumerCoordinator:
         if member_epoch == member.epoch:
             return ErrorCode.none
         if member_epoch < member.epoch and all(
-            (given := member.given_in(*partition)) is not None and member_epoch >= given
+            (given := member.assignment_epoch_of(*partition)) is not None and member_epoch >= given
             for partition in partitions
         ):
             return ErrorCode.none
         return ErrorCode.illegal_generation if transactional else _stale(member)
 
     def check_fetch(self, group: ConsumerGroup, member_id: str | None, member_epoch: int) -> ErrorCode:
-        """Whether offsets may be fetched: by anybody who names no member, and by a member in its epoch.
+        """Check that a client may fetch offsets. It must name no member, or a member with its current epoch.
 
-        UNKNOWN_MEMBER_ID, STALE_MEMBER_EPOCH, or ILLEGAL_GENERATION for members of the classic protocol.
+        Returns:
+            NONE, UNKNOWN_MEMBER_ID, or STALE_MEMBER_EPOCH (ILLEGAL_GENERATION for classic members).
         """
         if member_id is None and member_epoch < 0:
             return ErrorCode.none
@@ -110,11 +113,11 @@ class ConsumerCoordinator:
         return ErrorCode.none if member_epoch == member.epoch else _stale(member)
 
     def subscribed_topics(self, group: ConsumerGroup) -> frozenset[str]:
-        """The names of the topics that somebody in the group subscribes to."""
+        """Return the names of the topics that any member subscribes to."""
         return frozenset(self._core.subscribed_names(group))
 
     def delete(self, group: ConsumerGroup, done: Callable[[Exception | None], None]) -> None:
-        """Delete a group that has no members; `done` when that is durable."""
+        """Delete an empty group and call `done` when the deletion is durable or has failed."""
         self._core.replace(group)
         self._core.when_stored(group, done)
 

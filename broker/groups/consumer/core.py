@@ -1,14 +1,13 @@
-"""What moves a group of the new protocol on, whoever asked: topics, targets, timers, and the way to the store.
+"""Logic shared by all request types of KIP-848 groups: topic changes, target assignments, timers and persistence.
 
-Guarantees:
+Invariants:
 
-- Nobody is told of anything that is not durable: an answer waits for all that its group has on the way to the
-  store. Where that fails, the group is again what it was and the waiting are told so.
-- All that one call changes in a group is one atomic batch.
-- A member that is not heard of within its session, or does not do its part of a rebalance within its rebalance
-  timeout, is out, and its partitions are free.
+- A response reports only durable state, so it waits for all pending writes of its group. If a write fails, the
+  group is rolled back and the waiting requests get an error.
+- All changes that one call makes to a group are stored as one atomic batch.
+- A member that misses its session timeout or its rebalance timeout is removed and its partitions are released.
 
-Source: the consumer groups of Kafka's group coordinator; KIP-848.
+Source: consumer groups in Kafka's group coordinator; KIP-848.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from uuid import UUID
 from broker.groups.config import GroupConfig
 from broker.groups.consumer.assignors import ASSIGNORS, Subscriber
 from broker.groups.consumer.config import ConsumerConfig
-from broker.groups.consumer.group import Books, ConsumerGroup, GroupChange, Timers, Write
+from broker.groups.consumer.group import ConsumerGroup, GroupChange, SharedAccounting, Timers, Write
 from broker.groups.consumer.member import Member, MemberState, Partitions, Profile
 from broker.groups.consumer.reconcile import reconcile
 from broker.groups.consumer.record import make_change
@@ -34,22 +33,22 @@ from wire.errors import ErrorCode, KafkaError
 
 Stored: TypeAlias = Callable[[Exception | None], None]
 ChangeStore: TypeAlias = Callable[[str, GroupChange, Stored], None]
-"""store(group id, change, done): `done(error)` is called once, when all of it is durable or none of it ever will be.
+"""`store(group_id, change, done)`. `done(error)` is called once, when the change is durable or has failed.
 
-Changes of one group become durable in their order.
+A change is atomic, and the changes of one group become durable in order.
 """
 
 SHORTEST_INTERVAL_MS: Final = 500
-"""Between two heartbeats of a member, while they are so few that it costs nothing."""
+"""The heartbeat interval while there are few members."""
 
 MS_PER_MEMBER: Final = 5
-"""So that heartbeats stay at 200 a second or less, up to the interval that is configured."""
+"""Heartbeat interval per member. Caps the load at 200 heartbeats a second until the configured interval is reached."""
 
 Answer = TypeVar("Answer")
 
 
 class Shared(Protocol):
-    """What groups of both protocols have in common."""
+    """State shared with the classic coordinator."""
 
     @property
     def config(self) -> GroupConfig: ...
@@ -67,7 +66,7 @@ class Shared(Protocol):
 
 
 class Core:
-    """All groups of the new protocol. What may answer somebody is to be called inside the shared outbox."""
+    """Holds all KIP-848 groups. Call methods that can send a response inside the shared `Outbox` context."""
 
     def __init__(
         self, config: ConsumerConfig, shared: Shared, topics: TopicSource, store: ChangeStore
@@ -76,18 +75,18 @@ class Core:
         self.shared = shared
         self.topics = topics
         self.patterns = TopicPatterns(topics)
-        self.books = Books(shared.budget, self.patterns)
+        self.accounting = SharedAccounting(shared.budget, self.patterns)
         self.groups: dict[str, ConsumerGroup] = {}
         self.when_fenced: Callable[[ConsumerGroup, Collection[Member]], bool] = lambda _group, _members: False
-        """Asked before members are taken out: True where the group has become a classic one without them."""
+        """Hook called before members are removed. Returns True if it downgraded the group to classic instead."""
         self._store = store
 
     # -- groups
 
     def adopt(self, group: ConsumerGroup) -> None:
-        """Take a group in and keep its time."""
+        """Register a group and start its members' timers."""
         self.groups[group.group_id] = group
-        group.open(self.books, self._changed)
+        group.open(self.accounting, self._changed)
         for member in group.members.values():
             self.watch(group, member)
 
@@ -100,23 +99,20 @@ class Core:
         del self.groups[group.group_id]
 
     def replace(self, group: ConsumerGroup, state: GroupRecord | None = None) -> None:
-        """Drop a group from memory and store, where `state` takes its place: the record of a classic group."""
-        group.note_end()
+        """Drop a group from memory and from the store. `state`, if given, is the classic record that replaces it."""
+        group.mark_deleted()
         group.replacement = GroupChange(state, whole=True)
         self.forget(group)
 
     def check_memory(self, more_bytes: int) -> None:
-        """
-        Raises:
-            KafkaError: GROUP_MAX_SIZE_REACHED, where all groups together may not grow by so much.
-        """
+        """Raise KafkaError with GROUP_MAX_SIZE_REACHED if `more_bytes` would exceed the memory budget."""
         if not self.shared.budget.fits(more_bytes):
             raise KafkaError(ErrorCode.group_max_size_reached, "the broker's memory for groups is used up")
 
     # -- the store
 
     def when_stored(self, group: ConsumerGroup, then: Stored) -> None:
-        """Call `then` when all that the group is now is durable, or with the error if it cannot be."""
+        """Call `then(None)` once the group's current state is durable, or `then(error)` if a write fails."""
         write = group.open_write or (group.writes[-1] if group.writes else None)
         if write is None:
             self.shared.outbox.add(then, None)
@@ -130,13 +126,13 @@ class Core:
         answer: Answer,
         refuse: Callable[[Exception], Answer],
     ) -> None:
-        """Call `reply(answer)` when all that the group is now is durable; `reply(refuse(error))` if it cannot be."""
+        """Call `reply(answer)` once the group's state is durable, or `reply(refuse(error))` if a write fails."""
         self.when_stored(group, lambda error: reply(answer if error is None else refuse(error)))
 
     def _changed(self, group: ConsumerGroup) -> None:
-        self.shared.outbox.add(self._hand_over, group)
+        self.shared.outbox.add(self._submit_write, group)
 
-    def _hand_over(self, group: ConsumerGroup) -> None:
+    def _submit_write(self, group: ConsumerGroup) -> None:
         write, group.open_write = group.open_write, None
         if write is not None:
             group.writes.append(write)
@@ -146,7 +142,7 @@ class Core:
     def _stored(self, group: ConsumerGroup, write: Write, error: Exception | None) -> None:
         with self.shared.outbox:
             if write not in group.writes:
-                return  # an earlier one failed, and all after it were given up with it
+                return  # already rolled back because an earlier write failed
             if error is None:
                 group.writes.remove(write)
                 for waiting in write.waiting:
@@ -173,29 +169,29 @@ class Core:
                 if member.member_id not in group.timers:
                     self.watch(group, member)
                 elif member.state is MemberState.REVOKING:
-                    self.give_time(group, member)
+                    self.start_rebalance_timer(group, member)
                 elif not member.speaks_classic:
-                    self.end_time(group, member)
+                    self.cancel_rebalance_timer(group, member)
 
     # -- topics and targets
 
     def subscribed_names(self, group: ConsumerGroup) -> set[str]:
-        """The names of all topics that somebody in the group subscribes to, there or not."""
+        """Return the names of all subscribed topics, including topics that do not exist."""
         names = set(group.names)
         for pattern in group.patterns:
             names |= self.patterns.matches(pattern)
         return names
 
     def topic_ids(self, profile: Profile) -> frozenset[UUID]:
-        """The topics a member subscribes to, of those that are there."""
+        """Return the ids of the existing topics that a member subscribes to."""
         names = profile.topics
         if profile.pattern:
             names |= self.patterns.matches(profile.pattern)
         found = (self.topics.get(name) for name in names)
         return frozenset(topic.id for topic in found if topic is not None)
 
-    def look_at_topics(self, group: ConsumerGroup, *, changed: bool) -> None:
-        """Grow the epoch where `changed`, or where the group's topics are not what they were."""
+    def update_group_epoch(self, group: ConsumerGroup, *, changed: bool) -> None:
+        """Bump the group epoch if `changed` is set or the subscribed topics' ids or partition counts changed."""
         if not changed and group.topics_seen == self.topics.changes:
             return
         group.topics_seen = self.topics.changes
@@ -203,8 +199,8 @@ class Core:
         if changed or found != group.header.topics_hash:
             group.set_header(group.header._replace(epoch=group.epoch + 1, topics_hash=found))
 
-    def move_on(self, group: ConsumerGroup) -> None:
-        """Make a target assignment for the group's epoch, unless the last one was made a moment ago."""
+    def update_target(self, group: ConsumerGroup) -> None:
+        """Compute a target assignment for the group epoch, unless it exists or the last one is too recent."""
         if group.assignment_epoch == group.epoch:
             return
         counts: dict[UUID, int] = {}
@@ -212,8 +208,7 @@ class Core:
             topic = self.topics.get(name)
             if topic is not None:
                 counts[topic.id] = len(topic.partitions)
-        # About ten times what it takes to make one, so that a large group spends no more than a part of the
-        # time on it while its members come and go.
+        # Wait about ten times as long as an assignment takes, to bound the CPU use of a large group with churn.
         effort_ms = (sum(counts.values()) + len(group.members)) // 10
         interval_ms = min(self.config.assignment_interval_ms, effort_ms)
         if group.assigned_ms is not None and self.shared.now_ms < group.assigned_ms + interval_ms:
@@ -240,13 +235,13 @@ class Core:
         return {member_id: assigned.get(member_id, {}) for member_id in group.members}
 
     def assignor_of(self, group: ConsumerGroup) -> str:
-        """The assignor that most members ask for; the earlier in the configuration where even."""
+        """Return the assignor that most members request. Ties go to the first in the configuration."""
         return max(self.config.assignors, key=lambda name: group.votes[name])
 
     def reconcile(
         self, group: ConsumerGroup, member: Member, owned: Partitions | None, *, subscription_changed: bool
     ) -> Member:
-        """Move a member a step towards its target and put it into the group."""
+        """Advance a member one step towards its target, update the group and return the new member state."""
         moved = member
         if subscription_changed or not member.is_settled(group.assignment_epoch):
             moved = reconcile(
@@ -265,10 +260,12 @@ class Core:
             self._time_revocation(group, before, moved)
         return moved
 
-    # -- time
+    # -- timers
 
     def watch(self, group: ConsumerGroup, member: Member) -> None:
-        """Begin a member's session; a member that has to give up partitions has its whole time for it."""
+        """Start or extend a member's session. A newly watched member that is revoking gets a full rebalance
+        timeout.
+        """
         member_id = member.member_id
         timers = group.timers.get(member_id)
         if timers is None:
@@ -280,36 +277,36 @@ class Core:
         self.touch(group, member)
 
     def touch(self, group: ConsumerGroup, member: Member) -> None:
-        """The member was heard of."""
+        """Restart the member's session timeout."""
         classic = member.profile.classic
         timeout_ms = self.config.session_timeout_ms if classic is None else classic.session_timeout_ms
         self.shared.deadlines.set(group.timers[member.member_id].session, self.shared.now_ms + timeout_ms)
 
-    def give_time(self, group: ConsumerGroup, member: Member) -> None:
-        """The member has its rebalance timeout to do its part; a time it was given already goes on."""
+    def start_rebalance_timer(self, group: ConsumerGroup, member: Member) -> None:
+        """Start the member's rebalance timeout unless it is already running."""
         deadline = group.timers[member.member_id].rebalance
         if deadline.due_ms is None:
             timeout_ms = max(0, member.profile.rebalance_timeout_ms)
             self.shared.deadlines.set(deadline, self.shared.now_ms + timeout_ms)
 
-    def end_time(self, group: ConsumerGroup, member: Member) -> None:
-        """The member has done its part of the rebalance."""
+    def cancel_rebalance_timer(self, group: ConsumerGroup, member: Member) -> None:
+        """Cancel the member's rebalance timeout."""
         self.shared.deadlines.cancel(group.timers[member.member_id].rebalance)
 
     def heartbeat_interval_ms(self, group: ConsumerGroup, member: Member) -> int:
-        """When the member should come again: the sooner the fewer there are, so that it soon hears of changes."""
+        """Return the member's heartbeat interval, which is shorter with fewer members so changes spread quickly."""
         settled = member.is_settled(group.epoch)
-        members = self.books.members if settled else len(group.members)
+        members = self.accounting.members if settled else len(group.members)
         return min(self.config.heartbeat_interval_ms, max(SHORTEST_INTERVAL_MS, MS_PER_MEMBER * members))
 
     def _time_revocation(self, group: ConsumerGroup, before: Member | None, member: Member) -> None:
         if member.member_id not in group.timers:
-            return  # it is new and will be watched
+            return  # a new member; watch() starts its timers
         if member.state is not MemberState.REVOKING:
-            self.end_time(group, member)
+            self.cancel_rebalance_timer(group, member)
         elif before is None or before.revoking != member.revoking:
-            self.end_time(group, member)
-            self.give_time(group, member)
+            self.cancel_rebalance_timer(group, member)
+            self.start_rebalance_timer(group, member)
 
     def _overdue(self, group: ConsumerGroup, member_id: str, _now_ms: int) -> None:
         member = group.members.get(member_id)
@@ -323,15 +320,15 @@ class Core:
     # -- leaving
 
     def fence(self, group: ConsumerGroup, members: Collection[Member]) -> None:
-        """Take members out: what they owned is free, and the group wants a new target."""
+        """Remove members, release their partitions and bump the group epoch."""
         if self.when_fenced(group, members):
             return
         for member in members:
-            self.take_out(group, member)
-        self.look_at_topics(group, changed=True)
+            self.remove_member(group, member)
+        self.update_group_epoch(group, changed=True)
 
-    def take_out(self, group: ConsumerGroup, member: Member) -> None:
-        """Remove a member without what follows from it."""
+    def remove_member(self, group: ConsumerGroup, member: Member) -> None:
+        """Remove a member without bumping the group epoch."""
         timers = group.timers.pop(member.member_id, None)
         if timers is not None:
             self._stop(timers)

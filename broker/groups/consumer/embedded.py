@@ -1,10 +1,11 @@
-"""The messages that classic consumers put into JoinGroup and SyncGroup, and that classic groups never look into.
+"""Codec for the ConsumerProtocol messages that classic consumers embed in JoinGroup and SyncGroup.
 
-A group of the new protocol has to: it reads the subscriptions and assignments of classic members and writes
-assignments for them. Guarantee: whatever the bytes, reading gives a value or MalformedProtocol, and takes memory
-in proportion to them.
+A classic group treats them as opaque. A KIP-848 group must read the subscriptions and assignments of its classic
+members and write assignments for them. For any input, decoding returns a value or raises MalformedProtocol, and
+uses memory proportional to the input size.
 
-Source: Kafka's ConsumerProtocolSubscription and ConsumerProtocolAssignment, versions 0-3; later ones begin alike.
+Source: Kafka's ConsumerProtocolSubscription and ConsumerProtocolAssignment, versions 0-3. Later versions only
+append fields.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from dataclasses import dataclass
 from typing import Final
 
 PROTOCOL_TYPE: Final = "consumer"
-"""The protocol type of groups whose members speak this."""
+"""The protocol type of groups that use these messages."""
 
 HIGHEST_VERSION: Final = 3
 _OWNED_SINCE, _GENERATION_SINCE, _RACK_SINCE = 1, 2, 3
@@ -25,22 +26,22 @@ _INT32: Final = struct.Struct(">i")
 
 
 class MalformedProtocol(ValueError):
-    """Bytes that are no such message."""
+    """The bytes are not a valid ConsumerProtocol message."""
 
 
 @dataclass(frozen=True, slots=True)
 class Subscription:
-    """What a classic consumer asks for. `version` is that of the message, and of the assignment it can read."""
+    """A classic consumer's subscription. `version` is also the assignment version that the consumer can read."""
 
     version: int
     topics: frozenset[str]
     owned: Mapping[str, frozenset[int]]
-    """Partitions that it still holds, by topic name; cooperative consumers say so."""
+    """The partitions that a cooperative consumer still owns, by topic name."""
     rack_id: str | None
 
 
 def read_subscription(data: bytes) -> Subscription:
-    """Raises MalformedProtocol."""
+    """Decode a ConsumerProtocolSubscription. Raises MalformedProtocol."""
     reader = _Reader(data)
     version = reader.version()
     topics = frozenset(reader.string() for _ in range(reader.count(2)))
@@ -53,7 +54,7 @@ def read_subscription(data: bytes) -> Subscription:
 
 
 def read_assignment(data: bytes) -> tuple[dict[str, frozenset[int]], bytes]:
-    """(partitions by topic name, user data). Raises MalformedProtocol."""
+    """Decode an assignment into (partitions by topic name, user data). Raises MalformedProtocol."""
     reader = _Reader(data)
     reader.version()
     partitions = reader.partitions()
@@ -61,7 +62,7 @@ def read_assignment(data: bytes) -> tuple[dict[str, frozenset[int]], bytes]:
 
 
 def write_assignment(version: int, partitions: Mapping[str, frozenset[int]]) -> bytes:
-    """An assignment without user data."""
+    """Encode a ConsumerProtocolAssignment without user data."""
     out = bytearray(_INT16.pack(min(version, HIGHEST_VERSION)))
     out += _INT32.pack(len(partitions))
     for topic in sorted(partitions):
@@ -81,7 +82,7 @@ class _Reader:
     def _take(self, size: int) -> bytes:
         end = self._at + size
         if size < 0 or end > len(self._data):
-            raise MalformedProtocol(f"{size} bytes wanted at {self._at} of {len(self._data)}")
+            raise MalformedProtocol(f"cannot read {size} bytes at position {self._at} of {len(self._data)}")
         taken = self._data[self._at : end]
         self._at = end
         return taken
@@ -97,20 +98,22 @@ class _Reader:
     def version(self) -> int:
         version = self.int16()
         if version < 0:
-            raise MalformedProtocol(f"version {version}")
+            raise MalformedProtocol(f"invalid version {version}")
         return version
 
     def count(self, item_bytes: int) -> int:
-        """The length of an array whose items take at least so many bytes each."""
+        """Read an array length and check that items of at least `item_bytes` each fit in the input."""
         count = self.int32()
         if count < 0 or count * item_bytes > len(self._data) - self._at:
-            raise MalformedProtocol(f"{count} items at {self._at} of {len(self._data)}")
+            raise MalformedProtocol(
+                f"invalid array length {count} at position {self._at} of {len(self._data)}"
+            )
         return count
 
     def string(self) -> str:
         value = self.nullable_string()
         if value is None:
-            raise MalformedProtocol("null for a string that may not be null")
+            raise MalformedProtocol("a non-nullable string is null")
         return value
 
     def nullable_string(self) -> str | None:

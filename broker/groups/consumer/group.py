@@ -1,10 +1,10 @@
-"""One consumer group of the new protocol: bookkeeping, and what of it has yet to become durable.
+"""The state of one KIP-848 consumer group, including its changes that are not yet durable.
 
-Guarantees:
+Invariants:
 
-- The counts kept here (owners, names, patterns, votes, memory) always agree with the members.
-- A partition has one owner: claiming one that another member owns raises.
-- Every change is noted with what was before, so that it can be stored, and undone where that fails.
+- The derived counts (owners, topic names, patterns, assignor votes, memory) always match the members.
+- A partition has at most one owner. Claiming another member's partition raises `AlreadyOwned`.
+- Every change records the previous value, so that it can be stored as a delta and rolled back on failure.
 """
 
 from __future__ import annotations
@@ -23,63 +23,63 @@ from broker.groups.group import Budget
 from broker.groups.record import GroupRecord
 
 MEMBER_OVERHEAD_BYTES = 2_048
-"""A generous guess at what a member takes beside its strings and partitions, its deadlines included."""
+"""A generous estimate of a member's memory use, including timers but excluding strings and partitions."""
 
 PARTITION_BYTES = 100
-"""The same for one partition in a member's assignment or target."""
+"""Estimated memory use of one partition in an assignment or target."""
 
 
 FIRST_EPOCH = 1
-"""Of a group that knows no topics yet, as in Apache Kafka: the first subscription makes it 2."""
+"""The epoch of a new group, as in Apache Kafka. The first subscription bumps it to 2."""
 
 
 class Header(NamedTuple):
-    """What is stored of a group beside its members."""
+    """The group-level state that is stored in addition to the members."""
 
     epoch: int
-    """Grows with each change of members, subscriptions or their topics: there should be a new target."""
+    """The group epoch. Each change of members, subscriptions or topics bumps it and requires a new target."""
     assignment_epoch: int
-    """The epoch of the target assignment there is."""
+    """The group epoch for which the current target assignment was computed."""
     topics_hash: int
-    """The subscribed topics as they were when the epoch grew last."""
+    """Hash of the subscribed topics at the last epoch bump."""
 
 
 @dataclass(slots=True)
 class GroupChange:
-    """Records to write, or to delete where None, in one atomic batch."""
+    """Records to write in one atomic batch. A value of None deletes the record."""
 
     state: GroupRecord | None
     members: dict[str, GroupRecord | None] = field(default_factory=dict)
     """By member id."""
     assignments: dict[str, GroupRecord | None] = field(default_factory=dict)
     whole: bool = False
-    """This is all there is of the group: what else is stored of its members goes."""
+    """If True, this is the complete group, and stored member records that are not listed are deleted."""
 
 
 @dataclass(slots=True)
 class Write:
-    """A change on its way to the store: what was before, and who waits for it."""
+    """A pending change: the previous state for rollback, and the callbacks that wait for durability."""
 
     header: Header | None
-    """None: the group was not there."""
+    """The previous header, or None if the group did not exist."""
     members: dict[str, tuple[Member | None, Partitions | None]] = field(default_factory=dict)
-    """Member and target, as they were, of those that changed."""
+    """The previous (member, target) of each changed member."""
     waiting: list[Callable[[Exception | None], None]] = field(default_factory=list)
 
 
 class Timers:
-    """A member's deadlines, bound by whoever keeps the time."""
+    """A member's session and rebalance deadlines."""
 
     __slots__ = ("rebalance", "session")
 
     def __init__(self, session: Callable[[int], None], rebalance: Callable[[int], None]) -> None:
         self.session = Deadline(session)
         self.rebalance = Deadline(rebalance)
-        """When it is given up for not doing its part of a rebalance."""
+        """When the member is removed for not completing its part of a rebalance."""
 
 
-class Books:
-    """What all groups share: memory, topic patterns, and the number of members."""
+class SharedAccounting:
+    """Accounting shared by all groups: memory, topic patterns and the total member count."""
 
     __slots__ = ("budget", "members", "patterns")
 
@@ -90,15 +90,15 @@ class Books:
 
 
 class ConsumerGroup:
-    """Members, epochs and target assignment of one group. It counts in no books until it is `opened`."""
+    """The members, epochs and target assignment of one group. Call `open` to start accounting and persistence."""
 
     def __init__(self, group_id: str) -> None:
         self.group_id = group_id
         self.header = Header(FIRST_EPOCH, 0, 0)
         self.assigned_ms: int | None = None
-        """When the target was made, by the coordinator's clock; None for one that was restored."""
+        """When the target was computed, by the coordinator's clock. None after a restore or rollback."""
         self.topics_seen: int | None = None
-        """The number of changes among the broker's topics when the group looked at them last."""
+        """The value of `TopicSource.changes` when the group last checked its topics."""
         self.members: dict[str, Member] = {}
         self.target: dict[str, Partitions] = {}
         self.static_ids: dict[str, str] = {}
@@ -106,36 +106,36 @@ class ConsumerGroup:
         self.names: Counter[str] = Counter()
         self.patterns: Counter[str] = Counter()
         self.votes: Counter[str] = Counter()
-        """How many members name each assignor."""
+        """The number of members that request each assignor."""
         self.classic_protocols: Counter[str] = Counter()
         self.classic_members = 0
         self.open_write: Write | None = None
-        """Changes of the call that is under way."""
+        """The changes made by the current call."""
         self.writes: deque[Write] = deque()
-        """Changes handed to the store, oldest first."""
+        """Changes submitted to the store and not yet durable, oldest first."""
         self.replacement: GroupChange | None = None
-        """What is stored in place of a group that is no more."""
+        """The change to store after this group was deleted or downgraded."""
         self.size_bytes = 0
         self._owners: dict[UUID, dict[int, str]] = {}
-        self._books: Books | None = None
+        self._accounting: SharedAccounting | None = None
         self._on_change: Callable[[ConsumerGroup], None] | None = None
 
-    def open(self, books: Books, on_change: Callable[[ConsumerGroup], None]) -> None:
-        """From now on the group counts, and `on_change` is called when the first of some changes is made."""
-        self._books, self._on_change = books, on_change
-        books.budget.used_bytes += self.size_bytes
-        books.members += len(self.members)
+    def open(self, accounting: SharedAccounting, on_change: Callable[[ConsumerGroup], None]) -> None:
+        """Add the group to the shared accounting. `on_change` is called at the first change of each `Write`."""
+        self._accounting, self._on_change = accounting, on_change
+        accounting.budget.used_bytes += self.size_bytes
+        accounting.members += len(self.members)
         for pattern in self.patterns.elements():
-            books.patterns.acquire(pattern)
+            accounting.patterns.acquire(pattern)
 
     def close(self) -> None:
-        """The group is no more: nothing of it counts, and no further change of it is stored."""
-        if self._books is not None:
-            self._books.budget.used_bytes -= self.size_bytes
-            self._books.members -= len(self.members)
+        """Remove the group from the shared accounting and stop recording its changes."""
+        if self._accounting is not None:
+            self._accounting.budget.used_bytes -= self.size_bytes
+            self._accounting.members -= len(self.members)
             for pattern in self.patterns.elements():
-                self._books.patterns.release(pattern)
-        self._books = self._on_change = None
+                self._accounting.patterns.release(pattern)
+        self._accounting = self._on_change = None
 
     # -- reading
 
@@ -161,14 +161,14 @@ class ConsumerGroup:
         return self.members.get(self.static_ids.get(instance_id, ""))
 
     def is_free(self, topic_id: UUID, partition: int) -> bool:
-        """Whether no member owns the partition, not even one that was told to give it up."""
+        """Return whether the partition has no owner. A member that is revoking it still owns it."""
         return partition not in self._owners.get(topic_id, {})
 
     def target_of(self, member_id: str) -> Partitions:
         return self.target.get(member_id, {})
 
-    def waits_in_vain(self, member: Member) -> bool:
-        """Whether all that a waiting member lacks is still owned by others, so that coming again cannot help."""
+    def is_blocked(self, member: Member) -> bool:
+        """Return whether all of a member's missing partitions are still owned by others, so a rejoin cannot help."""
         return not any(
             partition not in member.assigned.get(topic_id, {}) and self.is_free(topic_id, partition)
             for topic_id, numbers in self.target_of(member.member_id).items()
@@ -176,47 +176,47 @@ class ConsumerGroup:
         )
 
     def supports_classic(self, names: Iterable[str]) -> bool:
-        """Whether a classic member with these protocols can be in it: one is common to all classic members."""
+        """Return whether a classic client may join: all classic members must support one of its protocols."""
         return any(self.classic_protocols[name] == self.classic_members for name in names)
 
     # -- changing
 
     def put(self, member: Member) -> None:
-        """Add a member, or put it in the place of its older self."""
-        self._note(member.member_id)
+        """Add a member or replace its previous state."""
+        self._record_previous(member.member_id)
         self._put(member)
 
     def remove(self, member: Member) -> None:
-        """Forget a member and its target; its timers must have been stopped."""
-        self._note(member.member_id)
+        """Remove a member and its target. The caller must have stopped its timers."""
+        self._record_previous(member.member_id)
         self._drop(member)
         self._set_target(member.member_id, None)
 
     def set_target(self, member_id: str, partitions: Partitions) -> None:
-        """A member's part of the target assignment."""
+        """Set a member's part of the target assignment."""
         if partitions != self.target.get(member_id):
-            self._note(member_id)
+            self._record_previous(member_id)
             self._set_target(member_id, partitions)
 
     def set_header(self, header: Header) -> None:
-        """Move on to other epochs."""
+        """Set the group's epochs and topics hash."""
         if header != self.header:
             self._change()
             self.header = header
 
-    def note_all(self) -> None:
-        """Have everything stored: the group is new."""
+    def mark_new(self) -> None:
+        """Mark the group as new, so that the next write stores all of it."""
         write = self._change()
         if write is not None:
             write.header = None
             write.members |= dict.fromkeys(self.members, (None, None))
 
-    def note_end(self) -> None:
-        """The group is about to be no more, which is a change as well."""
+    def mark_deleted(self) -> None:
+        """Start a write for a group that is about to be deleted or replaced."""
         self._change()
 
     def undo(self, write: Write) -> bool:
-        """Take back a change; whether the group was there before it."""
+        """Roll back a write. Returns False if the write created the group."""
         for member_id, (_, target) in write.members.items():
             current = self.members.get(member_id)
             if current is not None:
@@ -230,7 +230,7 @@ class ConsumerGroup:
         self.assigned_ms = self.topics_seen = None
         return write.header is not None
 
-    # -- inside
+    # -- internals
 
     def _change(self) -> Write | None:
         if self._on_change is not None and self.open_write is None:
@@ -238,7 +238,7 @@ class ConsumerGroup:
             self._on_change(self)
         return self.open_write
 
-    def _note(self, member_id: str) -> None:
+    def _record_previous(self, member_id: str) -> None:
         write = self._change()
         if write is not None and member_id not in write.members:
             write.members[member_id] = (self.members.get(member_id), self.target.get(member_id))
@@ -254,16 +254,16 @@ class ConsumerGroup:
         self._count(member, 1)
         if member.profile.instance_id is not None:
             self.static_ids[member.profile.instance_id] = member.member_id
-        if old is None and self._books is not None:
-            self._books.members += 1
+        if old is None and self._accounting is not None:
+            self._accounting.members += 1
 
     def _drop(self, member: Member) -> None:
         del self.members[member.member_id]
         self._count(member, -1)
         self._release(member)
         self._forget_name(member)
-        if self._books is not None:
-            self._books.members -= 1
+        if self._accounting is not None:
+            self._accounting.members -= 1
 
     def _forget_name(self, member: Member) -> None:
         instance_id = member.profile.instance_id
@@ -299,8 +299,8 @@ class ConsumerGroup:
         _add(self.names, profile.topics, sign)
         if profile.pattern:
             _add(self.patterns, (profile.pattern,), sign)
-            if self._books is not None:
-                patterns = self._books.patterns
+            if self._accounting is not None:
+                patterns = self._accounting.patterns
                 patterns.acquire(profile.pattern) if sign > 0 else patterns.release(profile.pattern)
         if profile.assignor is not None:
             _add(self.votes, (profile.assignor,), sign)
@@ -311,21 +311,22 @@ class ConsumerGroup:
 
     def _grow(self, more_bytes: int) -> None:
         self.size_bytes += more_bytes
-        if self._books is not None:
-            self._books.budget.used_bytes += more_bytes
+        if self._accounting is not None:
+            self._accounting.budget.used_bytes += more_bytes
 
 
 class AlreadyOwned(RuntimeError):
-    """A partition was given to a second owner: a defect of this package, or of a record that was read."""
+    """A partition was assigned to a second owner, because of a coordinator bug or inconsistent input."""
 
     def __init__(self, group_id: str, topic_id: UUID, partition: int, owner: str, other: str) -> None:
         super().__init__(
-            f"group {group_id!r}: partition {partition} of topic {topic_id} is {owner!r}'s and cannot be {other!r}'s"
+            f"group {group_id!r}: partition {partition} of topic {topic_id} is owned by {owner!r} "
+            f"and cannot be assigned to {other!r}"
         )
 
 
 def size_bytes(member: Member) -> int:
-    """Memory that a member takes, roughly, without its target."""
+    """Estimate a member's memory use, excluding its target assignment."""
     partitions = _size(member.assigned) + _size(member.revoking)
     ids = len(member.member_id)
     return MEMBER_OVERHEAD_BYTES + ids + member.profile.size_bytes + PARTITION_BYTES * partitions

@@ -1,10 +1,9 @@
-"""ConsumerGroupHeartbeat: joining, living and leaving in one request (KIP-848).
+"""ConsumerGroupHeartbeat, the one request with which members join, stay in and leave a group (KIP-848).
 
-Guarantee: a request is either refused and changes nothing, or does all of this: takes what the member says,
-gives the group a new target where that, the topics or other members call for one, and moves the member a step
-towards its part.
+A rejected request changes nothing. An accepted one updates the member, computes a new target assignment if one is
+needed, and advances the member one step towards its target.
 
-Source: Kafka's group coordinator, its order of checks included.
+The checks run in the same order as in Kafka's group coordinator.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from wire.errors import ErrorCode, KafkaError
 
 
 class Heartbeats:
-    """Handles ConsumerGroupHeartbeat for all groups, inside the shared outbox."""
+    """Handles ConsumerGroupHeartbeat for all groups. Must be called inside the shared `Outbox` context."""
 
     def __init__(self, core: Core, migration: Migration, new_member_id: Callable[[str], str]) -> None:
         self._core = core
@@ -38,13 +37,13 @@ class Heartbeats:
         self._new_member_id = new_member_id
 
     def heartbeat(self, request: HeartbeatRequest, reply: HeartbeatReply) -> None:
-        """Answers through `reply`, once: when all that the answer tells of is durable."""
+        """Handle one request. `reply` is called once, after the state it reports is durable."""
         try:
             self._check(request)
             if request.member_epoch in (LEAVE_EPOCH, AWAY_EPOCH):
                 group, result = self._leave(request)
             else:
-                group, result = self._live(request)
+                group, result = self._join_or_update(request)
         except KafkaError as refused:
             result = HeartbeatResult(error=refused.code, message=refused.message)
             self._core.shared.outbox.add(reply, result)
@@ -52,7 +51,7 @@ class Heartbeats:
             self._core.answer(group, reply, result, _not_stored)
 
     def _check(self, request: HeartbeatRequest) -> None:
-        """What can be said of a request without its group."""
+        """Validate the fields that do not depend on the group."""
         epoch = request.member_epoch
         if not request.member_id and (request.names_itself or epoch > 0 or epoch == LEAVE_EPOCH):
             raise _invalid("the member id is empty")
@@ -65,20 +64,20 @@ class Heartbeats:
                 raise _invalid(f"the {name} is empty")
         if epoch == JOIN_EPOCH:
             if request.rebalance_timeout_ms is None:
-                raise _invalid("a member that joins must say its rebalance timeout")
+                raise _invalid("the first heartbeat must set the rebalance timeout")
             if request.owned is None or request.owned:
-                raise _invalid("a member that joins must own nothing, and say so")
+                raise _invalid("the first heartbeat must send an empty list of owned partitions")
             if request.topics is None and request.pattern is None:
-                raise _invalid("a member that joins must say its topics or a pattern")
+                raise _invalid("the first heartbeat must set the subscribed topics or a pattern")
         elif epoch == AWAY_EPOCH and request.instance_id is None:
-            raise _invalid("only a static member may leave for a while")
+            raise _invalid("leaving with member epoch -2 requires an instance id")
         elif epoch < AWAY_EPOCH:
-            raise _invalid(f"{epoch} is no member epoch")
+            raise _invalid(f"invalid member epoch {epoch}")
         assignors = self._core.config.assignors
         if request.assignor is not None and request.assignor not in assignors:
             raise KafkaError(
                 ErrorCode.unsupported_assignor,
-                f"the assignor {request.assignor!r} is not among those served: {', '.join(assignors)}",
+                f"assignor {request.assignor!r} is not supported; use one of: {', '.join(assignors)}",
             )
 
     # -- leaving
@@ -93,17 +92,17 @@ class Heartbeats:
         else:
             member = _static(group, request.instance_id, request.member_id)
         if request.member_epoch == AWAY_EPOCH:
-            core.end_time(group, member)
+            core.cancel_rebalance_timer(group, member)
             core.touch(group, member)
             if member.state is not MemberState.AWAY:
-                group.put(member.gone_away())
+                group.put(member.left_temporarily())
         else:
             core.fence(group, (member,))
         return group, HeartbeatResult(member_id=member.member_id, member_epoch=request.member_epoch)
 
-    # -- living
+    # -- joining and regular heartbeats
 
-    def _live(self, request: HeartbeatRequest) -> tuple[ConsumerGroup, HeartbeatResult]:
+    def _join_or_update(self, request: HeartbeatRequest) -> tuple[ConsumerGroup, HeartbeatResult]:
         core = self._core
         joins = request.member_epoch == JOIN_EPOCH
         group = core.groups.get(request.group_id)
@@ -115,7 +114,8 @@ class Heartbeats:
         predecessor, before = self._find(group, request, member_id)
         if before is None and len(group.members) >= core.shared.config.max_members_per_group:
             raise KafkaError(
-                ErrorCode.group_max_size_reached, f"the group has its limit of {len(group.members)} members"
+                ErrorCode.group_max_size_reached,
+                f"the group has reached its limit of {len(group.members)} members",
             )
         old = before.profile if before is not None else Profile()
         profile = _updated(old, request)
@@ -130,19 +130,19 @@ class Heartbeats:
         else:
             member = before
 
-        # From here on nothing is refused.
+        # Validation is complete. The code below changes the group and must not reject the request.
         if group.group_id not in core.groups:
             self._migration.carry_out(group)
         if predecessor is not None:
             target = group.target_of(predecessor.member_id)
-            core.take_out(group, predecessor)
+            core.remove_member(group, predecessor)
             group.set_target(member_id, target)
         told = before.assigned if before is not None else {}
         if member != group.members.get(member_id):
             group.put(member)
         subscription_changed = (profile.topics, profile.pattern) != (old.topics, old.pattern)
-        core.look_at_topics(group, changed=subscription_changed)
-        core.move_on(group)
+        core.update_group_epoch(group, changed=subscription_changed)
+        core.update_target(group)
         core.watch(group, member)
         member = core.reconcile(group, member, request.owned, subscription_changed=subscription_changed)
         whole = joins or request.is_full or member.assigned != told
@@ -156,10 +156,10 @@ class Heartbeats:
     def _find(
         self, group: ConsumerGroup, request: HeartbeatRequest, member_id: str
     ) -> tuple[Member | None, Member | None]:
-        """(the member whose place is taken, the member as it was); None for neither.
+        """Return (the static member being replaced, the member's previous state); either may be None.
 
         Raises:
-            KafkaError: UNKNOWN_MEMBER_ID, FENCED_INSTANCE_ID, UNRELEASED_INSTANCE_ID, FENCED_MEMBER_EPOCH.
+            KafkaError: UNKNOWN_MEMBER_ID, FENCED_INSTANCE_ID, UNRELEASED_INSTANCE_ID or FENCED_MEMBER_EPOCH.
         """
         instance_id = request.instance_id
         if request.member_epoch != JOIN_EPOCH:
@@ -177,17 +177,17 @@ class Heartbeats:
         if existing.state is MemberState.AWAY:
             return existing, existing.returned(member_id)
         if existing.member_id == member_id:
-            return None, existing  # it was fenced, or lost the answer to its first request
+            return None, existing  # it was fenced, or is retrying its first request
         if not existing.speaks_classic:
             raise KafkaError(
                 ErrorCode.unreleased_instance_id,
-                f"the instance id {instance_id!r} is still that of member {existing.member_id!r}",
+                f"instance id {instance_id!r} is still in use by member {existing.member_id!r}",
             )
         return existing, existing.returned(member_id)
 
 
 def _updated(profile: Profile, request: HeartbeatRequest) -> Profile:
-    """What a member says of itself, with what the request says anew."""
+    """Return the profile updated with the fields that the request sets."""
 
     def new(value: str | None, old: str | None) -> str | None:
         return old if value is None else value
@@ -221,7 +221,7 @@ def _static(group: ConsumerGroup, instance_id: str, member_id: str) -> Member:
     if member.member_id != member_id:
         raise KafkaError(
             ErrorCode.fenced_instance_id,
-            f"the instance id {instance_id!r} is now that of member {member.member_id!r}",
+            f"instance id {instance_id!r} now belongs to member {member.member_id!r}",
         )
     return member
 
@@ -230,12 +230,14 @@ def _check_epoch(member: Member, request: HeartbeatRequest) -> None:
     epoch = request.member_epoch
     if epoch == member.epoch:
         return
-    # The answer that told of a new epoch may have been lost; but what it took away must not be held on to.
+    # The response with the new epoch may have been lost. Accept the previous epoch if the client owns only
+    # partitions that are still assigned to it.
     missed = epoch < member.epoch and epoch == member.previous_epoch
     if not missed or request.owned is None or not member.owns_all(request.owned):
         raise KafkaError(
             ErrorCode.fenced_member_epoch,
-            f"epoch {epoch} is not the member's, which is {member.epoch}: it must give up its partitions and join",
+            f"member epoch {epoch} does not match the current epoch {member.epoch}; "
+            "the member must give up its partitions and rejoin",
         )
 
 

@@ -1,7 +1,7 @@
-"""A member of a consumer group of the new protocol (KIP-848): what it wants, what it has, and its states.
+"""A member of a KIP-848 consumer group: its subscription, assignment and state machine.
 
-Guarantee: a member is a value. Whatever changes it makes another one, along an edge of `TRANSITIONS` or not at
-all, so a change that could not be stored is undone by putting the old value back.
+Members are immutable, and state changes follow `TRANSITIONS`. A change that could not be stored is rolled back by
+restoring the previous value.
 """
 
 from __future__ import annotations
@@ -14,38 +14,38 @@ from typing import Final, TypeAlias
 from uuid import UUID
 
 Partitions: TypeAlias = Mapping[UUID, frozenset[int]]
-"""Partitions by topic id. No topic is there without a partition."""
+"""Partitions by topic id. Topics without partitions are omitted."""
 
 Epochs: TypeAlias = Mapping[UUID, Mapping[int, int]]
-"""The same, each partition with the member epoch in which it was given to its owner."""
+"""Topic id -> partition -> the member epoch in which the partition was assigned to its owner."""
 
 JOIN_EPOCH = 0
 """Sent to join, or to join again after being fenced."""
 
 LEAVE_EPOCH = -1
-"""Sent to leave for good."""
+"""Sent to leave the group permanently."""
 
 AWAY_EPOCH = -2
-"""Sent by a static member that leaves and means to come back; its epoch while it is away."""
+"""Sent by a static member that leaves temporarily. It remains the member's epoch until it returns."""
 
 
 class MemberState(Enum):
-    """How far a member is on its way to its target assignment; the value is the stored form."""
+    """A member's progress towards its target assignment. The values are stored in records."""
 
     JOINING = "joining"
-    """Just made; it is given its first assignment by the same request."""
+    """Just created. The same request gives it its first assignment."""
 
     STABLE = "stable"
-    """Has what its target says."""
+    """Owns exactly its target assignment."""
 
     REVOKING = "revoking"
-    """Has been told to give up partitions and has not said yet that it did (Kafka: UNREVOKED_PARTITIONS)."""
+    """Was asked to revoke partitions and has not confirmed it yet (Kafka: UNREVOKED_PARTITIONS)."""
 
     WAITING = "waiting"
-    """Is in the target's epoch, but others still hold some of its partitions (Kafka: UNRELEASED_PARTITIONS)."""
+    """At the target epoch, but other members still own some of its partitions (Kafka: UNRELEASED_PARTITIONS)."""
 
     AWAY = "away"
-    """A static member that said it would be back: its partitions are kept for it until its session ends."""
+    """A static member that left temporarily. Its partitions are reserved until its session expires."""
 
 
 _PRESENT: Final = frozenset({MemberState.STABLE, MemberState.REVOKING, MemberState.WAITING})
@@ -56,50 +56,50 @@ TRANSITIONS: Final[Mapping[MemberState, frozenset[MemberState]]] = MappingProxyT
         MemberState.STABLE: _PRESENT | {MemberState.AWAY},
         MemberState.REVOKING: _PRESENT | {MemberState.AWAY},
         MemberState.WAITING: _PRESENT | {MemberState.AWAY},
-        # It comes back as another member, which takes its place.
+        # A returning static member is a new Member that replaces this one.
         MemberState.AWAY: frozenset({MemberState.AWAY}),
     }
 )
 
 
 class ImpossibleMove(RuntimeError):
-    """A member was told to go where `TRANSITIONS` has no edge: a defect of this package, never of a client."""
+    """A transition outside `TRANSITIONS` was attempted. This is a bug in the coordinator, not a client error."""
 
     def __init__(self, member_id: str, current: MemberState, wanted: MemberState) -> None:
         super().__init__(f"member {member_id!r} cannot go from {current.value} to {wanted.value}")
 
 
 @dataclass(frozen=True, slots=True)
-class ClassicSide:
-    """What a member says that speaks the classic protocol in a group of the new one."""
+class ClassicMetadata:
+    """The JoinGroup fields of a classic-protocol member in a KIP-848 group."""
 
     session_timeout_ms: int
     protocols: tuple[tuple[str, bytes], ...]
-    """(name, metadata) by preference, as in JoinGroup."""
+    """(name, metadata) pairs in order of preference, as in JoinGroup."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Profile:
-    """What a member says of itself."""
+    """The identity, subscription and timeouts that a member reports."""
 
     instance_id: str | None = None
-    """KIP-345: the name of a static member, which outlives its member ids."""
+    """The id of a static member, which stays the same across restarts (KIP-345)."""
     rack_id: str | None = None
     client_id: str = ""
     client_host: str = ""
     rebalance_timeout_ms: int = -1
-    """How long it may take to give up partitions."""
+    """How long the member may take to revoke partitions."""
     topics: frozenset[str] = frozenset()
     """Subscribed topics by name; they need not exist."""
     pattern: str = ""
-    """A regular expression of further topics; "" for none."""
+    """A regular expression that subscribes to additional topics, or "" for none."""
     assignor: str | None = None
-    """The server side assignor it votes for."""
-    classic: ClassicSide | None = None
+    """The server-side assignor that the member requests."""
+    classic: ClassicMetadata | None = None
 
     @property
     def size_bytes(self) -> int:
-        """Memory it takes, roughly."""
+        """The profile's estimated memory use."""
         size = len(self.client_id) + len(self.client_host) + len(self.instance_id or "") + len(self.pattern)
         size += sum(len(topic) + 64 for topic in self.topics)
         if self.classic is not None:
@@ -109,19 +109,19 @@ class Profile:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Member:
-    """One member at one moment."""
+    """An immutable snapshot of one member."""
 
     member_id: str
     profile: Profile
     epoch: int = JOIN_EPOCH
-    """The epoch it was told last; AWAY_EPOCH while it is away."""
+    """The latest epoch sent to the member, or AWAY_EPOCH while it is away."""
     previous_epoch: int = -1
-    """The one before: a request that carries it may come from a client that missed the last answer."""
+    """The preceding epoch, which a client that missed the last response still sends."""
     state: MemberState = MemberState.JOINING
     assigned: Epochs = field(default_factory=dict)
-    """What it may use."""
+    """The partitions that the member may consume."""
     revoking: Epochs = field(default_factory=dict)
-    """What it was told to give up and still owns."""
+    """The partitions that the member was asked to revoke and still owns."""
 
     def moved(
         self,
@@ -131,7 +131,7 @@ class Member:
         assigned: Epochs | None = None,
         revoking: Epochs | None = None,
     ) -> Member:
-        """The member in another state; `revoking` ends unless given. Raises ImpossibleMove."""
+        """Return a copy in another state, with `revoking` cleared unless given. Raises ImpossibleMove."""
         if state not in TRANSITIONS[self.state]:
             raise ImpossibleMove(self.member_id, self.state, state)
         return replace(
@@ -143,31 +143,31 @@ class Member:
             revoking=revoking or {},
         )
 
-    def gone_away(self) -> Member:
-        """A static member that left and means to come back."""
-        # Whoever takes its place has another member epoch, so these count as given in an epoch before any.
+    def left_temporarily(self) -> Member:
+        """Return the state of this static member after it leaves temporarily."""
+        # The successor's epochs start again, so record the partitions as assigned in epoch 0.
         assigned = {topic_id: dict.fromkeys(epochs, 0) for topic_id, epochs in self.assigned.items()}
         return self.moved(MemberState.AWAY, epoch=AWAY_EPOCH, assigned=assigned)
 
     def returned(self, member_id: str) -> Member:
-        """Its successor under the same instance id, which has yet to be given an assignment."""
+        """Return the joining member that succeeds this one under the same instance id."""
         return Member(member_id=member_id, profile=self.profile, previous_epoch=0, assigned=self.assigned)
 
     def is_settled(self, target_epoch: int) -> bool:
-        """Whether it has all that the target of this epoch gives it."""
+        """Return whether the member is fully reconciled to the target of `target_epoch`."""
         return self.state is MemberState.STABLE and self.epoch == target_epoch
 
     @property
     def speaks_classic(self) -> bool:
         return self.profile.classic is not None
 
-    def given_in(self, topic_id: UUID, partition: int) -> int | None:
-        """The epoch in which it was given a partition that it owns; None where it does not."""
+    def assignment_epoch_of(self, topic_id: UUID, partition: int) -> int | None:
+        """Return the epoch in which a partition was assigned, or None if the member does not own it."""
         given = self.assigned.get(topic_id, {}).get(partition)
         return self.revoking.get(topic_id, {}).get(partition) if given is None else given
 
     def owns_all(self, partitions: Partitions) -> bool:
-        """Whether all of these are assigned to it."""
+        """Return whether all of `partitions` are assigned to the member."""
         return all(
             partition in self.assigned.get(topic_id, {})
             for topic_id, numbers in partitions.items()

@@ -1,4 +1,4 @@
-"""What goes into consumer groups of the new protocol and what comes out: plain data without a protocol version."""
+"""Requests and results of the KIP-848 coordinator, independent of protocol versions."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from wire.errors import ErrorCode
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HeartbeatRequest:
-    """ConsumerGroupHeartbeat, versions 0-1. None: not said, or as before."""
+    """ConsumerGroupHeartbeat, versions 0-1. A field that is None is unset or unchanged."""
 
     group_id: str
     member_id: str
@@ -25,16 +25,16 @@ class HeartbeatRequest:
     rebalance_timeout_ms: int | None = None
     topics: Sequence[str] | None = None
     pattern: str | None = None
-    """Regular expression of topic names; "" for none any more."""
+    """A regular expression for topic names. An empty string removes the pattern."""
     assignor: str | None = None
     owned: Partitions | None = None
-    """What the client holds at this moment, by topic id."""
+    """The partitions that the client currently owns, by topic id."""
     names_itself: bool = True
-    """True for version 1 and above: the client makes its member id."""
+    """True from version 1: the client generates its own member id."""
 
     @property
     def is_full(self) -> bool:
-        """Whether it says all there is, as a client does that lost track: it is told its whole assignment."""
+        """Whether all fields are set, as after a client-side error. The response then has the full assignment."""
         says_topics = self.topics is not None or self.pattern is not None
         return self.rebalance_timeout_ms is not None and says_topics and self.owned is not None
 
@@ -47,7 +47,7 @@ class HeartbeatResult:
     member_epoch: int = 0
     heartbeat_interval_ms: int = 0
     assignment: Partitions | None = None
-    """None where it is as the member was told last."""
+    """None if the assignment has not changed since the last response."""
 
 
 HeartbeatReply: TypeAlias = Callable[[HeartbeatResult], None]
@@ -66,7 +66,7 @@ class ConsumerMemberDescription:
     topics: tuple[str, ...]
     pattern: str
     assignment: Partitions
-    """All that it owns, what it was told to give up included."""
+    """All partitions that the member owns, including those it is revoking."""
     target: Partitions
     speaks_classic: bool
 

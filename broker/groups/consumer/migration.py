@@ -1,15 +1,15 @@
-"""Groups that change their protocol, with members or without (KIP-848, "Migration").
+"""Upgrades and downgrades groups between the classic and the consumer protocol (KIP-848, "Migration").
 
-Guarantees:
+Invariants:
 
-- A classic group becomes one of the new protocol when the first member of that joins, and back when the last
-  one is gone; ids, subscriptions, assignments and epochs (generations) go along, and the change is one batch.
-- A group that cannot be changed is left as it is, and whoever wanted it changed is refused.
-- What a classic group holds is answered: its members rejoin, and are served as members of the new group.
-- A group becomes classic in a rebalance, unless everybody already has what the target assignment says: so
-  nobody is given what another has yet to give up.
+- A classic group is upgraded when the first KIP-848 member joins, and downgraded when the last one leaves. Ids,
+  subscriptions, assignments and epochs (generations) carry over, and the conversion is one atomic batch.
+- If a group cannot be converted, it is left unchanged and the request is rejected.
+- An upgrade answers the classic group's parked requests. Its members rejoin the upgraded group.
+- A downgrade starts a rebalance unless every member already owns its target assignment, so no member receives a
+  partition that another has yet to revoke.
 
-Source: Kafka's group coordinator with group.consumer.migration.policy.
+Source: Kafka's group coordinator and group.consumer.migration.policy.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from broker.groups.consumer.embedded import (
     write_assignment,
 )
 from broker.groups.consumer.group import AlreadyOwned, ConsumerGroup, Header
-from broker.groups.consumer.member import ClassicSide, Member, MemberState, Partitions, Profile
+from broker.groups.consumer.member import ClassicMetadata, Member, MemberState, Partitions, Profile
 from broker.groups.consumer.topics import TopicSource, topics_hash
 from broker.groups.group import Group
 from broker.groups.group import Member as ClassicMember
@@ -39,33 +39,37 @@ from broker.groups.states import GroupState
 from wire.errors import ErrorCode, KafkaError
 
 REBALANCE_KEY: Final = "rebalance"
-"""In the record of a classic group that has yet to share out what members of the new protocol had: a start goes on
-with that. The next generation's record lacks it."""
+"""Set in the record of a downgraded group that still needs a rebalance, so that a restart resumes it.
+
+The record of the next generation omits the key.
+"""
 
 
 class Migration:
-    """Moves groups between the two coordinators, inside their shared outbox."""
+    """Moves groups between the two coordinators. Must be called inside the shared `Outbox` context."""
 
     def __init__(self, core: Core, rebalancer: Rebalancer) -> None:
         self._core = core
         self._rebalancer = rebalancer
         core.when_fenced = self._downgrade_without
 
-    # -- from classic
+    # -- upgrade
 
     def plan_consumer_group(self, group_id: str) -> ConsumerGroup:
-        """A group for a member that joins by the new protocol, from the classic one if it has members.
+        """Build the group for a joining KIP-848 member, converting a non-empty classic group if there is one.
 
-        Nothing has changed yet: `carry_out` does that.
+        Nothing changes until the result is passed to `carry_out`.
 
         Raises:
-            KafkaError: GROUP_ID_NOT_FOUND for a classic group that cannot be upgraded, GROUP_MAX_SIZE_REACHED
-                where there are too many groups.
+            KafkaError: GROUP_ID_NOT_FOUND if the classic group cannot be upgraded, or GROUP_MAX_SIZE_REACHED if
+                there are too many groups.
         """
         classic = self._rebalancer.groups.get(group_id)
         if classic is None:
             if len(self._rebalancer.groups) + len(self._core.groups) >= self._rebalancer.config.max_groups:
-                raise KafkaError(ErrorCode.group_max_size_reached, "this broker has its limit of groups")
+                raise KafkaError(
+                    ErrorCode.group_max_size_reached, "this broker has reached its limit of groups"
+                )
             return ConsumerGroup(group_id)
         if classic.state is GroupState.EMPTY:
             return ConsumerGroup(group_id)
@@ -79,17 +83,17 @@ class Migration:
             raise _not_upgraded(group_id, str(error)) from error
 
     def carry_out(self, planned: ConsumerGroup) -> None:
-        """Put a planned group in its place."""
+        """Install a group from `plan_consumer_group`, replacing the classic group with the same id."""
         classic = self._rebalancer.groups.get(planned.group_id)
         if classic is not None:
             self._dismiss(classic)
         self._core.adopt(planned)
-        planned.note_all()
+        planned.mark_new()
         if classic is not None:
             self._core.when_stored(planned, partial(self._upgrade_stored, classic))
 
     def _dismiss(self, classic: Group) -> None:
-        """Take a classic group out of its coordinator; those whose requests it holds are told to join again."""
+        """Remove a classic group from its coordinator and answer its parked requests with REBALANCE_IN_PROGRESS."""
         rebalancer = self._rebalancer
         for member_id in list(classic.pending):
             rebalancer.remove_pending(classic, member_id)
@@ -103,7 +107,7 @@ class Migration:
         del rebalancer.groups[classic.group_id]
 
     def _upgrade_stored(self, classic: Group, error: Exception | None) -> None:
-        """Let go of the classic group, or put it back where it was."""
+        """Release the classic group's memory after an upgrade, or restore the group if the write failed."""
         rebalancer, group_id = self._rebalancer, classic.group_id
         if error is None or group_id in rebalancer.groups or group_id in self._core.groups:
             for member in list(classic.members.values()):
@@ -118,10 +122,10 @@ class Migration:
         elif classic.state is not GroupState.EMPTY:
             rebalancer.prepare(classic)
 
-    # -- to classic
+    # -- downgrade
 
     def may_downgrade(self, group: ConsumerGroup, leaving: Collection[Member] = ()) -> bool:
-        """Whether the group becomes a classic one without these members: only classic ones stay."""
+        """Return whether the group can be downgraded once `leaving` is removed. Only classic members may remain."""
         gone = {member.member_id for member in leaving}
         staying = [member for member in group.members.values() if member.member_id not in gone]
         return (
@@ -131,7 +135,7 @@ class Migration:
         )
 
     def downgrade(self, group: ConsumerGroup, joining: tuple[Member, JoinReply] | None = None) -> None:
-        """Make it a classic group. A member that is joining is answered by that, or by its rebalance."""
+        """Convert the group to classic. `joining` is answered once that is durable, or by the ensuing rebalance."""
         settled = all(member.is_settled(group.epoch) for member in group.members.values())
         self._downgrade(group, (), joining, rebalance=not settled)
 
@@ -164,7 +168,8 @@ class Migration:
             if rebalance:
                 classic.hold_join(classic.members[member_id], reply)
             else:
-                # Told of no leader, it does not assign anew: in a stable group nobody would hear of it.
+                # Report no leader, so that the member does not compute an assignment that would never be
+                # distributed.
                 result = JoinResult(
                     member_id=member_id,
                     generation_id=classic.generation_id,
@@ -177,11 +182,11 @@ class Migration:
 
 
 def _upgraded(classic: Group, topics: TopicSource) -> ConsumerGroup:
-    """The same group in the new protocol: everybody has what the last assignment gave.
+    """Convert a classic group to a KIP-848 group in which each member keeps its last assignment.
 
     Raises:
-        MalformedProtocol: a subscription or assignment that is not a consumer's, or has more to it than that.
-        AlreadyOwned: the leader gave a partition to two members.
+        MalformedProtocol: A subscription or assignment cannot be decoded, or an assignment has user data.
+        AlreadyOwned: The leader assigned a partition to two members.
     """
     group = ConsumerGroup(classic.group_id)
     epoch = classic.generation_id
@@ -192,7 +197,7 @@ def _upgraded(classic: Group, topics: TopicSource) -> ConsumerGroup:
         if old.assignment:
             by_name, user_data = read_assignment(old.assignment)
             if user_data:
-                raise MalformedProtocol("the assignor of its members puts data of its own into assignments")
+                raise MalformedProtocol("its assignor stores custom user data in the assignments")
             assigned = by_topic_id(by_name, topics)
         group.put(
             Member(
@@ -204,7 +209,7 @@ def _upgraded(classic: Group, topics: TopicSource) -> ConsumerGroup:
                     client_host=old.client_host,
                     rebalance_timeout_ms=old.rebalance_timeout_ms,
                     topics=subscription.topics,
-                    classic=ClassicSide(old.session_timeout_ms, old.protocols),
+                    classic=ClassicMetadata(old.session_timeout_ms, old.protocols),
                 ),
                 epoch=epoch,
                 previous_epoch=epoch,
@@ -220,7 +225,7 @@ def _upgraded(classic: Group, topics: TopicSource) -> ConsumerGroup:
 def _downgraded(
     group: ConsumerGroup, gone: Collection[str], rebalancer: Rebalancer, topics: TopicSource
 ) -> Group:
-    """The same group in the classic protocol, stable, without those that are gone: everybody has its target."""
+    """Convert to a stable classic group without the members in `gone`. Each member is assigned its target."""
     classic = Group(group.group_id, rebalancer.budget)
     for member in group.members.values():
         side = member.profile.classic
@@ -253,7 +258,7 @@ def _downgraded(
 
 
 def by_topic_id(partitions: Mapping[str, frozenset[int]], topics: TopicSource) -> Partitions:
-    """Partitions by topic id, without what is not there."""
+    """Key partitions by topic id, dropping topics and partitions that do not exist."""
     found: dict[UUID, frozenset[int]] = {}
     for name, numbers in partitions.items():
         topic = topics.get(name)
@@ -265,18 +270,18 @@ def by_topic_id(partitions: Mapping[str, frozenset[int]], topics: TopicSource) -
 
 
 def by_topic_name(partitions: Partitions, topics: TopicSource) -> dict[str, frozenset[int]]:
-    """Partitions by topic name, without topics that are not there."""
+    """Key partitions by topic name, dropping topics that do not exist."""
     found = ((topics.get_by_id(topic_id), numbers) for topic_id, numbers in partitions.items())
     return {topic.name: numbers for topic, numbers in found if topic is not None}
 
 
 def not_joined(error: Exception) -> JoinResult:
-    """What a JoinGroup is answered with whose group could not be stored."""
+    """Build the JoinGroup error response for a failed write."""
     return JoinResult(error=store_error(error), member_id=NO_MEMBER_ID)
 
 
 def _not_upgraded(group_id: str, why: str) -> KafkaError:
     return KafkaError(
         ErrorCode.group_id_not_found,
-        f"the classic group {group_id!r} cannot take members of this protocol: {why}",
+        f"classic group {group_id!r} cannot be upgraded to the consumer protocol: {why}",
     )

@@ -1,10 +1,10 @@
-"""One step of a member towards its target assignment.
+"""Advances a member one step towards its target assignment.
 
-Guarantees:
+Invariants:
 
-- A partition is given to a member only when it is free, or was the member's own; so it never has two owners.
-- A member is told of its new epoch only when it has given up all that the target takes from it.
-- Nothing is assigned of a topic that the member is not subscribed to, whatever an older target says.
+- A member receives a partition only if it is free or already its own, so a partition never has two owners.
+- A member receives its new epoch only after it has revoked every partition that the target takes from it.
+- A member is never assigned a topic that it does not subscribe to, even if an older target includes it.
 
 Source: KIP-848, "Reconciliation of a group".
 """
@@ -27,10 +27,13 @@ def reconcile(
     is_free: Callable[[UUID, int], bool],
     subscription_changed: bool,
 ) -> Member:
-    """The member after one request of its.
+    """Return the member's state after one heartbeat.
 
-    `target` is its assignment in `target_epoch`, `subscribed` the ids of its topics, `owned` what it says that
-    it holds; None where it says nothing. `is_free` tells of partitions that nobody owns.
+    Args:
+        target: The member's assignment in `target_epoch`.
+        subscribed: The ids of the topics that it subscribes to.
+        owned: The partitions that the client reports owning, or None if the request omits them.
+        is_free: Returns whether a (topic id, partition) has no owner.
     """
     if member.state is MemberState.REVOKING and _holds(owned, member.revoking):
         return _unsubscribe(member, subscribed, owned) if subscription_changed else member
@@ -59,7 +62,7 @@ def _advance(
             assigned[topic_id] = kept
         if len(kept) < len(current):
             revoking[topic_id] = {p: epoch for p, epoch in current.items() if p not in wanted}
-        # What it has just given up may come back to it: a newer target can say so.
+        # A newer target may give back a partition that the member has just revoked.
         just_revoked = member.revoking.get(topic_id, {})
         for partition in wanted:
             if partition not in kept:
@@ -76,7 +79,7 @@ def _advance(
 
 
 def _unsubscribe(member: Member, subscribed: Container[UUID], owned: Partitions | None) -> Member:
-    """Take away at once what a smaller subscription leaves no reason for; the next target follows later."""
+    """Revoke the partitions of unsubscribed topics without waiting for the next target assignment."""
     dropped = {topic_id: epochs for topic_id, epochs in member.assigned.items() if topic_id not in subscribed}
     if not dropped:
         return member
@@ -90,7 +93,7 @@ def _unsubscribe(member: Member, subscribed: Container[UUID], owned: Partitions 
 
 
 def _holds(owned: Partitions | None, epochs: Epochs) -> bool:
-    """Whether the client still holds some of these. One that says nothing of what it owns may."""
+    """Return whether the client may still own any of these partitions. True if it reported nothing."""
     if owned is None:
         return True
     return any(not owned.get(topic_id, frozenset()).isdisjoint(held) for topic_id, held in epochs.items())

@@ -1,10 +1,10 @@
-"""The durable form of a group of the new protocol: plain data for msgpack, one record for the group and two per member.
+"""The stored form of a KIP-848 group: plain data for msgpack, one record per group and two per member.
 
-A member's record says what it wants, its assignment record what it has and should have. They are apart because a
-new target changes the assignments of many members, whose subscriptions may be long, and of few the subscriptions.
+The member record holds the subscription, and the assignment record the current and target assignments. They are
+separate because a new target changes the assignments of many members, while subscriptions are large and rarely
+change.
 
-Guarantee: `read_group(make_change(group, ...))` gives back the same group; a record that contradicts itself or
-the others is refused.
+`read_group` restores the group from the records that `make_change` produced, and rejects inconsistent records.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from uuid import UUID
 
 from broker.groups.consumer.group import AlreadyOwned, ConsumerGroup, GroupChange, Header, Write
 from broker.groups.consumer.member import (
-    ClassicSide,
+    ClassicMetadata,
     Epochs,
     Member,
     MemberState,
@@ -26,14 +26,14 @@ from broker.groups.consumer.member import (
 from broker.groups.record import BadGroupRecord, GroupRecord
 
 KIND: Final = "consumer"
-"""What tells a group's record from that of a classic group, which has no kind."""
+"""Distinguishes these records from classic group records, which have no "kind" field."""
 
 RECORD_VERSION: Final = 1
 
 
 @dataclass(slots=True)
 class StoredGroup:
-    """What the store has of one group."""
+    """All stored records of one group."""
 
     state: Mapping[str, Any] | None = None
     members: dict[str, Mapping[str, Any]] = field(default_factory=dict)
@@ -48,7 +48,7 @@ _Stored: TypeAlias = Mapping[str, Any]
 
 
 def make_change(group: ConsumerGroup, write: Write) -> GroupChange:
-    """What of the group has to be stored since what `write` remembers."""
+    """Return the records that differ from the previous state saved in `write`."""
     change = GroupChange(_state_record(group), whole=write.header is None)
     for member_id, (before, target_before) in write.members.items():
         member = group.members.get(member_id)
@@ -65,14 +65,14 @@ def make_change(group: ConsumerGroup, write: Write) -> GroupChange:
 
 
 def read_group(group_id: str, stored: StoredGroup) -> ConsumerGroup:
-    """The group, closed and without timers. Raises BadGroupRecord."""
+    """Restore a group, not yet opened and without timers. Raises BadGroupRecord."""
     group = ConsumerGroup(group_id)
     try:
         state = stored.state
         if state is None or state["kind"] != KIND or state["version"] != RECORD_VERSION:
-            raise BadGroupRecord(f"group {group_id!r}: its record is not known to this version: {state!r}")
+            raise BadGroupRecord(f"group {group_id!r}: this version cannot read its record: {state!r}")
         if len(stored.members) != state["members"] or stored.members.keys() != stored.assignments.keys():
-            raise BadGroupRecord(f"group {group_id!r}: its records do not belong together")
+            raise BadGroupRecord(f"group {group_id!r}: its group, member and assignment records do not match")
         for member_id, record in stored.members.items():
             _read_member(group, member_id, record, stored.assignments[member_id])
         group.set_header(Header(state["epoch"], state["assignment_epoch"], state["topics_hash"]))
@@ -130,7 +130,7 @@ def _assignment_record(member: Member, target: Partitions) -> GroupRecord:
 
 
 def _epochs_record(epochs: Epochs) -> list[list[Any]]:
-    """[topic id, partitions, their epochs]..."""
+    """Return one [topic id, partitions, their epochs] entry per topic."""
     return [
         [topic_id.bytes, (numbers := sorted(epochs[topic_id])), [epochs[topic_id][n] for n in numbers]]
         for topic_id in sorted(epochs)
@@ -150,7 +150,7 @@ def _read_member(group: ConsumerGroup, member_id: str, record: _Stored, assignme
         assignor=record["assignor"],
         classic=None
         if classic is None
-        else ClassicSide(
+        else ClassicMetadata(
             classic["session_timeout_ms"],
             tuple((name, metadata) for name, metadata in classic["protocols"]),
         ),

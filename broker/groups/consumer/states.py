@@ -1,4 +1,4 @@
-"""The states of a consumer group of the new protocol, as clients are shown them (KIP-848)."""
+"""The states of a KIP-848 consumer group as reported to clients."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from enum import Enum
 
 
 class ConsumerGroupState(Enum):
-    """A group's state; the value is the name that clients are shown. It follows from the members and epochs."""
+    """A group's state, derived from its members and epochs. The value is the name that clients see."""
 
     EMPTY = "Empty"
     """No members. Epochs are kept, so that they never repeat while the group exists."""
@@ -15,6 +15,6 @@ class ConsumerGroupState(Enum):
     """The target assignment is older than the last change of members, subscriptions or topics."""
 
     RECONCILING = "Reconciling"
-    """Some members are not yet where the target assignment wants them."""
+    """Some members have not reached their target assignment yet."""
 
     STABLE = "Stable"

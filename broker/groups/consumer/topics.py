@@ -1,8 +1,7 @@
-"""The topics that groups subscribe to, by name and by regular expression.
+"""Resolves group subscriptions, by name and by regular expression, to topics.
 
-Guarantees: a pattern is matched in time linear in the length of a name, whatever the pattern (RE2); memory and
-the number of patterns are bounded; what a pattern matches is always that of the topics there are now, and each
-topic is matched once per pattern in its life.
+Matching takes linear time for any pattern (RE2), and the number and memory of patterns are bounded. Results always
+reflect the current topics, and each topic is matched against each pattern only once.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from broker.groups.patterns import compile_pattern
 from wire.errors import ErrorCode, KafkaError
 
 MAX_PATTERNS: Final = 10_000
-"""Different patterns of all groups of a broker."""
+"""Maximum number of distinct patterns across all groups of a broker."""
 
 
 class TopicInfo(Protocol):
@@ -35,7 +34,7 @@ class TopicSource(Protocol):
 
     @property
     def changes(self) -> int:
-        """Grows whenever a topic is made, deleted or given more partitions."""
+        """A counter that increases whenever a topic is created, deleted or given more partitions."""
         ...
 
     def get(self, name: str) -> TopicInfo | None: ...
@@ -46,10 +45,9 @@ class TopicSource(Protocol):
 
 
 def topics_hash(topics: TopicSource, names: Iterable[str]) -> int:
-    """What there is of these topics as one number of 64 bits: it changes with each id and partition count.
+    """Return a 64-bit hash of the names, ids and partition counts of these topics, or 0 if none exists.
 
-    It is stored with a group, so that a start finds out whether its topics are still what they were. 0 where none of
-    them is there, as in a group that knows none yet.
+    The hash is stored with the group, so that topic changes are also detected across a restart.
     """
     digest = blake2b(digest_size=8)
     found = False
@@ -64,7 +62,7 @@ def topics_hash(topics: TopicSource, names: Iterable[str]) -> int:
 
 
 class TopicPatterns:
-    """Which topics each pattern in use matches, shared by all groups."""
+    """A reference-counted cache of the topics that each pattern matches, shared by all groups."""
 
     def __init__(self, topics: TopicSource) -> None:
         self._topics = topics
@@ -77,33 +75,33 @@ class TopicPatterns:
         return len(self._users)
 
     def check(self, pattern: str) -> None:
-        """Refuse a pattern that cannot be used.
+        """Check that a pattern can be subscribed to.
 
         Raises:
-            KafkaError: INVALID_REGULAR_EXPRESSION; GROUP_MAX_SIZE_REACHED where there are too many.
+            KafkaError: INVALID_REGULAR_EXPRESSION, or GROUP_MAX_SIZE_REACHED if there are too many patterns.
         """
         if pattern in self._users:
             return
         if len(self._users) >= MAX_PATTERNS:
             raise KafkaError(
                 ErrorCode.group_max_size_reached,
-                f"this broker has its limit of {MAX_PATTERNS} topic patterns",
+                f"this broker has reached its limit of {MAX_PATTERNS} topic patterns",
             )
         compile_pattern(pattern)
 
     def acquire(self, pattern: str) -> None:
-        """Somebody subscribes to a pattern that `check` let pass."""
+        """Add a subscriber to a pattern that has passed `check`."""
         self._users[pattern] = self._users.get(pattern, 0) + 1
 
     def release(self, pattern: str) -> None:
-        """Somebody subscribes to it no more."""
+        """Remove a subscriber, and drop the pattern when it was the last."""
         self._users[pattern] -= 1
         if not self._users[pattern]:
             del self._users[pattern]
             self._matches.pop(pattern, None)
 
     def matches(self, pattern: str) -> frozenset[str]:
-        """The names of the topics that a pattern in use matches from end to end."""
+        """Return the names of the topics that fully match an acquired pattern."""
         self._catch_up()
         found = self._matches.get(pattern)
         if found is None:

@@ -254,7 +254,7 @@ def check_books(chaos: Chaos) -> None:
     assert not core.groups.keys() & world.coordinator._shared.groups.keys()
     if not world.changes_in_flight:  # a classic group that was upgraded counts until that is durable
         assert core.shared.budget.used_bytes == used_bytes
-        assert core.books.members == sum(len(group.members) for group in core.groups.values())
+        assert core.accounting.members == sum(len(group.members) for group in core.groups.values())
     patterns = Counter(p for group in core.groups.values() for p in group.patterns.elements())
     assert core.patterns._users == dict(patterns)
 
@@ -311,7 +311,9 @@ def check_use(chaos: Chaos) -> None:
         for at, member_id in client.uses.items():
             assert used.setdefault(at, member_id) == member_id, f"{at} is used twice"
             if chaos.world.topics.get_by_id(at[0]) is not None:
-                assert member.given_in(*at) is not None, "nothing is used that the group could give to others"
+                assert member.assignment_epoch_of(*at) is not None, (
+                    "nothing is used that the group could give to others"
+                )
 
 
 def calm(chaos: Chaos) -> None:

@@ -35,7 +35,7 @@ def a_member(
     assigned: Partitions | None = None,
     revoking: Partitions | None = None,
 ) -> Member:
-    def given_in(partitions: Partitions | None, epoch: int) -> Mapping[UUID, Mapping[int, int]]:
+    def assignment_epoch_of(partitions: Partitions | None, epoch: int) -> Mapping[UUID, Mapping[int, int]]:
         return {topic: dict.fromkeys(found, epoch) for topic, found in (partitions or {}).items()}
 
     return Member(
@@ -44,8 +44,8 @@ def a_member(
         epoch=epoch,
         previous_epoch=epoch - 1,
         state=state,
-        assigned=given_in(assigned, 3),
-        revoking=given_in(revoking, 3),
+        assigned=assignment_epoch_of(assigned, 3),
+        revoking=assignment_epoch_of(revoking, 3),
     )
 
 
@@ -80,7 +80,7 @@ STABLE, REVOKING, WAITING = MemberState.STABLE, MemberState.REVOKING, MemberStat
 def test_a_new_member_takes_what_is_free() -> None:
     member = step(a_member(MemberState.JOINING, 0), numbers(a={0, 1}), owned={})
     assert shape(member) == (STABLE, 6, numbers(a={0, 1}), {})
-    assert member.given_in(A, 0) == 6
+    assert member.assignment_epoch_of(A, 0) == 6
 
 
 def test_a_new_member_waits_for_the_rest() -> None:
@@ -103,7 +103,11 @@ def test_what_is_taken_away_is_given_up_first() -> None:
     assert again is told
     done = step(told, numbers(a={1, 2}), owned=numbers(a={1}))
     assert shape(done) == (STABLE, 6, numbers(a={1, 2}), {})
-    assert (done.given_in(A, 1), done.given_in(A, 2), done.given_in(A, 0)) == (3, 6, None)
+    assert (
+        done.assignment_epoch_of(A, 1),
+        done.assignment_epoch_of(A, 2),
+        done.assignment_epoch_of(A, 0),
+    ) == (3, 6, None)
 
 
 def test_what_was_given_up_before_it_was_asked_for() -> None:
@@ -194,7 +198,7 @@ def test_whatever_the_state(
     changed: bool,
 ) -> None:
     def had(topic: UUID, number: int) -> bool:
-        return member.given_in(topic, number) is not None
+        return member.assignment_epoch_of(topic, number) is not None
 
     others = {topic: frozenset(n for n in found if not had(topic, n)) for topic, found in taken.items()}
     mine = {
@@ -209,7 +213,7 @@ def test_whatever_the_state(
             assert had(topic, number) or topic in subscribed
     for topic in BOTH:
         for number in range(4):
-            if had(topic, number) and after.given_in(topic, number) is None:
+            if had(topic, number) and after.assignment_epoch_of(topic, number) is None:
                 assert owned is not None, "nothing is free that the member has not let go of"
                 assert number not in owned.get(topic, ()), "nor what it says it holds"
     if after.epoch > member.epoch:
@@ -242,9 +246,9 @@ def test_nothing_leads_to_joining_and_from_away() -> None:
 
 def test_going_away_and_coming_back() -> None:
     member = a_member(REVOKING, assigned=numbers(a={1}), revoking=numbers(a={0}))
-    away = member.gone_away()
+    away = member.left_temporarily()
     assert shape(away) == (MemberState.AWAY, AWAY_EPOCH, numbers(a={1}), {})
-    assert away.given_in(A, 1) == 0
+    assert away.assignment_epoch_of(A, 1) == 0
     back = away.returned("n")
     assert (back.member_id, back.state, back.epoch) == ("n", MemberState.JOINING, 0)
     assert without_epochs(back.assigned) == numbers(a={1})
