@@ -1,18 +1,20 @@
-"""The metadata store: an ordered, durable map of path keys to small records (design, section 3).
+"""The metadata store: an ordered, durable map from path-like keys to small records.
 
-A library in itself: nothing in it knows what its records mean.
+The package is a self-contained library and does not interpret its records. See docs/design.md, "Metadata store".
 
-    ops, schema, errors     what callers say and get
-    state, indexes, view    the state in memory; pure (sorted_set is what it is made of)
-    watches, waiters        who is told of changes, and of their durability
-    frames, files           the bytes on disk
-    log, snapshot,          what is written, and when
-      snapshot_file
-    loading, recovery       what is read at the start
-    journal, settled        what a store stands on: its own log, or a group's
-    store                   `MetaStore`, the whole
-    leading, replicated,    `Replicated`: the store of one node in a group, whose batches the group commits
-      replicated_snapshots
+    store                   `MetaStore`, the public interface
+    ops, schema, errors     operations, declarations and exceptions
+    state, indexes, view    the in-memory state, built on sorted_set; no I/O
+    watches, settled        change notifications
+    waiters                 durability callbacks
+    frames, files           the on-disk format
+    log, snapshot,          the write-ahead log and snapshots of a local store
+    snapshot_file
+    loading, recovery       reading and repairing the files at startup
+    journal                 the durability interface: a local log or a Raft group
+    replicated, leading,    `Replicated`: one node's copy of a Raft-replicated store
+    uncommitted,
+    replicated_snapshots
 """
 
 from txn.store.errors import (

@@ -1,17 +1,17 @@
-"""What the store raises. Every error leaves the store exactly as it was before the call that raised it."""
+"""Exceptions of the metadata store. A call that raises one of them leaves the store unchanged."""
 
 from __future__ import annotations
 
 
 class MetaStoreError(Exception):
-    """The base of all errors of the store."""
+    """Base class of all metadata store errors."""
 
 
 class Conflict(MetaStoreError):
-    """A condition of a batch did not hold; nothing of the batch was applied.
+    """A version condition of a batch failed, so the batch was not applied.
 
-    `actual` is the key's version now: `ABSENT` when there is no such record, `WITHIN_BATCH` when an earlier
-    operation of the same batch wrote it.
+    `actual` is the key's current version: `ABSENT` if it has no record, or `WITHIN_BATCH` if an earlier operation
+    of the same batch wrote it.
     """
 
     def __init__(self, key: str, expected: int, actual: int) -> None:
@@ -22,22 +22,22 @@ class Conflict(MetaStoreError):
 
 
 class InvalidOperation(MetaStoreError, ValueError):
-    """A key, a value or an index key that the store cannot hold; nothing of the batch was applied."""
+    """A key, value or index key is invalid, so the batch was not applied."""
 
 
 class LimitExceeded(InvalidOperation):
-    """A batch, a key or a value is over its limit (`Options`); nothing of the batch was applied."""
+    """A batch, key or value exceeds its limit in `Options`, so the batch was not applied."""
 
 
 class StoreFailed(MetaStoreError):
-    """A write or a flush of the log failed, or the store is closed: nothing can be changed any more.
+    """The store rejects changes because a log write or flush failed or the store is closed.
 
-    What was not yet durable then stays in doubt until the store is opened again. Reads go on.
+    Batches that were not yet durable are in doubt until the store is reopened. Reads still work.
     """
 
 
 class NotLeading(StoreFailed):
-    """Another node leads, so this one changes nothing; nothing of the batch was applied. `leader`: which, if known."""
+    """This node is not the leader, so the batch was not applied. `leader` is the leader's node id, if known."""
 
     def __init__(self, leader: int | None) -> None:
         where = f"node {leader} leads" if leader is not None else "no leader is known"
@@ -46,25 +46,25 @@ class NotLeading(StoreFailed):
 
 
 class TryAgain(StoreFailed):
-    """Not at this moment: too much waits to be committed, or leadership is being handed over. Nothing was applied."""
+    """The batch was not applied because too much is uncommitted or a leadership transfer is in progress."""
 
 
 class OutcomeUnknown(StoreFailed):
-    """This node stopped leading before it knew: the batch may have been committed, may yet be, or never will be."""
+    """This node lost leadership before the batch was known to be committed. It may still commit."""
 
 
 class BatchLost(StoreFailed):
-    """The batch is not committed and never will be: another stands in its place."""
+    """The batch will never commit, because another entry replaced it in the Raft log."""
 
 
 class Diverged(MetaStoreError):
-    """A committed batch does not fit the state here: this node must not go on."""
+    """A committed batch does not apply to this node's state. The node must stop."""
 
 
 class CorruptStore(MetaStoreError):
-    """Something that was durable is damaged or missing, so the store refuses to open.
+    """Durable data is damaged or missing, so the store refuses to open.
 
-    `file` is a path below the disk's root, `position` a byte position in it.
+    `file` is a path relative to the disk's root, and `position` a byte offset in that file.
     """
 
     def __init__(self, file: str, position: int, reason: str) -> None:
@@ -75,7 +75,7 @@ class CorruptStore(MetaStoreError):
 
 
 class UnknownFormat(MetaStoreError):
-    """A file was written in a format that this version does not read."""
+    """A file has a format version that this program cannot read."""
 
     def __init__(self, file: str, found: int, known: int) -> None:
         super().__init__(

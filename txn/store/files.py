@@ -1,10 +1,10 @@
-"""The files of a store's folder.
+"""File names and file operations in a store's directory.
 
-    log-0000000001       batches, in order; a file's predecessors come before it without a gap
+    log-0000000001       batches in order; log files are numbered without gaps
     snapshot-0000000003  the state before the first batch of log file 3
-    *.new                being made; gets its name once it is flushed, so a named file has a whole header
+    *.new                unfinished; renamed after a flush, so a file with its final name has a complete header
 
-Recovery needs the newest snapshot and the log files from its number on; the others are left over and removed.
+Recovery reads the newest snapshot and the log files from its number on, and removes older files.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _UNFINISHED = ".new"
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """A folder's files by number; others than the store's are not looked at."""
+    """The store's files in a directory. Unrelated files are ignored."""
 
     logs: tuple[int, ...]
     snapshots: tuple[int, ...]
@@ -30,6 +30,8 @@ class Listing:
 
 
 class Folder:
+    """The directory of one store."""
+
     def __init__(self, disk: Disk, path: str) -> None:
         self.disk = disk
         self.path = path
@@ -54,7 +56,7 @@ class Folder:
         return Listing(tuple(sorted(found["log"])), tuple(sorted(found["snapshot"])), tuple(unfinished))
 
     def make(self) -> None:
-        """Create the folder, durably."""
+        """Create the directory and flush its ancestors."""
         self.disk.make_dir(self.path)
         path = self.path
         while path:
@@ -62,7 +64,7 @@ class Folder:
             self.disk.flush_dir(path)
 
     def create(self, path: str, kind: int, number: int) -> File:
-        """An unfinished file with its header written, not flushed. Replaces one that was given up."""
+        """Create `path`.new with an unflushed header, replacing any leftover file of that name."""
         unfinished = path + _UNFINISHED
         if self.disk.exists(unfinished):
             self.disk.remove(unfinished)
@@ -76,12 +78,12 @@ class Folder:
         return file
 
     def give_up(self, path: str) -> None:
-        """Remove the unfinished file if that can be done: if it stays, the next start removes it."""
+        """Try to remove `path`.new. If that fails, the next startup removes it."""
         with contextlib.suppress(OSError):
             self.disk.remove(path + _UNFINISHED)
 
     def finish(self, path: str) -> None:
-        """Give the unfinished file its name; not durable before the folder is flushed."""
+        """Rename `path`.new to `path`. The rename is durable only after the directory is flushed."""
         self.disk.rename(path + _UNFINISHED, path)
 
     def _path(self, name: str) -> str:

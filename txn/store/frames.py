@@ -1,12 +1,12 @@
-"""The bytes of the store's files: a header block, then frames. Sans I/O.
+"""The binary format of the store's files: a header block followed by frames. No I/O.
 
-Guarantees that a damaged frame is never taken for a good one (CRC-32C over all of it, salted with the file's
-number and covering its position), and that a reader who meets damage can tell a torn end from lost durable
-data: every frame says in its header how far the log was durable when the frame was made. If a valid frame
-behind the damage says that the damaged place had been flushed, then it wasn't the end of an unfinished write.
+Each frame has a CRC-32C that covers its position and is salted with the file number, so damaged or misplaced frames
+are detected. Each frame header also records the log's durable lsn at the time of writing. That lets a reader tell a
+torn tail from lost data: if a valid frame after the damage reports the damaged batch as durable, the damage is not
+an interrupted write.
 
-Header block (4096 bytes): magic, format version, kind, number, CRC. Frame: magic, CRC, payload length, kind,
-lsn, durable lsn, position; payload. All little-endian. Space after the last frame is zeros.
+Header block (4096 bytes): magic, format version, kind, number, CRC. Frame: magic, CRC, payload length, kind, lsn,
+durable lsn, position, payload. All integers are little-endian. The space after the last frame is zero-filled.
 """
 
 from __future__ import annotations
@@ -22,20 +22,19 @@ from txn.store.schema import MAX_FRAME_BYTES
 
 FORMAT_VERSION = 1
 HEADER_BYTES = 4096
-"""The frames start in a block of their own: no write to them can tear the header."""
+"""The header has its own disk block, so that a torn frame write cannot damage it."""
 
 LOG = 1
 SNAPSHOT = 2
 
 BATCH = 1
-"""A batch of the log: [next sequence, [key, value, ...], [deleted key, ...]]. Its lsn follows its
-predecessor's."""
+"""A log batch: [next sequence, [key, value, ...], [deleted key, ...]]. Batch lsns are consecutive."""
 MARK = 2
-"""Says only how far the log is durable. Its lsn is that of the batch before it; no payload."""
+"""A frame without payload that only records the durable lsn. Its lsn is that of the preceding batch."""
 RECORDS = 3
-"""A stretch of a snapshot: [key, version, value, ...]. Its lsn is the snapshot's."""
+"""A chunk of a snapshot: [key, version, value, ...]. Its lsn is the snapshot's."""
 END = 4
-"""The end of a snapshot: [number of records, next sequence], and the note of its writer if there is one."""
+"""The last frame of a snapshot: [record count, next sequence], followed by the owner's `note` if there is one."""
 
 FILE_MAGIC = b"metastor"
 FRAME_MAGIC = b"\xa5Mf\x1e"
@@ -61,11 +60,11 @@ def encode_file_header(kind: int, number: int) -> bytes:
 
 
 def read_file_header(path: str, data: bytes) -> tuple[int, int]:
-    """(kind, number) of a file. Raises `UnknownFormat` or `CorruptStore`."""
+    """Return (kind, number) from a file header. Raises `UnknownFormat` or `CorruptStore`."""
     if len(data) < _FILE_HEADER.size or not data.startswith(FILE_MAGIC):
         raise CorruptStore(path, 0, "the file's header is damaged")
     _, version, found_kind, found_number, crc = _FILE_HEADER.unpack_from(data)
-    # The version comes first: what follows it may look different in another one.
+    # Check the version first, because other versions may lay out the remaining fields differently.
     if version != FORMAT_VERSION:
         raise UnknownFormat(path, version, FORMAT_VERSION)
     if crc != crc32c(data[: _FILE_HEADER.size - 4]):
@@ -74,7 +73,7 @@ def read_file_header(path: str, data: bytes) -> tuple[int, int]:
 
 
 def check_file_header(path: str, data: bytes, kind: int, number: int) -> None:
-    """Raises `UnknownFormat` or `CorruptStore`."""
+    """Check that a file header has the expected kind and number. Raises `UnknownFormat` or `CorruptStore`."""
     found_kind, found_number = read_file_header(path, data)
     if (found_kind, found_number) != (kind, number):
         raise CorruptStore(path, 0, f"this is file {found_number} of kind {found_kind}: was it renamed?")
@@ -83,48 +82,48 @@ def check_file_header(path: str, data: bytes, kind: int, number: int) -> None:
 def encode_frame_header(
     file_number: int, position: int, kind: int, lsn: int, durable_lsn: int, payload: bytes
 ) -> bytes:
-    """What goes before `payload` in file `file_number` at `position`."""
+    """Encode the header for a frame that is written at `position` in file `file_number`."""
     rest = _FRAME_REST.pack(len(payload), kind, lsn, durable_lsn, position)
     return _FRAME_START.pack(FRAME_MAGIC, crc32c(payload, crc32c(rest, file_number & 0xFFFFFFFF))) + rest
 
 
 def lsn_of(header: bytes) -> int:
-    """The lsn in a frame's header, whatever the frame is worth. Raises ValueError for fewer bytes than a header's."""
+    """Return the lsn in a frame header without validating the frame. Raises ValueError if it is too short."""
     if len(header) < FRAME_HEADER_BYTES:
-        raise ValueError("no whole frame header")
+        raise ValueError("the frame header is incomplete")
     lsn: int = _FRAME.unpack_from(header)[4]
     return lsn
 
 
 class Tail(NamedTuple):
-    """What follows the last good frame of a file."""
+    """Describes the bytes after the last valid frame of a file."""
 
     position: int
-    """The end of the good frames."""
+    """The end of the valid frames."""
     dropped_bytes: int
-    """From `position` to the last byte that isn't zero; 0 is a clean end."""
+    """The distance from `position` to the last non-zero byte; 0 for a clean end."""
     claimed_lsn: int
-    """The highest lsn that a valid frame behind the damage calls durable; 0 if there is none."""
+    """The highest durable lsn recorded by a valid frame after the damage, or 0 if there is none."""
     reason: str
-    """What is wrong at `position`; empty at a clean end."""
+    """A description of the damage at `position`; empty for a clean end."""
 
 
 class FrameReader:
-    """Takes a file's bytes after its header piece by piece, gives the frames up to the first damage."""
+    """An incremental parser for the bytes after a file's header. It yields frames up to the first damage."""
 
     def __init__(self, file_number: int) -> None:
         self._salt = file_number & 0xFFFFFFFF
         self._data = b""
         self._position = HEADER_BYTES
-        """Where `_data` starts in the file."""
+        """The file position of `_data`."""
         self._end = HEADER_BYTES
-        """Where the good frames end."""
+        """The end of the valid frames."""
         self._reason = ""
         self._last_used = HEADER_BYTES
         self._claimed_lsn = 0
 
     def feed(self, data: bytes) -> list[Frame]:
-        """The good frames that end in these bytes, in order; none once there was damage."""
+        """Consume more bytes and return the frames that they complete. Returns no frames after damage."""
         used = used_bytes(data)
         if used:
             self._last_used = self._position + len(self._data) + used
@@ -135,7 +134,7 @@ class FrameReader:
         return self._read()
 
     def finish(self) -> Tail:
-        """The file has ended."""
+        """Signal the end of the file and return its tail."""
         if self._data and not self._reason:
             self._damaged("the frame is cut short")
         if self._reason:
@@ -165,7 +164,7 @@ class FrameReader:
         return frames
 
     def _frame_at(self, data: bytes, at: int) -> Frame | str | None:
-        """The frame, or what is wrong with it, or None when more bytes are needed to tell."""
+        """Return the frame at `at`, a description of its damage, or None if more bytes are needed."""
         magic, crc, length, kind, lsn, durable_lsn, position = _FRAME.unpack_from(data, at)
         if magic != FRAME_MAGIC:
             return "no frame starts here"
@@ -183,11 +182,11 @@ class FrameReader:
 
     def _damaged(self, reason: str) -> None:
         self._reason = reason
-        # What starts at the damage itself was looked at already.
+        # Skip one byte so that the search does not find the damaged frame again.
         self._cut(1)
 
     def _search(self, *, final: bool) -> None:
-        """Look for valid frames behind the damage: only for what they say of durability."""
+        """Scan for valid frames after the damage, only to read their durable lsn."""
         at = 0
         while True:
             found = self._data.find(FRAME_MAGIC, at)

@@ -1,7 +1,6 @@
-"""Secondary indexes: sorted (index key, key) pairs over the records of a prefix, in step with them.
+"""Secondary indexes: sorted (index key, key) pairs for the records under a prefix.
 
-`plan` says what a change does to the index without doing it and refuses what could not be sorted, so that
-`apply` cannot fail.
+`plan` computes a change without applying it and rejects index keys that cannot be sorted, so `apply` cannot fail.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from msgspec import Struct
 from txn.store.errors import InvalidOperation
 from txn.store.ops import Effect, Record
 from txn.store.schema import IndexKey, IndexSpec
-from txn.store.sorted_set import LateSortedSet
+from txn.store.sorted_set import LazySortedSet
 
 _SORTABLE = frozenset({int, str, bytes, bool})
 _CHUNK = 256
@@ -23,7 +22,7 @@ Types = tuple[type, ...]
 
 
 class IndexChange(Struct, frozen=True):
-    """What one effect does to one index. Equal index keys: the record changed and stays in its place."""
+    """The change that one effect makes to one index. Equal index keys mean an update in place."""
 
     owner: SecondaryIndex
     effect: Effect
@@ -32,19 +31,21 @@ class IndexChange(Struct, frozen=True):
 
 
 class SecondaryIndex:
+    """One in-memory index, kept in step with the records by `State`."""
+
     def __init__(self, name: str, spec: IndexSpec) -> None:
         self.name = name
         self.prefix = spec.prefix
         self._key_of = spec.key_of
-        self._entries: LateSortedSet[tuple[IndexKey, str]] = LateSortedSet()
+        self._entries: LazySortedSet[tuple[IndexKey, str]] = LazySortedSet()
         self._by_key: dict[str, IndexKey] = {}
         self._types: Types | None = None
-        """The types of the elements, as in every entry: what cannot be compared must never get in."""
+        """The element types of all index keys, enforced so that entries stay comparable."""
         self._planned_types: Types | None = None
         self._planned_by = 0
 
     def rebuild(self, records: Mapping[str, Record]) -> None:
-        """Start anew from all records of the store."""
+        """Rebuild the index from all records of the store."""
         self._by_key = {}
         self._types = None
         prefix = self.prefix
@@ -56,13 +57,13 @@ class SecondaryIndex:
                     types = self._check(key, index_key, types)
                     self._by_key[key] = index_key
         self._types = types
-        self._entries = LateSortedSet((index_key, key) for key, index_key in self._by_key.items())
+        self._entries = LazySortedSet((index_key, key) for key, index_key in self._by_key.items())
 
     def plan(self, effect: Effect, batch_number: int) -> IndexChange | None:
-        """The change that an effect on a key of this prefix will bring.
+        """Return the index change for an effect on a key under this index's prefix, or None if there is none.
 
-        `batch_number` tells the effects of one batch from those of another, applied or not. Raises
-        `InvalidOperation`, or whatever the index's `key_of` raises.
+        `batch_number` identifies the planned batch, whether or not it is applied later. Raises `InvalidOperation`,
+        or any exception from the index's `key_of`.
         """
         key, _, new = effect
         old_key = self._by_key.get(key)
@@ -74,7 +75,7 @@ class SecondaryIndex:
         if self._by_key:
             self._check(key, new_key, self._types)
         else:
-            # Nothing fixes the types but what came before in the same batch.
+            # The index is empty, so only earlier effects of the same batch constrain the types.
             planned = self._planned_types if self._planned_by == batch_number else None
             self._planned_types = self._check(key, new_key, planned)
             self._planned_by = batch_number
@@ -95,14 +96,14 @@ class SecondaryIndex:
             self._by_key[key] = new_key
 
     def revert(self, change: IndexChange) -> None:
-        """Undo `apply` of the change applied last."""
+        """Undo the most recently applied change."""
         key, old, new = change.effect
         self.apply(IndexChange(self, Effect(key, new, old), change.new_key, change.old_key))
 
     def scan(self, low: IndexKey | None, high: IndexKey | None) -> Iterator[tuple[IndexKey, str]]:
-        """Entries with low <= index key < high, in order.
+        """Yield the entries with low <= index key < high, in order.
 
-        Changes while it runs are allowed: what left before its turn is not given, what came in may be missed.
+        The index may change during iteration. Removed entries are skipped, and added entries may be missed.
         """
         start: tuple[Any, ...] | None = None if low is None else (low,)
         stop = None if high is None else (high,)
@@ -117,7 +118,7 @@ class SecondaryIndex:
             start, above = found[-1], True
 
     def _check(self, key: str, index_key: object, types: Types | None) -> Types:
-        """The types of all index keys so far (None: there are none yet), once this one is among them."""
+        """Validate an index key against `types` (None if not fixed yet) and return its element types."""
         if type(index_key) is not tuple:
             raise InvalidOperation(f"{key}: its key in index {self.name} is no tuple: {index_key!r}")
         found = tuple(map(type, index_key))

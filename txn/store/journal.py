@@ -1,4 +1,4 @@
-"""What makes a store's batches durable, in order: a log of its own (`Log`), or a group of nodes (`LeaderJournal`)."""
+"""The interface that makes batches durable in order: a local `Log`, or a Raft group (`LeaderJournal`)."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from txn.store.waiters import Callback
 
 
 class Journal(Protocol):
-    """Callbacks never come from within the call that handed them in."""
+    """The durability layer of a `MetaStore`. The `when_*` methods never run their callback synchronously."""
 
     @property
     def failure(self) -> StoreFailed | None:
-        """Why nothing can be appended any more."""
+        """The error that stopped appends, or None."""
         ...
 
     @property
@@ -27,24 +27,27 @@ class Journal(Protocol):
 
     @property
     def flushes(self) -> int:
-        """Of its own, that ended well."""
+        """The number of successful flushes that the journal itself performed."""
         ...
 
     @property
     def untold(self) -> UncommittedBatches:
-        """Batches that are applied and that watches are not told of yet, in order."""
+        """Applied batches that have not been published to watches yet, in order."""
         ...
 
     def begin(self) -> int:
-        """The lsn that the next batch gets. Raises `StoreFailed` when nothing can be appended."""
+        """Return the lsn of the next batch. Raises `StoreFailed` if the journal cannot accept one."""
         ...
 
     def append(self, batch: Batch, payload: bytes) -> None:
-        """Take a batch whose lsn `begin` gave in this same turn; it is not applied yet. Raises `StoreFailed`."""
+        """Append a batch before it is applied. Its lsn must come from `begin` in the same event-loop iteration.
+
+        Raises `StoreFailed` if the journal cannot accept it.
+        """
         ...
 
     def hurry(self) -> None:
-        """What was appended shall not wait for company any more."""
+        """Send appended batches now instead of waiting to group them with later ones."""
         ...
 
     def when_written(self, callback: Callback) -> None: ...
@@ -61,7 +64,7 @@ class Journal(Protocol):
 
 
 class Snapshots(Protocol):
-    """Whoever writes the store's snapshots, so far as the store's figures go."""
+    """The statistics that a snapshot writer provides for `MetaStore.stats`."""
 
     written: int
     last_error: OSError | None

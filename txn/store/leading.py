@@ -1,10 +1,10 @@
-"""The journal of one leadership in a group of nodes: what is appended is proposed, what is committed is durable.
+"""Journals of a replicated store. Appending proposes a batch to Raft, and durable means committed.
 
     LEADING -> CLOSING -> ENDED          LEADING -> ENDED
 
-Guarantees: it never serves a second leadership, so an lsn that was given under one is never taken for another
-batch's; nobody hears that a batch failed for certain unless the group says that it can never be committed
-(`BatchLost`): whoever still waits at the end hears `OutcomeUnknown`.
+A `LeaderJournal` serves a single term, so an lsn from one term is never confused with another term's batch. A
+waiter gets `BatchLost` only if Raft reports that its batch can never commit. All other waiters get `OutcomeUnknown`
+when the term ends.
 """
 
 from __future__ import annotations
@@ -23,15 +23,17 @@ from txn.store.waiters import Callback, Waiters
 
 
 class Proposer(Protocol):
-    """What takes a leader's batches to the other nodes, in one leadership."""
+    """Proposes a leader's batches to the Raft group during one term."""
 
     def next_lsn(self) -> int:
-        """Of what is proposed next. Raises `NotLeading`, `TryAgain`."""
+        """Return the lsn of the next proposal. Raises `NotLeading` or `TryAgain`."""
         ...
 
     def propose(self, payload: bytes, lost: Callable[[], None]) -> int:
-        """Its lsn. `lost()`, later: it will never be committed. It may wait for company until `hurry`. Raises
-        `NotLeading`, `TryAgain`."""
+        """Propose a batch and return its lsn. Sending may be delayed until `hurry`.
+
+        `lost()` is called later if the batch can never commit. Raises `NotLeading` or `TryAgain`.
+        """
         ...
 
     def barrier(self, done: Callback) -> None:
@@ -39,7 +41,7 @@ class Proposer(Protocol):
         ...
 
     def hurry(self) -> None:
-        """Somebody waits for what was proposed."""
+        """Send pending proposals now, because a caller is waiting for them."""
         ...
 
 
@@ -58,22 +60,22 @@ NEVER: Final = 1 << 63
 
 
 class LeaderJournal:
-    """A `Journal`. `lsn` is the last one before it; all up to there is committed."""
+    """The `Journal` of a leader. `lsn` is the last lsn before its first batch and must be committed."""
 
     def __init__(self, scheduler: Scheduler, proposer: Proposer, lsn: int) -> None:
         self.flushes = 0
         self.uncommitted = UncommittedBatches()
-        """Proposed and applied; the owner takes them back at the end, or from here as they are committed."""
+        """Proposed and applied batches. `Replicated` pops them as they commit and rolls back the rest."""
         self._scheduler = scheduler
         self._proposer = proposer
         self._state = JournalState.LEADING
         self._failure: StoreFailed | None = None
-        self._durable_lsn = self._given_lsn = lsn
+        self._durable_lsn = self._assigned_lsn = lsn
         self._lost_from = NEVER
-        self._turn_due = False
+        self._run_scheduled = False
         self._durable_waiters = Waiters(scheduler)
         self._failure_waiters = Waiters(scheduler)
-        self._close_asked: list[Callback] = []
+        self._close_callbacks: list[Callback] = []
 
     @property
     def state(self) -> JournalState:
@@ -95,7 +97,7 @@ class LeaderJournal:
     def untold(self) -> UncommittedBatches:
         return self.uncommitted
 
-    # What the store asks for.
+    # Called by the store.
 
     def begin(self) -> int:
         if self._state is not JournalState.LEADING:
@@ -106,23 +108,23 @@ class LeaderJournal:
         lsn = self._proposer.propose(payload, partial(self._lost, batch.lsn))
         if lsn != batch.lsn:
             raise AssertionError(f"batch {batch.lsn} was proposed as {lsn}")
-        self._given_lsn = lsn
+        self._assigned_lsn = lsn
         self.uncommitted.append(batch)
 
     def hurry(self) -> None:
         self._proposer.hurry()
 
     def when_written(self, callback: Callback) -> None:
-        """A kill of this process can take back whatever is not committed."""
-        self.when_durable(self._given_lsn, callback)
+        """Same as `when_durable`, because killing this process can lose any uncommitted batch."""
+        self.when_durable(self._assigned_lsn, callback)
 
     def when_replicated(self, callback: Callback) -> None:
         self._proposer.barrier(callback)
 
     def when_durable(self, lsn: int, callback: Callback) -> None:
-        """Raises ValueError for an lsn that this leadership has not given."""
-        if lsn > self._given_lsn:
-            raise ValueError(f"lsn {lsn} has not been given yet, the last is {self._given_lsn}")
+        """Call back when `lsn` is committed. Raises ValueError if it has not been assigned yet."""
+        if lsn > self._assigned_lsn:
+            raise ValueError(f"lsn {lsn} has not been given yet, the last is {self._assigned_lsn}")
         self._durable_waiters.add(lsn, callback)
         if lsn <= self._durable_lsn or self.closed:
             self._wake()
@@ -131,7 +133,7 @@ class LeaderJournal:
 
     def when_recorded(self, lsn: int, callback: Callback) -> None:
         if self._state is JournalState.LEADING:
-            self.when_durable(min(lsn, self._given_lsn), callback)
+            self.when_durable(min(lsn, self._assigned_lsn), callback)
         else:
             self._scheduler.call_soon(callback, self._failure or StoreFailed("the store is closed"))
 
@@ -141,22 +143,22 @@ class LeaderJournal:
             self._wake()
 
     def close(self, done: Callback) -> None:
-        """Nothing more is taken; `done` when all that was is committed, or cannot be known to be."""
-        self._close_asked.append(done)
+        """Stop accepting batches. Calls `done` when all batches are committed or the term ends."""
+        self._close_callbacks.append(done)
         if self._state is JournalState.LEADING:
             self._move(JournalState.CLOSING)
             self._proposer.hurry()
         self._wake()
 
-    # What the group says.
+    # Called by the Raft group.
 
     def committed(self, lsn: int) -> None:
-        """Everything up to `lsn` is."""
+        """Record that all entries up to `lsn` are committed."""
         self._durable_lsn = lsn
         self._wake()
 
     def end(self, failure: StoreFailed) -> None:
-        """The leadership is over. Whoever waits hears of it in a turn to come, so that the owner's end is first."""
+        """End the term. Waiters are notified in a later iteration, after the owner has finished stepping down."""
         if self._state is not JournalState.ENDED:
             self._failure = failure
             self._move(JournalState.ENDED)
@@ -166,30 +168,29 @@ class LeaderJournal:
         self._lost_from = min(lsn, self._lost_from)
 
     def _wake(self) -> None:
-        if not self._turn_due:
-            self._turn_due = True
-            self._scheduler.call_soon(self._turn)
+        if not self._run_scheduled:
+            self._run_scheduled = True
+            self._scheduler.call_soon(self._run_callbacks)
 
-    def _turn(self) -> None:
-        self._turn_due = False
+    def _run_callbacks(self) -> None:
+        self._run_scheduled = False
         if self._state is JournalState.CLOSING and not self.uncommitted:
             self._move(JournalState.ENDED)
-        with (
-            contextlib.ExitStack() as calls
-        ):  # last in, first called; one that raises keeps none of the others
+        # ExitStack runs callbacks in reverse order and continues if one raises.
+        with contextlib.ExitStack() as calls:
             if self._state is JournalState.ENDED:
-                asked, self._close_asked = self._close_asked, []
+                asked, self._close_callbacks = self._close_callbacks, []
                 for done in reversed(asked):
                     calls.callback(done, self._failure)
                 if self._failure is not None:
-                    calls.callback(self._tell_end, self._failure)
+                    calls.callback(self._notify_end, self._failure)
             calls.callback(self._durable_waiters.fire, self._durable_lsn)
 
-    def _tell_end(self, failure: StoreFailed) -> None:
+    def _notify_end(self, failure: StoreFailed) -> None:
         with contextlib.ExitStack() as calls:
             calls.callback(self._failure_waiters.fire_all, failure)
-            calls.callback(self._durable_waiters.fire_all, BatchLost("another stands in its place"))
-            unknown = OutcomeUnknown(f"it may have been committed or not: {failure}")
+            calls.callback(self._durable_waiters.fire_all, BatchLost("another entry replaced the batch"))
+            unknown = OutcomeUnknown(f"the batch may or may not have been committed: {failure}")
             unknown.__cause__ = failure
             calls.callback(self._durable_waiters.fire, self._lost_from - 1, unknown)
 
@@ -200,7 +201,7 @@ class LeaderJournal:
 
 
 class FollowerJournal:
-    """A `Journal` of a node that only follows: nothing is appended, and what is applied is committed."""
+    """The read-only `Journal` of a node's view. It rejects appends and tracks the committed lsn."""
 
     failure: StoreFailed | None = None
     closed = False
@@ -209,16 +210,16 @@ class FollowerJournal:
     def __init__(self, scheduler: Scheduler, lsn: int, untold: Callable[[], UncommittedBatches]) -> None:
         self.leader: int | None = None
         self.durable_lsn = lsn
-        """Applied here, of what is committed."""
-        self._untold = untold
+        """The last committed lsn that is applied on this node."""
+        self._get_uncommitted = untold
         self._waiters = Waiters(scheduler)
         self._failure_waiters = Waiters(scheduler)
         self._scheduler = scheduler
 
     @property
     def untold(self) -> UncommittedBatches:
-        """Those of a leadership of this same node."""
-        return self._untold()
+        """The uncommitted batches, if this node is currently the leader."""
+        return self._get_uncommitted()
 
     def begin(self) -> int:
         raise self.failure or NotLeading(self.leader)
@@ -227,7 +228,7 @@ class FollowerJournal:
         raise self.failure or NotLeading(self.leader)
 
     def hurry(self) -> None:
-        """Nothing is appended here."""
+        """Do nothing, because this journal accepts no batches."""
 
     def when_written(self, callback: Callback) -> None:
         self.when_durable(self.durable_lsn, callback)
@@ -235,7 +236,7 @@ class FollowerJournal:
     when_replicated = when_written
 
     def when_durable(self, lsn: int, callback: Callback) -> None:
-        """When all up to `lsn` is committed and applied here, whoever leads. Of an lsn heard from another node, too."""
+        """Call back when `lsn` is committed and applied here. The lsn may come from another node."""
         if self.failure is not None and lsn > self.durable_lsn:
             self._scheduler.call_soon(callback, self.failure)
             return
@@ -257,7 +258,7 @@ class FollowerJournal:
             self._scheduler.call_soon(self._waiters.fire, lsn)
 
     def end(self, failure: StoreFailed) -> None:
-        """This node takes no part any more."""
+        """Fail all waiters, because this node no longer participates in the Raft group."""
         if self.failure is None:
             self.failure = failure
             self.closed = True

@@ -1,9 +1,8 @@
-"""Reading what a store's folder holds, changing nothing.
+"""Reads a store's directory without modifying it.
 
-Guarantees that the result is the state after some batch, with everything in it that was ever acknowledged as
-durable: an end that was being written at a crash is left out and reported, anything else that is damaged or
-missing raises `CorruptStore` with the file and the position, a file of another format version
-`UnknownFormat`.
+The result is the state after some batch and includes every batch that was acknowledged as durable. A tail that was
+torn by a crash is skipped and reported. Any other damage or missing data raises `CorruptStore` with the file and
+position, and an unknown format version raises `UnknownFormat`.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ READ_BYTES = 4 * 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class TornTail:
-    """The unfinished end of the log: from `position` of `file` on, and all of the log files after it."""
+    """The incomplete end of the log: `file` from `position` on, and all later log files."""
 
     file: str
     position: int
@@ -39,32 +38,32 @@ class TornTail:
 
 @dataclass(slots=True)
 class Image:
-    """What a folder holds."""
+    """The contents of a store's directory."""
 
     records: dict[str, Record] = field(default_factory=dict)
     lsn: int = 0
     next_sequence: int = 1
     claimed_lsn: int = 0
-    """How far the frames read call the log durable."""
+    """The highest durable lsn recorded in the replayed frames."""
     known_lsn: int = 0
-    """The same, or what the caller knows."""
+    """The larger of `claimed_lsn` and the durable lsn that the caller supplied."""
     known_end: tuple[int, int] = (0, 0)
-    """File number and position up to which that is."""
+    """The (file number, position) at which batch `known_lsn` ends."""
     unclaimed: deque[tuple[int, int, int]] = field(default_factory=deque)
-    """(lsn, file number, end) of the batches above it."""
+    """(lsn, file number, end position) of each batch after `known_lsn`."""
     snapshot_number: int = 0
-    """0: there is none."""
+    """0 if there is no snapshot."""
     snapshot_lsn: int = 0
     snapshot_bytes: int = 0
     note: Value = None
-    """What the snapshot's writer left in it (`SnapshotFile`)."""
+    """The owner's data stored in the snapshot; see `SnapshotFile`."""
     log_ends: dict[int, int] = field(default_factory=dict)
-    """The log files after the snapshot, in order, and where the good frames of each end."""
+    """For each log file after the snapshot, in order, the end position of its valid frames."""
     batches: int = 0
-    """How many batches were read from the log."""
+    """The number of batches replayed from the log."""
     torn: TornTail | None = None
     cut: list[int] = field(default_factory=list)
-    """The log files behind a torn end, in order: nothing in them counts."""
+    """The log files after a torn tail, in order. Their contents are discarded."""
 
     @property
     def log_bytes(self) -> int:
@@ -72,10 +71,11 @@ class Image:
 
 
 def load(folder: Folder, durable_lsn: int = 0) -> Image | None:
-    """Read the folder; None when no store was ever made in it.
+    """Read a store's directory, or return None if it has never held a store.
 
-    `durable_lsn`: what is known from elsewhere to have been durable. A file that is cut short loses what it said of
-    itself, too.
+    Args:
+        durable_lsn: An lsn known from another source to be durable. It detects a truncated file, which also loses
+            the frames that recorded the durable lsn.
     """
     listing = folder.list()
     if not listing.logs and not listing.snapshots:
@@ -106,9 +106,9 @@ def load(folder: Folder, durable_lsn: int = 0) -> Image | None:
 
 
 def load_snapshot(folder: Folder, image: Image, path: str | None = None) -> None:
-    """Read the snapshot of `image.snapshot_number` into it; `path`: where it is, if it hasn't got its name yet.
+    """Load snapshot `image.snapshot_number` into `image`. `path` overrides the file's location.
 
-    It was whole and flushed before it got its name, so nothing excuses damage in it: raises `CorruptStore`.
+    A snapshot is flushed before it is renamed, so it cannot be torn and any damage raises `CorruptStore`.
     """
     path = path or folder.snapshot_path(image.snapshot_number)
     records = image.records
@@ -141,12 +141,12 @@ def load_snapshot(folder: Folder, image: Image, path: str | None = None) -> None
 
 
 def _load_logs(folder: Folder, numbers: list[int], image: Image) -> None:
-    """Replay the batches up to the first that is missing, then see whether it may be missing."""
+    """Replay batches up to the first missing one, then check that the missing batch was not durable."""
     tails: dict[int, Tail] = {}
     suspect = 0
-    """The file at whose end a batch may be missing; 0 while there is none."""
+    """The file at whose end a batch may be missing, or 0."""
     broken = False
-    """A batch is missing there: what follows only tells how far the log was durable."""
+    """Whether a batch is missing. Later frames are then read only for their durable lsn."""
     claimed_lsn = 0
     for number in numbers:
         path = folder.log_path(number)
@@ -162,7 +162,7 @@ def _load_logs(folder: Folder, numbers: list[int], image: Image) -> None:
             if broken:
                 claimed_lsn = max(claimed_lsn, frame.durable_lsn)
             else:
-                # The end of the file before was whole after all: what it had behind it were no batches.
+                # The previous file was complete after all; its trailing bytes held no batch.
                 suspect = 0
                 claimed_lsn = 0
                 try:
@@ -225,7 +225,7 @@ def _undecodable(path: str, frame: Frame, error: Exception) -> CorruptStore:
 
 
 class _Reading:
-    """One pass over a file: its good frames, then its tail."""
+    """One pass over a file. Iterating yields its valid frames and then sets `tail`."""
 
     def __init__(self, folder: Folder, path: str, kind: int, number: int) -> None:
         self._folder = folder

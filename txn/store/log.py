@@ -1,9 +1,11 @@
-"""The write-ahead log: written once at the end of a turn of the loop, flushed for many at once.
+"""The write-ahead log of a local store, with one write per event-loop iteration and group commit.
 
-Guarantees that batches become durable in the order of their lsns; that one flush is in flight at a time, and
-what was appended while it ran is covered by the next (group commit); that nothing stays unflushed for longer
-than the linger time, even if nobody waits for it; and that the first failed write or flush ends it all: the
-log fails for good, everyone who waits is told, and nothing is ever retried as if it could still succeed.
+Invariants:
+
+- Batches become durable in lsn order.
+- At most one asynchronous flush is in flight. The next one covers everything appended meanwhile.
+- A batch is flushed after the linger time even if no caller waits for it.
+- The first failed write or flush fails the log permanently and notifies all waiters. It is never retried.
 """
 
 from __future__ import annotations
@@ -46,14 +48,14 @@ class LogFile:
     number: int
     file: File
     end: int
-    """Where the next frame goes, in bytes."""
+    """The byte position of the next frame."""
     allocated: int
     last_lsn: int
-    """Of the last batch written to it or before it."""
+    """The lsn of the last batch written to this file or an earlier one."""
 
 
 class Log:
-    """The log's tail. `current` continues at `lsn`, all of which is durable."""
+    """The writable end of the log. It continues in `current` after `lsn`, which must be durable."""
 
     def __init__(
         self,
@@ -66,36 +68,36 @@ class Log:
         claimed_lsn: int,
     ) -> None:
         self.after_write: Callable[[], None] | None = None
-        """Called whenever the log has grown, at the end of a turn."""
+        """Called at the end of each event-loop iteration in which the log grew."""
         self.before_close: Callable[[], None] | None = None
-        """Called whenever it is asked to close."""
+        """Called at the start of every `close`."""
         self.written_bytes = 0
-        """All that was ever written by this object."""
+        """Total bytes written by this instance."""
         self.flushes = 0
-        """Flushes that ended well."""
+        """The number of successful flushes."""
         self._disk = disk
         self._scheduler = scheduler
         self._options = options
         self._current = current
         self._retired: deque[LogFile] = deque()
-        """Predecessors of `current` that hold batches not yet durable."""
+        """Earlier files that still hold batches that are not durable."""
         self._state = LogState.OPEN
         self._failure: StoreFailed | None = None
         self._pending: list[bytes] = []
         self._pending_bytes = 0
         self._appended_lsn = self._written_lsn = self._durable_lsn = self._wanted_lsn = lsn
         self._claimed_lsn = claimed_lsn
-        """How far a reader of the frames written so far would know the log to be durable."""
+        """The highest durable lsn recorded in a frame, which is what recovery would see."""
         self._flushing = False
-        self._turn_due = False
+        self._run_scheduled = False
         self._linger: Timer | None = None
         self._linger_until_ms: float | None = None
-        """Of what no flush has begun to cover. The timer may be earlier: to set it anew with each flush costs more."""
+        """When unflushed data must be flushed. The timer may fire earlier, as resetting it per flush is costly."""
         self._mark: Timer | None = None
         self._durable_waiters = Waiters(scheduler)
         self._written_waiters = Waiters(scheduler)
         self._failure_waiters = Waiters(scheduler)
-        self._close_asked: list[Callback] = []
+        self._close_callbacks: list[Callback] = []
         self._arm_timers()
 
     @property
@@ -112,7 +114,7 @@ class Log:
 
     @property
     def untold(self) -> UncommittedBatches:
-        """None: watches are told of a batch as soon as it is applied."""
+        """Always empty, because a local store publishes a batch to watches as soon as it is applied."""
         return UncommittedBatches()
 
     @property
@@ -123,10 +125,10 @@ class Log:
     def durable_lsn(self) -> int:
         return self._durable_lsn
 
-    # -- what the store asks for
+    # -- called by the store
 
     def begin(self) -> int:
-        """The lsn that the next batch gets. Raises `StoreFailed` when nothing can be appended any more."""
+        """Return the lsn of the next batch. Raises `StoreFailed` if the log is closed or has failed."""
         if self._state is not LogState.OPEN:
             raise self._failure or StoreFailed("the store is closed")
         return self._appended_lsn + 1
@@ -138,17 +140,17 @@ class Log:
         self._appended_lsn = lsn
 
     def hurry(self) -> None:
-        """It is written with the end of the turn, and flushed when somebody waits, or after the linger."""
+        """Do nothing: batches are written every iteration and flushed on demand or after the linger time."""
 
     def when_written(self, callback: Callback) -> None:
-        """Call back when the kernel has everything appended so far."""
+        """Call back when everything appended so far is in the page cache."""
         self._written_waiters.add(self._appended_lsn, callback)
         self._wake()
 
     when_replicated = when_written
 
     def when_durable(self, lsn: int, callback: Callback) -> None:
-        """Call back when the device has everything up to `lsn`; starts a flush if none covers it."""
+        """Call back when all batches up to `lsn` are durable, starting a flush if necessary."""
         if lsn > self._appended_lsn:
             raise ValueError(f"lsn {lsn} has not been given yet, the last is {self._appended_lsn}")
         self._durable_waiters.add(lsn, callback)
@@ -157,7 +159,7 @@ class Log:
             self._wake()
 
     def when_recorded(self, lsn: int, callback: Callback) -> None:
-        """As `when_durable`, but always with the error where nothing can be appended any more."""
+        """Like `when_durable`, but always report an error if the log is closed or has failed."""
         try:
             self.begin()
         except StoreFailed as failure:
@@ -172,18 +174,18 @@ class Log:
             self._wake()
 
     def close(self, done: Callback) -> None:
-        """Write and flush everything, now; tell everyone and close the files, now unless a flush is in
-        flight.
+        """Write and flush synchronously, then notify the waiters and close the files.
 
-        That flush has a say in the outcome: of two flushes of one file the kernel tells only one of an error.
+        If a flush is in flight, closing waits for its result, because the kernel reports an I/O error to only one
+        of two concurrent flushes of a file.
         """
         if self.before_close is not None:
             self.before_close()
         if self._state is LogState.CLOSED:
             done(self._failure)
             return
-        self._close_asked.append(done)
-        if len(self._close_asked) > 1:
+        self._close_callbacks.append(done)
+        if len(self._close_callbacks) > 1:
             return
         self._cancel_timers()
         if self._state is LogState.OPEN:
@@ -198,7 +200,7 @@ class Log:
             self._finish_close()
 
     def switch(self, successor: LogFile) -> bool:
-        """Go on in another file, which is named and flushed; what is appended already stays in this one."""
+        """Continue in a new, durably created file. Returns False if writing the pending batches failed."""
         try:
             self._write()
         except OSError as error:
@@ -214,7 +216,7 @@ class Log:
         return True
 
     def fail(self, error: OSError) -> None:
-        """A write or a flush failed, here or of the folder that the log is in."""
+        """Fail the log permanently after a failed write or flush of a log file or its directory."""
         self._failure = StoreFailed(f"the log of the store failed: {error}")
         self._failure.__cause__ = error
         self._move(LogState.FAILED)
@@ -222,15 +224,15 @@ class Log:
         self._cancel_timers()
         self._wake()
 
-    # -- the end of a turn
+    # -- end-of-iteration work
 
     def _wake(self) -> None:
-        if not self._turn_due:
-            self._turn_due = True
-            self._scheduler.call_soon(self._turn)
+        if not self._run_scheduled:
+            self._run_scheduled = True
+            self._scheduler.call_soon(self._run_pending)
 
-    def _turn(self) -> None:
-        self._turn_due = False
+    def _run_pending(self) -> None:
+        self._run_scheduled = False
         if self._state is LogState.OPEN:
             before = self.written_bytes
             try:
@@ -243,7 +245,7 @@ class Log:
             if self.after_write is not None and self.written_bytes > before:
                 self.after_write()
         if self._state is not LogState.CLOSING:
-            self._tell()
+            self._notify()
 
     def _append(self, kind: int, lsn: int, payload: bytes) -> None:
         current = self._current
@@ -262,7 +264,7 @@ class Log:
         if current.end + size > current.allocated:
             step = self._options.allocate_bytes
             target = ((current.end + size) // step + 1) * step
-            # Only a reservation: whether there is room, the write will tell.
+            # Preallocation is only an optimization. The write reports a full disk.
             with contextlib.suppress(OSError):
                 current.file.allocate(current.allocated, target - current.allocated)
             current.allocated = target
@@ -274,8 +276,8 @@ class Log:
         current.last_lsn = self._written_lsn = self._appended_lsn
         self.written_bytes += size
 
-    def _tell(self) -> None:
-        # One that raises keeps none of the others.
+    def _notify(self) -> None:
+        # Notify the remaining waiters even if a callback raises.
         try:
             self._written_waiters.fire(self._written_lsn)
         finally:
@@ -283,10 +285,10 @@ class Log:
                 self._durable_waiters.fire(self._durable_lsn)
             finally:
                 if self._failure is not None:
-                    self._tell_failed(self._failure)
+                    self._notify_failure(self._failure)
 
-    def _tell_failed(self, failure: StoreFailed) -> None:
-        with contextlib.ExitStack() as calls:  # last in, first called
+    def _notify_failure(self, failure: StoreFailed) -> None:
+        with contextlib.ExitStack() as calls:  # callbacks run in reverse order
             calls.callback(self._failure_waiters.fire_all, failure)
             calls.callback(self._durable_waiters.fire_all, failure)
             calls.callback(self._written_waiters.fire_all, failure)
@@ -307,7 +309,7 @@ class Log:
         if error is not None and self._state is not LogState.FAILED:
             self.fail(error)
         if self._state is LogState.FAILED:
-            if self._close_asked:
+            if self._close_callbacks:
                 self._finish_close()
             return
         self.flushes += 1
@@ -337,14 +339,14 @@ class Log:
             return
         left_ms = self._linger_until_ms - self._scheduler.monotonic_ms()
         if left_ms > 0:
-            # A flush that nobody needs would be in the way of the next commit's.
+            # Do not flush early: an unnecessary flush would delay the next commit's flush.
             self._linger = self._scheduler.call_later(left_ms, self._lingered)
             return
         self._wanted_lsn = max(self._wanted_lsn, self._written_lsn)
         self._wake()
 
     def _idled(self) -> None:
-        """Nothing follows the batches flushed last: leave word that they are durable, without a flush."""
+        """Append an unflushed MARK frame to record that the last batches are durable."""
         self._mark = None
         if self._appended_lsn == self._durable_lsn and self._claimed_lsn < self._durable_lsn:
             self._append(frames.MARK, self._durable_lsn, b"")
@@ -355,7 +357,7 @@ class Log:
                 timer.cancel()
         self._linger = self._mark = None
 
-    # -- the end
+    # -- closing
 
     def _finish_close(self) -> None:
         if self._state is LogState.CLOSING:
@@ -372,9 +374,9 @@ class Log:
         self._retired.clear()
         self._move(LogState.CLOSED)
         with contextlib.ExitStack() as calls:
-            for done in reversed(self._close_asked):
+            for done in reversed(self._close_callbacks):
                 calls.callback(done, self._failure)
-            calls.callback(self._tell)
+            calls.callback(self._notify)
 
     def _move(self, state: LogState) -> None:
         if state not in _TRANSITIONS[self._state]:

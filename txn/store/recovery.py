@@ -1,8 +1,7 @@
-"""Opening a store's folder: what a crash left is put in order, and a fresh folder gets its first file.
+"""Recovers a store's directory after a crash, or initializes a new one.
 
-Guarantees that after it everything kept is durable, and that a crash in the midst of it does no harm: the
-next opening comes to the same state. A folder that cannot be trusted is refused before anything in it is
-changed.
+Everything that recovery keeps is durable afterwards. A crash during recovery is safe: the next attempt reaches the
+same state. A corrupt directory is rejected before anything in it is modified.
 """
 
 from __future__ import annotations
@@ -18,21 +17,21 @@ from txn.store.log import LogFile
 
 @dataclass(frozen=True, slots=True)
 class RecoveryReport:
-    """What opening found and did."""
+    """A summary of what recovery found and changed."""
 
     created: bool
-    """There was no store: an empty one was made."""
+    """Whether an empty store was created because none existed."""
     lsn: int
-    """Of the last batch kept."""
+    """The lsn of the last batch kept."""
     records: int
     snapshot_lsn: int
-    """Of the last batch that the snapshot holds; 0 without a snapshot."""
+    """The lsn of the last batch in the snapshot, or 0 without a snapshot."""
     batches: int
     """Batches replayed from the log."""
     torn: TornTail | None
-    """The unfinished end of the log that was cut off, if there was one. Nothing durable was in it."""
+    """The torn tail that was truncated, if any. It contained no durable batch."""
     removed: tuple[str, ...]
-    """Files removed: unfinished, older than the snapshot, or behind the torn end."""
+    """The removed files: unfinished, older than the snapshot, or after the torn tail."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,11 +42,13 @@ class Recovered:
 
 
 def recover(folder: Folder, durable_lsn: int = 0) -> Recovered:
-    """Raises `CorruptStore`, `UnknownFormat`, OSError. `durable_lsn`: see `load`."""
+    """Load and repair a store's directory and open its last log file. See `load` for `durable_lsn`.
+
+    Raises `CorruptStore`, `UnknownFormat` or OSError.
+    """
     image = load(folder, durable_lsn)
     created = image is None
-    # What a killed process renamed may not be durable yet: make it so before anything is removed or relied
-    # on.
+    # A killed process may have left an unflushed rename. Flush it before relying on it or removing files.
     folder.make()
     folder.disk.flush_dir(folder.path)
     if image is None:
@@ -80,7 +81,7 @@ def _remove_leftovers(folder: Folder, image: Image) -> list[str]:
     disk = folder.disk
     listing = folder.list()
     removed = []
-    # Last first and each for good before the next: a gap among the log files would look like a loss.
+    # Remove newest first and flush each removal, because a gap in the log files would look like data loss.
     for number in reversed(image.cut):
         removed.append(folder.log_path(number))
         disk.remove(removed[-1])
@@ -94,10 +95,10 @@ def _remove_leftovers(folder: Folder, image: Image) -> list[str]:
 
 
 def _flush_logs(folder: Folder, image: Image) -> LogFile:
-    """Flush what was read: a killed process leaves bytes that were written and never flushed.
+    """Flush the replayed log files, because a killed process can leave unflushed bytes.
 
-    What no flush is known to have covered is written anew before: where a flush has failed, the kernel may hold pages
-    for clean that never reached the device, and the next flush of the file would succeed without them.
+    Bytes that are not known to be durable are rewritten first. After a failed flush the kernel may mark unwritten
+    pages as clean, and another flush would then succeed without writing them.
     """
     *before, last = image.log_ends
     for number in before:
@@ -121,7 +122,7 @@ def _flush_logs(folder: Folder, image: Image) -> LogFile:
 
 
 def _unknown_from(image: Image, number: int) -> int:
-    """From where on a log file may hold what was never flushed."""
+    """Return the position from which a log file may contain unflushed bytes."""
     known_number, known_position = image.known_end
     if number == known_number:
         return known_position
@@ -129,6 +130,6 @@ def _unknown_from(image: Image, number: int) -> int:
 
 
 def _rewrite(file: File, start: int, end: int) -> None:
-    """Write these bytes as they are."""
+    """Rewrite a byte range unchanged, to mark its pages dirty."""
     for at in range(start, end, READ_BYTES):
         file.pwritev([file.pread(min(READ_BYTES, end - at), at)], at)

@@ -1,12 +1,12 @@
-"""The store of one node in a group: what the group commits is applied, in order, to the same state on every node.
+"""One node's copy of a Raft-replicated store. Every node applies the committed batches in the same order.
 
-Guarantees: `view` shows on every node all that is committed and applied here, and its watches hear of it in order, each
-change once; `lead` gives a store that takes batches until `follow` ends it. What that one applied and is
-not committed by then is taken back in the same call, so the state is the committed one again: per uncommitted batch
-the records that it replaced are kept, which is at most the state once more and what the group lets be uncommitted.
+`view` exposes everything committed and applied on this node, and its watches receive each change once, in order.
+`lead` returns a writable store that is valid until `follow`. A leader applies batches before they commit, and
+`follow` rolls back those that are still uncommitted. For that, each uncommitted batch keeps the records it
+replaced.
 
-The lsn of a batch is the index of its entry in the group's log; other entries have indexes, too (`passed`). The group
-itself, its messages, its log and who leads are the owner's (`broker/replicas/raft/metadata_group.py`).
+A batch's lsn is its index in the Raft log. Entries that are not batches also take indexes; see `passed`. The owner,
+such as `broker/replicas/raft/metadata_group.py`, runs Raft itself.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from txn.store.replicated_snapshots import ReplicatedSnapshots, load_newest
 from txn.store.schema import Options, Schema
 from txn.store.settled import Settled
 from txn.store.state import Batch, State
-from txn.store.store import MetaStore, no_collection
+from txn.store.store import MetaStore, gc_disabled
 from txn.store.uncommitted import UncommittedBatches
 from txn.store.watches import Watches
 
@@ -32,15 +32,15 @@ _NONE = UncommittedBatches()
 
 
 class Replicated:
-    """Made by `open`."""
+    """The state machine of a replicated store. Create it with `open`."""
 
     def __init__(
         self, folder: Folder, schema: Schema, scheduler: Scheduler, options: Options, image: Image
     ) -> None:
         self.applied_lsn = image.lsn
-        """Of the last entry of the group that is applied here, batch or not."""
+        """The index of the last applied Raft entry, whether or not it is a batch."""
         self.note: Value = image.note
-        """What the owner left in the snapshot that this began with, or was restored from; None: with nothing."""
+        """The owner's data from the snapshot that was last loaded or installed, or None."""
         self._schema = schema
         self._options = options
         self._scheduler = scheduler
@@ -58,18 +58,18 @@ class Replicated:
         self.snapshots = ReplicatedSnapshots(folder, scheduler, options, self._state, image.snapshot_bytes)
         self._following = FollowerJournal(scheduler, image.lsn, lambda: self._uncommitted)
         self.view = self._store(self._following)
-        """As long as this node runs: what is read through it while the node leads may not be committed yet."""
+        """A read-only store for the node's lifetime. On the leader, reads include uncommitted batches."""
 
     @classmethod
     def open(
         cls, disk: Disk, directory: str, schema: Schema, scheduler: Scheduler, options: Options | None = None
     ) -> Replicated:
-        """The state of the newest snapshot, or the empty one. Blocks.
+        """Load the newest snapshot, or start empty if there is none. Blocks on disk I/O.
 
-        Raises `CorruptStore`, `UnknownFormat`, OSError, and what an index's key function raises.
+        Raises `CorruptStore`, `UnknownFormat`, OSError, or any exception from an index's key function.
         """
         folder = Folder(disk, directory)
-        with no_collection():
+        with gc_disabled():
             return cls(folder, schema, scheduler, options or Options(), load_newest(folder))
 
     def _store(self, journal: FollowerJournal | LeaderJournal) -> MetaStore:
@@ -80,19 +80,23 @@ class Replicated:
             journal,
             self._watches,
             self.snapshots,
-            tells_at_once=False,
+            publish_on_apply=False,
         )
 
     @property
     def _uncommitted(self) -> UncommittedBatches:
         return self._leading.uncommitted if self._leading is not None else _NONE
 
-    # What the group says.
+    # Called by the Raft group.
 
     def committed(self, lsn: int, payload: bytes, *, own: bool) -> None:
-        """The batch at `lsn` is. `own`: it is of the leadership that `lead` began and `follow` has not ended.
+        """Apply the committed batch at `lsn`.
 
-        Raises `Diverged`; nothing is applied then.
+        Args:
+            own: Whether this node proposed the batch since the last `lead`, with no `follow` in between.
+
+        Raises:
+            Diverged: The batch does not match the local state and was not applied.
         """
         if lsn <= self.applied_lsn:
             return
@@ -100,9 +104,9 @@ class Replicated:
             assert self._leading is not None
             batch = self._leading.uncommitted.popleft()
             if batch.lsn != lsn:
-                raise Diverged(f"batch {lsn} is committed where this leader's {batch.lsn} is due")
+                raise Diverged(f"batch {lsn} was committed, but this leader expected batch {batch.lsn}")
         else:
-            self._take_back()
+            self._roll_back()
             batch = self._decode(lsn, payload)
             self._state.commit(batch)
         self._committed_lsn = lsn
@@ -113,10 +117,10 @@ class Replicated:
         self._advance(lsn)
 
     def passed(self, lsn: int, *, own: bool) -> None:
-        """The entry at `lsn` is committed and is no batch."""
+        """Advance past a committed entry that is not a batch."""
         if lsn > self.applied_lsn:
             if not own:
-                self._take_back()
+                self._roll_back()
             self._advance(lsn)
 
     def _advance(self, lsn: int) -> None:
@@ -131,26 +135,26 @@ class Replicated:
             puts = dict(zip(flat[::2], flat[1::2], strict=True))
             return self._state.plan_given(lsn, next_sequence, puts, deletes)
         except (ValueError, TypeError, msgpack.UnpackException, InvalidOperation) as error:
-            raise Diverged(f"the committed batch {lsn} does not fit here: {error}") from error
+            raise Diverged(f"committed batch {lsn} does not apply to the local state: {error}") from error
 
-    # Leading.
+    # Leadership.
 
     def lead(self, proposer: Proposer) -> MetaStore:
-        """All that any leader before may have told as committed is applied here: take batches."""
+        """Return a writable store for this term. All entries committed in earlier terms must be applied."""
         assert self._leading is None, "this node leads already"
         self._leading = LeaderJournal(self._scheduler, proposer, self.applied_lsn)
         return self._store(self._leading)
 
     def follow(self, leader: int | None) -> None:
-        """This node does not lead; harmless when repeated."""
+        """Step down and roll back uncommitted batches. Idempotent."""
         self._following.leader = leader
         if self._leading is not None:
-            self._take_back()
+            self._roll_back()
             self._leading.end(NotLeading(leader))
             self._leading = None
 
-    def _take_back(self) -> None:
-        """Another's entries are committed, or this node does not lead: its own are no part of the state any more."""
+    def _roll_back(self) -> None:
+        """Undo this node's uncommitted batches."""
         uncommitted = self._uncommitted
         if uncommitted:
             self._state.undo(list(uncommitted), self._committed_lsn, self._committed_sequence)
@@ -159,13 +163,13 @@ class Replicated:
     # Snapshots.
 
     def snapshot(self, note: Value) -> None:
-        """Begin to write one of what is committed and applied here, unless one is being written."""
+        """Start writing a snapshot of the committed state, unless one is in progress."""
         self.snapshots.begin(self.applied_lsn, self._committed_sequence, list(self._uncommitted), note)
 
     def restore(self, image: Image) -> None:
-        """Take on a state that another node's snapshot holds, unless the one here is as new.
+        """Install another node's snapshot, unless the local state is at least as new.
 
-        Watches are told what there is now, in place of all before. Raises what an index's key function raises.
+        Each watch receives a new `Snapshot` event. Exceptions from an index's key function propagate.
         """
         if image.lsn <= self.applied_lsn:
             return
@@ -178,10 +182,10 @@ class Replicated:
         self._watches.restart(Settled(self._state, _NONE, image.lsn))
         self._advance(image.lsn)
 
-    # The end.
+    # Shutdown.
 
     def fail(self, failure: StoreFailed) -> None:
-        """This node takes no part in the group any more; reads go on."""
+        """Stop participating in the Raft group. Reads still work."""
         self.follow(None)
         self._following.end(failure)
         self.snapshots.stop()

@@ -1,12 +1,12 @@
-"""The snapshots of one node in a group: one file, replaced as a whole by the next, written here or fetched.
+"""The snapshot of a replicated store: a single file that is replaced by a newer local or fetched snapshot.
 
-    snapshot-0000000001        the newest one; its lsn and its writer's note are inside
+    snapshot-0000000001        the current snapshot, including its lsn and the owner's note
     snapshot-0000000001.new    being written
     fetched                    being fetched from another node
 
-Guarantees: a file with its name is whole and durable, so a crash at any point leaves the old one or the new one; the
-owner hears of one (`published`) when that is so, and may drop the group's log up to there. One that cannot be
-written is given up, and tried again when the log has grown further.
+A file is complete and durable before it is renamed, so a crash leaves either the old snapshot or the new one. Once
+the rename is durable, `published` tells the owner that it may compact the Raft log. A snapshot that cannot be
+written is abandoned and retried after the log has grown further.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ FETCHED: Final = "fetched"
 
 
 def load_newest(folder: Folder) -> Image:
-    """What was being made is removed; the newest snapshot is durable when this returns, and read."""
+    """Remove unfinished files, make the current snapshot durable and load it."""
     folder.make()
     listing = folder.list()
     for path in listing.unfinished:
@@ -38,7 +38,7 @@ def load_newest(folder: Folder) -> Image:
     fetched = _fetched_path(folder)
     if folder.disk.exists(fetched):
         folder.disk.remove(fetched)
-    # What a killed process renamed may not be durable yet.
+    # A killed process may have left an unflushed rename.
     folder.disk.flush_dir(folder.path)
     image = Image()
     if folder.disk.exists(folder.snapshot_path(NUMBER)):
@@ -56,44 +56,46 @@ def _at_once(callback: Callback) -> None:
 
 
 class ReplicatedSnapshots:
+    """Writes, serves and installs the snapshots of one replica."""
+
     def __init__(
         self, folder: Folder, scheduler: Scheduler, options: Options, state: State, snapshot_bytes: int
     ) -> None:
         self.written = 0
         self.last_error: OSError | None = None
-        """Why the last attempt was given up; None after a success."""
+        """The error that ended the last attempt, or None after a success."""
         self.published: Callable[[int], None] = lambda lsn: None
-        """Called with the lsn of a snapshot that was written here and is durable under its name."""
+        """Called with the lsn of a locally written snapshot once it is durable under its final name."""
         self.when_log_durable: Callable[[Callback], None] = _at_once
-        """Calls back when the group's log has, durably, all that was committed by now: no snapshot is ahead of it."""
+        """Calls back when all committed entries are durable in the local Raft log, so no snapshot gets ahead of it."""
         self.failed: Callable[[OSError], None] = lambda error: None
-        """The folder cannot be flushed: nobody knows what is under the names any more."""
+        """Called if flushing the directory fails, after which it is unknown which snapshot is on disk."""
         self._folder = folder
         self._scheduler = scheduler
         self._options = options
         self._state = state
         self._grown_bytes = 0
         self._counted_bytes = 0
-        """Of `_grown_bytes`, what the snapshot in the making has."""
+        """The part of `_grown_bytes` that the snapshot in progress covers."""
         self._threshold = max(options.snapshot_log_bytes, snapshot_bytes)
         self._work: SnapshotFile | None = None
-        self._is_naming = False
+        self._is_renaming = False
         self._is_stopped = False
 
     @property
     def log_bytes(self) -> int:
-        """Of batches since the last snapshot."""
+        """The total size of the batches since the last snapshot."""
         return self._grown_bytes
 
     @property
     def is_due(self) -> bool:
-        return self._work is None and not self._is_naming and self._grown_bytes >= self._threshold
+        return self._work is None and not self._is_renaming and self._grown_bytes >= self._threshold
 
     def grew(self, size_bytes: int) -> None:
         self._grown_bytes += size_bytes
 
     def begin(self, lsn: int, next_sequence: int, uncommitted: Sequence[Batch], note: Value) -> None:
-        if self._work is not None or self._is_naming or self._is_stopped:
+        if self._work is not None or self._is_renaming or self._is_stopped:
             return
         try:
             self._work = SnapshotFile(
@@ -115,7 +117,7 @@ class ReplicatedSnapshots:
         self._counted_bytes = self._grown_bytes
 
     def drop(self) -> None:
-        """Give up what is in the making."""
+        """Abandon the snapshot in progress."""
         work, self._work = self._work, None
         if work is not None:
             work.drop()
@@ -139,7 +141,7 @@ class ReplicatedSnapshots:
 
     def _publish(self, work: SnapshotFile) -> None:
         def named(error: OSError | None) -> None:
-            self._is_naming = False
+            self._is_renaming = False
             if error is not None:
                 self.failed(error)
                 return
@@ -158,8 +160,8 @@ class ReplicatedSnapshots:
         self._name(named)
 
     def _name(self, done: Callable[[OSError | None], None]) -> None:
-        """The folder's names are durable. One flush of it at a time."""
-        self._is_naming = True
+        """Flush the directory to make a rename durable. Only one such flush may be in flight."""
+        self._is_renaming = True
         try:
             self._folder.disk.start_flush_dir(self._folder.path, done)
         except OSError as error:
@@ -170,36 +172,39 @@ class ReplicatedSnapshots:
         self.drop()
         self._threshold = self._grown_bytes + self._options.snapshot_log_bytes
 
-    # Other nodes' snapshots.
+    # Snapshot transfer.
 
     def open_newest(self) -> tuple[int, File] | None:
-        """(lsn, the file), to be read and closed by the caller; a newer one leaves it as it is. None: there is none."""
+        """Open the current snapshot and return (lsn, file), or None if no durable snapshot is available.
+
+        The caller must close the file. It stays readable when a newer snapshot replaces it.
+        """
         path = self._folder.snapshot_path(NUMBER)
-        if self._is_naming or not self._folder.disk.exists(path):
+        if self._is_renaming or not self._folder.disk.exists(path):
             return None
         file = self._folder.disk.open_readonly(path)
         header = file.pread(frames.FRAME_HEADER_BYTES, frames.HEADER_BYTES)
         return frames.lsn_of(header), file
 
     def create_fetched(self) -> File:
-        """An empty file for what another node sends. Raises OSError."""
+        """Create an empty file to receive another node's snapshot. Raises OSError."""
         path = _fetched_path(self._folder)
         if self._folder.disk.exists(path):
             self._folder.disk.remove(path)
         return self._folder.disk.open(path, create=True)
 
     def read_fetched(self) -> Image:
-        """It is whole and flushed. Blocks. Raises `CorruptStore`, `UnknownFormat`, OSError."""
+        """Load the complete, flushed fetched file. Blocks. Raises `CorruptStore`, `UnknownFormat` or OSError."""
         image = Image(snapshot_number=NUMBER)
         load_snapshot(self._folder, image, _fetched_path(self._folder))
         return image
 
     def take_fetched(self, image: Image, done: Callable[[OSError | None], None]) -> None:
-        """It becomes the newest one, in place of what is there or in the making; `done` when that is durable."""
+        """Make the fetched file the current snapshot, abandoning any in progress. Calls `done` when durable."""
         self.drop()
 
         def named(error: OSError | None) -> None:
-            self._is_naming = False
+            self._is_renaming = False
             done(error)
 
         try:

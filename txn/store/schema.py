@@ -1,4 +1,4 @@
-"""What the owner of a store declares once: its indexes, its sharding rule, its limits."""
+"""A store's static configuration: indexes, sharding rule and limits."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from typing import Any
 from txn.store.ops import Value
 
 IndexKey = tuple[Any, ...]
-"""Orders the entries of an index. Elements are int, str, bytes or bool, of the same types in every entry."""
+"""The sort key of an index entry. Elements are int, str, bytes or bool, with the same types in every entry."""
 
 
 @dataclass(frozen=True, slots=True)
 class IndexSpec:
     """An index over the records whose key starts with `prefix`.
 
-    `key_of(key, value)` gives the record's index key, or None when the record is not in the index. It must be
-    pure: the index is not stored but built anew at every start.
+    `key_of(key, value)` returns the record's index key, or None to leave the record out. It must be a pure
+    function, because indexes are not stored but rebuilt at every startup.
     """
 
     prefix: str
@@ -25,18 +25,17 @@ class IndexSpec:
 
 
 def whole_store(key: str) -> str:
-    """The partition rule of a store that is never split: all keys together."""
+    """The default sharding rule, which puts all keys in one partition."""
     return ""
 
 
 @dataclass(frozen=True, slots=True)
 class Schema:
-    """Declared by the owner; not stored.
+    """The indexes and sharding rule of a store. The owner declares them at startup; they are not stored.
 
-    `partition_of(key)` names the group that a key belongs to. Keys of one group stay on one shard, so a batch
-    whose keys are all of one group stays atomic when the store is sharded; the owner keeps to that. A single
-    store only answers the question (`MetaStore.partition_of`): it stores nothing about groups and refuses no
-    batch over them.
+    `partition_of(key)` names the key's partition. Keys of one partition stay on one shard, so a batch within one
+    partition remains atomic when the store is sharded. The owner is responsible for keeping batches within a
+    partition: the store exposes the rule as `MetaStore.partition_of` but does not enforce it.
     """
 
     indexes: Mapping[str, IndexSpec] = field(default_factory=dict)
@@ -45,27 +44,27 @@ class Schema:
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """Limits and paces. Sizes are of the encoded form."""
+    """Limits and timing of a store. Sizes refer to the encoded form."""
 
     max_batch_bytes: int = 16 * 1024 * 1024
     max_key_bytes: int = 4096
     max_value_bytes: int = 4 * 1024 * 1024
     flush_linger_ms: float = 20
-    """What nobody waits for becomes durable after this long, plus the flush."""
+    """How long a batch that no caller waits for may stay unflushed."""
     written_is_durable: bool = False
-    """What a killed process must not lose has to be durable: the next one goes on elsewhere, with nothing else."""
+    """Make `when_written` wait for durability. Needed if another process takes over without this page cache."""
     mark_idle_ms: float = 1000
-    """After this long without a batch, the log notes that it is durable: damage in it is refused then."""
+    """After this idle time the log records its durable lsn, so that later damage is not taken for a torn tail."""
     allocate_bytes: int = 4 * 1024 * 1024
-    """The log grows by this much at a time."""
+    """The log file is preallocated in steps of this size."""
     snapshot_log_bytes: int = 64 * 1024 * 1024
-    """A snapshot is due when the log since the last one is longer than this and than that snapshot itself."""
+    """A snapshot is due when the log since the last one exceeds both this size and that snapshot's size."""
     snapshot_turn_records: int = 100
-    """How many records a snapshot takes on in one turn of the loop, at most."""
+    """Maximum number of records that a snapshot writes per event-loop iteration."""
     snapshot_turn_bytes: int = 256 * 1024
-    """A snapshot's turn ends with the record that passes this."""
+    """A snapshot step ends with the record that reaches this size."""
     snapshot_pause_ms: float = 2
-    """The pause between two turns of a snapshot."""
+    """The pause between two snapshot steps."""
 
     def __post_init__(self) -> None:
         for name in (
@@ -78,7 +77,7 @@ class Options:
             if getattr(self, name) <= 0:
                 raise ValueError(f"{name} must be positive")
         if self.snapshot_turn_records <= 0 or self.snapshot_turn_bytes <= 0:
-            raise ValueError("a snapshot must get on by at least one record and one byte each turn")
+            raise ValueError("snapshot_turn_records and snapshot_turn_bytes must be positive")
         if self.max_batch_bytes + self.snapshot_turn_bytes > MAX_FRAME_BYTES:
             raise ValueError(
                 f"max_batch_bytes and snapshot_turn_bytes must stay below {MAX_FRAME_BYTES} together"
@@ -86,4 +85,4 @@ class Options:
 
 
 MAX_FRAME_BYTES = 128 * 1024 * 1024
-"""The longest frame that recovery reads, whatever the options were when it was written."""
+"""The largest frame that recovery accepts, regardless of the options it was written with."""

@@ -1,4 +1,4 @@
-"""The state as watches know it: without the batches that they are not told of yet."""
+"""The state that watches see, which excludes uncommitted batches."""
 
 from __future__ import annotations
 
@@ -10,7 +10,12 @@ from txn.store.watches import Entry, IndexRange, Snapshot
 
 
 class Settled:
-    """For this turn. `untold` are the last batches of `state`, in order; `lsn` is that of the state before them."""
+    """Builds the initial `Snapshot` of a watch. Valid only until the state next changes.
+
+    Args:
+        untold: The most recent batches of `state`, in order, whose effects are hidden.
+        lsn: The lsn of the state before those batches.
+    """
 
     def __init__(self, state: State, untold: UncommittedBatches, lsn: int) -> None:
         self._state = state
@@ -37,7 +42,7 @@ class Settled:
         )
 
     def of_index(self, index_range: IndexRange) -> Snapshot:
-        """Raises KeyError for an index that the schema lacks."""
+        """Return the entries in an index range. Raises KeyError for an unknown index."""
         pairs = list(self._state.scan_index(*index_range, None))
         changed = {key: old for (name, key), old in self._index_before.items() if name == index_range.name}
         if changed:

@@ -1,9 +1,9 @@
-"""Snapshots: written beside the running service, so that the log before them can go.
+"""Background snapshots of a local store, which allow older log files to be deleted.
 
-Guarantees that service never waits (a turn takes on a bounded number of records and bytes, every flush runs
-off the loop), and that a crash at any point recovers to the same state: the old files go only when the
-snapshot has its name, durably, and the log is durable up to where the snapshot was taken. A snapshot that
-cannot be written is given up and tried again when the log has grown further; the log goes on meanwhile.
+Snapshots do not stall requests: each step handles a bounded number of records and bytes, and flushes run off the
+event loop. A crash at any point recovers the same state, because old files are deleted only after the snapshot's
+rename is durable and the log is durable up to the snapshot's lsn. A snapshot that cannot be written is abandoned
+and retried after the log has grown further.
 """
 
 from __future__ import annotations
@@ -53,11 +53,11 @@ class Snapshotter:
         log_bytes: int,
         snapshot_bytes: int,
     ) -> None:
-        """`log_bytes` and `snapshot_bytes`: the sizes that recovery found."""
+        """`log_bytes` and `snapshot_bytes` are the sizes that recovery found."""
         self.written = 0
-        """Snapshots published."""
+        """The number of snapshots published."""
         self.last_error: OSError | None = None
-        """Why the last attempt was given up; None after a success."""
+        """The error that ended the last attempt, or None after a success."""
         self._folder = folder
         self._scheduler = scheduler
         self._options = options
@@ -65,13 +65,13 @@ class Snapshotter:
         self._log = log
         self._phase = Phase.IDLE
         self._counted_from = -log_bytes
-        """The value of `Log.written_bytes` from which the log's growth counts."""
+        """The value of `Log.written_bytes` from which log growth is measured."""
         self._threshold = max(options.snapshot_log_bytes, snapshot_bytes)
         self._next: LogFile | None = None
         """The log file being prepared."""
         self._work: SnapshotFile | None = None
         self._taken_at_bytes = 0
-        """`Log.written_bytes` when the snapshot in the making was taken."""
+        """The value of `Log.written_bytes` when the snapshot in progress was started."""
 
     @property
     def log_bytes(self) -> int:
@@ -79,17 +79,17 @@ class Snapshotter:
         return self._log.written_bytes - self._counted_from
 
     def consider(self) -> None:
-        """The log has grown: start a snapshot if one is due."""
+        """Start a snapshot if one is due. Called whenever the log has grown."""
         if self._phase is Phase.IDLE and self.log_bytes >= self._threshold:
             self._prepare()
 
     def stop(self) -> None:
-        """The store closes or has failed: give up what is in the making."""
+        """Abandon the snapshot in progress, because the store is closing or has failed."""
         if self._phase is not Phase.STOPPED:
             self._drop_work()
             self._move(Phase.STOPPED)
 
-    # -- the next log file: until it is in use it is empty, and an empty one means nothing to recovery
+    # -- the next log file, which recovery ignores while it is empty
 
     def _prepare(self) -> None:
         self._move(Phase.PREPARING)
@@ -143,7 +143,7 @@ class Snapshotter:
             return
         self._taken_at_bytes = self._log.written_bytes
 
-    # -- the snapshot's file
+    # -- the snapshot file
 
     def _written(self, error: OSError | None) -> None:
         work = self._work
@@ -151,7 +151,7 @@ class Snapshotter:
         if error is not None:
             self._give_up(error)
             return
-        # The log before it may be flushing yet, and is to be closed and removed: not before it is durable.
+        # The older log files may still be flushing. They can be closed and removed only once they are durable.
         self._log.when_durable(work.lsn, lambda failure: self._publish(work, failure))
 
     def _publish(self, work: SnapshotFile, failure: Exception | None) -> None:
@@ -174,12 +174,12 @@ class Snapshotter:
             for path in old:
                 self._folder.disk.remove(path)
         except OSError as error:
-            self.last_error = error  # what stays is removed with the next snapshot, or at the next start
+            self.last_error = error  # the next snapshot or startup removes the remaining files
 
-    # -- ends
+    # -- helpers
 
     def _name(self, finish: Callable[[], None], done: Callable[[], None]) -> None:
-        """Let a finished file have its name, durably. A failed flush of the folder ends the log, like its own."""
+        """Rename a finished file and flush the directory. A failed directory flush fails the log."""
         try:
             finish()
         except OSError as error:
@@ -202,7 +202,7 @@ class Snapshotter:
             flushed(error)
 
     def _give_up(self, error: OSError) -> None:
-        """Not now; again when the log has grown by as much as it takes for a snapshot."""
+        """Abandon this attempt and retry after the log has grown by another `snapshot_log_bytes`."""
         self.last_error = error
         self._drop_work()
         self._threshold = self.log_bytes + self._options.snapshot_log_bytes

@@ -1,8 +1,7 @@
-"""One snapshot's file in the making: a frozen view of the state, written a turn's share at a time, then flushed.
+"""Writes one snapshot file incrementally from a frozen view of the state.
 
-Guarantees that service never waits (a turn takes on a bounded number of records and bytes, the flush runs off the
-loop), and that the file is whole and durable when that is said. It keeps its unfinished name: publishing it is the
-owner's.
+Each step handles a bounded number of records and bytes, and the final flush runs off the event loop. The file is
+complete and durable when `done(None)` is called. It keeps its temporary name until the owner calls `finish`.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ Written = Callable[[OSError | None], None]
 
 
 class SnapshotFile:
-    """Raises OSError where the file cannot be made."""
+    """A snapshot file being written. Construction raises OSError if the file cannot be created."""
 
     def __init__(
         self,
@@ -40,10 +39,15 @@ class SnapshotFile:
         all_taken: Callable[[], None],
         done: Written,
     ) -> None:
-        """Of the state as it is now, without the effects of the batches in `without` (`State.freeze`).
+        """Start writing the current state.
 
-        `lsn` and `next_sequence` are those before them; `note` is the owner's. `all_taken` when the state has been
-        read to its end, `done` when the file is durable, or cannot be.
+        Args:
+            lsn: The lsn of the state before the batches in `without`.
+            next_sequence: The sequence counter at that lsn.
+            without: The most recent batches, whose effects are excluded; see `State.freeze`.
+            note: Opaque data of the owner, stored with the snapshot.
+            all_taken: Called when all records have been read from the state.
+            done: Called with None when the file is durable, or with the error.
         """
         self.number = number
         self.lsn = lsn
@@ -66,19 +70,19 @@ class SnapshotFile:
         scheduler.call_soon(self._write_some)
 
     def drop(self) -> None:
-        """Give it up; nobody is told anything any more."""
+        """Abandon the snapshot and remove its file. No further callbacks run."""
         if not self._is_over:
             self._end()
             self.file.close()
             self._folder.give_up(self._folder.snapshot_path(self.number))
 
     def finish(self) -> None:
-        """Give the file its name, after `done`; durable with the folder. Raises OSError."""
+        """Rename the file after `done`. The caller must flush the directory. Raises OSError."""
         self.file.close()
         self._folder.finish(self._folder.snapshot_path(self.number))
 
     def _write_some(self) -> None:
-        """One turn's share."""
+        """Write the next chunk of records and schedule the following step."""
         if self._is_over:
             return
         if not self._backlog:

@@ -1,7 +1,7 @@
-"""A sorted set that sorts late: members that come and go between two reads cost no search at all.
+"""A lazily sorted set, in which members added and removed between two reads are never sorted.
 
-Additions and removals are noted and carried out when somebody reads in order, or when a bounded number of
-them has gathered, so that no read has to wait for many.
+Additions and removals are buffered until an ordered read or until the buffer is full, which bounds the cost of a
+read.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from sortedcontainers import SortedList
 
 T = TypeVar("T")
 
-MAX_NOTED = 128
+MAX_BUFFERED = 128
 
 
-class LateSortedSet(Generic[T]):
-    """Members must be hashable and comparable with each other. Whoever changes it knows what is a member."""
+class LazySortedSet(Generic[T]):
+    """A set of hashable, mutually comparable members. The caller must track which members are present."""
 
     def __init__(self, members: Iterable[T] = ()) -> None:
         self._sorted: Any = SortedList(members)
@@ -29,34 +29,34 @@ class LateSortedSet(Generic[T]):
         return len(self._sorted) + len(self._added) - len(self._removed)
 
     def add(self, member: T) -> None:
-        """`member` must not be in it."""
+        """Add a member that is not in the set."""
         if member in self._removed:
             self._removed.remove(member)
         else:
             self._added.add(member)
-            if len(self._added) >= MAX_NOTED:
-                self._settle()
+            if len(self._added) >= MAX_BUFFERED:
+                self._apply_buffered()
 
     def remove(self, member: T) -> None:
-        """`member` must be in it."""
+        """Remove a member that is in the set."""
         if member in self._added:
             self._added.remove(member)
         else:
             self._removed.add(member)
-            if len(self._removed) >= MAX_NOTED:
-                self._settle()
+            if len(self._removed) >= MAX_BUFFERED:
+                self._apply_buffered()
 
     def between(self, low: object, high: object, limit: int, *, above: bool = False) -> list[T]:
-        """The first `limit` members with low <= member < high (`above`: low < member); None: no bound."""
-        self._settle()
+        """Return up to `limit` members in [low, high), or in (low, high) if `above`. None means unbounded."""
+        self._apply_buffered()
         return list(islice(self._sorted.irange(low, high, (not above, False)), limit))
 
     def rank(self, bound: object) -> int:
-        """How many members are below `bound`."""
-        self._settle()
+        """Return the number of members less than `bound`."""
+        self._apply_buffered()
         return int(self._sorted.bisect_left(bound))
 
-    def _settle(self) -> None:
+    def _apply_buffered(self) -> None:
         if self._removed:
             for member in self._removed:
                 self._sorted.remove(member)

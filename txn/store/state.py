@@ -1,7 +1,7 @@
-"""The store's state in memory: a sorted map of records and its indexes. Pure: no I/O, no clock.
+"""The store's in-memory state: a sorted map of records and its indexes. No I/O and no clock.
 
-`plan` checks a batch and works out its net effect without changing anything; `commit` then cannot fail. So a
-batch applies as a whole or not at all, and readers never see half of one.
+`plan` validates a batch and computes its net effect without changing anything, so `commit` cannot fail. A batch is
+therefore atomic, and readers never see part of one.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ from txn.store.ops import (
     Value,
 )
 from txn.store.schema import IndexKey, Schema
-from txn.store.sorted_set import LateSortedSet
+from txn.store.sorted_set import LazySortedSet
 from txn.store.view import FrozenView
 
 _FIRST_CHUNK = 32
 _CHUNK = 512
-_new = tuple.__new__  # what a NamedTuple's own constructor does, at half the cost
+_new = tuple.__new__  # equivalent to a NamedTuple's constructor, at half the cost
 _MAX_SEQUENCE = 10**SEQUENCE_DIGITS - 1
 
 
 class Batch(Struct, frozen=True):
-    """A batch that holds: what `commit` will do. Empty when it would change nothing."""
+    """A validated batch, ready for `commit`. `effects` is empty if it changes no record."""
 
     lsn: int
     next_sequence: int
@@ -65,7 +65,7 @@ class State:
         self._short_key = max_key_bytes // 4
         """A character takes up to 4 bytes: a key of so many is short enough without being encoded."""
         self._records: dict[str, Record] = {} if records is None else records
-        self._keys = LateSortedSet(self._records)
+        self._keys = LazySortedSet(self._records)
         self._indexes = {name: SecondaryIndex(name, spec) for name, spec in schema.indexes.items()}
         by_prefix: dict[str, list[SecondaryIndex]] = {}
         for index in self._indexes.values():
@@ -76,10 +76,10 @@ class State:
         self._view: FrozenView | None = None
 
     def replace(self, records: dict[str, Record], lsn: int, next_sequence: int) -> None:
-        """Become another state. Raises whatever an index's key function raises; not while a view is frozen."""
+        """Replace the whole state. No view may be frozen. Exceptions from index key functions propagate."""
         assert self._view is None, "a frozen view of it is being read"
         self._records = records
-        self._keys = LateSortedSet(records)
+        self._keys = LazySortedSet(records)
         for index in self._indexes.values():
             index.rebuild(records)
         self.lsn = lsn
@@ -94,9 +94,9 @@ class State:
     # -- changing
 
     def plan(self, ops: Sequence[Op], lsn: int = 0) -> Batch:
-        """Check every condition in order; each operation sees the effects of those before it in the batch.
+        """Validate a batch and compute its effects. Each operation sees the effects of the preceding ones.
 
-        `lsn` is what the batch will have; 0: the one after the last. Raises `Conflict`, `InvalidOperation`,
+        `lsn` is the lsn to give the batch; 0 means the next one. Raises `Conflict`, `InvalidOperation` or
         `LimitExceeded`.
         """
         lsn = lsn or self.lsn + 1
@@ -130,10 +130,10 @@ class State:
     def plan_given(
         self, lsn: int, next_sequence: int, puts: Mapping[str, Value], deletes: Iterable[str]
     ) -> Batch:
-        """The batch that another node's `plan` made of this same state: its net effects, without conditions.
+        """Rebuild a batch from the net effects that another node planned against the same state.
 
-        Raises ValueError where it deletes what is not there or its number is not a later one: then the states are not
-        the same.
+        Raises:
+            ValueError: The states have diverged: the lsn is not newer, or a deleted key does not exist.
         """
         if lsn <= self.lsn:
             raise ValueError(f"batch {lsn} after batch {self.lsn}")
@@ -166,7 +166,7 @@ class State:
         return Batch(lsn, next_sequence, effects, index_changes, assigned)
 
     def commit(self, batch: Batch) -> None:
-        """Make the batch's effects the state. Only for the batch planned last."""
+        """Apply the most recently planned batch."""
         assert batch.lsn > self.lsn, f"batch {batch.lsn} after {self.lsn}"
         records = self._records
         view = self._view
@@ -186,9 +186,9 @@ class State:
         self.next_sequence = batch.next_sequence
 
     def undo(self, batches: Sequence[Batch], lsn: int, next_sequence: int) -> None:
-        """Take back the batches committed last, which are in order; `lsn` and `next_sequence` were before them.
+        """Roll back the most recent batches, given oldest first, and restore `lsn` and `next_sequence`.
 
-        A frozen view goes on: whatever of them it was to show, it has kept.
+        A frozen view is not affected.
         """
         for batch in reversed(batches):
             for change in reversed(batch.index_changes):
@@ -215,7 +215,7 @@ class State:
 
     def _expect(self, key: str, expect: int, written: dict[str, Record | None]) -> None:
         if expect < ANY:
-            raise InvalidOperation(f"{key}: {expect} is no version to expect")
+            raise InvalidOperation(f"{key}: invalid expected version {expect}")
         if key in written:
             actual = ABSENT if written[key] is None else WITHIN_BATCH
         else:
@@ -230,15 +230,15 @@ class State:
         while number <= _MAX_SEQUENCE:
             key = f"{prefix}{number:0{SEQUENCE_DIGITS}d}"
             number += 1
-            # Somebody may have put a record under a name that looks like ours: never overwrite it.
+            # A plain Put may have used a key of the same form. Never overwrite it.
             if key not in self._records and key not in written:
                 return key, number
-        raise LimitExceeded("all sequence numbers have been given")
+        raise LimitExceeded("the sequence numbers are exhausted")
 
     # -- reading
 
     def count(self, prefix: str) -> int:
-        """How many records have this prefix, without a walk over them."""
+        """Return the number of records under `prefix`, without iterating over them."""
         if not prefix:
             return len(self._records)
         end = _end_of(prefix)
@@ -246,10 +246,10 @@ class State:
         return high - self._keys.rank(prefix)
 
     def scan(self, prefix: str, after: str | None, limit: int | None) -> Iterator[tuple[str, Record]]:
-        """Records below `prefix`, and above the key `after`, in the order of keys; at most `limit`.
+        """Yield up to `limit` records under `prefix` with keys greater than `after`, in key order.
 
-        Changes while it runs are allowed: a record deleted before its turn is not given, one changed is given
-        as it is now, one added may be missed.
+        The state may change during iteration. Deleted records are skipped, changed records are returned with their
+        current value, and added records may be missed.
         """
         start = prefix
         above = after is not None and after >= prefix
@@ -287,9 +287,9 @@ class State:
     # -- freezing
 
     def freeze(self, without: Iterable[Batch] = ()) -> FrozenView:
-        """A view of the state as it is now, for a snapshot; one at a time. `release` it at its end.
+        """Return a frozen view for a snapshot. Only one may exist at a time; call `release` when finished.
 
-        `without`: of the state as it was before these batches, which are the last ones, in their order.
+        `without` lists the most recent batches, oldest first, whose effects the view excludes.
         """
         assert self._view is None, "one view at a time"
         view = self._view = FrozenView(self._records, self._keys)
@@ -303,6 +303,6 @@ class State:
 
 
 def _end_of(prefix: str) -> str | None:
-    """The lowest string above all that start with `prefix`; None when there is none."""
+    """Return the smallest string greater than all strings with this prefix, or None if there is none."""
     stem = prefix.rstrip("\U0010ffff")
     return stem[:-1] + chr(ord(stem[-1]) + 1) if stem else None

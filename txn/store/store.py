@@ -1,8 +1,8 @@
-"""The metadata store: an ordered map of path keys to records, durable by a log and snapshots.
+"""The metadata store: an ordered map from path-like keys to records, persisted by a log and snapshots.
 
-Guarantees that a batch applies as a whole or not at all, in memory at once and on disk in the order of
-application: after a crash the store holds the effect of all batches up to some batch, every one reported
-durable among them. Source: design, section 3. All methods belong to the event loop's thread.
+Batches are atomic. They take effect in memory immediately and become durable in order, so after a crash the store
+holds a prefix of the batches that includes every batch reported durable. All methods must be called on the event
+loop's thread. See docs/design.md, "Metadata store".
 """
 
 from __future__ import annotations
@@ -31,22 +31,22 @@ from txn.store.watches import EventCallback, IndexRange, Watch, Watches
 
 
 class Stats(NamedTuple):
-    """Figures for whoever watches over the store."""
+    """Store statistics for monitoring."""
 
     records: int
     lsn: int
     durable_lsn: int
     flushes: int
     log_bytes: int
-    """Since the last snapshot."""
+    """Log bytes since the last snapshot."""
     snapshots: int
-    """Written since the store was opened."""
+    """Snapshots written since the store was opened."""
     snapshot_error: OSError | None
-    """Why the last attempt at a snapshot was given up; the store itself goes on."""
+    """The error that ended the last snapshot attempt. It does not fail the store."""
 
 
 class MetaStore:
-    """Made by `open`, over a log of its own; or by `Replicated`, over a group of nodes."""
+    """A metadata store. `open` creates one with a local log; `Replicated` creates one backed by Raft."""
 
     def __init__(
         self,
@@ -57,17 +57,17 @@ class MetaStore:
         watches: Watches,
         snapshots: Snapshots,
         *,
-        tells_at_once: bool,
+        publish_on_apply: bool,
     ) -> None:
-        """`tells_at_once`: watches hear of a batch when it is applied, else from whoever has made the journal."""
+        """If `publish_on_apply` is set, `apply` publishes changes to watches; otherwise `Replicated` does at commit."""
         self._schema = schema
         self._options = options
         self._state = state
         self._journal = journal
         self._watches = watches
-        self._told_at_once = watches if tells_at_once else None
+        self._immediate_watches = watches if publish_on_apply else None
         self._snapshots = snapshots
-        # Exact types only: what came back from disk as another type would make two states of one.
+        # Require exact types. A value read back as another type would make the recovered state differ.
         self._packer = msgpack.Packer(strict_types=True)
 
     @classmethod
@@ -81,15 +81,20 @@ class MetaStore:
         *,
         durable_lsn: int = 0,
     ) -> tuple[Self, RecoveryReport]:
-        """Open the store in `directory`, or make one there. Blocks while it reads.
+        """Open or create the store in `directory`. Blocks on disk I/O.
 
-        `durable_lsn`: the caller knows that all up to this batch was durable; a store that ends before is refused.
+        The caller must ensure that no other process has the store open.
 
-        Raises `CorruptStore`, `UnknownFormat`, OSError, and whatever an index's key function raises. One
-        process at a time may have it open: the caller sees to that.
+        Args:
+            durable_lsn: An lsn known to be durable. A store that ends earlier is rejected as corrupt.
+
+        Raises:
+            CorruptStore: Durable data is damaged or missing.
+            UnknownFormat: A file has an unsupported format version.
+            OSError: A disk operation failed.
         """
         folder = Folder(disk, directory)
-        with no_collection():
+        with gc_disabled():
             recovered = recover(folder, durable_lsn)
             options = options or Options()
             image = recovered.image
@@ -113,7 +118,7 @@ class MetaStore:
         log.after_write = snapshots.consider
         log.before_close = snapshots.stop
         log.when_failed(lambda _: snapshots.stop())
-        store = cls(schema, options, state, log, Watches(scheduler), snapshots, tells_at_once=True)
+        store = cls(schema, options, state, log, Watches(scheduler), snapshots, publish_on_apply=True)
         return store, recovered.report
 
     # -- reading
@@ -122,51 +127,52 @@ class MetaStore:
         return len(self._state)
 
     def get(self, key: str) -> Record | None:
-        """The record of a key, with everything applied so far, durable or not."""
+        """Return a key's record, including applied changes that are not yet durable."""
         return self._state.get(key)
 
     def get_told(self, key: str) -> Record | None:
-        """The record of a key as watches know it: in a group of nodes, without what is not committed."""
+        """Return a key's record as watches see it. In a replicated store, that excludes uncommitted changes."""
         return self._journal.untold.before(key, self._state.get(key))
 
     def scan(
         self, prefix: str, after: str | None = None, limit: int | None = None
     ) -> Iterator[tuple[str, Record]]:
-        """Records whose key starts with `prefix` and is above `after`, in the order of keys, at most `limit`.
+        """Yield up to `limit` records under `prefix` with keys greater than `after`, in key order.
 
-        The store may be changed meanwhile: a record deleted before its turn is not given, one changed is
-        given as it is by then, one added may be missed.
+        The store may change during iteration. Deleted records are skipped, changed records are returned with their
+        current value, and added records may be missed.
         """
         return self._state.scan(prefix, after, limit)
 
     def scan_index(
         self, name: str, low: IndexKey | None = None, high: IndexKey | None = None, limit: int | None = None
     ) -> Iterator[tuple[IndexKey, str]]:
-        """(index key, key) with low <= index key < high, in order, at most `limit`; None is no bound.
+        """Yield up to `limit` (index key, key) pairs with low <= index key < high, in order. None is unbounded.
 
-        Tuples compare element by element, so low=(7,), high=(8,) gives all that start with the integer 7. The
-        store may be changed meanwhile, as in `scan`. Raises KeyError for an index that the schema lacks.
+        Index keys are tuples, so low=(7,), high=(8,) selects all keys that start with 7. The store may change
+        during iteration, as in `scan`. Raises KeyError for an unknown index.
         """
         return self._state.scan_index(name, low, high, limit)
 
     def count(self, prefix: str) -> int:
-        """How many records have this prefix, without a walk over them."""
+        """Return the number of records under `prefix`, without iterating over them."""
         return self._state.count(prefix)
 
     def partition_of(self, key: str) -> str:
-        """The group of keys that this key stays together with when a store is sharded
-        (`Schema.partition_of`)."""
+        """Return the partition that determines the key's shard; see `Schema.partition_of`."""
         return self._schema.partition_of(key)
 
     # -- changing
 
     def check(self) -> None:
-        """Raises StoreFailed where `apply` would, whatever the operations."""
+        """Raise `StoreFailed` if the store cannot accept a batch right now."""
         self._journal.begin()
 
     def takes(self) -> bool:
-        """Whether it is worth while to come now: False where another moment is better (`TryAgain`). True of a
-        store that has failed, for which none is: only who goes on to `apply` finds that out."""
+        """Return False if `apply` would raise `TryAgain`, so the caller should retry later.
+
+        Returns True for a failed store: waiting would not help, and `apply` reports the failure.
+        """
         try:
             self._journal.begin()
         except TryAgain:
@@ -176,15 +182,21 @@ class MetaStore:
         return True
 
     def apply(self, ops: Sequence[Op], *, lazily: bool = False) -> Applied:
-        """Apply a batch as a whole: in memory at once, on disk with the end of the loop's turn. `lazily`: nobody waits
-        for it, nor for watches to tell of it elsewhere; in a group of nodes it goes with what comes next.
+        """Apply a batch atomically: in memory immediately, and to the log at the end of this loop iteration.
 
-        Each operation sees the effects of those before it in the batch; of several changes of one key,
-        readers, watches and the log see only the net one. A batch that changes nothing gets the lsn of the
-        last one. Values are kept, not copied: they must not be changed any more.
+        Each operation sees the effects of the preceding ones. Readers, watches and the log see only the net change
+        of each key. A batch that changes nothing returns the lsn of the previous batch.
 
-        Raises, with nothing applied: `Conflict`, `InvalidOperation`, `LimitExceeded`, `StoreFailed`, and
-        whatever an index's key function raises.
+        Args:
+            ops: The operations. Values are not copied and must not be mutated afterwards.
+            lazily: Set if nothing waits for this batch. A replicated store then sends it with a later one.
+
+        Raises:
+            Conflict: A version condition failed.
+            InvalidOperation: A key or value is invalid or too large (`LimitExceeded`).
+            StoreFailed: The store cannot accept batches.
+
+        An exception, including one from an index's key function, leaves the store unchanged.
         """
         journal = self._journal
         lsn = journal.begin()
@@ -197,8 +209,8 @@ class MetaStore:
         if not lazily:
             journal.hurry()
         state.commit(batch)
-        if self._told_at_once:
-            self._told_at_once.publish(batch.lsn, batch.effects, batch.index_changes)
+        if self._immediate_watches:
+            self._immediate_watches.publish(batch.lsn, batch.effects, batch.index_changes)
         return Applied(batch.lsn, batch.assigned)
 
     def _encode(self, batch: Batch) -> bytes:
@@ -225,21 +237,20 @@ class MetaStore:
                     raise LimitExceeded(f"{key}: a value of {size} bytes, the limit is {limit}")
         return bytes(payload)
 
-    # -- durability: on a log of its own, the device has it; in a group, it is committed
+    # -- durability: flushed for a local store, committed for a replicated one
 
     @property
     def lsn(self) -> int:
-        """Of the last batch applied."""
+        """The lsn of the last applied batch."""
         return self._state.lsn
 
     @property
     def durable_lsn(self) -> int:
-        """Every batch up to this one is on the device."""
+        """The lsn up to which all batches are durable."""
         return self._journal.durable_lsn
 
     def when_written(self, callback: Callback) -> None:
-        """Call `callback(error or None)` when the kernel has everything applied so far: no kill of the
-        process loses it then."""
+        """Call `callback(error or None)` once all applied batches would survive a kill of this process."""
         if self._options.written_is_durable:
             self._journal.when_durable(self._state.lsn, callback)
         else:
@@ -253,19 +264,19 @@ class MetaStore:
         self._journal.when_replicated(callback)
 
     def when_durable(self, lsn: int, callback: Callback) -> None:
-        """Call `callback(error or None)` when the device has everything up to `lsn`; it asks for a flush if
-        need be.
+        """Call `callback(error or None)` once all batches up to `lsn` are durable, requesting a flush if needed.
 
-        Callbacks come in the order of lsns, never inside this call. The error is `StoreFailed`. Raises
-        ValueError for an lsn not given yet.
+        Callbacks run in lsn order and never synchronously. The error is a `StoreFailed`. Raises ValueError if `lsn`
+        has not been assigned yet.
         """
         self._journal.when_durable(lsn, callback)
 
     def when_record_durable(self, key: str, callback: Callback) -> None:
-        """As `when_durable`, for the record of a key as it stands now. What repeats a recorded outcome waits for it:
-        the record is here as soon as it is applied, also where its flush then fails.
+        """Like `when_durable`, for the current record of `key`.
 
-        Always the error once nothing can be applied any more: what the caller knows may then be ahead of the record.
+        Use this before repeating a recorded outcome to a client, because `get` returns a record as soon as it is
+        applied, even if its flush later fails. If the store no longer accepts batches, the callback always gets an
+        error, because the caller's own state may be ahead of the record.
         """
         record = self.get(key)
         self._journal.when_recorded(record.version if record is not None else self.lsn, callback)
@@ -280,15 +291,17 @@ class MetaStore:
         prefix: str | None = None,
         index: tuple[str, IndexKey | None, IndexKey | None] | None = None,
     ) -> Watch:
-        """Follow a key, the keys of a prefix, or the entries of an index with low <= index key < high.
+        """Watch a key, a prefix, or an index range given as (name, low, high).
 
-        `callback(events)` gets a `Snapshot` of the state as of now first, then every later `Change` exactly
-        once, in order. It runs at the end of a turn, never inside a call of the store, and may itself change
-        the store. Raises KeyError for an index that the schema lacks, ValueError unless exactly one thing is
-        named.
+        `callback(events)` first receives a `Snapshot` of the current state, then every later `Change` exactly once,
+        in order. It never runs inside a call to the store, so it may modify the store.
+
+        Raises:
+            KeyError: The index does not exist.
+            ValueError: Not exactly one of `key`, `prefix` and `index` was given.
         """
         if (key is not None) + (prefix is not None) + (index is not None) != 1:
-            raise ValueError("a watch is on one of key, prefix and index")
+            raise ValueError("a watch needs exactly one of key, prefix and index")
         settled = Settled(self._state, self._journal.untold, self._journal.durable_lsn)
         if key is not None:
             return self._watches.add_key(key, callback, settled.of_key(key))
@@ -298,15 +311,15 @@ class MetaStore:
         index_range = IndexRange(*index)
         return self._watches.add_index(index_range, callback, settled.of_index(index_range))
 
-    # -- life
+    # -- lifecycle
 
     @property
     def failure(self) -> StoreFailed | None:
-        """Why nothing can be changed any more, once the log has failed."""
+        """The error that failed the store, or None."""
         return self._journal.failure
 
     def when_failed(self, callback: Callback) -> None:
-        """Call `callback(error)` once if the log fails, or at the end of this turn if it has."""
+        """Call `callback(error)` once when the store fails, or soon if it already has."""
         self._journal.when_failed(callback)
 
     def stats(self) -> Stats:
@@ -325,18 +338,20 @@ class MetaStore:
         return self._journal.closed
 
     def close(self, done: Callable[[Exception | None], None] | None = None) -> None:
-        """Write and flush everything, then close the files; `done(error or None)` is called at the end.
+        """Flush all batches, close the files and call `done(error or None)`. Idempotent.
 
-        All of it happens before this returns, unless a flush is in flight: then the loop must go on until
-        that has ended, and only then those who wait for durability are told, and `done` after them. Nothing
-        can be applied from now on; reads go on. Harmless when repeated.
+        A local store closes synchronously unless a flush is in flight. In that case the event loop must keep
+        running; durability waiters are notified when the flush ends, and then `done`. Later batches are rejected,
+        but reads still work.
         """
         self._journal.close(done or _nothing)
 
 
 @contextmanager
-def no_collection() -> Iterator[None]:
-    """Reading makes millions of objects and no garbage: looking for some would double the time it takes."""
+def gc_disabled() -> Iterator[None]:
+    """Disable the garbage collector. Loading creates millions of live objects, and collecting would double its
+    time.
+    """
     enabled = gc.isenabled()
     gc.disable()
     try:
@@ -347,4 +362,4 @@ def no_collection() -> Iterator[None]:
 
 
 def _nothing(error: Exception | None) -> None:
-    """Nobody asked to be told: the waiters were, and `failure` stays."""
+    """Ignore the result of `close`. Waiters and `failure` still report any error."""

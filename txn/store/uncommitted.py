@@ -1,4 +1,4 @@
-"""Batches that are applied and that watches are not told of yet: a leader's, until they are committed. Pure."""
+"""A leader's batches that are applied but not yet committed, and therefore hidden from watches."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from txn.store.state import Batch
 
 
 class UncommittedBatches:
-    """In order. What a key was before all of them is found without a search."""
+    """A queue of batches with constant-time lookup of a key's record before all of them."""
 
     def __init__(self) -> None:
         self._batches: deque[Batch] = deque()
@@ -41,6 +41,6 @@ class UncommittedBatches:
         self._replaced.clear()
 
     def before(self, key: str, now: Record | None) -> Record | None:
-        """The record of a key before these batches; `now` is the one after them."""
+        """Return a key's record before these batches, given its current record `now`."""
         replaced = self._replaced.get(key)
         return now if replaced is None else replaced[0]

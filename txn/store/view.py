@@ -1,7 +1,7 @@
-"""A frozen view of a changing map: taken at once, walked in steps, paying only for what changes.
+"""A copy-on-write view of the record map, which is created in constant time and read in steps.
 
-Guarantees that the steps together give every record exactly once as it was when the view was taken, in the
-order of keys, however the map changes between the steps.
+The steps return every record exactly once, in key order and with the value it had when the view was created,
+however the map changes in between.
 """
 
 from __future__ import annotations
@@ -9,29 +9,29 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from txn.store.ops import Record
-from txn.store.sorted_set import LateSortedSet
+from txn.store.sorted_set import LazySortedSet
 
 
 class FrozenView:
-    """Whoever changes the map calls `keep` before each change."""
+    """A point-in-time iterator over the map. The map's owner must call `keep` before each change."""
 
-    def __init__(self, records: Mapping[str, Record], keys: LateSortedSet[str]) -> None:
+    def __init__(self, records: Mapping[str, Record], keys: LazySortedSet[str]) -> None:
         self._records = records
         self._keys = keys
         self._cursor = ""
-        """Everything up to this key has been given; keys are never empty."""
+        """The last key returned. Keys are never empty."""
         self._kept: dict[str, Record | None] = {}
-        """What stood, when the view was taken, under the keys above the cursor that changed since."""
-        self._kept_keys: LateSortedSet[str] = LateSortedSet()
+        """The original records of the keys after the cursor that have changed since the view was created."""
+        self._kept_keys: LazySortedSet[str] = LazySortedSet()
 
     def keep(self, key: str, old: Record | None) -> None:
-        """The record `old` (None: nothing) is about to give way to another, or to nothing."""
+        """Save `old`, the record that is about to be replaced or deleted (None if the key is new)."""
         if key > self._cursor and key not in self._kept:
             self._kept[key] = old
             self._kept_keys.add(key)
 
     def take(self, max_records: int) -> list[tuple[str, Record]] | None:
-        """The next records, no more than `max_records`, possibly none of a stretch; None at the end."""
+        """Return up to `max_records` further records, or None at the end. The list may be empty earlier."""
         kept_keys = self._kept_keys.between(self._cursor, None, max_records, above=True)
         keys = set(self._keys.between(self._cursor, None, max_records, above=True))
         keys.update(kept_keys)

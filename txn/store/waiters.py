@@ -1,6 +1,6 @@
-"""Callbacks that wait for a point of the log, called in the order of those points.
+"""Callbacks that wait for an lsn and run in lsn order.
 
-One that raises doesn't keep the others from being called: they follow in the loop's next turn.
+If a callback raises, the remaining ones run in the next event-loop iteration.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Waiters:
         heappush(self._heap, (lsn, next(self._order), callback))
 
     def fire(self, lsn: int, error: Exception | None = None) -> None:
-        """Call all that wait for `lsn` or less, first come first served among equals."""
+        """Run the callbacks that wait for `lsn` or less. Callbacks with equal lsns run in the order added."""
         heap = self._heap
         try:
             while heap and heap[0][0] <= lsn:
@@ -38,6 +38,6 @@ class Waiters:
                 self._scheduler.call_soon(self.fire, lsn, error)
 
     def fire_all(self, error: Exception) -> None:
-        """Call all there are."""
+        """Run all callbacks with `error`."""
         if self._heap:
             self.fire(max(self._heap)[0], error)

@@ -1,12 +1,11 @@
-"""Watches: followers of a key, a prefix or an index range.
+"""Watches on a key, a prefix or an index range.
 
-Guarantees that a watch is told of the state at its start as one `Snapshot`, then of every later change
-exactly once, in order, batch by batch. Only a node of a group that took its state from another one, for it was
-too far behind, tells another `Snapshot`: it stands in place of all that was told before it, and of the changes
-between. Callbacks run at the end of the loop's turn, never inside the call
-that made the change, so they may apply batches, add watches and cancel any watch, themselves included; what
-they change is told in a later call. A store with a log of its own tells a change when it is applied, which is
-before it is durable; a group of nodes tells it on each of them when it is committed.
+A watch first receives one `Snapshot`, then every later change exactly once, in order. It receives another
+`Snapshot` only when a lagging replica installs a Raft snapshot; that event replaces all earlier state.
+
+Callbacks run in a later event-loop iteration, never inside the call that made the change. They may apply batches
+and add or cancel watches, including their own. A local store publishes a change when it is applied, before it is
+durable. A replicated store publishes it on each node when it is committed.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ _HEAD: Final = 4
 
 
 class Entry(NamedTuple):
-    """One record of a snapshot; `index_key` only for a watch on an index range."""
+    """One record of a `Snapshot`. `index_key` is set only for index watches."""
 
     key: str
     record: Record
@@ -31,18 +30,18 @@ class Entry(NamedTuple):
 
 
 class Snapshot(NamedTuple):
-    """What a watch covers after batch `lsn`, in the order of keys, or of index keys."""
+    """All records that a watch covers after batch `lsn`, ordered by key or index key."""
 
     lsn: int
     entries: tuple[Entry, ...]
 
 
 class Change(NamedTuple):
-    """What batch `lsn` did to one key: `old` is None when it was created, `new` when it was deleted.
+    """The change that batch `lsn` made to one key. `old` is None for a creation and `new` for a deletion.
 
-    A watch on an index range also gets where the record stood in the range and where it stands, None meaning
-    outside: it enters (`old_index_key` None), leaves (`new_index_key` None), moves (both, and they differ) or
-    is updated in its place (both the same). A record that left the range is deleted only if `new` is None.
+    An index watch also gets the record's old and new index keys, where None means outside the watched range. A
+    record can thus enter the range, leave it, move within it or be updated in place. A record that leaves the range
+    was deleted only if `new` is None.
     """
 
     lsn: int
@@ -58,7 +57,7 @@ EventCallback: TypeAlias = Callable[[list[Event]], None]
 
 
 class Watch:
-    """Lives until it is cancelled."""
+    """A subscription that delivers events until it is cancelled."""
 
     def __init__(self, scheduler: Scheduler, callback: EventCallback, drop: Callable[[Watch], None]) -> None:
         self._scheduler = scheduler
@@ -72,7 +71,7 @@ class Watch:
         return self._cancelled
 
     def cancel(self) -> None:
-        """No event is delivered from now on, not even one that is queued. Harmless when repeated."""
+        """Stop the watch and discard its queued events. Idempotent."""
         if not self._cancelled:
             self._cancelled = True
             self._queued = []
@@ -84,19 +83,19 @@ class Watch:
         self._queued.append(event)
 
     def fail(self, error: Exception) -> None:
-        """The watch cannot go on: it is cancelled, and the error raised in the loop."""
+        """Cancel the watch and raise `error` from an event-loop callback."""
         self.cancel()
         self._scheduler.call_soon(_raise, error)
 
     def _deliver(self) -> None:
-        # Each watch has its own call: one that raises takes nothing from the others.
+        # Each watch has its own event-loop callback, so an exception cannot affect other watches.
         events, self._queued = self._queued, []
         if events:
             self._callback(events)
 
 
 class IndexRange(NamedTuple):
-    """The entries of one index with low <= index key < high; None is no bound."""
+    """The entries of one index with low <= index key < high. None means unbounded."""
 
     name: str
     low: IndexKey | None = None
@@ -107,7 +106,7 @@ class IndexRange(NamedTuple):
 
 
 class Settled(Protocol):
-    """A state of the store (`settled`)."""
+    """A source of `Snapshot` events, implemented in the `settled` module."""
 
     def of_key(self, key: str) -> Snapshot: ...
 
@@ -117,15 +116,17 @@ class Settled(Protocol):
 
 
 class Watches:
-    """All watches of a store, found by what they cover."""
+    """All watches of a store, indexed by key, prefix and index name."""
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
         self._by_key: dict[str, list[Watch]] = {}
         self._by_prefix: dict[str, list[Watch]] = {}
         self._prefix_lengths: dict[str, list[int]] = {}
-        """Distinct lengths of watched prefixes, by their first letters (`_HEAD`): a change costs one look-up per length
-        of a prefix that it may begin with, not per watch. Shorter ones are under the empty string."""
+        """The distinct lengths of watched prefixes, grouped by their first `_HEAD` characters.
+
+        A change costs one lookup per length instead of one per watch. Shorter prefixes are grouped under "".
+        """
         self._by_index: dict[str, list[tuple[IndexRange, Watch]]] = {}
 
     def __bool__(self) -> bool:
@@ -174,7 +175,7 @@ class Watches:
         return watch
 
     def publish(self, lsn: int, effects: Sequence[Effect], index_changes: Sequence[IndexChange]) -> None:
-        """Queue the effects of one batch for whoever watches them."""
+        """Queue the effects of one batch for the matching watches."""
         by_key, by_prefix, lengths = self._by_key, self._by_prefix, self._prefix_lengths
         of_any = lengths.get("", ())
         for key, old, new in effects:
@@ -194,7 +195,7 @@ class Watches:
                 self._publish_index(lsn, index_change)
 
     def restart(self, settled: Settled) -> None:
-        """Tell every watch what there is now, in place of all before."""
+        """Send every watch a new `Snapshot` that replaces its earlier state."""
         for key, watches in self._by_key.items():
             for watch in watches:
                 watch.tell(settled.of_key(key))
@@ -216,8 +217,7 @@ class Watches:
                 old_inside = old_key if old_key is not None and index_range.holds(old_key) else None
                 new_inside = new_key if new_key is not None and index_range.holds(new_key) else None
             except TypeError as error:
-                # Bounds of another type than the index's keys: its owner's mistake, not that of who applied
-                # this.
+                # The watch's bounds do not match the index's key types. Fail the watch, not the writer.
                 watch.fail(error)
                 continue
             if old_inside is not None or new_inside is not None:

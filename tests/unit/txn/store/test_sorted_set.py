@@ -4,14 +4,14 @@ import random
 
 import pytest
 
-from txn.store.sorted_set import MAX_NOTED, LateSortedSet
+from txn.store.sorted_set import MAX_BUFFERED, LazySortedSet
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_behaves_as_a_sorted_set(seed: int) -> None:
     rng = random.Random(seed)
     members = set(rng.sample(range(3000), 500))
-    late = LateSortedSet(members)
+    late = LazySortedSet(members)
     for _ in range(3000):
         member = rng.randrange(3000)
         if member in members:
@@ -36,7 +36,7 @@ def test_behaves_as_a_sorted_set(seed: int) -> None:
 
 
 def test_what_comes_and_goes_between_two_reads_is_never_sorted() -> None:
-    late = LateSortedSet(["b"])
+    late = LazySortedSet(["b"])
     late.add("a")
     late.remove("a")
     late.remove("b")
@@ -45,11 +45,11 @@ def test_what_comes_and_goes_between_two_reads_is_never_sorted() -> None:
 
 
 def test_a_read_never_has_many_changes_to_carry_out() -> None:
-    late: LateSortedSet[int] = LateSortedSet()
-    for number in range(10 * MAX_NOTED):
+    late: LazySortedSet[int] = LazySortedSet()
+    for number in range(10 * MAX_BUFFERED):
         late.add(number)
-        assert len(late._added) < MAX_NOTED
-    for number in range(10 * MAX_NOTED):
+        assert len(late._added) < MAX_BUFFERED
+    for number in range(10 * MAX_BUFFERED):
         late.remove(number)
-        assert len(late._removed) < MAX_NOTED
+        assert len(late._removed) < MAX_BUFFERED
     assert late.between(None, None, 1) == []
