@@ -19,7 +19,7 @@ from txn.store.watches import Watches
 
 def keeps_what_is_not_committed():
     """No rollback at a step down."""
-    return patch.object(Replicated, "_take_back", lambda self: self._uncommitted.clear())
+    return patch.object(Replicated, "_roll_back", lambda self: self._uncommitted.clear())
 
 
 def takes_back_in_the_order_of_applying():
