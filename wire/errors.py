@@ -29,3 +29,7 @@ class KafkaError(Exception):
 
     def __str__(self) -> str:
         return self.code.name if self.message is None else f"{self.code.name}: {self.message}"
+
+
+class MalformedRequest(Exception):
+    """The bytes are not a valid message. The connection that they came from must be closed."""

@@ -26,7 +26,7 @@ from broker.net.read_ahead import Budget
 from broker.replicas.single.layout_controller import Arranged
 from storage.io.clock import Scheduler
 from txn.coordinator.coordinator import Coordinator
-from txn.participant.offsets import GroupOffsets
+from txn.core.offsets import GroupOffsets
 from txn.participant.partition import Partition
 from txn.store import MetaStore, Op
 from txn.transaction import TopicPartition

@@ -20,13 +20,13 @@ from broker.app.catch_up import catch_up, serve_commit_index
 from broker.app.fenced_nodes import FencedNodes
 from broker.app.leaderships import Leaderships
 from broker.app.metadata_leader import MetadataLeader
-from broker.app.node_join import NodeJoin
 from broker.app.probes import ClusterProbe
 from broker.app.request_router import RequestRouter
 from broker.app.transaction_services import RangeTransactions
 from broker.config.broker_config import BrokerConfig
 from broker.controller.controller import Controller
 from broker.controller.member_changes import MemberChanges
+from broker.controller.node_join import NodeJoin
 from broker.metadata.cluster_view import NO_NODE, Broker
 from broker.metadata.fatal import Fatal
 from broker.metadata.followed_settings import FollowedSettings

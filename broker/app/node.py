@@ -37,12 +37,12 @@ from storage.io.clock import Scheduler
 from storage.io.disk import Disk
 from storage.recovery.range_recovery import RecoveryReport
 from txn import keys
-from txn.coordinator.commit_protocol import CommitProtocol, LocalRanges
 from txn.coordinator.coordinator import Coordinator, TxnConfig
 from txn.coordinator.outcomes import forget_left_over
 from txn.coordinator.recovery import Recovered, TransactionRecovery
 from txn.coordinator.resolution import Resolution
-from txn.participant.offsets import GroupOffsets
+from txn.core.commit_protocol import CommitProtocol, LocalRanges
+from txn.core.offsets import GroupOffsets
 from txn.participant.partition import Partition
 from txn.store import CorruptStore, MetaStore, Options, Put, StoreFailed
 from txn.transaction import AbortCause

@@ -16,7 +16,7 @@ from broker.metadata.cluster_view import range_name
 from broker.metadata.node_registry import NodeRegistry
 from broker.monitoring.problems import Finding, Kind
 from txn import keys
-from txn.coordinator.stats import TransactionStats
+from txn.core.stats import TransactionStats
 from txn.participant.partition import Partition
 from txn.store import MetaStore
 from txn.transaction import State, Transaction

@@ -47,15 +47,15 @@ from broker.replicas.view import RangesView
 from raftish.net.rpc import Respond
 from storage.io.clock import Periodic
 from txn import keys
-from txn.coordinator.commit_protocol import CommitProtocol
 from txn.coordinator.coordinator import Coordinator, TxnConfig
-from txn.coordinator.id_blocks import IdBlocks
-from txn.coordinator.identities import unavailable
 from txn.coordinator.load import TakenOver, take_over
 from txn.coordinator.resolution import deletions
-from txn.coordinator.stats import TransactionStats
+from txn.core.commit_protocol import CommitProtocol
+from txn.core.id_blocks import IdBlocks
+from txn.core.identities import unavailable
+from txn.core.offsets import GroupOffsets
+from txn.core.stats import TransactionStats
 from txn.multi_producer.state import GroupTransaction
-from txn.participant.offsets import GroupOffsets
 from txn.participant.partition import Partition
 from txn.retry import apply_patiently
 from txn.store import Conflict, MetaStore, Op, Put, StoreFailed

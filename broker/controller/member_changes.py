@@ -21,9 +21,9 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from enum import Enum
 from typing import Final, NamedTuple, Protocol
 
-from broker.app.node_join import NodeJoin
+from broker.controller.node_join import NodeJoin
 from broker.metadata.cluster_view import Broker
-from broker.metadata.moves import may_hold
+from broker.metadata.moves import has_majority, may_hold
 from broker.metadata.node_registry import NodeRecord, NodeRegistry, NodeState
 from broker.metadata.records import RangeRecord
 from broker.peers.membership import JoinOffer, NodeRemoved
@@ -99,10 +99,6 @@ def next_step(
                 if node in membership.learners:
                     return NextAction(Action.REMOVE, node)
     return None
-
-
-def has_majority(voters: Collection[int], live_nodes: Collection[int]) -> bool:
-    return 2 * len(set(voters).intersection(live_nodes)) > len(voters)
 
 
 class ControllerNode(Protocol):

@@ -19,7 +19,7 @@ from broker.replicas.single.topics import storage_error
 from storage.io.clock import Scheduler, Timer
 from txn import keys
 from txn.coordinator.coordinator import Coordinator
-from txn.participant.offsets import GroupOffsets
+from txn.core.offsets import GroupOffsets
 from txn.store import MetaStore, Put, StoreFailed
 from wire.errors import KafkaError
 

@@ -21,7 +21,7 @@ from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from broker.replicas.view import RangesView
 from storage.io.clock import Scheduler, Timer
 from txn import keys
-from txn.coordinator.id_blocks import IdBlocks
+from txn.core.id_blocks import IdBlocks
 from txn.participant.partition import Partition
 from txn.store import ABSENT, Delete, MetaStore, Op, Put, StoreFailed
 from wire.errors import ErrorCode, KafkaError

@@ -9,7 +9,7 @@ from typing import Protocol
 
 from broker.groups import GroupDescription, GroupOverview, Groups, GroupState
 from broker.groups.consumer.embedded import MalformedProtocol, read_subscription
-from txn.participant.offsets import GroupOffsets
+from txn.core.offsets import GroupOffsets
 
 CONSUMER_PROTOCOL = "consumer"
 """The protocol type used by consumers, whose member metadata lists the subscribed topics."""

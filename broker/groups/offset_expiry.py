@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from broker.groups import ConsumerGroupState, GroupDescription, GroupState
 from broker.groups.group_views import subscribed_topics
 from storage.io.clock import Scheduler, Timer
-from txn.participant.offsets import GroupOffsets
+from txn.core.offsets import GroupOffsets
 from txn.store import MetaStore, StoreFailed
 
 OFFSETS_PER_STEP = 2_000

@@ -93,3 +93,7 @@ def next_change(goal: Collection[int], members: Membership) -> Change | None:
 
 def is_done(goal: Collection[int], committed: Membership) -> bool:
     return committed.voters == set(goal) and not committed.learners
+
+
+def has_majority(voters: Collection[int], live_nodes: Collection[int]) -> bool:
+    return 2 * len(set(voters).intersection(live_nodes)) > len(voters)

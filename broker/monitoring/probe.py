@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Protocol
 
 from broker.monitoring.problems import Finding
-from txn.coordinator.stats import TransactionStats
+from txn.core.stats import TransactionStats
 from txn.participant.partition import Partition
 from txn.transaction import Transaction
 from wire.admin.cluster import Node, Range

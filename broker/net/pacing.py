@@ -80,3 +80,6 @@ class Pacer:
             self.continue_soon()
         elif self._on_progress is not None:
             self._on_progress()
+
+
+CREATE_TOPIC_COST_US = 1_000

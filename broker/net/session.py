@@ -28,8 +28,9 @@ from broker.security.login import MAX_REQUEST_BYTES, Login
 from storage.io.histogram import stopwatch
 from wire import codec
 from wire.apis import APIS, ApiKey
-from wire.codec.guard import MalformedRequest, TooManyItemsError
+from wire.codec.guard import TooManyItemsError
 from wire.connection import Connection, ProtocolError, Request
+from wire.errors import MalformedRequest
 from wire.framing import Allocate, FrameError, LargeFrame, anonymous_memory
 
 log = logging.getLogger("sealog")

@@ -12,9 +12,9 @@ from broker.replicas.view import SILENT_TIMEOUTS
 from raftish.core.progress import Stage as Sending
 from storage.cleanup.log import ActiveSegment, CleanupLog
 from storage.cleanup.policy import CleanupPolicy
+from storage.cleanup.replica_compaction import Generations
 from storage.log.partition import PartitionLog
 from storage.log.replicated.compacted_names import Compacted
-from storage.log.replicated.replica_compaction import Generations
 from storage.segment.segment_file import Segment
 from txn.participant.partition import Partition
 

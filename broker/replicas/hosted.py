@@ -8,9 +8,9 @@ from typing import Final
 from broker.metadata.records import RangeRecord
 from broker.replicas.raft.min_insync import ReplicaWaiters
 from broker.replicas.raft.range_group import RangeGroup
+from storage.cleanup.replica_compaction import ReplicaCompaction
 from storage.log.replicated.log_start import ReplicaFront
 from storage.log.replicated.replica import RangeReplica
-from storage.log.replicated.replica_compaction import ReplicaCompaction
 
 
 class Stage(Enum):

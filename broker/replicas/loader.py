@@ -18,13 +18,13 @@ from broker.replicas.snapshot_installs import Restorable, Restores
 from raftish.core.messages import SnapshotRequest
 from raftish.host.host import Done, Host
 from raftish.net.rpc import RpcEndpoint
+from storage.cleanup.replica_compaction import ReplicaCompaction
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
 from storage.log.replicated.ancestry import is_whole
 from storage.log.replicated.install_snapshot import is_taking_over
 from storage.log.replicated.log_start import ReplicaFront
 from storage.log.replicated.replica import RangeReplica
-from storage.log.replicated.replica_compaction import ReplicaCompaction
 from storage.recovery.replica_recovery import create_replica, open_replica
 from storage.segment.cache import SegmentCache
 from storage.segment.files import delete_files

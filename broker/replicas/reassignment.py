@@ -15,9 +15,8 @@ import logging
 from collections.abc import Callable, Collection
 from typing import Final
 
-from broker.controller.member_changes import has_majority
 from broker.metadata.cluster_view import NO_NODE
-from broker.metadata.moves import is_done, next_change
+from broker.metadata.moves import has_majority, is_done, next_change
 from broker.peers.ranges import MembershipQuery, NotAMember
 from broker.replicas.hosted import HostedReplica, Stage
 from broker.replicas.manager import ReplicaManager

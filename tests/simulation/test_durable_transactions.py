@@ -13,7 +13,7 @@ from tests.simulation.__main__ import command
 from tests.simulation.engine.cluster_plan import FIRST_DURABLE_SEED, draw_for
 from tests.simulation.engine.simulation import simulate
 from tests.simulation.history.violations import DURABLE_ABORTED
-from txn.coordinator.identities import Identities
+from txn.core.identities import Identities
 
 SEEDS = {
     1: range(FIRST_DURABLE_SEED, FIRST_DURABLE_SEED + 100),

@@ -1,4 +1,4 @@
-"""The shape of the code: imports point one way (docs/design.md, "Shape of the code")."""
+"""State machines do no I/O (docs/design.md, "Layers"). The import layers are checked by `lint-imports`."""
 
 from __future__ import annotations
 
@@ -10,20 +10,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 
-MAY_IMPORT = {
-    "wire": set(),
-    "storage": {"wire"},
-    "raftish": {"wire"},
-    "txn": {"wire", "storage", "raftish"},
-    "broker": {"wire", "storage", "raftish", "txn"},
-    "pyspark_sealog": {"wire"},
-}
-
-CLIENTS_READ_FILES_BY = {"storage.log.sealed", "storage.segment.log_starts", "storage.segment.format"}
-"""All of `storage` that pyspark_sealog may name: sealed segment files as a stranger reads them."""
-
-CLIENTS = {"pyspark_sealog"}
-"""Not part of the broker: they run in other processes, with sockets and clocks of their own."""
+PACKAGES = ("broker", "raftish", "storage", "txn", "wire")
 
 STATE_MACHINES_AVOID = {"time", "random", "socket", "threading", "asyncio", "os", "secrets", "subprocess"}
 """Clock, disk, network and randomness are handed in; only the edge modules below may reach for them."""
@@ -83,16 +70,7 @@ def calls_open(path: Path) -> bool:
     )
 
 
-@pytest.mark.parametrize("package", MAY_IMPORT)
-def test_imports_point_one_way(package: str) -> None:
-    ours = set(MAY_IMPORT)
-    for path in modules(package):
-        imported = imported_modules(path) - (CLIENTS_READ_FILES_BY if package in CLIENTS else set())
-        forbidden = ({name.split(".")[0] for name in imported} & ours) - MAY_IMPORT[package] - {package}
-        assert not forbidden, f"{path.relative_to(ROOT)} imports {sorted(forbidden)}"
-
-
-@pytest.mark.parametrize("package", sorted(MAY_IMPORT.keys() - CLIENTS))
+@pytest.mark.parametrize("package", PACKAGES)
 def test_only_the_edge_touches_the_world(package: str) -> None:
     for path in modules(package):
         name = str(path.relative_to(ROOT))

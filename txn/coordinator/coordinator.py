@@ -6,7 +6,7 @@ timers in, callbacks out; durability comes from the metadata store and the range
 
     admission            what may be done in a transaction         open                 begins, deadlines
     ends                 EndTxn                                    group_transactions   many that end as one
-    init_producer        InitProducerId (`txn.coordinator.identities`)         id_expiry            ids that nobody uses
+    init_producer        InitProducerId (`txn.core.identities`)         id_expiry            ids that nobody uses
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 from storage.io.clock import Scheduler
-from txn.coordinator.commit_protocol import CommitProtocol
 from txn.coordinator.end_txn import EndTxnHandler
 from txn.coordinator.id_expiry import IdExpiry
-from txn.coordinator.identities import Identities, IdentityReply, InitRequest
 from txn.coordinator.open_transactions import OpenTransactions
 from txn.coordinator.principal_limits import PrincipalLimits
 from txn.coordinator.untraced import IDLE_MS, INTERVAL_MS, UntracedSweep
 from txn.coordinator.verification import Verification
+from txn.core.commit_protocol import CommitProtocol
+from txn.core.identities import Identities, IdentityReply, InitRequest
+from txn.core.offsets import GroupOffsets
 from txn.multi_producer.sink_expiry import SinkExpiry
 from txn.multi_producer.state import GroupLimits, GroupTransaction
 from txn.multi_producer.transactions import GroupTransactions
-from txn.participant.offsets import GroupOffsets
 from txn.participant.partition import Partition
 from txn.store import MetaStore
 from txn.transaction import Transaction, TransactionalId

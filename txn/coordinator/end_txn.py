@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from txn.coordinator.commit_protocol import CommitProtocol
-from txn.coordinator.identities import Identities, Identity, IdentityReply, Reply, refusals
 from txn.coordinator.open_transactions import OpenTransactions
+from txn.core.commit_protocol import CommitProtocol
+from txn.core.identities import Identities, Identity, IdentityReply, Reply, refusals
 from txn.multi_producer.transactions import GroupTransactions
 from txn.store import Op
 from txn.transaction import LastEnd, State, Transaction, TransactionalId

@@ -20,7 +20,7 @@ from collections.abc import Callable, Set
 
 from storage.io.clock import Scheduler
 from txn import keys
-from txn.coordinator.identities import Identities
+from txn.core.identities import Identities
 from txn.store import Delete, MetaStore
 from txn.sweep import Sweep
 from txn.transaction import TransactionalId

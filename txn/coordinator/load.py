@@ -18,8 +18,8 @@ from typing import Any
 
 from txn import keys
 from txn.coordinator.resolution import deletions
+from txn.core.offsets import GroupOffsets
 from txn.multi_producer.state import GroupState, GroupTransaction
-from txn.participant.offsets import GroupOffsets
 from txn.participant.partition import Partition
 from txn.store import Delete, MetaStore, Op, Put
 from txn.transaction import (

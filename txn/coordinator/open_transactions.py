@@ -13,8 +13,8 @@ from typing import Any
 from storage.io.clock import Scheduler, Timer
 from storage.io.histogram import stopwatch
 from txn import keys
-from txn.coordinator.commit_protocol import CommitProtocol
-from txn.coordinator.identities import Identities, Reply, unavailable
+from txn.core.commit_protocol import CommitProtocol
+from txn.core.identities import Identities, Reply, unavailable
 from txn.retry import AGAIN_MS
 from txn.store import MetaStore, Put, StoreFailed
 from txn.transaction import NEVER_MS, AbortCause, LastEnd, Transaction, TransactionalId

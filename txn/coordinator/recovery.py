@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from txn import keys
-from txn.coordinator.id_blocks import IdBlocks
 from txn.coordinator.resolution import Resolution
+from txn.core.id_blocks import IdBlocks
+from txn.core.offsets import GroupOffsets
 from txn.multi_producer.state import GroupState, GroupTransaction
-from txn.participant.offsets import GroupOffsets
 from txn.participant.partition import Partition
 from txn.store import Delete, MetaStore, Op, Put
 from txn.transaction import (

@@ -14,7 +14,7 @@ next transaction waits for its trace, as do those of the first protocol, which c
 from __future__ import annotations
 
 from storage.io.clock import Scheduler
-from txn.coordinator.identities import Identities
+from txn.core.identities import Identities
 from txn.store import MetaStore, Op
 from txn.sweep import Sweep
 

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from txn import keys
-from txn.coordinator.identities import Identities, Reply, refusals, unavailable
 from txn.coordinator.open_transactions import OpenTransactions
-from txn.participant.offsets import GroupOffsets
+from txn.core.identities import Identities, Reply, refusals, unavailable
+from txn.core.offsets import GroupOffsets
 from txn.participant.partition import Partition
 from txn.store import MetaStore, Put
 from txn.transaction import PendingOffset, TopicPartition, Transaction, TransactionalId, offsets_op

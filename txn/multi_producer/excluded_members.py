@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from txn.coordinator.commit_protocol import CommitProtocol
-from txn.coordinator.identities import Identities, Reply, unavailable
+from txn.core.commit_protocol import CommitProtocol
+from txn.core.identities import Identities, Reply, unavailable
 from txn.multi_producer.state import GroupTransaction
 from txn.store import StoreFailed
 from txn.transaction import AbortCause, State, Transaction, TransactionalId

@@ -20,8 +20,9 @@ from functools import partial
 
 from storage.io.clock import Scheduler, Timer
 from txn import keys
-from txn.coordinator.commit_protocol import CommitProtocol
-from txn.coordinator.identities import Identities, Reply, refusals, unavailable
+from txn.core.commit_protocol import CommitProtocol
+from txn.core.identities import Identities, Reply, refusals, unavailable
+from txn.core.offsets import GroupOffsets
 from txn.multi_producer.excluded_members import GroupLosers
 from txn.multi_producer.state import (
     GroupLimits,
@@ -31,7 +32,6 @@ from txn.multi_producer.state import (
     OutcomeReply,
     Winner,
 )
-from txn.participant.offsets import GroupOffsets
 from txn.retry import AGAIN_MS
 from txn.store import Delete, MetaStore, Op, Put, StoreFailed
 from txn.transaction import (

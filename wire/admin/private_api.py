@@ -14,7 +14,7 @@ import msgspec
 
 from wire.admin import cluster, inspection, layouts, multi_producer
 from wire.apis import ApiKey
-from wire.codec.guard import MalformedRequest
+from wire.errors import MalformedRequest
 
 Request = multi_producer.Request | layouts.Request | cluster.Request | inspection.Request
 Response = multi_producer.Response | layouts.Response | cluster.Response | inspection.Response

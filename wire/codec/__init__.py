@@ -21,11 +21,11 @@ from wire.admin import private_api
 from wire.apis import APIS, ApiKey
 from wire.codec import large_produce
 from wire.codec.building import build, build_request, timestamp_ms, to_ms
-from wire.codec.guard import MAX_ITEMS, Body, Guard, MalformedRequest, guard_for
+from wire.codec.guard import MAX_ITEMS, Body, Guard, guard_for
 from wire.codec.guard_produce import produce_guard
 from wire.codec.schema import Kind, UnknownMessage, message_class, message_module
 from wire.codec.writer import writer_for
-from wire.errors import ErrorCode
+from wire.errors import ErrorCode, MalformedRequest
 from wire.framing import LARGE_FRAME_BYTES
 from wire.packing import pack_string
 

@@ -18,6 +18,7 @@ from typing import Any, Final
 from kio.static.constants import EntityType
 
 from wire.codec.schema import EntityClass, FieldSchema, fields_of
+from wire.errors import MalformedRequest
 from wire.packing import VarintTooLong, pack_unsigned_varint, read_unsigned_varint
 
 MAX_ITEMS: Final = 60_000
@@ -49,10 +50,6 @@ _FIXED_SIZES: Final = {
     "datetime_i64": 8,
     "uuid": 16,
 }
-
-
-class MalformedRequest(Exception):
-    """The bytes are not a valid message. The connection that they came from must be closed."""
 
 
 class TooManyItemsError(MalformedRequest):

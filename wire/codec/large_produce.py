@@ -12,8 +12,9 @@ from typing import Any
 from kio.serial import entity_reader
 
 from wire.apis import ApiKey
-from wire.codec.guard import Body, MalformedRequest, lifting_guard_for
+from wire.codec.guard import Body, lifting_guard_for
 from wire.codec.schema import message_class
+from wire.errors import MalformedRequest
 from wire.framing import LARGE_FRAME_BYTES
 
 

@@ -7,11 +7,11 @@ from functools import partial
 from typing import Any
 
 from broker.api.admin import assignments
-from broker.api.admin.create_topics import CREATE_TOPIC_COST_US
 from broker.api.context import AdminContext
 from broker.metadata.assignment import Assignment
 from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, stepwise
+from broker.net.pacing import CREATE_TOPIC_COST_US
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import CreatePartitionsRequest, CreatePartitionsTopic
 

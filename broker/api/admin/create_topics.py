@@ -12,10 +12,9 @@ from broker.api.context import AdminContext
 from broker.metadata.assignment import Assignment
 from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, stepwise
+from broker.net.pacing import CREATE_TOPIC_COST_US
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import CreateTopicsCreatableTopic, CreateTopicsRequest
-
-CREATE_TOPIC_COST_US = 1_000
 
 
 @stepwise

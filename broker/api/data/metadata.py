@@ -7,13 +7,13 @@ from functools import partial
 from typing import Any
 from uuid import UUID
 
-from broker.api.admin.create_topics import CREATE_TOPIC_COST_US
 from broker.api.context import AdminContext, NodeContext, TopicAdmin
 from broker.api.operations import CLUSTER, TOPIC, allowed
 from broker.config import topic_names
 from broker.metadata.cluster_view import NO_NODE, on_listener
 from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, stepwise
+from broker.net.pacing import CREATE_TOPIC_COST_US
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import MetadataRequest, MetadataRequestTopic

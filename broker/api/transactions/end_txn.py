@@ -5,7 +5,7 @@ from __future__ import annotations
 from broker.api.context import CoordinatorContext
 from broker.api.transactions.txn_errors import code_for
 from broker.net.call import Call
-from txn.coordinator.identities import Identity
+from txn.core.identities import Identity
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import EndTxnRequest
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from broker.api.context import CoordinatorContext
 from broker.net.call import Call
 from broker.security.caller import ANONYMOUS
-from txn.coordinator.identities import Identity, InitRequest
+from txn.core.identities import Identity, InitRequest
 from wire.codec.building import to_ms
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import InitProducerIdRequest

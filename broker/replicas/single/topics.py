@@ -26,8 +26,8 @@ from storage.recovery.range_recovery import RecoveryReport, create_range, open_r
 from storage.segment.cache import SegmentCache
 from storage.segment.layout import RangeHooks, RollEvent, SegmentInfo
 from txn import keys
-from txn.coordinator.id_blocks import IdBlocks
 from txn.coordinator.outcomes import forget_segments
+from txn.core.id_blocks import IdBlocks
 from txn.participant.partition import Partition
 from txn.store import ABSENT, Delete, MetaStore, Op, Put, StoreFailed
 from wire.errors import ErrorCode, KafkaError

@@ -38,7 +38,7 @@ class LostPosition(Exception):
 
 
 class Participants:
-    """Implements `txn.coordinator.commit_protocol.Participants` for one term of the coordinator.
+    """Implements `txn.core.commit_protocol.Participants` for one term of the coordinator.
 
     A range whose topic was deleted is skipped. A range that is down delays the answer until it returns.
 

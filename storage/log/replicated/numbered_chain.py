@@ -71,7 +71,7 @@ class NumberedChain(SequencedRange):
         retired_at: int = 0,
     ) -> None:
         self.names: Names = {}
-        """What compaction has made of the segments (`storage.log.replicated.replica_compaction`)."""
+        """What compaction has made of the segments (`storage.cleanup.replica_compaction`)."""
         self._take_ancestry(ancestry)
         self._retired_at = retired_at
         """The number of the entry behind which no data follows, committed or not; 0: there is none."""

@@ -15,8 +15,8 @@ from tests.simulation.cluster.harness.sim_two_phase import TwoPhaseTransactor
 from tests.simulation.cluster.test_two_phase_commit import outlive, prepared, producer, run, world
 from tests.unit.broker.replicas.test_outcomes import View
 from txn import keys
-from txn.coordinator.commit_protocol import CommitProtocol
 from txn.coordinator.load import take_over
+from txn.core.commit_protocol import CommitProtocol
 from txn.multi_producer.state import GroupState, GroupTransaction
 from txn.store import Put, StoreFailed
 from txn.transaction import (

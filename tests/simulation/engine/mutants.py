@@ -29,7 +29,7 @@ def _acknowledge_before_flush() -> list[Change]:
 
 def _commit_without_logs() -> list[Change]:
     """A commit waits for the store's log alone, not for those of its partitions (against T2)."""
-    from txn.coordinator.commit_protocol import CommitProtocol
+    from txn.core.commit_protocol import CommitProtocol
 
     prepare = CommitProtocol._prepare
 
@@ -49,8 +49,8 @@ def _recovery_without_positions() -> list[Change]:
 
 def _no_fence_term() -> list[Change]:
     """After a power cut producers go on as if nothing of their transactions could be missing (against D2)."""
-    from txn.coordinator.identities import Identities
     from txn.coordinator.recovery import TransactionRecovery
+    from txn.core.identities import Identities
 
     def nothing_unknown(self: Any, key: Any, writes: Any, held: Any) -> None:
         self._result.unknown += 1
@@ -128,7 +128,7 @@ def _wrong_index() -> list[Change]:
 
 def _no_epoch_check() -> list[Change]:
     """A producer that was fenced is taken for its successor."""
-    from txn.coordinator.identities import Identities
+    from txn.core.identities import Identities
 
     def holder(self: Any, name: str, producer_id: int, epoch: int, *, aborting: bool = False) -> Any:
         held = self._ids.get(name)
@@ -144,7 +144,7 @@ def _no_epoch_check() -> list[Change]:
 
 def _init_without_fence() -> list[Change]:
     """InitProducerId gives the epoch out again that is held by another."""
-    from txn.coordinator.identities import Identities
+    from txn.core.identities import Identities
 
     bump = Identities.bump
 
@@ -237,7 +237,7 @@ def _group_commit_with_a_loser() -> list[Change]:
 
 def _partitions_shown_one_by_one() -> list[Change]:
     """A committed transaction becomes visible in one partition after the other."""
-    from txn.coordinator.commit_protocol import CommitProtocol
+    from txn.core.commit_protocol import CommitProtocol
 
     expose = CommitProtocol.expose
 
@@ -256,7 +256,7 @@ def _partitions_shown_one_by_one() -> list[Change]:
 
 def _offsets_of_aborted() -> list[Change]:
     """The offsets of a transaction are committed when it aborts, too."""
-    from txn.coordinator.commit_protocol import CommitProtocol
+    from txn.core.commit_protocol import CommitProtocol
     from txn.transaction import State
 
     expose = CommitProtocol.expose

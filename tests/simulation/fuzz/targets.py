@@ -24,10 +24,9 @@ from txn.store.loading import load
 from wire import codec
 from wire.admin import private_api
 from wire.apis import APIS
-from wire.codec.guard import MalformedRequest
 from wire.codec.header import parse_request_header
 from wire.connection import Connection, ProtocolError
-from wire.errors import KafkaError
+from wire.errors import KafkaError, MalformedRequest
 from wire.framing import FrameError
 from wire.records.batch import check_crc, parse_header, validate_produced
 from wire.records.encoding import Record, build_batch, iterate_records

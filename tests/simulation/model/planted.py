@@ -13,7 +13,8 @@ from typing import Any
 from storage.log.flush_round import FlushRound
 from storage.log.range_log import RangeLog
 from storage.recovery.range_recovery import Recovery
-from txn.coordinator import commit_protocol, end_txn, recovery, resolution
+from txn.coordinator import end_txn, recovery, resolution
+from txn.core import commit_protocol
 from txn.multi_producer import transactions
 from txn.store import recovery as store_recovery
 

@@ -110,7 +110,7 @@ def test_records_that_are_refused_give_no_rate(tmp_path: Path, load: JavaLoad) -
 
 
 def test_a_sample_counts_for_the_innermost_part_that_it_is_in() -> None:
-    loop, commit = "run (asyncio/runners.py)", "commit (txn/coordinator/commit_protocol.py)"
+    loop, commit = "run (asyncio/runners.py)", "commit (txn/core/commit_protocol.py)"
     stacks = {
         (loop,): 100,
         (loop, commit): 50,

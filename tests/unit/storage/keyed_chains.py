@@ -8,10 +8,10 @@ from typing import Any
 from storage.cleanup.compaction_job import Job, JobSegment, Outcome
 from storage.cleanup.compaction_rewrite import rewrite
 from storage.cleanup.planner import NEVER_CLEANED
+from storage.cleanup.replica_compaction import Generations, ReplicaCompaction
 from storage.log.replicated.compacted_names import Compacted
 from storage.log.replicated.log_start import ReplicaFront
 from storage.log.replicated.replica import RangeReplica
-from storage.log.replicated.replica_compaction import Generations, ReplicaCompaction
 from storage.segment.cache import SegmentCache
 from storage.segment.numbering import NORMAL, Entry
 from storage.segment.payloads import Roll, encode_batch, encode_roll

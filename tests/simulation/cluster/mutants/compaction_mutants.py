@@ -10,11 +10,11 @@ from collections.abc import Iterator
 from unittest import mock
 
 from broker.replicas.cleanup_log import ReplicaLog
-from storage.cleanup import compaction, compaction_rewrite
-from storage.log.replicated import ancestry, compacted_names, install_snapshot, replica_compaction
+from storage.cleanup import compaction, compaction_rewrite, replica_compaction
+from storage.cleanup.replica_compaction import ReplicaCompaction
+from storage.log.replicated import ancestry, compacted_names, install_snapshot
 from storage.log.replicated.install_snapshot import ChainAside
 from storage.log.replicated.numbered_chain import NumberedChain
-from storage.log.replicated.replica_compaction import ReplicaCompaction
 from storage.segment.format import HeaderBlock
 from tests.simulation.cluster.harness.sim_compaction import run, run_with_reshapes
 from tests.simulation.cluster.mutants.planted import Planted, survey

@@ -10,8 +10,8 @@ from broker.replicas.transactions.verification import Verified
 from storage.log.replicated.replica import RangeReplica
 from tests.simulation.cluster.mutants.txn_mutants import forgets_where_transactions_wrote
 from txn.coordinator import load
-from txn.coordinator.commit_protocol import CommitProtocol
 from txn.coordinator.open_transactions import OpenTransactions
+from txn.core.commit_protocol import CommitProtocol
 from txn.store import MetaStore
 
 

@@ -14,9 +14,10 @@ from broker.replicas.transactions.resolution import ClusterResolution, Reports
 from broker.replicas.transactions.verification import WriteVerifier
 from raftish.host.host import Group
 from storage.log.replicated.replica import RangeReplica
-from txn.coordinator import commit_protocol, load
-from txn.coordinator.commit_protocol import CommitProtocol
-from txn.coordinator.identities import Identities
+from txn.coordinator import load
+from txn.core import commit_protocol
+from txn.core.commit_protocol import CommitProtocol
+from txn.core.identities import Identities
 from txn.participant.buffer import PartitionTransactions
 from txn.store import StoreFailed
 from txn.store.leading import LeaderJournal

@@ -24,7 +24,7 @@ class _Hasty:
 
 def commit_before_flush() -> None:
     """A commit is answered when it is written, not when it is durable (against T2)."""
-    from txn.coordinator.commit_protocol import CommitProtocol
+    from txn.core.commit_protocol import CommitProtocol
 
     commit = CommitProtocol.commit
 

@@ -17,9 +17,9 @@ from broker.net.large_requests import PIECE_BYTES, REST_MS, LargeRequests
 from tests.support.sim_node import SimClient, SimNode, batch
 from wire import codec
 from wire.apis import ApiKey
-from wire.codec.guard import MalformedRequest
 from wire.codec.header import MAX_OTHER_REQUEST_BYTES
 from wire.connection import Connection, ProtocolError
+from wire.errors import MalformedRequest
 from wire.framing import LARGE_FRAME_BYTES, FrameError, FrameReader
 
 SIZE = LARGE_FRAME_BYTES + PIECE_BYTES + 100

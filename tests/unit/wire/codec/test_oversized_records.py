@@ -12,8 +12,8 @@ import pytest
 from wire import codec, framing
 from wire.apis import ApiKey
 from wire.codec import oversized_records
-from wire.codec.guard import MalformedRequest
 from wire.connection import Connection, ProtocolError
+from wire.errors import MalformedRequest
 from wire.framing import FrameError
 from wire.packing import pack_unsigned_varint
 from wire.records.batch import BATCH_HEADER_SIZE

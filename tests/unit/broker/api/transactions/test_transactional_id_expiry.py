@@ -15,7 +15,7 @@ from tests.unit.broker.api.transactions.test_multi_producer import World as Grou
 from tests.unit.broker.api.transactions.test_two_phase_commit import TwoPhaseProducer
 from txn import keys
 from txn.coordinator.id_expiry import IDS_PER_TURN
-from txn.coordinator.identities import InitRequest
+from txn.core.identities import InitRequest
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 

@@ -12,9 +12,9 @@ from typing import Protocol
 from storage.io.clock import Scheduler
 from storage.io.histogram import stopwatch
 from txn import keys
-from txn.coordinator.identities import unavailable
-from txn.coordinator.stats import TransactionStats
-from txn.participant.offsets import GroupOffsets
+from txn.core.identities import unavailable
+from txn.core.offsets import GroupOffsets
+from txn.core.stats import TransactionStats
 from txn.retry import apply_patiently
 from txn.store import MetaStore, Op, Put, StoreFailed
 from txn.transaction import AbortCause, State, Transaction, span

@@ -1,0 +1,1 @@
+"""What single-producer and multi-producer transactions share: producer identity, offsets and the commit protocol."""
