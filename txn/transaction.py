@@ -307,7 +307,7 @@ class TransactionalId:
     cut aborts them. InitProducerId decides this for KIP-939 producers and for those with a long transaction timeout.
     See docs/concepts/durable-transactions.md."""
     owner: str = ""
-    """The principal that last initialized it; see `txn.coordinator.principal_limits`."""
+    """The principal that last initialized it; see `txn.core.principal_limits`."""
     early_commit_epoch: int = -1
     """The last epoch whose commit came with nothing open, and was asked to come again. In memory alone."""
     open: Transaction | None = None

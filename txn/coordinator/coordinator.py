@@ -18,12 +18,12 @@ from storage.io.clock import Scheduler
 from txn.coordinator.end_txn import EndTxnHandler
 from txn.coordinator.id_expiry import IdExpiry
 from txn.coordinator.open_transactions import OpenTransactions
-from txn.coordinator.principal_limits import PrincipalLimits
 from txn.coordinator.untraced import IDLE_MS, INTERVAL_MS, UntracedSweep
 from txn.coordinator.verification import Verification
 from txn.core.commit_protocol import CommitProtocol
 from txn.core.identities import Identities, IdentityReply, InitRequest
 from txn.core.offsets import GroupOffsets
+from txn.core.principal_limits import PrincipalLimits
 from txn.multi_producer.sink_expiry import SinkExpiry
 from txn.multi_producer.state import GroupLimits, GroupTransaction
 from txn.multi_producer.transactions import GroupTransactions

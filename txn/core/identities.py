@@ -15,8 +15,8 @@ from msgspec import Struct
 
 from storage.io.clock import Scheduler
 from txn import keys
-from txn.coordinator.principal_limits import PrincipalLimits
 from txn.core.id_blocks import IdBlocks
+from txn.core.principal_limits import PrincipalLimits
 from txn.retry import apply_patiently
 from txn.store import MetaStore, Op, Put, StoreFailed
 from txn.transaction import AbortCause, Transaction, TransactionalId
