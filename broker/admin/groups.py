@@ -74,7 +74,7 @@ async def list_groups(client: AdminClient) -> list[GroupSummary]:
     async def of_node(_: int, address: str) -> list[_Group]:
         response = await client.request(address, ApiKey.LIST_GROUPS)
         check(response.error_code)
-        return await _describe(client, address, [one.group_id for one in response.groups])
+        return await _describe(client, address, [one.group_id for one in response.groups], skip_denied=True)
 
     async def attempt() -> list[GroupSummary]:
         answers = await survey((await client.metadata([])).brokers, of_node)
@@ -96,18 +96,22 @@ async def describe_group(client: AdminClient, name: str) -> GroupDetail:
     return await client.retrying(attempt)
 
 
-async def _describe(client: AdminClient, coordinator: str, names: list[str]) -> list[_Group]:
-    """Groups that do not exist are left out."""
+async def _describe(
+    client: AdminClient, coordinator: str, names: list[str], *, skip_denied: bool = False
+) -> list[_Group]:
+    """Groups that do not exist are left out. With `skip_denied`, so are those that the caller may not describe."""
     if not names:
         return []
     groups: dict[str, _Group] = {}
+    classic = []
     # As in Kafka's own admin client: groups that the KIP-848 API does not know are classic groups.
     for one in (await client.request(coordinator, ApiKey.CONSUMER_GROUP_DESCRIBE, group_ids=names)).groups:
-        if one.error_code is not ErrorCode.group_id_not_found:
+        if one.error_code is ErrorCode.group_id_not_found:
+            classic.append(one.group_id)
+        elif not (skip_denied and one.error_code is ErrorCode.group_authorization_failed):
             check(one.error_code, one.error_message)
             members = [_member(member, _assigned(member)) for member in one.members]
             groups[one.group_id] = _Group(one.group_id, one.group_state, "consumer", members, {})
-    classic = [name for name in names if name not in groups]
     for one in (await client.request(coordinator, ApiKey.DESCRIBE_GROUPS, groups=classic)).groups:
         check(one.error_code)
         if one.group_state != "Dead":

@@ -73,14 +73,8 @@ class _Probe(ABC):
         context = self._coordinator()
         if context is None:
             return
-        coordinator = context.coordinator
-        # Headers, because an idle transactional id has none, and the deadline index omits commits in progress.
-        found = {one.key: one for one in coordinator.open_transactions()}
-        for _, header in context.store.scan(keys.TXNS):
-            held = coordinator.get(header.value["txid"]) if header.value["state"] == State.PREPARING else None
-            if held is not None and held.open is not None:
-                found[held.open.key] = held.open
-        yield from (one for one in found.values() if one.state not in (State.COMMITTED, State.ABORTED))
+        found = {*context.coordinator.open_transactions(), *context.coordinator.committing}
+        yield from (one for one in found if one.state not in (State.COMMITTED, State.ABORTED))
 
     def uncollected_records(self) -> tuple[int, int]:
         context = self._coordinator()

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import socket
 from collections.abc import Awaitable, Callable
 from functools import partial
 from importlib import resources
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from aiohttp import web
@@ -24,6 +25,9 @@ from wire.errors import ErrorCode, KafkaError
 
 log = logging.getLogger("sealog")
 
+MAX_CONNECTIONS: Final = 128
+"""The broker needs its file descriptors for Kafka clients and segments."""
+TLS_HANDSHAKE_S: Final = 5.0
 MAX_BODY_BYTES: Final = 64 << 10
 MAX_CONCURRENT_REQUESTS: Final = 16
 """Of the admin API, and separately of `/metrics`, so that console users cannot starve Prometheus."""
@@ -170,9 +174,23 @@ async def serve(listening: socket.socket, context: HttpContext) -> Callable[[], 
     application = AdminApplication(context)
     runner = web.AppRunner(application.app, access_log=None, shutdown_timeout=0.5, keepalive_timeout=75)
     await runner.setup()
-    await web.SockSite(runner, listening, ssl_context=context.tls).start()
+    http = runner.server
+    assert http is not None
+
+    def accept() -> asyncio.Protocol:
+        connections = [one for one in http.connections if one.connected]
+        for oldest in connections[: max(len(connections) + 1 - MAX_CONNECTIONS, 0)]:
+            # Closing the oldest, instead of refusing the newest, keeps idle sockets from locking out health checks.
+            oldest.force_close()
+        return http()
+
+    tls: dict[str, Any] = (
+        {"ssl": context.tls, "ssl_handshake_timeout": TLS_HANDSHAKE_S} if context.tls is not None else {}
+    )
+    server = await asyncio.get_running_loop().create_server(accept, sock=listening, **tls)
 
     async def stop() -> None:
+        server.close()
         application.close()
         await runner.cleanup()
 

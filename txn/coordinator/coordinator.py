@@ -79,6 +79,7 @@ class Coordinator:
             ),
             two_phase_enabled=config.two_phase_commit,
         )
+        self.committing = ending.committing
         self._ids.fence = ending.fence
         self.open = OpenTransactions(
             store, scheduler, self._ids, ending, term=term, max_open=config.max_open_transactions

@@ -98,6 +98,8 @@ class CommitProtocol:
         stats: TransactionStats | None = None,
     ) -> None:
         self.stats = stats or TransactionStats()
+        self.committing: set[Transaction] = set()
+        """Transactions between the start of their commit and their outcome, for monitoring."""
         self._store = store
         self._scheduler = scheduler
         self._offsets = offsets
@@ -151,6 +153,7 @@ class CommitProtocol:
         self, transaction: Transaction, with_ops: Sequence[Op], done: Done, refused_ops: RefusedOps
     ) -> None:
         transaction.move(State.PREPARING)
+        self.committing.add(transaction)
         batch: list[Op] = [Put(keys.txn(transaction.key), transaction.header())]
         for op in transaction.write_ops():
             batch.append(Put(keys.txn_op(transaction.key, transaction.op_count), op))
@@ -192,6 +195,7 @@ class CommitProtocol:
     def settle_prepared(self, transaction: Transaction, done: Done, *, refused_ops: RefusedOps) -> None:
         """Decide one that a coordinator before this left PREPARING, by its positions (T1). A member of an undecided
         group has voted then."""
+        self.committing.add(transaction)
 
         def standing(error: Exception | None) -> None:
             if error is not None:
@@ -325,4 +329,5 @@ class CommitProtocol:
         self._participants.decided(transaction)
         self._offsets.release(transaction)
         self._settlement.finished(transaction)
+        self.committing.discard(transaction)
         self.stats.finished(transaction)

@@ -8,6 +8,7 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
@@ -85,8 +86,10 @@ class Site:
         return sum(samples(http(f"{url}/metrics")[1]).get(name, 0) for url in self.urls)
 
     def cli(self, *words: str, stdin: str | None = None) -> Result:
-        """Run the `sealog` command in this process."""
-        return CliRunner().invoke(main, [*words, "-b", self.bootstrap], input=stdin, catch_exceptions=False)
+        """Run the `sealog` command in a thread of this process. Playwright occupies this thread's event loop."""
+        arguments = [*words, "-b", self.bootstrap]
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(CliRunner().invoke, main, arguments, stdin, catch_exceptions=False).result()
 
     def new_topic(self, partitions: int = 1, name: str = "") -> str:
         """Create a topic, and wait until all its partitions can be read."""

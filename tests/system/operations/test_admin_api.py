@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+import socket
 from collections.abc import Iterator
-from urllib.parse import quote
+from functools import partial
+from urllib.parse import quote, urlsplit
 
 import pytest
 from confluent_kafka import Consumer, KafkaException, TopicPartition
 
 from broker.cli.client import GroupTransactionClient
 from broker.http.catalog import METRICS
+from broker.http.server import MAX_CONNECTIONS
 from tests.support.broker_process import free_port
 from tests.system.operations.site import Site, http, single_broker, three_nodes, until
 from wire.admin.multi_producer import Member
@@ -255,6 +259,16 @@ def test_other_websites_cannot_use_the_operators_browser(site: Site) -> None:
         assert http(seal, {"partition": 0}, {"Origin": origin})[0] == 403
     assert http(seal, {"partition": 0}, {"Content-Type": "text/plain"})[0] == 415
     assert http(seal, {"partition": 0}, {"Origin": site.url})[0] == 200
+
+
+def test_idle_connections_are_bounded_and_lock_nobody_out(site: Site) -> None:
+    address = urlsplit(site.url)
+    with contextlib.ExitStack() as stack:
+        connect = partial(socket.create_connection, (address.hostname, address.port), 60)
+        idle = [stack.enter_context(connect()) for _ in range(2 * MAX_CONNECTIONS)]
+        assert http(f"{site.url}/health/live")[0] == 200
+        assert http(f"{site.url}/health/live")[0] == 200
+        assert idle[0].recv(1) == b""
 
 
 def test_a_scrape_has_exactly_the_documented_metrics(site: Site) -> None:
