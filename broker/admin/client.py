@@ -7,6 +7,7 @@ import itertools
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, Protocol, TypeVar
 
+from broker.config.listeners import join_address
 from wire import codec
 from wire.admin import private_api
 from wire.apis import ApiKey
@@ -69,7 +70,6 @@ class Transport(Protocol):
 
         Raises:
             OSError: The connection failed.
-            KafkaError: The node refused the credentials.
         """
 
 
@@ -81,7 +81,7 @@ def check(code: ErrorCode, message: str | None = None) -> None:
 
 def address_of(broker: Any) -> str:
     """HOST:PORT of a broker in a Metadata or FindCoordinator response."""
-    return f"[{broker.host}]:{broker.port}" if ":" in broker.host else f"{broker.host}:{broker.port}"
+    return join_address(broker.host, broker.port)
 
 
 class Metadata:

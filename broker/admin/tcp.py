@@ -1,27 +1,60 @@
-"""The `Transport` of the `sealog` command: a TCP connection per request."""
+"""The `Transport` of the `sealog` command: one authenticated connection per node."""
 
 from __future__ import annotations
 
 import asyncio
+import threading
+from collections import defaultdict
+from concurrent.futures import Future
 from typing import Final
 
-from broker.config.broker_config import parse_address
+from broker.admin.client import CHANGE_TIMEOUT_S
+from broker.config.listeners import split_address
+from wire.client import PLAINTEXT, AuthenticationError, ClientSecurity, Connection
 
-MAX_RESPONSE_BYTES: Final = 256 << 20
+_CORRELATION_ID: Final = slice(8, 12)
+"""Where it is in a request frame."""
 
 
 class TcpTransport:
-    """See `broker.admin.client.Transport`."""
+    """A `broker.admin.client.Transport`. Requests to one node take turns. `exchange` may raise AuthenticationError."""
+
+    def __init__(self, security: ClientSecurity = PLAINTEXT) -> None:
+        self._security = security
+        self._idle: dict[str, Connection] = {}
+        self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def exchange(self, address: str, frame: bytes) -> bytes:
-        reader, writer = await asyncio.open_connection(*parse_address(address))
+        async with self._locks[address]:
+            result: Future[tuple[Connection, bytes]] = Future()
+            result.set_running_or_notify_cancel()
+            # `Connection` blocks. An executor's thread would keep the command from exiting while a node is frozen.
+            arguments = self._idle.pop(address, None), address, frame, result
+            threading.Thread(target=self._exchange, args=arguments, daemon=True).start()
+            self._idle[address], response = await asyncio.wrap_future(result)
+            return response
+
+    def _exchange(
+        self,
+        connection: Connection | None,
+        address: str,
+        frame: bytes,
+        result: Future[tuple[Connection, bytes]],
+    ) -> None:
         try:
-            writer.write(frame)
-            size = int.from_bytes(await reader.readexactly(4), "big")
-            if size > MAX_RESPONSE_BYTES:
-                raise OSError("the response is not Kafka's protocol")
-            return await reader.readexactly(size)
-        except EOFError:
-            raise ConnectionError("the broker closed the connection") from None
-        finally:
-            writer.close()
+            if connection is None:
+                connection = Connection(
+                    *split_address(address), security=self._security, timeout_s=CHANGE_TIMEOUT_S
+                )
+            correlation_id = int.from_bytes(frame[_CORRELATION_ID], "big")
+            connection.send_frame(correlation_id, [frame])
+            result.set_result((connection, bytes(connection.receive_frame(correlation_id))))
+        except (OSError, ValueError, AuthenticationError) as error:
+            if connection is not None:
+                connection.close()
+            result.set_exception(OSError(error) if isinstance(error, ValueError) else error)
+
+    def close(self) -> None:
+        """Close the connections."""
+        while self._idle:
+            self._idle.popitem()[1].close()

@@ -8,7 +8,8 @@ import socket
 from functools import partial
 from pathlib import Path
 
-from broker.http.context import HttpContext
+from broker.app.security import NodeSecurity
+from broker.http.context import HttpContext, OpenTunnel
 from broker.http.listener import AdminListener
 from broker.monitoring.monitor import DiskSpace, Monitor
 from broker.net.server import Server
@@ -31,10 +32,17 @@ class Observability:
 
     Args:
         admin_socket: From `broker.http.listener.bind`; None if the admin listener is off.
+        open_tunnel: Connects to another node. None on a single broker.
     """
 
     def __init__(
-        self, monitor: Monitor, server: Server, disk: RealDisk, admin_socket: socket.socket | None
+        self,
+        monitor: Monitor,
+        server: Server,
+        disk: RealDisk,
+        admin_socket: socket.socket | None,
+        security: NodeSecurity,
+        open_tunnel: OpenTunnel | None = None,
     ) -> None:
         self._monitor = monitor
         monitor.disk_space = partial(_disk_space, Path(server.node.config.data).resolve())
@@ -42,7 +50,8 @@ class Observability:
         monitor.start()
         self._listener: AdminListener | None = None
         if admin_socket is not None:
-            self._listener = AdminListener(admin_socket, HttpContext(monitor, server, disk.flush_latency))
+            context = HttpContext(monitor, server, disk.flush_latency, security.listeners, open_tunnel)
+            self._listener = AdminListener(admin_socket, context)
             log.info("console, metrics and health checks at %s", self._listener.url)
 
     def stopping(self) -> None:

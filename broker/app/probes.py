@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from broker.api.admin.cluster import describe_nodes, describe_range
 from broker.api.context import CoordinatorContext, NodeContext
-from broker.config.broker_config import parse_address
+from broker.config.listeners import join_address
 from broker.metadata.cluster_view import range_name
 from broker.metadata.node_registry import NodeRegistry
 from broker.monitoring.problems import Finding, Kind
@@ -55,10 +55,10 @@ class _Probe(ABC):
         return describe_nodes(node.cluster, NodeRegistry(self._metadata(), node.scheduler.now_ms))
 
     def node_at(self, address: str) -> int | None:
-        host, port = parse_address(address)
-        return next(
-            (one.id for one in self._node().cluster.brokers() if (one.host, one.port) == (host, port)), None
-        )
+        for one in self._node().cluster.brokers():
+            if address in (join_address(one.host, one.port), f"{one.host}:{one.port}"):
+                return one.id
+        return next((one.id for one in self.nodes() if one.address == address), None)
 
     def ranges(self) -> Sequence[Range]:
         return [describe_range(one) for one in self._node().cluster.ranges()]

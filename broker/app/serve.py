@@ -90,7 +90,7 @@ async def _serve(config: BrokerConfig, admin_socket: socket.socket | None) -> No
             "start %d: %d topics, recovered transactions: %d committed, %d aborted, %d still open",
             *(report.term, len(node.topics), found.committed, found.aborted + found.unknown, found.resumed),
         )
-        observability = Observability(node.monitor, server, disk, admin_socket)
+        observability = Observability(node.monitor, server, disk, admin_socket, security)
         # What lives after the start lives long: the collector need not walk it again and again.
         gc.collect()
         gc.freeze()

@@ -169,7 +169,9 @@ async def serve_cluster(config: BrokerConfig, admin_socket: socket.socket | None
         member.start()
         log.info("sealog listens on %s, data in %s", listening, data)
         log.info("node %d starts with the peers %s", config.node_id, sorted(peers))
-        observability = Observability(member.monitor, edges.server, disk, admin_socket)
+        observability = Observability(
+            member.monitor, edges.server, disk, admin_socket, security, edges.transport.open_tunnel
+        )
         gc.collect()
         gc.freeze()
         gc.enable()

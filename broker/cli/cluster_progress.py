@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from broker.cli.client import ClusterClient
-from broker.cli.connect import client_security
+from broker.cli.connect import client_security, split_servers
 from broker.metadata.cluster_view import METADATA
 from broker.metadata.node_registry import NodeState
 from wire.admin.cluster import Response
@@ -68,13 +68,13 @@ def follow(
 ) -> bool:
     """Tell every stage until the last one; False: it did not come in time. Asks whichever node answers."""
     ends = time.monotonic() + timeout_s
-    servers = [server]
+    servers = given = split_servers(server)
     told = ""
     while time.monotonic() < ends:
         answers = (status_of(one, timeout_s=5.0) for one in servers)
         seen = next((answer for answer in answers if answer is not None), None)
         if seen is not None and seen.controller >= 0:
-            servers = [server, *(one.address for one in seen.nodes if one.address not in ("", server))]
+            servers = [*given, *(one.address for one in seen.nodes if one.address not in ("", *given))]
             now = stage(node, seen)
             if now.said != told:
                 told = now.said

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable
 from typing import TypeVar
@@ -86,6 +87,15 @@ def client_security() -> ClientSecurity:
 PAUSE_S = 0.3
 
 
+def _connect(client_type: type[Client], servers: str) -> Client:
+    """Connect to the first of the servers that accepts. Raises the last one's OSError if none does."""
+    *others, last = split_servers(servers)
+    for address in others:
+        with contextlib.suppress(OSError):
+            return client_type(address, security=client_security())
+    return client_type(last, security=client_security())
+
+
 def ask(
     client_type: type[Client], server: str, call: Callable[[Client], Answer], *, patience_s: float = 0.0
 ) -> Answer:
@@ -97,7 +107,7 @@ def ask(
     until = time.monotonic() + patience_s
     while True:
         try:
-            with client_type(server, security=client_security()) as client:
+            with _connect(client_type, server) as client:
                 return call(client)
         except (KafkaError, AuthenticationError) as error:
             raise click.ClickException(str(error)) from error

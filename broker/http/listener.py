@@ -14,6 +14,7 @@ import socket
 from collections.abc import Awaitable, Callable
 
 from broker.config.broker_config import DEFAULT_ADMIN_LISTEN, ConfigError, parse_address
+from broker.config.listeners import is_loopback, join_address
 from broker.http.context import HttpContext
 
 log = logging.getLogger("sealog")
@@ -50,8 +51,12 @@ class AdminListener:
         self._starting: asyncio.Task[None] | None = None
         self._stop_server: Callable[[], Awaitable[None]] | None = None
         host, port = listening.getsockname()[:2]
-        scheme = "https" if context.tls is not None else "http"
-        self.url = f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
+        scheme = "https" if context.security.tls is not None else "http"
+        self.url = f"{scheme}://{join_address(host, port)}"
+        if not is_loopback(host) and not context.security.listener.authenticates:
+            log.warning(
+                "%s serves the console and the admin API to the network without authentication", self.url
+            )
         listening.setblocking(False)
         self._loop.add_reader(listening.fileno(), self._first_connection)
 

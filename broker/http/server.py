@@ -18,9 +18,12 @@ from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4
 from broker.admin.client import AdminClient, Unavailable
 from broker.config.broker_config import parse_address
 from broker.http import api, browser_guard
+from broker.http.authentication import HttpAuthenticator
 from broker.http.context import HttpContext
 from broker.http.metrics import Exporter
 from broker.http.transport import THIS_NODE, BrokerTransport
+from broker.security.audit import loggable
+from broker.security.caller import Caller
 from wire.errors import ErrorCode, KafkaError
 
 log = logging.getLogger("sealog")
@@ -35,6 +38,7 @@ READINESS_MAX_AGE_MS: Final = 500
 RETRY_S: Final = 1.0
 """The console polls, so it is better served by a quick error than by a long wait."""
 
+_CALLER: Final = web.RequestKey("caller", Caller)
 _CONTENT_TYPES: Final = {
     "html": "text/html",
     "css": "text/css",
@@ -67,10 +71,17 @@ class AdminApplication:
     def __init__(self, context: HttpContext) -> None:
         self._context = context
         self._exporter = Exporter(context)
+        self._authenticator = HttpAuthenticator(context.security)
         self._in_progress = {"api": 0, "metrics": 0}
         config = context.server.node.config
-        addresses = (config.listen, config.advertised_listener, config.admin_listen)
-        names = (parse_address(one)[0] for one in addresses if one is not None)
+        names = [
+            address[0]
+            for one in context.listeners
+            for address in (one.listener.address, one.listener.advertised)
+            if address
+        ]
+        if config.admin_listen is not None:
+            names.append(parse_address(config.admin_listen)[0])
         self._host_names = {
             name.lower() for name in ("localhost", socket.gethostname(), *names, *config.admin_allowed_hosts)
         }
@@ -95,13 +106,14 @@ class AdminApplication:
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Apply the browser checks, and turn every failure into a JSON error."""
+        """Apply the browser checks, authenticate, and turn every failure into a JSON error."""
         response: web.StreamResponse
         try:
             # Probes name the node in ways that nobody configures, and learn nothing worth protecting.
             if request.match_info.handler not in (self._live, self._ready):
                 browser_guard.check_host(request, self._host_names)
                 browser_guard.check_same_origin(request)
+                request[_CALLER] = await self._authenticator.authenticate(request)
             response = await handler(request)
         except web.HTTPError as error:
             response = _error(
@@ -134,10 +146,9 @@ class AdminApplication:
             )
         self._in_progress[pool] += 1
         try:
-            transport = BrokerTransport(self._context, request.remote or "?")
-            return await handler(
-                AdminClient(transport, [THIS_NODE], client_id="sealog-console", retry_s=RETRY_S), request
-            )
+            transport = BrokerTransport(self._context, request[_CALLER])
+            client = AdminClient(transport, [THIS_NODE], client_id="sealog-console", retry_s=RETRY_S)
+            return await handler(client, request)
         finally:
             self._in_progress[pool] -= 1
 
@@ -158,7 +169,19 @@ class AdminApplication:
         )
 
     async def _api(self, operation: api.Operation, client: AdminClient, request: web.Request) -> web.Response:
-        return _json(await operation(client, request))
+        if request.method == "GET":
+            return _json(await operation(client, request))
+        # A node does not audit the requests that it gets from its peers, so the change is recorded here.
+        audit = self._context.security.authenticator.access.audit
+        caller, name = request[_CALLER], f"{request.method} {request.path}"
+        change_id = audit.change(caller, name, (await request.read()).decode())
+        try:
+            result = await operation(client, request)
+        except Exception as error:
+            audit.result(caller, name, change_id, loggable(f"failed: {error}"))
+            raise
+        audit.result(caller, name, change_id, "done")
+        return _json(result)
 
     async def _static(self, request: web.Request) -> web.Response:
         name = request.match_info.get("name", "index.html")
@@ -184,9 +207,9 @@ async def serve(listening: socket.socket, context: HttpContext) -> Callable[[], 
             oldest.force_close()
         return http()
 
-    tls: dict[str, Any] = (
-        {"ssl": context.tls, "ssl_handshake_timeout": TLS_HANDSHAKE_S} if context.tls is not None else {}
-    )
+    tls: dict[str, Any] = {}
+    if context.security.tls is not None:
+        tls = {"ssl": context.security.tls.for_server(), "ssl_handshake_timeout": TLS_HANDSHAKE_S}
     server = await asyncio.get_running_loop().create_server(accept, sock=listening, **tls)
 
     async def stop() -> None:

@@ -1,18 +1,23 @@
-"""Carries the admin API's Kafka requests into this node without a socket, and to the other nodes."""
+"""Carries the admin API's Kafka requests into this node, and through the peer port to the other nodes."""
 
 from __future__ import annotations
 
 import asyncio
+import struct
 from collections.abc import Sequence
 from typing import Final
 
 from typing_extensions import Buffer
 
-from broker.admin.tcp import TcpTransport
 from broker.http.context import HttpContext
+from broker.net import forwarded
+from broker.net.forwarding_client import ask_node
+from broker.security.caller import Caller
 
 THIS_NODE: Final = "this node"
 """The bootstrap address. The node's advertised address may not be reachable from the node itself."""
+_HEADER: Final = struct.Struct(">ihhih")
+"""Frame size, API key, version, correlation id, and the length of the client id that follows."""
 
 
 class _Response:
@@ -28,7 +33,7 @@ class _Response:
     def close(self) -> None:
         if not self.frame.done():
             self.frame.set_exception(
-                ConnectionError("the node cannot answer, probably for lack of a controller")
+                ConnectionError("the node cannot answer: it is starting, or it knows no controller")
             )
 
     def set_reading(self, reading: bool) -> None:
@@ -36,23 +41,34 @@ class _Response:
 
 
 class BrokerTransport:
-    """A `broker.admin.client.Transport` for one HTTP client."""
+    """A `broker.admin.client.Transport` whose requests are authorized as `caller`'s, on whichever node they run."""
 
-    def __init__(self, context: HttpContext, host: str) -> None:
+    def __init__(self, context: HttpContext, caller: Caller) -> None:
         self._context = context
-        self._host = host
+        self._caller = caller
 
     async def exchange(self, address: str, frame: bytes) -> bytes:
-        monitor = self._context.monitor
-        if address == THIS_NODE or monitor.probe.node_at(address) == monitor.node_id:
+        monitor, open_tunnel = self._context.monitor, self._context.open_tunnel
+        node = monitor.node_id if address == THIS_NODE else monitor.probe.node_at(address)
+        if node == monitor.node_id:
             return await self._exchange_here(frame)
-        return await TcpTransport().exchange(address, frame)
+        if node is None or open_tunnel is None:
+            raise ConnectionError("no node is known at this address")
+        return (await ask_node(open_tunnel, node, self._with_caller(frame)))[4:]
 
     async def _exchange_here(self, frame: bytes) -> bytes:
         response = _Response()
-        session = self._context.server.open_session(response, self._host)
+        session = self._context.server.open_session(response, self._caller.host, caller=self._caller)
         try:
             session.received(frame)
             return await response.frame
         finally:
             session.lost()
+
+    def _with_caller(self, frame: bytes) -> bytes:
+        """Turn a request into a forwarded one, which names its caller in the client id."""
+        _, key, version, correlation_id, length = _HEADER.unpack_from(frame)
+        body = _HEADER.size + length
+        client_id = forwarded.pack(self._caller, frame[_HEADER.size : body].decode()).encode()
+        size = len(frame) - 4 - length + len(client_id)
+        return _HEADER.pack(size, key, version, correlation_id, len(client_id)) + client_id + frame[body:]

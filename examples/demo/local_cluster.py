@@ -76,10 +76,8 @@ class LocalCluster:
         deadline = time.monotonic() + START_TIMEOUT_S
         while True:
             self.check()
-            with contextlib.suppress(Unavailable):
-                seen = asyncio.run(
-                    describe_cluster(AdminClient(TcpTransport(), list(self.addresses.values())))
-                )
+            with contextlib.suppress(Unavailable), contextlib.closing(TcpTransport()) as transport:
+                seen = asyncio.run(describe_cluster(AdminClient(transport, list(self.addresses.values()))))
                 if [node.status for node in seen.nodes] == ["ready"] * len(self.nodes):
                     return seen
             if time.monotonic() > deadline:

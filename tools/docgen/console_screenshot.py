@@ -24,7 +24,7 @@ PAGES = (
     "groups",
     "groups/fraud-check",
 )
-ACTIVITY_S = 45
+ACTIVITY_S = 65
 
 
 def simulate_a_shop(site: Site) -> None:
@@ -43,7 +43,7 @@ def simulate_a_shop(site: Site) -> None:
     changes = [("split", {"at": [4]}), ("split", {"at": [2, 6]}), ("merge", {"first": 2, "last": 5})]
     site.commit_offset("fraud-check", "payments", 0, partition=2)
     stuck.begin_transaction()
-    site.write(stuck, "payments", [b'{"order": 1000, "total": 18.5}'], partition=2, key=b"customer-7")
+    stuck_values = [b'{"order": 1000, "total": 18.5}']
     running: set[str] = set()
     started = time.monotonic()
     while (elapsed := time.monotonic() - started) < ACTIVITY_S:
@@ -60,6 +60,8 @@ def simulate_a_shop(site: Site) -> None:
         else:
             producer.commit_transaction()
         running ^= {name}
+        if stuck_values and elapsed > ACTIVITY_S / 3:
+            site.write(stuck, "payments", [stuck_values.pop()], partition=2, key=b"customer-7")
         if changes and elapsed > ACTIVITY_S / (len(changes) + 1):
             operation, body = changes.pop(0)
             site.api(f"topics/orders/{operation}", body)

@@ -6,6 +6,7 @@ import asyncio
 import functools
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import closing
 from typing import Any, Final
 
 import click
@@ -16,7 +17,8 @@ from rich.text import Text
 
 from broker.admin.client import AdminClient, Unavailable
 from broker.admin.tcp import TcpTransport
-from broker.cli.connect import server_option, split_servers
+from broker.cli.connect import client_security, server_option, split_servers
+from wire.client import AuthenticationError
 from wire.errors import KafkaError
 
 EXIT_REFUSED: Final = 1
@@ -41,16 +43,23 @@ def admin_command(operation: Callable[..., Awaitable[int | None]]) -> Callable[.
     @server_option
     @functools.wraps(operation)
     def run(bootstrap_server: str, **options: Any) -> None:
+        security = client_security()
+
         async def main() -> int | None:
-            return await operation(AdminClient(TcpTransport(), split_servers(bootstrap_server)), **options)
+            with closing(TcpTransport(security)) as transport:
+                return await operation(AdminClient(transport, split_servers(bootstrap_server)), **options)
 
         try:
             exit_code = asyncio.run(main())
         except KafkaError as error:
             name = error.code.name.upper()
             raise click.ClickException(f"{error.message} ({name})" if error.message else name) from error
+        except AuthenticationError as error:
+            raise click.ClickException(str(error)) from error
         except Unavailable as error:
-            raise _Unreachable(f"cannot reach the cluster: {error}") from error
+            may_need_login = not security.uses_sasl and "Connection refused" not in str(error)
+            hint = "; if the listener requires TLS or SASL, pass --command-config" if may_need_login else ""
+            raise _Unreachable(f"cannot reach the cluster: {error}{hint}") from error
         click.get_current_context().exit(exit_code or 0)
 
     return run

@@ -13,6 +13,7 @@ import pytest
 from confluent_kafka import Consumer, KafkaException, TopicPartition
 
 from broker.cli.client import GroupTransactionClient
+from broker.cli.connect import split_servers
 from broker.http.catalog import METRICS
 from broker.http.server import MAX_CONNECTIONS
 from tests.support.broker_process import free_port
@@ -205,6 +206,8 @@ def test_a_topic_is_managed_written_and_read_from_the_command_line(site: Site) -
 def test_the_first_bootstrap_server_may_be_down_and_all_may_be(site: Site) -> None:
     dead = f"127.0.0.1:{free_port()}"
     assert Site(f"{dead},{site.bootstrap}", site.urls).cli("topic", "list").exit_code == 0
+    assert Site(f"{dead},{site.bootstrap}", site.urls).cli("layout", site.new_topic()).exit_code == 0
+    assert split_servers("a, b:1,[::1],[::1]:2") == ["a:9092", "b:1", "[::1]:9092", "[::1]:2"]
     assert Site(dead, site.urls).cli("cluster", "status").exit_code == 3
 
 

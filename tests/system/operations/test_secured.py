@@ -1,0 +1,137 @@
+"""On a secured cluster, HTTP demands the same credentials and permissions as the Kafka listener."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import ssl
+from base64 import b64encode
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from confluent_kafka import Producer
+
+from broker.http.api import ROUTES
+from tests.support.broker_process import free_port
+from tests.support.secure import IdentityProvider, sealog, upsertions
+from tests.system.operations.site import http, until
+from tests.system.security.secure_broker import PASSWORD, SecureBroker
+from wire.apis import ApiKey
+
+
+class Node(SecureBroker):
+    """A secured broker with an admin listener."""
+
+    def __init__(self, directory: Path, name: str, *args: str, **options: Any) -> None:
+        self.admin_address = f"127.0.0.1:{free_port()}"
+        super().__init__(directory, name, args=[*args, "--admin-listen", self.admin_address], **options)
+        self.tls = ssl.create_default_context(cafile=self.ca_file)
+        self.as_admin = basic(self.admin.username, self.admin.password)
+
+    def http(self, path: str, authorization: str = "", body: object = None) -> tuple[int, Any]:
+        headers = {"Authorization": authorization} if authorization else {}
+        return http(f"https://{self.admin_address}{path}", body, headers, context=self.tls)
+
+    def is_ready(self) -> bool:
+        with contextlib.suppress(OSError):
+            return self.http("/health/ready")[0] == 200
+        return False
+
+
+def basic(user: str, password: str = PASSWORD) -> str:
+    return "Basic " + b64encode(f"{user}:{password}".encode()).decode()
+
+
+@pytest.fixture(scope="module")
+def provider(tmp_path_factory: pytest.TempPathFactory) -> IdentityProvider:
+    return IdentityProvider(tmp_path_factory.mktemp("provider"))
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory: pytest.TempPathFactory, provider: IdentityProvider) -> Iterator[list[Node]]:
+    directory = tmp_path_factory.mktemp("secured")
+    (directory / "secret").write_text("a secret of the cluster")
+    peers = ",".join(f"{number}@127.0.0.1:{free_port()}" for number in range(3))
+    shared = ["--peers", peers, "--cluster-secret-file", str(directory / "secret")]
+    nodes = [
+        Node(directory, f"node-{n}", *shared, "--node-id", str(n), tables=provider.toml) for n in range(3)
+    ]
+    with contextlib.ExitStack() as stack:
+        for node in nodes:
+            node.launch()
+            stack.callback(node.end)
+        until(lambda: all(node.check_alive() or node.is_ready() for node in nodes), "readiness")
+        until(
+            lambda: nodes[0].http("/api/v1/cluster", nodes[0].as_admin)[1]["health"] == "healthy", "all nodes"
+        )
+        yield nodes
+        assert not any("Traceback" in node.log.read_text() for node in nodes)
+
+
+def test_nothing_but_the_health_checks_works_without_credentials(
+    nodes: list[Node], provider: IdentityProvider
+) -> None:
+    node = nodes[0]
+    for method, path in ROUTES:
+        assert node.http(f"/api/v1/{path.format(topic='t')}", body={} if method == "POST" else None)[0] == 401
+    for path in ("/", "/metrics", "/static/main.js"):
+        assert node.http(path)[0] == 401
+    expired = f"Bearer {provider.token(node.admin.username, exp=1)}"
+    for wrong in (
+        basic(node.admin.username, "wrong"),
+        "Basic !!!",
+        "Basic",
+        "Digest x",
+        "Basic \xe9",
+        expired,
+    ):
+        assert node.http("/metrics", wrong)[0] == 401
+    assert "login_failed" in node.audit_log.read_text()
+    assert node.http("/metrics", node.as_admin)[0] == 200
+    assert node.http("/metrics", f"Bearer {provider.token(node.admin.username)}")[0] == 200
+    with pytest.raises(OSError):
+        http(f"http://{node.admin_address}/health/live")
+
+
+def test_acls_apply_on_whichever_node_leads_and_changes_are_audited(nodes: list[Node]) -> None:
+    nodes[0].cli("topic", "create", "public")
+    nodes[0].cli("topic", "create", "secret")
+    nodes[0].add_user("reader", "read topic public", "describe topic secret")
+    producer = Producer(nodes[0].librdkafka(transactional_id="held"))
+    producer.init_transactions(60)
+    producer.begin_transaction()
+    for topic in ("public", "secret"):
+        producer.produce(topic, b"x")
+    assert producer.flush(60) == 0
+    reader, abort = basic("reader"), {"transactional_id": "held"}
+    for node in nodes:
+        until(
+            lambda node=node: node.http("/api/v1/topics/public/messages", reader)[1].get("messages"),
+            "the record",
+        )
+        for path in ("/api/v1/topics/secret/messages", "/api/v1/cluster", "/api/v1/transactions", "/metrics"):
+            assert node.http(path, reader)[0] == 403, path
+        assert node.http("/api/v1/topics/public/seal", reader, {"partition": 0})[0] == 403
+        assert node.http("/api/v1/transactions/abort", reader, abort)[0] == 403
+    assert [one["name"] for one in nodes[0].http("/api/v1/topics", reader)[1]] == ["public", "secret"]
+    assert "held" in nodes[0].cli("txn", "why", "public", fails=True)
+    assert "--command-config" in sealog("topic", "list", "-b", nodes[0].bootstrap, fails=True)
+
+    leader = nodes[0].http("/api/v1/topics/public", reader)[1]["partitions"][0]["leader"]
+    node = nodes[(leader + 1) % 3]
+    assert node.http("/api/v1/transactions/abort", node.as_admin, abort)[0] == 200
+    events = [json.loads(line) for line in node.audit_log.read_text().splitlines()]
+    change, result = [one for one in events if one.get("api") == "POST /api/v1/transactions/abort"][-2:]
+    assert (change["principal"], result["response"]) == (f"User:{node.admin.username}", "done")
+    assert "held" in change["request"]
+
+
+def test_a_changed_password_ends_a_cached_login(nodes: list[Node]) -> None:
+    node = nodes[0]
+    node.add_user("prometheus", "describe cluster")
+    until(lambda: node.http("/metrics", basic("prometheus"))[0] == 200, "the new user")
+    node.call(ApiKey.ALTER_USER_SCRAM_CREDENTIALS, upsertions=upsertions("prometheus", "another"))
+    until(lambda: node.http("/metrics", basic("prometheus", "another"))[0] == 200, "the new password")
+    assert node.http("/metrics", basic("prometheus"))[0] == 401
