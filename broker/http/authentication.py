@@ -56,6 +56,7 @@ class HttpAuthenticator:
             HTTPServiceUnavailable: The credentials cannot be checked at the moment.
         """
         origin = Caller(ANONYMOUS, normalize_host(request.remote or "?"))
+        proof: bytes | None
         if self._schemes:
             proof = request.headers.get("Authorization", "").encode(errors="surrogateescape")
         else:

@@ -14,9 +14,11 @@ import pytest
 from confluent_kafka import Producer
 
 from broker.http.api import ROUTES
+from broker.security.certificates import CertificateAuthority
 from tests.support.broker_process import free_port
+from tests.support.certificates import write_certificate
 from tests.support.secure import IdentityProvider, sealog, upsertions
-from tests.system.operations.site import http, until
+from tests.system.operations.site import http, single_broker, until
 from tests.system.security.secure_broker import PASSWORD, SecureBroker
 from wire.apis import ApiKey
 
@@ -99,7 +101,7 @@ def test_acls_apply_on_whichever_node_leads_and_changes_are_audited(nodes: list[
     nodes[0].cli("topic", "create", "public")
     nodes[0].cli("topic", "create", "secret")
     nodes[0].add_user("reader", "read topic public", "describe topic secret")
-    producer = Producer(nodes[0].librdkafka(transactional_id="held"))
+    producer = Producer(nodes[0].librdkafka(transactional_id="held", log_level=0))
     producer.init_transactions(60)
     producer.begin_transaction()
     for topic in ("public", "secret"):
@@ -135,3 +137,27 @@ def test_a_changed_password_ends_a_cached_login(nodes: list[Node]) -> None:
     node.call(ApiKey.ALTER_USER_SCRAM_CREDENTIALS, upsertions=upsertions("prometheus", "another"))
     until(lambda: node.http("/metrics", basic("prometheus", "another"))[0] == 200, "the new password")
     assert node.http("/metrics", basic("prometheus"))[0] == 401
+
+
+def test_client_certificates_apply_although_the_default_listener_is_open(tmp_path: Path) -> None:
+    authority = CertificateAuthority.create()
+    files = write_certificate(tmp_path, "broker", authority, hosts=["127.0.0.1"])
+    config = f"""
+        [security]
+        authorization = true
+        super_users = ["User:CN=operator,O=Example"]
+        [listeners.public]
+        listen = "127.0.0.1:0"
+        protocol = "SSL"
+        client_auth = "required"
+        tls = {{cert_file = "{files.cert_file}", key_file = "{files.key_file}", ca_file = "{files.ca_file}"}}
+    """
+    with single_broker(tmp_path, config) as (site, _):
+        url = site.url.replace("http:", "https:") + "/api/v1/cluster"
+        for user, status in (("operator", 200), ("stranger", 403)):
+            client = write_certificate(tmp_path, user, authority)
+            context = ssl.create_default_context(cafile=files.ca_file)
+            context.load_cert_chain(client.cert_file, client.key_file)
+            assert http(url, context=context)[0] == status
+        with pytest.raises(OSError):
+            http(url, context=ssl.create_default_context(cafile=files.ca_file))
