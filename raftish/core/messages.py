@@ -23,6 +23,8 @@ class PreVoteRequest:
     term: int
     last_index: int
     last_term: int
+    suspect: bool = False
+    """The sender's `HardState.suspect`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -123,6 +123,8 @@ class Raft:
         self.suspicion = Suspicion(self)
         self._votes: dict[int, VoteResponse] = {}
         """The votes that other nodes granted in the current election."""
+        self._known_suspects: set[int] = set()
+        """The voters that have said so since this node last heard from a leader."""
         self._durable_loss_term = hard_state.loss_term
         self._deferred: Message | None = None
         """A leader's message that waits until its loss term is durable here."""
@@ -162,6 +164,10 @@ class Raft:
         if now_ms < self._timeout_at_ms:
             return False
         self._arm_timeout()
+        if self._abstains():
+            # This only tells the others that the node is suspect. As a follower it ignores their answers.
+            self._request_pre_votes()
+            return True
         if not self._is_able():
             return False
         self._pre_campaign()
@@ -332,22 +338,16 @@ class Raft:
 
     def _is_able(self) -> bool:
         """Whether this node may be elected."""
-        return (
-            self.may_stand
-            and self.node_id in self.membership.voters
-            and self.following.restoring is None
-            and not self._abstains()
-        )
+        is_voter = self.may_stand and self.node_id in self.membership.voters
+        return is_voter and self.following.restoring is None and not self._abstains()
 
     def _abstains(self) -> bool:
-        """A suspect replica stays out of elections for a while, so that the others can elect a leader without a
-        loss."""
-        return (
-            self.outbox.hard_state.suspect
-            and len(self.membership.voters) > 1
-            and self.now_ms - self._heard_leader_ms
-            < self.config.suspect_timeouts * self.config.election_timeout_ms
-        )
+        """A suspect replica stays out of elections while the others may yet elect a leader without a loss."""
+        if not self.outbox.hard_state.suspect:
+            return False
+        others = self.membership.voters - self._known_suspects - {self.node_id}
+        wait_ms = self.config.suspect_timeouts * self.config.election_timeout_ms
+        return self.membership.is_majority(others) and self.now_ms - self._heard_leader_ms < wait_ms
 
     def _pre_campaign(self) -> None:
         self._move(Role.PRE_CANDIDATE)
@@ -355,10 +355,15 @@ class Raft:
         self._granted.add(self.node_id)
         if self.membership.is_majority(self._granted):
             self._campaign(transfer=False)
-            return
-        log = self.log
+        else:
+            self._request_pre_votes()
+
+    def _request_pre_votes(self) -> None:
+        log, suspect = self.log, self.outbox.hard_state.suspect
         for node in self._other_voters():
-            self.send(PreVoteRequest(self.node_id, node, self.term + 1, log.last_index, log.last_term))
+            self.send(
+                PreVoteRequest(self.node_id, node, self.term + 1, log.last_index, log.last_term, suspect)
+            )
 
     def _campaign(self, *, transfer: bool) -> None:
         self._move(Role.CANDIDATE)
@@ -413,6 +418,8 @@ class Raft:
     # Elections.
 
     def _on_pre_vote_request(self, message: PreVoteRequest) -> None:
+        if message.suspect:
+            self._known_suspects.add(message.source)
         granted = (
             message.term > self.term
             and self.log.is_up_to_date(message.last_index, message.last_term)
@@ -472,6 +479,7 @@ class Raft:
             self._move(Role.FOLLOWER)
         self.leader = leader
         self._heard_leader_ms = self.now_ms
+        self._known_suspects.clear()
         self._arm_timeout()
 
     def _on_append_request(self, message: AppendRequest) -> None:

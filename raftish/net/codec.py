@@ -42,7 +42,7 @@ DEFAULT_MAX_FRAME_BYTES: Final = 128 << 20
 _PREFIX: Final = struct.Struct(">II")
 _HEADER: Final = struct.Struct(">BBQIIQ")
 _VOTE_REQUEST: Final = struct.Struct(">QQB")
-_PRE_VOTE_REQUEST: Final = struct.Struct(">QQ")
+_PRE_VOTE_REQUEST: Final = struct.Struct(">QQB")
 _GRANTED: Final = struct.Struct(">B")
 _APPEND_REQUEST: Final = struct.Struct(">QQQQBI")
 _VOTE_RESPONSE: Final = struct.Struct(">BBQ")
@@ -218,7 +218,7 @@ def _plain(
 
 
 _KINDS: Final[dict[int, tuple[type[Any], tuple[Callable[[Any], bytes], Callable[..., tuple[Any, int]]]]]] = {
-    1: (PreVoteRequest, _plain(PreVoteRequest, _PRE_VOTE_REQUEST, ("last_index", "last_term"))),
+    1: (PreVoteRequest, _plain(PreVoteRequest, _PRE_VOTE_REQUEST, ("last_index", "last_term", "suspect"), 2)),
     2: (PreVoteResponse, _plain(PreVoteResponse, _GRANTED, ("granted",), 0)),
     3: (VoteRequest, _plain(VoteRequest, _VOTE_REQUEST, ("last_index", "last_term", "transfer"), 2)),
     4: (VoteResponse, _plain(VoteResponse, _VOTE_RESPONSE, ("granted", "suspect", "loss_term"), 0, 1)),

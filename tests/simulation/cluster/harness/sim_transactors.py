@@ -27,6 +27,7 @@ GO_ON = (
 """After these a client aborts, or begins anew by InitProducerId."""
 ABORT_AFTER = (ErrorCode.transaction_abortable, ErrorCode.invalid_producer_id_mapping)
 """What stands for the first in versions without it is the second (`broker.api.data.produce`)."""
+STALL_MS = 1200
 AGAIN = (
     ErrorCode.not_leader_or_follower,
     ErrorCode.unknown_topic_or_partition,
@@ -441,8 +442,20 @@ def live_through_faults(
     pace = rng.uniform(2.5, 3.7)
     faults_go_on = True
 
+    progress = 0, cluster.scheduler.now_ms()
+
     def fault():
+        nonlocal progress
         if not faults_go_on:
+            return
+        writes, now_ms = sum(one.count for one in transactors), cluster.scheduler.now_ms()
+        if writes != progress[0]:
+            progress = writes, now_ms
+        elif now_ms - progress[1] > STALL_MS:
+            # Faults that come faster than elections would only burn CPU.
+            progress = writes, now_ms + STALL_MS
+            cluster.heal()
+            cluster.scheduler.call_later(STALL_MS, fault)
             return
         what = rng.random()
         if what < 0.4 and len(cluster.members) == len(cluster.names):

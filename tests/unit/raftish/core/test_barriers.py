@@ -13,6 +13,7 @@ from raftish.core.messages import (
     CatchUpRequest,
     CatchUpResponse,
     Heartbeat,
+    PreVoteRequest,
     PreVoteResponse,
     VoteRequest,
     VoteResponse,
@@ -106,13 +107,20 @@ def test_pending_barriers_are_bounded():
 
 def test_suspect_replica_abstains_and_then_votes_as_suspect():
     rig = after_power_cut(term=1)
-    assert rig.wait(290) == []
+    assert all(isinstance(message, PreVoteRequest) and message.suspect for message in rig.wait(290))
     rig.step(VoteRequest, 2, 2, 0, 0, False)
     assert not only(rig.flush(), VoteResponse).granted
     rig.now += 10
     rig.step(VoteRequest, 2, 3, 0, 0, False)
     vote = only(rig.flush(), VoteResponse)
     assert (vote.granted, vote.suspect) == (True, True)
+
+
+def test_suspect_replica_does_not_wait_when_no_trusted_majority_is_left():
+    rig = after_power_cut(term=1)
+    rig.wait(100)
+    assert not only(rig.step(PreVoteRequest, 2, 2, 0, 0, False), PreVoteResponse).granted
+    assert only(rig.step(PreVoteRequest, 3, 2, 0, 0, True), PreVoteResponse).granted
 
 
 def test_suspect_mark_is_cleared_only_for_the_current_incarnation_and_after_catching_up():

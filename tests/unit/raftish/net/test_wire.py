@@ -65,7 +65,7 @@ def appends(draw):
 
 
 MESSAGES = st.one_of(
-    st.builds(PreVoteRequest, *HEAD, U64, U64),
+    st.builds(PreVoteRequest, *HEAD, U64, U64, st.booleans()),
     st.builds(PreVoteResponse, *HEAD, st.booleans()),
     st.builds(VoteRequest, *HEAD, U64, U64, st.booleans()),
     st.builds(VoteResponse, *HEAD, st.booleans(), st.booleans(), U64),
