@@ -11,15 +11,19 @@ it would end one that its producer has begun since.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Protocol
 
 from broker.api.transactions import add_partitions_to_txn, end_txn, txn_offset_commit
 from broker.net import forwarded
-from broker.net.call import Call
+from broker.net.call import Call, Steps
 from wire import codec
 from wire.admin import private_api
 from wire.apis import APIS, ApiKey
 from wire.errors import ErrorCode
+
+INLINE_REQUEST_BYTES = 8 << 10
+"""A larger request can have thousands of items, so it is encoded in a worker thread."""
 
 
 class Relay(Protocol):
@@ -37,9 +41,11 @@ def hand_on(relay: Relay, call: Call, request: Any) -> None:
         return
     client_id = forwarded.pack(call.caller, call.client_id)
     if APIS[call.api_key].is_private:
-        frame = private_api.encode_request(call.api_key, call.correlation_id, client_id, request)
+        encode = partial(private_api.encode_request, call.api_key, call.correlation_id, client_id, request)
     else:
-        frame = codec.encode_request(call.api_key, call.version, call.correlation_id, client_id, request)
+        encode = partial(
+            codec.encode_request, call.api_key, call.version, call.correlation_id, client_id, request
+        )
 
     def answered(answer: bytes | None) -> None:
         if call.abandoned:
@@ -49,7 +55,13 @@ def hand_on(relay: Relay, call: Call, request: Any) -> None:
         else:
             call.answer_raw([answer])
 
-    relay.ask(frame, answered)
+    def forward_large() -> Steps[None]:
+        relay.ask((yield from call.in_worker(encode)), answered)
+
+    if call.size_bytes > INLINE_REQUEST_BYTES:
+        call.run(forward_large())
+    else:
+        relay.ask(encode(), answered)
 
 
 def _refuse(call: Call, request: Any) -> None:

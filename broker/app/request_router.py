@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from typing_extensions import Buffer
@@ -32,18 +33,18 @@ from broker.config.broker_settings import BrokerSettings
 from broker.controller.controller import Controller
 from broker.metadata.cluster_view import NO_NODE
 from broker.monitoring.monitor import Monitor
-from broker.net.call import Call
+from broker.net.call import Call, Steps
 from broker.net.read_ahead import Budget
 from broker.replicas.log_starts import LogStarts
 from broker.replicas.topics import RangeTopics
-from broker.replicas.transactions.verification import WriteVerifier
+from broker.replicas.transactions.verification import Unverified, WriteVerifier
 from broker.replicas.view import RangesView
 from broker.security.access import AccessControl
 from storage.io.clock import Scheduler
 from txn.participant.partition import Partition
 from txn.retry import AGAIN_MS
 from wire.apis import ApiKey
-from wire.errors import ErrorCode
+from wire.errors import ErrorCode, KafkaError
 
 Handler = Callable[[Any, Call, Any], None]
 BeginConfirmation = Callable[[], Callable[[Callable[[Exception | None], None]], None]]
@@ -68,6 +69,8 @@ HERE: Final = frozenset(
 OF_DATA: Final = frozenset(
     {ApiKey.PRODUCE, ApiKey.FETCH, ApiKey.LIST_OFFSETS, ApiKey.OFFSET_FOR_LEADER_EPOCH, ApiKey.DELETE_RECORDS}
 )
+VERIFIED_PER_STEP: Final = 500
+"""How many batches of a transactional Produce are checked before the request may pause."""
 LOOK_AGAIN_MS: Final = 5
 MAX_HELD_MS: Final = 10_000
 """A write waits no longer for the ranges that succeed the one it is for."""
@@ -308,19 +311,27 @@ class RequestRouter:
                 again = partial(self._start_write, call, request, deadline_ms)
                 self.scheduler.call_later(LOOK_AGAIN_MS, call.release, again)
 
-        name, call.refused_producers = request.transactional_id, {}
-        unverified = self.coordinator.unverified(self._batches(call, request)) if name is not None else None
-        if unverified:
-            call.hold()
-            self.coordinator.verify(
-                name,
-                unverified,
-                call.refused_producers,
-                answered,
-                implicit=call.version >= IMPLICIT_ADD_VERSION,
-            )
-        else:
+        def verify(name: str) -> Steps[None]:
+            unverified: Unverified = {}
+            batches = self._batches(call, request)
+            while some := list(islice(batches, VERIFIED_PER_STEP)):
+                for producer, partitions in self.coordinator.unverified(some).items():
+                    unverified.setdefault(producer, {}).update(partitions)
+                if len(some) == VERIFIED_PER_STEP:
+                    yield 5 * VERIFIED_PER_STEP
+            if unverified:
+                call.hold()
+                implicit = call.version >= IMPLICIT_ADD_VERSION
+                self.coordinator.verify(name, unverified, refused, answered, implicit=implicit)
+            else:
+                write()
+
+        refused: dict[tuple[int, int], KafkaError] = {}
+        call.refused_producers = refused
+        if request.transactional_id is None:
             write()
+        else:
+            call.run(verify(request.transactional_id))
 
     def _when_it_may_go_on(
         self,

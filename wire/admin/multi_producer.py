@@ -7,6 +7,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from wire.admin.private_answer import Answer
+from wire.codec.guard import MAX_ITEMS
 
 Name = Annotated[str, Meta(min_length=1, max_length=249)]
 Batch = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
@@ -50,8 +51,8 @@ class Enlist(_Request, frozen=True, kw_only=True, tag="enlist"):
 class Commit(_Request, frozen=True, kw_only=True, tag="commit"):
     """Commit exactly these members, with these offsets, and discard every other."""
 
-    members: tuple[Member, ...]
-    offsets: tuple[Offset, ...] = ()
+    members: Annotated[tuple[Member, ...], Meta(max_length=MAX_ITEMS)]
+    offsets: Annotated[tuple[Offset, ...], Meta(max_length=MAX_ITEMS)] = ()
     fingerprint: Fingerprint = ""
     """Stored with the outcome and never interpreted. A client uses it to tell a replay from a reused batch id."""
 

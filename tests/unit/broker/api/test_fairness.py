@@ -274,6 +274,25 @@ def test_pipelined_small_requests_share_the_budget(nodes: int) -> None:
     assert probe.largest_iteration <= MAX_CALLS < probe.total_calls
 
 
+def test_a_large_request_is_forwarded_without_stalling() -> None:
+    brokers = shared(3)
+    node = next(node for node in brokers.world.members if node != brokers.world.controller().node_id)
+    probe = Probe(brokers, brokers.world.client(node))
+    probe.run(frame(ApiKey.DESCRIBE_GROUPS, 5, groups=[GROUP] * 20_000))
+    assert probe.largest_iteration <= MAX_CALLS
+
+
+def test_a_transactional_produce_is_verified_without_stalling() -> None:
+    brokers = shared(3)
+    parts = [
+        {"index": 0, "records": batch([b"v"], pid=1 << 40, epoch=0, sequence=0, transactional=True)}
+    ] * ITEMS
+    probe = Probe(brokers, brokers.leader(TOPIC))
+    data = [{"name": TOPIC, "partition_data": parts}]
+    probe.run(frame(ApiKey.PRODUCE, 12, transactional_id=TRANSACTION, acks=-1, topic_data=data))
+    assert probe.largest_iteration <= MAX_CALLS
+
+
 def test_small_requests_that_decompress_to_much_take_many_iterations() -> None:
     """Decompression runs in native code, which the call count does not see."""
     brokers = SimDeployment(1)
@@ -294,17 +313,22 @@ def test_creating_many_topics_does_not_stall_the_loop() -> None:
 
 
 def test_a_fetch_that_pauses_does_not_miss_a_write() -> None:
+    """Some of the writes land after partition 0 was read and before the fetch has registered its waiters."""
     brokers = SimDeployment(1)
-    brokers.create_topic(TOPIC, 1_500)
-    reader, writer = brokers.coordinator(), brokers.coordinator()
-    wanted = [{"partition": index, "partition_max_bytes": 1 << 20} for index in range(1_500)]
-    topics = [{"topic": TOPIC, "partitions": wanted}]
-    request = reader.send(ApiKey.FETCH, 11, max_wait=30_000, min_bytes=1, topics=topics)
-    brokers.scheduler.run_turn()
-    # Partition 0 has been read by now. Its high watermark moves before the fetch has registered its waiters.
-    data = [{"name": TOPIC, "partition_data": [{"index": 0, "records": batch([b"v"])}]}]
+    brokers.create_topic(TOPIC, 3_000)
     brokers.world.disk.flush_delay_ms = 0
-    writer.send(ApiKey.PRODUCE, 12, acks=-1, timeout=30_000, topic_data=data)
-    start_ms = brokers.scheduler.now_ms()
-    assert brokers.response(reader, request).responses[0].partitions[0].records
-    assert brokers.scheduler.now_ms() - start_ms < 1_000
+    reader, writer = brokers.coordinator(), brokers.coordinator()
+    others = [{"partition": index, "partition_max_bytes": 1 << 20} for index in range(1, 3_000)]
+    data = [{"name": TOPIC, "partition_data": [{"index": 0, "records": batch([b"v"])}]}]
+    for offset in range(5):
+        first = {"partition": 0, "fetch_offset": offset, "partition_max_bytes": 1 << 20}
+        topics = [{"topic": TOPIC, "partitions": [first, *others]}]
+        request = reader.send(
+            ApiKey.FETCH, 11, max_wait=30_000, min_bytes=1, max_bytes=1 << 20, topics=topics
+        )
+        for _ in range(offset):
+            brokers.scheduler.run_turn()
+        writer.send(ApiKey.PRODUCE, 12, acks=-1, timeout=30_000, topic_data=data)
+        start_ms = brokers.scheduler.now_ms()
+        assert brokers.response(reader, request).responses[0].partitions[0].records
+        assert brokers.scheduler.now_ms() - start_ms < 1_000
