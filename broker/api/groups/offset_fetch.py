@@ -15,9 +15,11 @@ from wire.request_types import OffsetFetchRequest, OffsetFetchRequestGroup
 TOP_ERROR_VERSION = 2
 BATCHED_VERSION = 8
 TOPIC_ID_VERSION = 10
+MAX_REPEATED_METADATA = 100
+"""A partition that is requested twice is listed twice, as in Kafka, unless its metadata is longer than this."""
 
 _Seen = set[tuple[str, str | UUID | None, int]]
-"""The (group, topic, partition) entries that the response already has. Each can hold kilobytes of metadata."""
+"""The (group, topic, partition) entries with long metadata that the response already has."""
 
 
 def handle(node: CoordinatorContext, call: Call, request: OffsetFetchRequest) -> None:
@@ -73,15 +75,15 @@ def _topics(
 
     def partitions(key: Any, topic_name: str | None, indexes: Iterable[int]) -> Iterator[Any]:
         for index in indexes:
-            if wanted is not None and (group_id, key, index) in seen:
-                yield None
-                continue
-            if wanted is not None:
-                seen.add((group_id, key, index))
             if topic_name is None:
                 fields = _nothing(ErrorCode.unknown_topic_id)
             else:
                 fields = _offset(node, group_id, (topic_name, index), stable)
+            if len(fields["metadata"] or "") > MAX_REPEATED_METADATA:
+                if (group_id, key, index) in seen:
+                    yield None
+                    continue
+                seen.add((group_id, key, index))
             yield call.build(partition_name, partition_index=index, **fields)
 
     def topic(key: Any, topic_name: str | None, indexes: Iterable[int]) -> Any:

@@ -114,7 +114,8 @@ def populated(nodes: int, partitions: int = PARTITIONS) -> SimDeployment:
     brokers = SimDeployment(nodes)
     brokers.create_topic(TOPIC, partitions)
     client = brokers.coordinator()
-    offsets = [{"partition_index": index, "committed_offset": 1} for index in range(partitions)]
+    offsets: list[Any] = [{"partition_index": index, "committed_offset": 1} for index in range(partitions)]
+    offsets[0]["committed_metadata"] = "m" * 4_000
     client.ask(ApiKey.OFFSET_COMMIT, 8, group_id=GROUP, topics=[{"name": TOPIC, "partitions": offsets}])
     me = client.ask(ApiKey.INIT_PRODUCER_ID, 4, transactional_id=TRANSACTION, transaction_timeout=60_000)
     client.ask(
