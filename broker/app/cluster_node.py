@@ -1,23 +1,20 @@
-"""A node of a cluster whose ranges have groups of their own, without its sockets: docs/raft.md, section 8.
+"""A cluster node without its sockets: builds the node's parts, connects them, and starts and stops them.
 
-    ALONE -> JOINED        it takes part once all nodes of a new cluster have met (`bootstrap`)
-
-Disk, scheduler, network and randomness are handed in. `on_ready` when it takes part; `fatal` when this process has to
-end. One host drives all groups; notes between nodes carry who leads what, snapshots of the metadata, and requests to
-hand a range over.
+The disk, the scheduler, the network and randomness are passed in, so the simulator runs this same class. One Raft
+`Host` drives the metadata group and the groups of all ranges. See docs/internals/peer-protocol.md for what the
+nodes send.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from functools import partial
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 from uuid import UUID
 
 from broker.api.forwarding import Relay
 from broker.app.catch_up import catch_up, serve_commit_index
-from broker.app.fenced_nodes import FencedNodes
+from broker.app.cluster_membership import ClusterMembership
 from broker.app.leaderships import Leaderships
 from broker.app.metadata_leader import MetadataLeader
 from broker.app.probes import ClusterProbe
@@ -26,7 +23,6 @@ from broker.app.transaction_services import RangeTransactions
 from broker.config.broker_config import BrokerConfig
 from broker.controller.controller import Controller
 from broker.controller.member_changes import MemberChanges
-from broker.controller.node_join import NodeJoin
 from broker.metadata.cluster_view import NO_NODE, Broker
 from broker.metadata.fatal import Fatal
 from broker.metadata.followed_settings import FollowedSettings
@@ -34,8 +30,8 @@ from broker.metadata.leaders import Leaders
 from broker.metadata.node_marker import HARD_STATES, METADATA_DIRECTORY, make_dir_durable
 from broker.metadata.records import RangeRecord
 from broker.monitoring.monitor import Monitor
-from broker.peers.membership import KnownRecoveries, NodeHeartbeat, NodeRemoved, NodeStopping, PeerAddresses
-from broker.peers.ranges import AdvanceLogStarts, AllLeaders, ReplicaDropped
+from broker.peers.membership import NodeRemoved
+from broker.peers.ranges import AdvanceLogStarts, ReplicaDropped
 from broker.replicas.cleanup import ReplicaCleanup
 from broker.replicas.load_reports import LoadReports
 from broker.replicas.loader import ReplicaEvents
@@ -44,7 +40,7 @@ from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.boot_id import mark_suspect_after_reboot
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
-from broker.replicas.raft.peer_directory import ADVERTISE_MS, Address, Links, PeerDirectory, peer_endpoint
+from broker.replicas.raft.peer_directory import Address, Links, peer_endpoint
 from broker.replicas.raft.term_tasks import TermTasks
 from broker.replicas.reassignment import ReplicaReassigner
 from broker.replicas.record_watch import RecordWatch
@@ -55,7 +51,7 @@ from broker.security.access import AccessControl
 from raftish.core.config import Config
 from raftish.core.membership import Membership
 from raftish.core.messages import Message, PeerPayload
-from raftish.host.host import Group, Host
+from raftish.host.host import Host
 from raftish.net.datagram import Beat
 from raftish.net.envelope import PeerMessage
 from raftish.tasks import TaskScope, completion
@@ -69,13 +65,11 @@ from txn.store import MetaStore, Options
 log = logging.getLogger("sealog")
 
 RECONCILE_MS: Final = 10
-"""How often the controller looks, at most, whether topics that it makes have come to be."""
-FULL_ANNOUNCEMENT_TICKS: Final = 10
-"""Who leads what is said when it changes, and in every so many of the turns in which a node says where it is."""
+"""The minimum interval at which changes of records and leaders wake the controller."""
 
 
 class ClusterNode:
-    """A `raftish.net.transport.Receiver`."""
+    """One node of a cluster. The transport delivers to `received` and `received_beats`."""
 
     def __init__(
         self,
@@ -96,11 +90,24 @@ class ClusterNode:
         raft_config: Config,
         boot_id: str,
     ) -> None:
-        """Blocks while it reads what is there. `on_controller(term)`: this node leads the metadata. Raises OSError,
-        `Fatal`, `CorruptRaftLog`, `CorruptStore`."""
+        """Load the node's state from `disk`. Blocks.
+
+        Args:
+            peers: The peer addresses in `--peers`, by node id.
+            jitter: Returns a random number between 0 and 1, for election timeouts.
+            relay: Forwards client requests to the controller.
+            on_ready: Called when the node has joined the metadata group.
+            on_controller: Called with the term when the node starts to serve as the controller.
+            fatal: Called when the process has to stop.
+            boot_id: The kernel's boot id, to detect that unflushed writes may have been lost.
+
+        Raises:
+            OSError, CorruptRaftLog, CorruptStore: The files are unreadable or damaged.
+            Fatal: The data directory must not be used.
+        """
         self.node_id = node_id
         self.advertised = ("", 0)
-        """Where clients reach this node; known once it listens."""
+        """The address that clients use for this node. Set once the listener is bound."""
         self.other_listeners: dict[str, Address] = {}
         """The advertised addresses of the additional listeners, by name."""
         self.access = AccessControl(config.security, scheduler)
@@ -110,21 +117,19 @@ class ClusterNode:
         self._on_ready = on_ready
         self._on_controller = on_controller
         self._fatal = fatal
-        self._disk = disk
-        self._configured_peers = dict(peers)
-        self._fenced_nodes = FencedNodes(disk)
-        make_dir_durable(disk, METADATA_DIRECTORY)
-        make_dir_durable(disk, "ranges")
         self._tasks = TaskScope()
         self.rpc = peer_endpoint(node_id, network, scheduler, first_call_id=new_uuid().int >> 76)
-        self._node_join = NodeJoin(
-            self.rpc,
-            list(peers),
+        self.membership = ClusterMembership(
+            self,
+            peers,
             disk,
-            lambda: new_uuid().int >> 72,
-            has_nothing=lambda: not self.metadata.replicated.applied_lsn,
+            scheduler,
+            network,
+            new_directory_id=lambda: new_uuid().int >> 72,
+            on_tick=self._on_tick,
             fatal=fatal,
         )
+        make_dir_durable(disk, "ranges")
         self._hard_states = HardStateTable(disk, scheduler, HARD_STATES, on_failed=fatal)
         mark_suspect_after_reboot(disk, self._hard_states, boot_id)
         self.host = Host(
@@ -136,18 +141,7 @@ class ClusterNode:
             jitter,
             tick_ms=raft_config.heartbeat_ms / 4,
         )
-        self._peer_directory = PeerDirectory(
-            self.rpc,
-            peers,
-            network,
-            scheduler,
-            recorded=self._recorded_addresses,
-            members=self._members,
-            announcements=self._announcements,
-        )
-        self._node_join.peer_directory = self._peer_directory
-        self._peer_directory.hints = self._node_join.addresses
-        self.metadata = MetadataGroup(
+        self.metadata: MetadataGroup = MetadataGroup(
             node_id,
             disk,
             scheduler,
@@ -161,10 +155,9 @@ class ClusterNode:
         )
         if self._hard_states.is_new and (self.metadata.log.last_index or disk.list("ranges")):
             raise Fatal(
-                "what this node promised is gone, though it took part: its folder must not be used any more"
+                "the Raft hard state is missing although this node has logs; replace it with a node that has a new id"
             )
         self.leaders = Leaders()
-        self._ticks = 0
         self.topics = RangeTopics(config, self._replica_of)
         self.replica_manager = ReplicaManager(
             node_id,
@@ -193,15 +186,15 @@ class ClusterNode:
             self._send_to_controller,
             self._log_starts_moved,
         )
-        self.view = RangesView(
+        self.view: RangesView = RangesView(
             node_id,
             scheduler,
             self.topics,
             self.replica_manager,
             self.leaders,
-            named=self.brokers,
-            live_nodes=self.live_nodes,
-            metadata=lambda: self._metadata_group,
+            named=self.membership.brokers,
+            live_nodes=self.membership.live_nodes,
+            metadata=lambda: self.membership.group,
             default_replication_factor=config.default_replication_factor,
         )
         self.transactions = RangeTransactions(
@@ -209,7 +202,7 @@ class ClusterNode:
             self.topics,
             self.view,
             metadata=lambda: self.metadata.view,
-            nodes=self._members,
+            nodes=self.membership.members,
         )
         SealHandler(scheduler, self.replica_manager, self.rpc, self._tasks)
         self._reconciles = Paced(scheduler, RECONCILE_MS, self._reconcile)
@@ -229,8 +222,8 @@ class ClusterNode:
             self.view,
             self.leaders,
             self.rpc,
-            metadata=lambda: self.metadata if self._metadata_group is not None else None,
-            members=lambda: self._members() or (),
+            metadata=lambda: self.metadata if self.membership.group is not None else None,
+            members=lambda: self.membership.members() or (),
             on_change=self._reconciles.wake,
         )
         self.reassigner = ReplicaReassigner(
@@ -238,7 +231,7 @@ class ClusterNode:
             self.replica_manager,
             scheduler,
             leader_of=lambda group: self.view.of_group(group).leader,
-            live_nodes=self.live_nodes,
+            live_nodes=self.membership.live_nodes,
             rpc=self.rpc,
             reached_target=self.leaderships.changed,
             dropped=lambda group: self._send_to_controller(ReplicaDropped(group)),
@@ -284,24 +277,21 @@ class ClusterNode:
             on_gone=self._on_range_deleted,
             on_settled=self._reconciles.wake,
         )
-        self._metadata_group: Group | None = None
-        self._use_recorded_brokers_until_ms = scheduler.monotonic_ms() + ADVERTISE_MS
-        self._is_stopping = False
         self.rpc.on(NodeRemoved, self._on_node_removed)
         self.rpc.on(AdvanceLogStarts, self._on_advance_log_starts)
         self.rpc.on(ReplicaDropped, self._on_replica_dropped)
 
     def start(self) -> None:
-        """Raises OSError, `Fatal`."""
+        """Open the local replicas and begin to join the cluster. Raises OSError or `Fatal`."""
         self.replica_manager.start()
         self._tasks.spawn(self._join())
-        self._peer_directory.tick()
+        self.membership.directory.tick()
 
-    # Coming in.
+    # Joining.
 
     async def _join(self) -> None:
         """Take this node from its start to serving clients."""
-        await self._node_join.accepted
+        await self.membership.join.accepted
         try:
             if METADATA_GROUP not in self._hard_states:
                 self._hard_states.add(METADATA_GROUP, 0)
@@ -312,7 +302,7 @@ class ClusterNode:
         self._join_metadata_group()
         self._on_ready()
         # Announce the client address at once: the controller places no replicas on a node that it has not heard from.
-        self._peer_directory.tick()
+        self.membership.directory.tick()
 
         await catch_up(self._scheduler, self.rpc, self.metadata)
         self._has_caught_up = True
@@ -323,20 +313,24 @@ class ClusterNode:
 
     def _join_metadata_group(self) -> None:
         state = self._hard_states.state(METADATA_GROUP)
-        self.metadata.join(self.host, state, Membership(frozenset(self._node_join.bootstrap.founders)))
-        self._metadata_group = self.metadata.group
+        self.metadata.join(self.host, state, Membership(frozenset(self.membership.join.bootstrap.founders)))
+        self.membership.group = self.metadata.group
         view = self.metadata.view
         self._settings.watch(view)
         self.access.watch(view)
         self._records.watch(view)
         self.transactions.watch(view)
         self.log_starts.watch(view)
-        view.watch(
-            lambda _: self._node_join.remember_addresses(self._recorded_addresses()), prefix=keys.NODES
-        )
+        self.membership.watch(view)
         serve_commit_index(self.rpc, self.metadata)
 
-    # The ranges.
+    # Events from records and replicas.
+
+    def _on_tick(self) -> None:
+        # Deferred, so that the watches first deliver all records up to this index.
+        self._scheduler.call_soon(
+            self.replica_manager.on_metadata_applied, self.metadata.replicated.applied_lsn
+        )
 
     def _reconfigured(self, config: BrokerConfig) -> None:
         self.topics.reconfigure(config)
@@ -363,7 +357,6 @@ class ClusterNode:
         self.reassigner.touch(group)
 
     def _on_range_retired(self, group: int) -> None:
-        """Its leader tells the controller of it."""
         self.leaderships.changed([group])
         self._reconciles.wake()
 
@@ -384,6 +377,10 @@ class ClusterNode:
         if self.node.controller is not None:
             self.node.controller.record_log_starts(message.topic, message.topic_id, message.offsets)
 
+    def _on_replica_dropped(self, peer: int, message: ReplicaDropped) -> None:
+        if self.node.controller is not None:
+            self.node.controller.placement.moves.dropped(message.group, peer)
+
     def _leader_changed(self, group: int) -> None:
         self._probe.elections["range"] += self.view.leader_of(group) == self.node_id
         self.topics.wake(group)
@@ -398,7 +395,7 @@ class ClusterNode:
     # Leading the metadata.
 
     def _lead(self, store: MetaStore, term: int) -> None:
-        if not self._is_stopping:
+        if not self.membership.is_stopping:
             self._probe.elections["metadata"] += 1
             self._metadata_leader.lead(store, term)
 
@@ -410,8 +407,8 @@ class ClusterNode:
             self._settings.settings,
             self.topics,
             self.view,
-            members=self._voters,
-            peer_address=self._peer_address,
+            members=self.membership.voters,
+            peer_address=self.membership.peer_address,
             transfer_leadership=self.leaderships.request_transfer,
             new_uuid=self._new_uuid,
             participants=self.transactions.participants(term_tasks),
@@ -425,164 +422,73 @@ class ClusterNode:
     def _serve(self, controller: Controller, term_tasks: TermTasks) -> None:
         self.transactions.lead(controller)
         self.node.serve_as(controller, self.metadata.begin_confirmation)
-        assert self._metadata_group is not None
-        registry, store = controller.registry, controller.store
         MemberChanges(
-            self, self._metadata_group, self._peer_directory, registry, term_tasks, store, self._node_join
+            self.rpc,
+            self.metadata.group,
+            self.membership,
+            controller.registry,
+            term_tasks,
+            controller.store,
+            self.transfer_leadership,
         )
         self._on_controller(controller.term)
 
     def _stop_serving(self, term_tasks: TermTasks) -> None:
         self.node.serve_as(None)
         self.transactions.follow(term_tasks)
-        self._peer_directory.extra_addresses = {}
+        self.membership.directory.extra_addresses = {}
 
     def transfer_leadership(self, target: int) -> None:
-        """The metadata: it leads it no more."""
+        """Transfer the leadership of the metadata group to node `target`, if this node has it."""
         self.leaderships.transfer_leadership(METADATA_GROUP, target)
 
-    def _peer_address(self, node: int) -> str:
-        return self._peer_directory.addresses_of([node]).get(node, "")
-
-    # What the network brings.
+    # Messages from other nodes.
 
     def received(self, number: int, message: Message) -> None:
-        is_accepted = self._fenced_nodes.accepts(message.source, self._members)
         if isinstance(message, PeerPayload):
-            self.rpc.receive(
-                message.source,
-                message.payload,
-                None if is_accepted else partial(self._screen, message.source),
-            )
-        elif is_accepted:
+            self.membership.receive(message.source, message.payload)
+        elif self.membership.accepts(message.source):
             self.host.received(number, message)
 
-    def _screen(self, peer: int, message: PeerMessage) -> bool:
-        return self._fenced_nodes.screen(
-            peer, message, self._peer_directory, self.rpc, leads=self._leads_metadata()
-        )
-
     def received_beats(self, peer: int, beats: Sequence[Beat]) -> None:
-        if self._fenced_nodes.accepts(peer, self._members):
+        if self.membership.accepts(peer):
             self.host.received_beats(peer, beats)
 
-    def _members(self) -> Collection[int] | None:
-        group = self._metadata_group
-        return tuple(group.raft.membership) if group is not None else None
+    # The node's state.
 
-    def _voters(self) -> Collection[int]:
-        group = self._metadata_group
-        return group.raft.membership.voters if group is not None else ()
-
-    def _recorded_addresses(self) -> dict[int, str]:
-        """Where nodes are reached, as the metadata says."""
-        return {
-            keys.parse_cluster_node(key): record.value["peer"]
-            for key, record in self.metadata.view.scan(keys.NODES)
-            if record.value["peer"]
-        }
-
-    def _announcements(self) -> list[PeerMessage]:
-        """Return the messages that this node sends to all peers in this heartbeat interval."""
-        self._ticks += 1
-        messages = self._node_join.announcements(
-            repeat_bootstrap=self._ticks % FULL_ANNOUNCEMENT_TICKS == 1 or self._has_no_controller()
-        )
-        recoveries = self.metadata.view.get(keys.RECOVERIES)
-        if recoveries is not None:
-            messages.append(KnownRecoveries(tuple(recoveries.value)))
-        host, port = self.advertised
-        if port and not self._node_join.is_joining:
-            serving = self.has_started and not self._is_stopping
-            messages.append(
-                NodeHeartbeat(
-                    host,
-                    port,
-                    self._config.broker_rack or None,
-                    self._leads_metadata(),
-                    serving,
-                    self.other_listeners,
-                )
-            )
-        if self._is_stopping:
-            messages.append(NodeStopping())
-        if self._ticks % FULL_ANNOUNCEMENT_TICKS == 0:
-            messages.append(AllLeaders(self.view.known_leaders()))
-            if self._leads_metadata():
-                messages.append(PeerAddresses(self._peer_directory.addresses_of(self._members() or ())))
-        if self._metadata_group is not None:
-            # What is applied by now is told in a later turn: no record may be missed because its news is under way.
-            self._scheduler.call_soon(
-                self.replica_manager.on_metadata_applied, self.metadata.replicated.applied_lsn
-            )
-        return messages
+    @property
+    def broker(self) -> Broker:
+        """This node as clients see it."""
+        return Broker(self.node_id, *self.advertised, self._config.broker_rack or None, self.other_listeners)
 
     @property
     def has_started(self) -> bool:
         """Whether this node has the current metadata and has opened its replicas."""
         return self._has_caught_up and self.replica_manager.has_opened_all
 
-    def _has_no_controller(self) -> bool:
-        """Nobody may have heard yet that this cluster has begun."""
-        return self._metadata_group is None or self._metadata_group.leader is None
-
-    def _leads_metadata(self) -> bool:
-        return self._metadata_group is not None and self._metadata_group.raft.is_leader
-
-    def _on_replica_dropped(self, peer: int, message: ReplicaDropped) -> None:
-        if self.node.controller is not None:
-            self.node.controller.placement.moves.dropped(message.group, peer)
-
-    # For those who serve clients.
-
-    def live_nodes(self) -> set[int]:
-        """Those that were heard lately and have not stopped, and this one."""
-        return {self.node_id, *self._peer_directory.recently_seen()} - self._peer_directory.stopped
-
-    def brokers(self) -> list[Broker]:
-        """The members that are named to clients, and this one. Whom a node that has just started did not hear yet is
-        where the records have it."""
-        members = self._members() or self._configured_peers
-        named = {
-            node: broker
-            for node, broker in self._peer_directory.recently_seen(ADVERTISE_MS).items()
-            if node in members
-        }
-        if self._scheduler.monotonic_ms() < self._use_recorded_brokers_until_ms:
-            named = {**self._recorded_brokers(members), **named}
-        named[self.node_id] = Broker(
-            self.node_id, *self.advertised, self._config.broker_rack or None, self.other_listeners
-        )
-        return [named[node] for node in sorted(named)]
-
-    def _recorded_brokers(self, members: Iterable[int]) -> dict[int, Broker]:
-        found = {}
-        for node in members:
-            record = self.metadata.view.get(keys.cluster_node(node))
-            host, _, port = record.value["address"].rpartition(":") if record is not None else ("", "", "")
-            if record is not None and port:
-                found[node] = Broker(node, host.strip("[]"), int(port), record.value["rack"] or None)
-        return found
-
     def remote_controller(self) -> int | None:
         """The controller's node id; None if it is this node, unknown, or has not been heard from."""
         leader = self.view.controller()
-        return leader if leader != self.node_id and self._peer_directory.broker(leader) is not None else None
+        return (
+            leader
+            if leader != self.node_id and self.membership.directory.broker(leader) is not None
+            else None
+        )
 
-    # The end.
+    # Stopping.
 
     def _on_node_removed(self, peer: int, message: NodeRemoved) -> None:
-        group = self._metadata_group
-        if self._is_stopping or group is None or message.index <= group.raft.memberships.index:
+        group = self.membership.group
+        if self.membership.is_stopping or group is None or message.index <= group.raft.memberships.index:
             return
-        self._is_stopping = True
+        self.membership.is_stopping = True
         self.leaderships.close()
-        self._node_join.on_removed()
+        self.membership.join.on_removed()
 
     def transfer_all_leaderships(self, done: Callable[[], None]) -> None:
-        """Other nodes lead: nobody waits for an election, transactions go on. This one leads nothing again."""
-        self._is_stopping = True
-        self._peer_directory.tick()
+        """Transfer all leaderships so that clients need not wait for elections. The node never campaigns again."""
+        self.membership.is_stopping = True
+        self.membership.directory.tick()
         for group in self.host.groups.values():
             group.raft.may_stand = False
         self._tasks.spawn(self._transfer_all_leaderships(done))
@@ -592,7 +498,7 @@ class ClusterNode:
         done()
 
     def stop(self, done: Callable[[], None]) -> None:
-        """Leaders are handed over; then all is flushed."""
+        """Transfer all leaderships, flush and close everything, then call `done`."""
 
         def over() -> None:
             self.leaderships.close()
@@ -605,7 +511,7 @@ class ClusterNode:
         self.cleanup.close()
         self._load_reports.close()
         self.log_starts.close()
-        self._peer_directory.close()
+        self.membership.directory.close()
         self.reassigner.close()
         self._reconciles.close()
         self._tasks.close()

@@ -17,12 +17,11 @@ node that already has data is never added, because the data may belong to anothe
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from enum import Enum
 from typing import Final, NamedTuple, Protocol
 
 from broker.controller.node_join import NodeJoin
-from broker.metadata.cluster_view import Broker
 from broker.metadata.moves import has_majority, may_hold
 from broker.metadata.node_registry import NodeRecord, NodeRegistry, NodeState
 from broker.metadata.records import RangeRecord
@@ -101,37 +100,41 @@ def next_step(
     return None
 
 
-class ControllerNode(Protocol):
-    """What `MemberChanges` needs from the node that runs the controller."""
+class Peers(Protocol):
+    """What `MemberChanges` needs from the node's `ClusterMembership`."""
 
-    node_id: int
-    rpc: RpcEndpoint
+    directory: PeerDirectory
+    join: NodeJoin
 
     def live_nodes(self) -> Collection[int]: ...
 
-    def brokers(self) -> Sequence[Broker]: ...
-
-    def transfer_leadership(self, target: int) -> None: ...
-
 
 class MemberChanges:
-    """The reconciliation loop for node membership. `scheduler` and `store` are those of the controller's term."""
+    """The reconciliation loop for node membership.
+
+    Args:
+        scheduler: The scheduler of the controller's term.
+        store: The writable store of that term.
+        transfer_leadership: Transfers the leadership of the metadata group to the given node.
+    """
 
     def __init__(
         self,
-        member: ControllerNode,
+        rpc: RpcEndpoint,
         group: Group,
-        peer_directory: PeerDirectory,
+        peers: Peers,
         registry: NodeRegistry,
         scheduler: Scheduler,
         store: MetaStore,
-        node_join: NodeJoin,
+        transfer_leadership: Callable[[int], None],
     ) -> None:
+        self._rpc = rpc
         self._store = store
-        self._node_join = node_join
-        self._member = member
+        self._node_join = peers.join
+        self._live_nodes = peers.live_nodes
+        self._transfer_to = transfer_leadership
         self._group = group
-        self._peer_directory = peer_directory
+        self._peer_directory = peers.directory
         self._registry = registry
         self._is_changing = False
         self._periodic = Periodic(scheduler, RECONCILE_MS, self.reconcile)
@@ -160,11 +163,11 @@ class MemberChanges:
     def _change_membership(self) -> None:
         raft = self._group.raft
         records, membership = self._registry.all(), raft.membership
-        live_nodes = self._member.live_nodes()
+        live_nodes = self._live_nodes()
         self._contact_non_members(records, membership, live_nodes)
         if self._is_changing or raft.memberships.index > raft.commit:
             return
-        step = next_step(records, membership, self._member.node_id, live_nodes, self._is_empty, self._holds)
+        step = next_step(records, membership, self._rpc.node_id, live_nodes, self._is_empty, self._holds)
         if step is not None:
             self._execute(step, records)
 
@@ -183,7 +186,7 @@ class MemberChanges:
                 self._offer_join(node, records[node], membership)
             elif node_state is NodeState.REMOVED and node in live_nodes and address:
                 extra_addresses[node] = address
-                self._member.rpc.send(node, NodeRemoved(self._group.raft.commit))
+                self._rpc.send(node, NodeRemoved(self._group.raft.commit))
         self._peer_directory.extra_addresses = extra_addresses
 
     def _is_empty(self, node: int) -> bool:
@@ -197,7 +200,7 @@ class MemberChanges:
         A live node must also have reported each replica as dropped, since only it can do so. See `moves.forgotten`.
         """
         records = [RangeRecord.of(one.value) for _, one in self._store.scan(keys.RANGES)]
-        is_live = node in self._member.live_nodes()
+        is_live = node in self._live_nodes()
         return any(
             may_hold(one, node) or (is_live and node in one.left and node not in one.dropped)
             for one in records
@@ -213,7 +216,7 @@ class MemberChanges:
             directory_id,
             self._peer_directory.addresses_of(membership),
         )
-        self._member.rpc.send(node, offer)
+        self._rpc.send(node, offer)
 
     # Executing an action.
 
@@ -261,4 +264,4 @@ class MemberChanges:
             and (node not in records or records[node].node_state is not NodeState.LEAVING)
         ]
         if able:
-            self._member.transfer_leadership(max(able)[1])
+            self._transfer_to(max(able)[1])

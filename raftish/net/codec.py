@@ -1,11 +1,12 @@
-"""Messages as bytes, for the streams between nodes.
+"""The binary encoding of Raft messages on the streams between nodes.
 
-    frame    length u32 (of what follows) | crc32 u32 (of what follows it) | version u8 | kind u8 | group u64 |
+    frame    length u32 (of the rest) | crc32 u32 (of the rest) | version u8 | kind u8 | group u64 |
              source u32 | target u32 | term u64 | body
-    body     as the kind says (below); big-endian throughout; an entry's index follows from its place
 
-Guarantees: `decode` gives back what `encode` took, and raises `BadMessage` for every other input, without reading
-beyond it or allocating more than it holds; a frame longer than the reader's limit is refused by its length alone.
+All integers are big-endian. The body depends on the kind (`_KINDS`). An entry's index is implied by its position.
+
+`decode` returns what `encode` was given, and raises `BadMessage` for every other input. It never allocates more than
+the frame's size, and `Frames` rejects an oversized frame by its length alone.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ from raftish.core.messages import (
 
 VERSION: Final = 2
 DEFAULT_MAX_FRAME_BYTES: Final = 128 << 20
-"""Above the largest record batch that a broker may be set to take."""
+"""Larger than the largest record batch that a broker can be configured to accept."""
 _PREFIX: Final = struct.Struct(">II")
 _HEADER: Final = struct.Struct(">BBQIIQ")
 _VOTE_REQUEST: Final = struct.Struct(">QQB")
@@ -56,11 +57,11 @@ _SNAPSHOT_REQUEST: Final = struct.Struct(">QQQ")
 
 
 class BadMessage(ValueError):
-    """Bytes that no node of this version sends."""
+    """A frame or datagram that is malformed, has another version, or fails authentication."""
 
 
 def encode(group: int, message: Message) -> bytes:
-    """A whole frame."""
+    """Return the complete frame for `message` of Raft group `group`, including its length."""
     kind = _NUMBERS[type(message)]
     head = _HEADER.pack(VERSION, kind, group, message.source, message.target, message.term)
     rest = head + _ENCODERS[kind](message)
@@ -69,34 +70,34 @@ def encode(group: int, message: Message) -> bytes:
 
 
 def decode(frame: bytes) -> tuple[int, Message]:
-    """(group, message) of one frame without its length, as `Frames` gives it."""
+    """Return (group, message) of a frame without its length prefix, as `Frames` yields it. Raises `BadMessage`."""
     try:
         (crc,) = struct.unpack_from(">I", frame)
         if crc != zlib.crc32(memoryview(frame)[4:]):
-            raise BadMessage("a frame with another checksum")
+            raise BadMessage("the checksum of the frame does not match")
         version, kind, group, source, target, term = _HEADER.unpack_from(frame, 4)
         if version != VERSION:
-            raise BadMessage(f"version {version}, this is {VERSION}")
+            raise BadMessage(f"unsupported frame version {version}; this node speaks version {VERSION}")
         decoder = _DECODERS.get(kind)
         if decoder is None:
-            raise BadMessage(f"message kind {kind}")
+            raise BadMessage(f"unknown message kind {kind}")
         message, end = decoder(frame, 4 + _HEADER.size, source, target, term)
     except struct.error as error:
-        raise BadMessage(f"a message that ends early: {error}") from error
+        raise BadMessage(f"truncated message: {error}") from error
     if end != len(frame):
         raise BadMessage(f"{len(frame) - end} bytes after the message")
     return group, message
 
 
 class Frames:
-    """Cuts a stream into frames."""
+    """Splits a byte stream into frames."""
 
     def __init__(self, max_frame_bytes: int = DEFAULT_MAX_FRAME_BYTES) -> None:
         self._max = max_frame_bytes
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        """The frames that are whole by now, without their lengths. Raises `BadMessage`."""
+        """Add `data` and yield each complete frame, without its length prefix. Raises `BadMessage`."""
         buffer = self._buffer
         buffer += data
         start = 0
@@ -104,7 +105,7 @@ class Frames:
             while len(buffer) - start >= 4:
                 (size,) = struct.unpack_from(">I", buffer, start)
                 if size > self._max:
-                    raise BadMessage(f"a frame of {size} bytes, the limit is {self._max}")
+                    raise BadMessage(f"a frame of {size} bytes exceeds the limit of {self._max}")
                 if len(buffer) - start - 4 < size:
                     break
                 frame = bytes(memoryview(buffer)[start + 4 : start + 4 + size])
@@ -116,7 +117,7 @@ class Frames:
 
 def _flag(value: int) -> bool:
     if value > 1:
-        raise BadMessage(f"{value} for a yes or no")
+        raise BadMessage(f"invalid boolean value {value}")
     return bool(value)
 
 
@@ -169,7 +170,7 @@ def _decode_append_request(
 def _kind(value: int) -> Kind:
     kind = KINDS.get(value)
     if kind is None:
-        raise BadMessage(f"an entry of kind {value}")
+        raise BadMessage(f"unknown entry kind {value}")
     return kind
 
 
@@ -203,7 +204,7 @@ def _decode_peer_payload(
 def _plain(
     kind: type[Any], layout: struct.Struct, names: tuple[str, ...], *flags: int
 ) -> tuple[Callable[[Any], bytes], Callable[..., tuple[Any, int]]]:
-    """The two directions of a body of fixed size; `flags` are the positions of its booleans."""
+    """Return the encoder and decoder of a fixed-size body. `flags` are the positions of its boolean fields."""
 
     def encode_body(message: Any) -> bytes:
         return layout.pack(*(getattr(message, name) for name in names))

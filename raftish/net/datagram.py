@@ -21,7 +21,7 @@ from raftish.net.codec import BadMessage
 
 VERSION: Final = 2
 MAX_DATAGRAM_BYTES: Final = 1400
-"""Whole in one Ethernet frame; what does not fit goes into another datagram."""
+"""Fits into one Ethernet frame. Further heartbeats go into another datagram."""
 _HEADER: Final = struct.Struct(">2sBIIQH")
 _BEAT: Final = struct.Struct(">QBQQQ")
 _MAGIC: Final = b"sR"
@@ -34,12 +34,12 @@ Beat = tuple[int, Heartbeat | HeartbeatResponse]
 
 
 def heartbeat_key(secret: bytes) -> bytes:
-    """For datagrams alone, so that nothing signed for another purpose passes for one."""
+    """Derive the key for datagrams, so that a signature made for another purpose is never valid on one."""
     return hmac.digest(secret, b"raftish heartbeats 1", hashlib.sha256)
 
 
 def claimed_source(datagram: bytes) -> int:
-    """The node that a datagram says it is from, to find its `Gate`. Raises `BadMessage`."""
+    """Return the unverified sender of a datagram, to select its `Gate`. Raises `BadMessage`."""
     if len(datagram) < _HEADER.size:
         raise BadMessage(f"a datagram of {len(datagram)} bytes")
     return int(_HEADER.unpack_from(datagram)[2])
@@ -55,7 +55,7 @@ class Sender:
         self._sequence = 0
 
     def pack(self, beats: Sequence[Beat]) -> list[bytes]:
-        """As few datagrams as hold them."""
+        """Return the heartbeats in as few signed datagrams as possible."""
         return [self._pack(beats[at : at + MAX_BEATS]) for at in range(0, len(beats), MAX_BEATS)]
 
     def _pack(self, beats: Sequence[Beat]) -> bytes:
@@ -77,10 +77,10 @@ class Gate:
         self._key = heartbeat_key(secret)
         self._node = node
         self._peers: dict[int, tuple[int, int]] = {}
-        """node -> (highest sequence, bits of the WINDOW below it that came)"""
+        """By node: the highest sequence number, and a bitmap of which of the `WINDOW` before it have arrived."""
 
     def open(self, datagram: bytes) -> tuple[int, list[Beat]]:
-        """(source, beats). Raises `BadMessage` for what is false, damaged, for another, or was seen before."""
+        """Return (source, heartbeats). Raises `BadMessage` for a forged, damaged, misdirected or replayed datagram."""
         if not _HEADER.size + _MAC_BYTES <= len(datagram) <= MAX_DATAGRAM_BYTES:
             raise BadMessage(f"a datagram of {len(datagram)} bytes")
         body, mac = datagram[:-_MAC_BYTES], datagram[-_MAC_BYTES:]

@@ -51,7 +51,7 @@ class PeerTls(NamedTuple):
 
 
 class Receiver(Protocol):
-    """`raftish.host.host.Host` is one."""
+    """Gets the messages that arrive. A `Host` or a `ClusterNode`."""
 
     def received(self, number: int, message: Message) -> None: ...
 
@@ -62,10 +62,10 @@ class Receiver(Protocol):
 class TransportLimits:
     max_frame_bytes: int = DEFAULT_MAX_FRAME_BYTES
     max_queued_bytes: int = 64 << 20
-    """Per peer, written and not yet taken by the kernel."""
+    """The limit, per peer, of bytes that are written but not yet accepted by the kernel."""
     max_queued_datagrams: int = 256
     max_strangers: int = 64
-    """Streams that have not proved themselves yet."""
+    """The limit of incoming streams that have not completed the handshake."""
     handshake_ms: float = 5000
     first_backoff_ms: float = 50
     max_backoff_ms: float = 2000
@@ -102,7 +102,7 @@ class Transport:
         self.limits = limits or TransportLimits()
         self.report = report
         self.dropped = 0
-        """Messages and datagrams that were not sent."""
+        """The number of messages and datagrams that were dropped instead of sent."""
         self.strangers = 0
         self.accept_tunnel: Callable[[], asyncio.Protocol | None] = lambda: None
         self._tls = tls
@@ -117,12 +117,12 @@ class Transport:
         self._udp_addresses: dict[int, Address] = {}
         self._tasks: list[asyncio.Task[None]] = []
         self._keepers: dict[int, tuple[Address, asyncio.Task[None]]] = {}
-        """Of each peer: where it is, and who keeps the stream to it."""
+        """By peer: its address, and the task that keeps the stream to it open."""
         self._server: asyncio.Server | None = None
         self._udp: asyncio_dgram.DatagramServer | None = None
 
     async def start(self, listen: Address, peers: Mapping[int, Address]) -> None:
-        """Raises OSError where it cannot listen."""
+        """Listen on `listen` and connect to `peers`. Raises OSError if the address cannot be bound."""
         loop = asyncio.get_running_loop()
         tls: dict[str, Any] = {}
         if self._tls is not None:
@@ -136,7 +136,8 @@ class Transport:
         self.set_peers(peers)
 
     def set_peers(self, peers: Mapping[int, Address]) -> None:
-        """Be connected to these from now on and to nobody else; what comes in is taken from whoever proves itself."""
+        """Keep outgoing streams to exactly these peers. Incoming streams are accepted from any node that
+        authenticates."""
         wanted = {peer: address for peer, address in peers.items() if peer != self.node}
         for peer, (address, task) in list(self._keepers.items()):
             if wanted.get(peer) != address:
@@ -161,7 +162,7 @@ class Transport:
         if self._server is not None:
             self._server.close()
 
-    # Sending: for `raftish.host.host.Host`.
+    # The `Network` interface.
 
     def send(self, peer: int, messages: Sequence[tuple[int, Message]]) -> None:
         stream = self._outgoing.get(peer)
@@ -229,7 +230,7 @@ class Transport:
                 async with asyncio.timeout(self.limits.handshake_ms / 1000):
                     await loop.create_connection(lambda s=stream: s, *address, ssl=self._client_tls())
                     await asyncio.shield(stream.ready)
-                # A name is looked up by the stream; the datagrams take what it found.
+                # Datagrams go to the address that the stream's host name resolved to.
                 self._udp_addresses[peer] = stream.address
                 self._senders[peer] = Sender(stream.session_key, self.node, peer)
                 self._outgoing[peer] = stream
@@ -273,7 +274,7 @@ class Transport:
             except asyncio_dgram.TransportClosed:
                 return
             except (OSError, BadMessage) as error:
-                # An OSError here is of an earlier send: nobody listens there.
+                # An OSError here comes from an earlier send to a closed port.
                 self.report(f"datagram: {error}")
                 continue
             self.receiver.received_beats(peer, beats)
@@ -310,7 +311,7 @@ class _Stream(asyncio.Protocol):
         self._head = bytearray()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports are no subclasses of asyncio's.
+        # uvloop's transports are not subclasses of asyncio's.
         self._transport = cast(asyncio.Transport, transport)
 
     @property
@@ -334,7 +335,7 @@ class _Stream(asyncio.Protocol):
 
 
 class _Outgoing(_Stream):
-    """Carries this node's messages to `peer`; nothing comes back but the challenge."""
+    """Carries this node's messages to `peer`. It receives only the handshake's challenge."""
 
     def __init__(self, owner: Transport, peer: int) -> None:
         super().__init__(owner)
@@ -380,12 +381,12 @@ class _Outgoing(_Stream):
     def _fail(self, error: Exception) -> None:
         if not self.ready.done():
             self.ready.set_exception(error)
-            # Whoever waited may have given up: then nobody is to be told.
+            # Mark the exception as retrieved, because the waiter may have timed out.
             self.ready.exception()
 
 
 class _Incoming(_Stream):
-    """Brings a peer's messages, once it has proved itself."""
+    """Receives a peer's messages once the peer has authenticated."""
 
     def __init__(self, owner: Transport) -> None:
         super().__init__(owner)

@@ -46,7 +46,7 @@ def written(cluster, topic, partitions, count=3):
 
 
 def voters(cluster):
-    return {tuple(sorted(one._voters())) for one in cluster.members.values()}
+    return {tuple(sorted(one.membership.voters())) for one in cluster.members.values()}
 
 
 def test_a_node_comes_in_with_an_empty_folder_and_is_named_to_clients():
@@ -58,7 +58,7 @@ def test_a_node_comes_in_with_an_empty_folder_and_is_named_to_clients():
     cluster.come(3, [0])
     operator.finish()
     cluster.run_until(lambda: voters(cluster) == {(0, 1, 2, 3)})
-    cluster.run_until(lambda: all(len(one.brokers()) == 4 for one in cluster.members.values()))
+    cluster.run_until(lambda: all(len(one.view.brokers()) == 4 for one in cluster.members.values()))
     assert set(cluster.members[3].topics.ranges) == set(cluster.members[0].topics.ranges)
     leader = cluster.leader("t", 0)
     cluster.run_until(lambda: cluster.leader("t", 0, asking=3) == leader)
@@ -88,7 +88,7 @@ def test_a_node_that_came_later_and_lost_its_folder_is_refused():
     cluster.scheduler.run_until(lambda: bool(cluster.fatal))
     assert isinstance(cluster.fatal[0], Fatal)
     assert "add a node with a new id" in str(cluster.fatal[0])
-    assert cluster.members[3]._metadata_group is None
+    assert cluster.members[3].membership.group is None
 
 
 def test_a_folder_that_is_lost_on_the_way_in_does_not_become_a_member_unnoticed():
@@ -149,7 +149,7 @@ def test_a_node_that_was_away_while_others_came_finds_the_leader_among_them():
         cluster.controller().transfer_leadership(4)
         cluster.advance(500)
     cluster.start(away)
-    cluster.run_until(lambda: set(cluster.members[away]._voters()) == {0, 1, 2, 3, 4})
+    cluster.run_until(lambda: set(cluster.members[away].membership.voters()) == {0, 1, 2, 3, 4})
 
 
 def holders(cluster):

@@ -135,7 +135,7 @@ def test_one_that_was_recovered_hears_a_leader_that_came_while_it_was_away():
     cluster.run_until(lambda: cluster.members[5].node.controller is not None)
     cluster.start(0)
     cluster.run_until(lambda: cluster.members[0].view.controller() == 5)
-    cluster.run_until(lambda: 5 in cluster.members[0]._voters())
+    cluster.run_until(lambda: 5 in cluster.members[0].membership.voters())
 
 
 @pytest.mark.parametrize("others", ["with it", "before it"])

@@ -175,7 +175,7 @@ def test_a_range_whose_record_is_applied_and_not_told_yet_is_not_taken_for_gone(
 
     def and_look(entries):
         committed(entries)
-        member._peer_directory.tick()
+        member.membership.directory.tick()
 
     member.metadata.committed = and_look
     cluster.whole()
@@ -194,7 +194,7 @@ def test_leaders_leave_a_node_that_drains_and_come_back_for_balance():
     def led():
         """Ranges and the metadata."""
         return {
-            name: len(one.replica_manager.led()) + one._leads_metadata()
+            name: len(one.replica_manager.led()) + one.metadata.group.raft.is_leader
             for name, one in cluster.members.items()
         }
 
@@ -250,7 +250,7 @@ def test_a_node_that_lost_its_folder_is_refused():
     cluster.scheduler.run_until(lambda: bool(cluster.fatal))
     assert isinstance(cluster.fatal[0], Fatal)
     assert "another data directory" in str(cluster.fatal[0])
-    assert cluster.members[2]._metadata_group is None
+    assert cluster.members[2].membership.group is None
 
 
 def test_a_range_whose_files_are_gone_is_refused():

@@ -38,13 +38,13 @@ def succeeds_parents_that_have_not_ended():
 
 def forgets_what_a_transaction_wrote_to_a_parent():
     """The coordinator asks the ranges that there are now, and nobody else."""
-    groups = Participants._groups
+    groups = Participants._terms_by_range
 
     def mutant(self, transaction):
         found = groups(self, transaction)
         return {group: terms for group, terms in found.items() if not self._topics.ranges[group].retired}
 
-    return patch.object(Participants, "_groups", mutant)
+    return patch.object(Participants, "_terms_by_range", mutant)
 
 
 def forgets_parents_that_transactions_need():

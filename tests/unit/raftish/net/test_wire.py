@@ -147,7 +147,7 @@ def test_entries_whose_terms_fall_are_refused():
 
 
 def test_a_frame_above_the_limit_is_refused_by_its_length():
-    with pytest.raises(BadMessage, match="the limit is 100"):
+    with pytest.raises(BadMessage, match="the limit of 100"):
         list(Frames(100).feed(struct.pack(">I", 101)))
 
 

@@ -1,0 +1,208 @@
+"""This node's membership in its cluster: how it joins, which peers it trusts, and what it tells them about itself."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
+from typing import Final, Protocol
+
+from broker.app.fenced_nodes import FencedNodes
+from broker.controller.node_join import NodeJoin
+from broker.metadata.cluster_view import Broker
+from broker.metadata.node_marker import METADATA_DIRECTORY, make_dir_durable
+from broker.peers.membership import KnownRecoveries, NodeHeartbeat, NodeStopping, PeerAddresses
+from broker.peers.ranges import AllLeaders
+from broker.replicas.raft.metadata_group import MetadataGroup
+from broker.replicas.raft.peer_directory import ADVERTISE_MS, Address, Links, PeerDirectory
+from broker.replicas.view import RangesView
+from raftish.host.host import Group
+from raftish.net.envelope import PeerMessage
+from raftish.net.rpc import RpcEndpoint
+from storage.io.clock import Scheduler
+from storage.io.disk import Disk
+from txn import keys
+from txn.store import MetaStore
+
+FULL_ANNOUNCEMENT_TICKS: Final = 10
+"""Range leaders and peer addresses are repeated in full once in this many heartbeat intervals."""
+
+
+class LocalNode(Protocol):
+    """What the membership needs from the `ClusterNode`."""
+
+    rpc: RpcEndpoint
+    metadata: MetadataGroup
+    view: RangesView
+
+    @property
+    def broker(self) -> Broker: ...
+
+    @property
+    def has_started(self) -> bool: ...
+
+
+class ClusterMembership:
+    """Joins the cluster, sends this node's heartbeats, and knows which nodes are members and which are live.
+
+    Args:
+        peers: The peer addresses in `--peers`.
+        on_tick: Called once per heartbeat interval after the node has joined.
+        fatal: Called when the node has to stop.
+
+    Attributes:
+        group: The metadata Raft group, once this node has joined it.
+        is_stopping: Set when the node shuts down or has been removed.
+
+    Raises:
+        OSError: The join state cannot be read or written.
+        Fatal: An unsafe recovery was interrupted.
+    """
+
+    def __init__(
+        self,
+        node: LocalNode,
+        peers: Mapping[int, Address],
+        disk: Disk,
+        scheduler: Scheduler,
+        network: Links,
+        *,
+        new_directory_id: Callable[[], int],
+        on_tick: Callable[[], None],
+        fatal: Callable[[Exception], None],
+    ) -> None:
+        self.group: Group | None = None
+        self.is_stopping = False
+        self._node = node
+        self._node_id = node.rpc.node_id
+        self._scheduler = scheduler
+        self._configured_peers = dict(peers)
+        self._on_tick = on_tick
+        self._ticks = 0
+        self._use_recorded_brokers_until_ms = scheduler.monotonic_ms() + ADVERTISE_MS
+        self._fenced_nodes = FencedNodes(disk)
+        make_dir_durable(disk, METADATA_DIRECTORY)
+        self.join = NodeJoin(
+            node.rpc,
+            list(peers),
+            disk,
+            new_directory_id,
+            has_nothing=lambda: not node.metadata.replicated.applied_lsn,
+            fatal=fatal,
+        )
+        self.directory = PeerDirectory(
+            node.rpc,
+            peers,
+            network,
+            scheduler,
+            recorded=self._recorded_addresses,
+            members=self.members,
+            announcements=self._announcements,
+        )
+        self.join.peer_directory = self.directory
+        self.directory.hints = self.join.addresses
+
+    def watch(self, view: MetaStore) -> None:
+        """Keep the stored peer addresses up to date with the metadata."""
+        view.watch(lambda _: self.join.remember_addresses(self._recorded_addresses()), prefix=keys.NODES)
+
+    # Members and addresses.
+
+    def members(self) -> Collection[int] | None:
+        """Return the voters and learners of the metadata group, or None before this node has joined it."""
+        return tuple(self.group.raft.membership) if self.group is not None else None
+
+    def voters(self) -> Collection[int]:
+        return self.group.raft.membership.voters if self.group is not None else ()
+
+    def live_nodes(self) -> set[int]:
+        """Return this node and the nodes with a recent heartbeat, except those that are stopping."""
+        return {self._node_id, *self.directory.recently_seen()} - self.directory.stopped
+
+    def peer_address(self, node: int) -> str:
+        """Return HOST:PORT of the node's peer listener, or an empty string if it is unknown."""
+        return self.directory.addresses_of([node]).get(node, "")
+
+    def brokers(self) -> list[Broker]:
+        """Return the brokers to list in Metadata responses, including this one.
+
+        Shortly after the start, members that have sent no heartbeat yet are listed with their recorded addresses.
+        """
+        members = self.members() or self._configured_peers
+        seen = self.directory.recently_seen(ADVERTISE_MS)
+        brokers = {node: broker for node, broker in seen.items() if node in members}
+        if self._scheduler.monotonic_ms() < self._use_recorded_brokers_until_ms:
+            brokers = self._recorded_brokers(members) | brokers
+        brokers[self._node_id] = self._node.broker
+        return [brokers[node] for node in sorted(brokers)]
+
+    def _recorded_brokers(self, members: Iterable[int]) -> dict[int, Broker]:
+        found = {}
+        for node in members:
+            record = self._node.metadata.view.get(keys.cluster_node(node))
+            host, _, port = record.value["address"].rpartition(":") if record is not None else ("", "", "")
+            if record is not None and port:
+                found[node] = Broker(node, host.strip("[]"), int(port), record.value["rack"] or None)
+        return found
+
+    def _recorded_addresses(self) -> dict[int, str]:
+        """Return HOST:PORT of each peer listener in the metadata."""
+        return {
+            keys.parse_cluster_node(key): record.value["peer"]
+            for key, record in self._node.metadata.view.scan(keys.NODES)
+            if record.value["peer"]
+        }
+
+    # Receiving.
+
+    def accepts(self, peer: int) -> bool:
+        """Return False for a node that an unsafe recovery has excluded."""
+        return self._fenced_nodes.accepts(peer, self.members)
+
+    def receive(self, peer: int, payload: bytes) -> None:
+        """Dispatch a typed message, unless its sender is excluded."""
+        self._node.rpc.receive(peer, payload, None if self.accepts(peer) else partial(self._screen, peer))
+
+    def _screen(self, peer: int, message: PeerMessage) -> bool:
+        return self._fenced_nodes.screen(
+            peer, message, self.directory, self._node.rpc, leads=self._leads_metadata()
+        )
+
+    # Sending.
+
+    def _announcements(self) -> list[PeerMessage]:
+        """Return the messages that this node sends to all peers in this heartbeat interval."""
+        self._ticks += 1
+        node = self._node
+        # Without a metadata leader, a founder may still be waiting for this node's directory id.
+        has_no_leader = self.group is None or self.group.leader is None
+        messages = self.join.announcements(
+            repeat_bootstrap=self._ticks % FULL_ANNOUNCEMENT_TICKS == 1 or has_no_leader
+        )
+        recoveries = node.metadata.view.get(keys.RECOVERIES)
+        if recoveries is not None:
+            messages.append(KnownRecoveries(tuple(recoveries.value)))
+        broker = node.broker
+        if broker.port and not self.join.is_joining:
+            serving = node.has_started and not self.is_stopping
+            messages.append(
+                NodeHeartbeat(
+                    broker.host,
+                    broker.port,
+                    broker.rack,
+                    self._leads_metadata(),
+                    serving,
+                    dict(broker.other_listeners),
+                )
+            )
+        if self.is_stopping:
+            messages.append(NodeStopping())
+        if self._ticks % FULL_ANNOUNCEMENT_TICKS == 0:
+            messages.append(AllLeaders(node.view.known_leaders()))
+            if self._leads_metadata():
+                messages.append(PeerAddresses(self.directory.addresses_of(self.members() or ())))
+        if self.group is not None:
+            self._on_tick()
+        return messages
+
+    def _leads_metadata(self) -> bool:
+        return self.group is not None and self.group.raft.is_leader
