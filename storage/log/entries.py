@@ -61,6 +61,8 @@ def frame(segment: Segment, queue: dict[PartitionLog, list[Queued]], term: int, 
             buffers.append(rest[split:])
             size += ENTRY_HEADER_BYTES
             runs += index.add(base_offset, end_offset, position, size, term, timestamp, run_bytes)
+            if txn_seq:
+                index.mark_transactional(base_offset, end_offset)
             position += size
             segment.entries += 1
         ends[log] = end_offset

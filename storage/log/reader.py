@@ -245,9 +245,12 @@ def walk(log: PartitionLog, offset: int, limit_offset: int, hint_bytes: int) -> 
 def transactional_batches(log: PartitionLog, from_offset: int) -> Iterator[StoredBatchMeta]:
     """See `RangeLog.transactional_batches`."""
     start = max(from_offset, log.log_start_offset)
-    for batch in walk(log, start, log.high_watermark, EXTENT_BYTES):
-        if batch.attributes & TRANSACTIONAL_BIT:
-            yield batch.meta
+    for index in log.indexes[log.chain_position(start) :]:
+        first, end = index.transactional
+        first, end = max(first, start), min(end, log.high_watermark)
+        for batch in walk(log, first, end, EXTENT_BYTES) if first < end else ():
+            if batch.attributes & TRANSACTIONAL_BIT:
+                yield batch.meta
 
 
 def batch_at(log: PartitionLog, offset: int) -> StoredBatchMeta | None:

@@ -262,6 +262,8 @@ class ChainScan:
                 run_bytes,
             ):
                 segment.runs += 1
+            if entry.txn_seq:
+                index.mark_transactional(header.base_offset, end_offset)
             segment.entries += 1
             log.end_offset = end_offset
             if header.producer_id >= 0:

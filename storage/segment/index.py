@@ -20,6 +20,10 @@ if TYPE_CHECKING:
 
 BYTES_PER_RUN: Final = 24
 NO_TIMESTAMP: Final = -1
+NO_OFFSETS: Final[tuple[int, int]] = (0, 0)
+
+Undo = tuple[bool, bool, int, bool, tuple[int, int]]
+"""Whether an `add` began a run and a term; then `max_timestamp`, `has_untimed` and `transactional` before it."""
 
 
 class PartitionIndex:
@@ -46,6 +50,7 @@ class PartitionIndex:
         "sizes",
         "start_offset",
         "timestamps",
+        "transactional",
         "untimed_seen_ms",
     )
 
@@ -60,6 +65,8 @@ class PartitionIndex:
         """Some batch has no timestamp, so `max_timestamp` does not tell the age of the records."""
         self.untimed_seen_ms: int | None = None
         """A time by which all such batches had been appended. Set by retention, and not stored."""
+        self.transactional = NO_OFFSETS
+        """(first offset, end offset) of a span that contains all transactional batches. Recovery reads only that."""
         self.epochs: list[tuple[int, int]] = []
         """(term, first offset written under it), in order."""
         self.runs = 0
@@ -99,10 +106,14 @@ class PartitionIndex:
         self.runs += 1
         return True
 
-    def take_back(self, base_offset: int, size: int, undo: tuple[bool, bool, int]) -> None:
-        """Undo the last `add`, of an entry of `size` bytes; `undo` is what `state` and it said: whether it began a run,
-        and a term, and the latest timestamp before it."""
-        began_run, began_term, timestamp = undo
+    def mark_transactional(self, base_offset: int, end_offset: int) -> None:
+        """Note that the entry just added belongs to a transaction."""
+        first, end = self.transactional
+        self.transactional = (first if end else base_offset, end_offset)
+
+    def take_back(self, base_offset: int, size: int, undo: Undo) -> None:
+        """Undo the last `add`, of an entry of `size` bytes."""
+        began_run, began_term, timestamp, self.has_untimed, self.transactional = undo
         self.end_offset = base_offset
         self.size_bytes -= size
         self.max_timestamp = timestamp
@@ -156,7 +167,8 @@ class PartitionIndex:
             self.blob_position,
             self.blob_crc,
             [[term, offset] for term, offset in self.epochs],
-            *([True] if self.has_untimed else []),
+            self.has_untimed,
+            *self.transactional,
         ]
 
     @classmethod
@@ -165,7 +177,11 @@ class PartitionIndex:
         index = cls(segment, partition, start)
         index.end_offset = end
         index.max_timestamp = max_timestamp
-        index.has_untimed = len(summary) > 9 or (runs > 0 and max_timestamp < 0)
+        if len(summary) >= 12:
+            index.has_untimed, index.transactional = summary[9], (summary[10], summary[11])
+        elif runs:
+            # Older versions did not store these fields.
+            index.has_untimed, index.transactional = max_timestamp < 0, (start, end)
         index.runs = runs
         index.size_bytes = size_bytes
         index.blob_position = blob_position

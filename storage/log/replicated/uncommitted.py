@@ -7,6 +7,7 @@ were before; `commit` of the oldest forgets how, and is what moves a high waterm
 from __future__ import annotations
 
 from storage.log.partition import PartitionLog
+from storage.segment.index import NO_OFFSETS, Undo
 from storage.segment.producers import RevocableProducerStates
 from storage.segment.segment_file import Segment
 
@@ -48,7 +49,7 @@ class Uncommitted:
         """Until it is written, to know it by."""
         self.segment: Segment | None = None
         self.position = 0
-        self.undo: tuple[bool, bool, int] = (False, False, 0)
+        self.undo: Undo = (False, False, 0, False, NO_OFFSETS)
         self.roll: Rolled | None = None
 
     def into_index(self, segment: Segment, position: int, term: int, timestamp: int, run_bytes: int) -> None:
@@ -63,12 +64,15 @@ class Uncommitted:
             index = segment.index_of(log.partition, self.base_offset)
         if not index.runs:
             log.add_index(index)
-        latest, terms = index.max_timestamp, len(index.epochs)
+        terms = len(index.epochs)
+        before = index.max_timestamp, index.has_untimed, index.transactional
         began_run = index.add(
             self.base_offset, self.end_offset, position, self.size, term, timestamp, run_bytes
         )
         segment.runs += began_run
-        self.undo = (began_run, len(index.epochs) > terms, latest)
+        if self.transaction is not None:
+            index.mark_transactional(self.base_offset, self.end_offset)
+        self.undo = (began_run, len(index.epochs) > terms, *before)
 
     def take_back(self) -> None:
         """The latest of its partition, and of the file: it never was."""

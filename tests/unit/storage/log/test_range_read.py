@@ -346,6 +346,7 @@ def test_damage_is_named_and_not_sent() -> None:
             owner.log.read(0, 0, limit_offset=end, max_bytes=1 << 30)
         assert caught.value.code is ErrorCode.kafka_storage_error
         assert f"{segment.path} at byte {at}" in str(caught.value)
+        index.transactional = index.start_offset, index.end_offset
         with pytest.raises(KafkaError, match="at byte"):
             list(owner.log.transactional_batches(0, 0))
         owner.disk.overwrite(segment.path, position, content[position : position + 1])
@@ -354,6 +355,8 @@ def test_damage_is_named_and_not_sent() -> None:
 
 def test_unreadable_and_shortened_files_are_storage_errors() -> None:
     owner = spread()
+    for extent in owner.log.partition(0).indexes:
+        extent.transactional = extent.start_offset, extent.end_offset  # Or `transactional_batches` reads nothing.
     end = owner.log.partition(0).high_watermark
     owner.disk.fail("read", times=1)
     with pytest.raises(KafkaError) as caught:
