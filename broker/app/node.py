@@ -260,6 +260,7 @@ class Node(StoreServices):
         self._settlement.close()
         self.balancer.close()
         self.cleanup.close()
+        self.topics.disk_guard.close()
         self.durable_ends.close()
         self.layouts.stop()
         clean = self.topics.close()

@@ -162,6 +162,16 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     """How often it is looked for segments to delete or to seal by their age."""
     compaction_interval_ms: Positive = 15_000
     """How often it is looked for topics to compact (cleanup.policy=compact)."""
+    disk_reserve_bytes: NotNegative = 256 * MIB
+    """Produce requests are refused rather than leave less free disk space than this, or than a tenth of the disk if
+    that is smaller. Metadata, deletion and compaction use the reserve."""
+    repair_damaged_replicas: bool = True
+    """A cluster node rebuilds a damaged replica from its peers. If false, damage found at startup stops the node, and
+    the files are left for inspection."""
+    scrub_bytes_per_second: NotNegative = 4 * MIB
+    """How fast a cluster node verifies the checksums of its sealed segments in the background. 0 turns this off."""
+    scrub_interval_ms: Positive = 86_400_000
+    """How long after its last verification a sealed segment is verified again."""
     snapshot_log_bytes: Positive = 4 * MIB
     """The metadata store writes a snapshot when its log has grown by this much."""
     limits: Limits = Limits()

@@ -20,6 +20,7 @@ from broker.replicas.topics import RangeTopics
 from storage.cleanup.cleaner import Cleaner
 from storage.cleanup.compaction_job import Job, Outcome, Worker
 from storage.cleanup.log_start_files import LogStartFiles
+from storage.cleanup.planner import JobLimits
 from storage.cleanup.retention import new_log_starts, roll_expired_segments, roll_old_segments
 from storage.cleanup.settled_files import SettledFiles
 from storage.io.clock import Periodic, Scheduler
@@ -69,7 +70,7 @@ class ReplicaCleanup:
             worker,
             self,
             interval_ms=config.compaction_interval_ms,
-            max_keys=config.limits.compaction_keys,
+            limits=JobLimits(config.limits.compaction_keys, config.disk_reserve_bytes),
         )
 
     def close(self) -> None:

@@ -9,7 +9,7 @@ from typing import Final, Generic, Protocol, TypeVar
 
 from storage.cleanup.compaction_job import BadBatch, Job, Outcome, Worker
 from storage.cleanup.log import CleanupLog
-from storage.cleanup.planner import plan_job
+from storage.cleanup.planner import JobLimits, plan_job
 from storage.cleanup.retention import roll_old_segments
 from storage.io.clock import Periodic, Scheduler
 
@@ -47,12 +47,12 @@ class Cleaner(Generic[Log]):
         publisher: Publisher[Log],
         *,
         interval_ms: int,
-        max_keys: int,
+        limits: JobLimits,
     ) -> None:
         self._scheduler = scheduler
         self._worker = worker
         self._publisher = publisher
-        self._max_keys = max_keys
+        self._limits = limits
         self._is_running = self._is_closed = False
         # The following are keyed by the log's directory.
         self._last_turns: dict[str, int] = {}
@@ -95,7 +95,7 @@ class Cleaner(Generic[Log]):
         for log in sorted(self._publisher.logs(), key=lambda log: self._last_turns.get(log.directory, 0)):
             if log.directory in self._resting or not log.may_rewrite:
                 continue
-            plan = plan_job(log, now_ms, max_keys=self._max_keys, bad_offsets=self._bad_offsets(log))
+            plan = plan_job(log, now_ms, limits=self._limits, bad_offsets=self._bad_offsets(log))
             if plan is None:
                 self._failures.pop(log.directory, None)
                 continue

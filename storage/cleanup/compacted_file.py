@@ -13,6 +13,7 @@ from crc32c import crc32c
 
 from storage.cleanup.compaction_job import JobSegment
 from storage.io.disk import Disk
+from storage.io.disk_guard import check_space
 from storage.log.replicated.entry_reader import read_entries
 from storage.segment.cache import SegmentCache
 from storage.segment.format import (
@@ -85,7 +86,10 @@ def batch_of(segment: Segment, entry: ScannedEntry) -> bytes:
 class CompactedFile:
     """A new generation of the last of `olds`, which covers the offsets of all of them."""
 
-    def __init__(self, disk: Disk, directory: str, olds: Sequence[Segment], generation: int) -> None:
+    def __init__(
+        self, disk: Disk, directory: str, olds: Sequence[Segment], generation: int, reserve_bytes: int = 0
+    ) -> None:
+        self._reserve_bytes = reserve_bytes
         header = olds[-1].header
         first_id = olds[0].header.ids[0]
         self._path = f"{directory}/{segment_name(header.segment_id, generation)}"
@@ -143,6 +147,7 @@ class CompactedFile:
             self._write_out()
 
     def _write_out(self) -> None:
+        check_space(self._disk, self._position - self._written, self._reserve_bytes, use_half=True)
         self.segment.file().pwritev(self._pending, self._written)
         self._pending, self._written = [], self._position
 

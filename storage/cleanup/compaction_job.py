@@ -49,6 +49,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     """In log order."""
     max_keys: int
     """Bounds the job's memory, at about 150 bytes per key."""
+    disk_reserve_bytes: int = 0
+    """The job fails rather than use more than half of this reserve (`storage.io.disk_guard`)."""
     log_starts: dict[int, int] = {}
     log_ends: dict[int, int] = {}
     recorded: dict[int, int] = {}

@@ -15,12 +15,14 @@ caller publishes the new files and then removes the old ones.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from typing import Any, Final
 
 from storage.cleanup.compacted_file import CompactedFile, batch_of, entries_of, open_segment
 from storage.cleanup.compaction_job import BadBatch, Job, JobSegment, Outcome, Rewritten
 from storage.io.disk import Disk
+from storage.segment.files import files_of
+from storage.segment.format import CorruptLog, segment_name
 from storage.segment.scan import ScannedEntry
 from storage.segment.segment_file import Segment
 from storage.segment.settled import SettledPartition
@@ -34,15 +36,23 @@ MAX_OFFSET: Final = (1 << 63) - 1
 def rewrite(disk: Disk, job: Job) -> Outcome:
     """Write the job's new files and flush them. The process may be killed at any point.
 
-    The files of a failed job are orphans, which the next job or the next start removes.
+    A job that fails removes its files. If it is killed, the next job or the next start does.
 
     Raises:
         CorruptLog: An old file is damaged.
         KafkaError: A batch that was compacted before cannot be decoded any more.
         OSError: A read or write failed.
     """
-    outcome = _join(disk, job) if job.task == "join" else _Compaction(disk, job).run()
-    disk.flush_dir(job.directory)
+    try:
+        outcome = _join(disk, job) if job.task == "join" else _Compaction(disk, job).run()
+        disk.flush_dir(job.directory)
+    except (CorruptLog, KafkaError, OSError):
+        # The files may be what fills the disk. The first error is the one to report.
+        for one in job.segments:
+            with suppress(OSError):
+                for path in files_of(disk, f"{job.directory}/{segment_name(one.segment_id, one.becomes)}"):
+                    disk.remove(path)
+        raise
     return outcome
 
 
@@ -129,7 +139,9 @@ class _Compaction:
             size_bytes = old.file_size
             if changes:
                 new = files.enter_context(
-                    closing(CompactedFile(self._disk, job.directory, [old], one.becomes))
+                    closing(
+                        CompactedFile(self._disk, job.directory, [old], one.becomes, job.disk_reserve_bytes)
+                    )
                 )
                 for entry in _live_entries(job, old, old.indexes):
                     batch, _ = batches.apply(entry)
@@ -226,7 +238,9 @@ def _join(disk: Disk, job: Job) -> Outcome:
     *others, last = job.segments
     with ExitStack() as files:
         olds = [files.enter_context(closing(open_segment(disk, job.directory, one))) for one in job.segments]
-        new = files.enter_context(closing(CompactedFile(disk, job.directory, olds, last.becomes)))
+        new = files.enter_context(
+            closing(CompactedFile(disk, job.directory, olds, last.becomes, job.disk_reserve_bytes))
+        )
         for old in olds:
             for entry in _live_entries(job, old, old.indexes):
                 header = entry.header

@@ -21,6 +21,13 @@ SMALL_SHARE: Final = 16
 MIN_FOREIGN_BYTES: Final = 64 << 10
 
 
+class JobLimits(NamedTuple):
+    """The memory and disk limits of each job. `Job` describes them."""
+
+    max_keys: int
+    disk_reserve_bytes: int
+
+
 class Plan(NamedTuple):
     """A job, and the reason for it in words for the log."""
 
@@ -28,11 +35,12 @@ class Plan(NamedTuple):
     reason: str
 
 
-def plan_job(log: CleanupLog, now_ms: int, *, max_keys: int, bad_offsets: Mapping[int, int]) -> Plan | None:
+def plan_job(
+    log: CleanupLog, now_ms: int, *, limits: JobLimits, bad_offsets: Mapping[int, int]
+) -> Plan | None:
     """Return the next job for a log, or None if there is nothing to do. Does no I/O.
 
     Args:
-        max_keys: The number of keys that one job may hold in memory.
         bad_offsets: By partition, the offset of a batch that cannot be decoded. Compaction stops before its segment.
     """
     policy = log.policy()
@@ -48,7 +56,8 @@ def plan_job(log: CleanupLog, now_ms: int, *, max_keys: int, bad_offsets: Mappin
         topic=log.topic,
         directory=log.directory,
         segments=_job_segments(log, segments, candidates, choice, now_ms),
-        max_keys=max_keys,
+        max_keys=limits.max_keys,
+        disk_reserve_bytes=limits.disk_reserve_bytes,
         log_starts=log.log_starts(),
         log_ends={number: log.partition(number).high_watermark for number in log.partition_numbers()},
         recorded=log.recorded_offsets(),

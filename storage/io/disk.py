@@ -57,6 +57,10 @@ class Disk(Protocol):
 
     def open_readonly(self, path: str) -> File: ...
 
+    def space(self) -> tuple[int, int]:
+        """Return the file system's size and the space available to this process, in bytes."""
+        ...
+
     def exists(self, path: str) -> bool: ...
 
     def list(self, path: str) -> list[str]:

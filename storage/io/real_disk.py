@@ -207,6 +207,10 @@ class RealDisk:
     def open_readonly(self, path: str) -> RealFile:
         return RealFile(path, os.open(self._path(path), os.O_RDONLY | os.O_CLOEXEC))
 
+    def space(self) -> tuple[int, int]:
+        found = os.statvfs(self._root)
+        return found.f_blocks * found.f_frsize, found.f_bavail * found.f_frsize
+
     def exists(self, path: str) -> bool:
         return os.path.exists(self._path(path))
 

@@ -311,6 +311,8 @@ class RangeChain(RangeReader):
         )
         self._failure.__cause__ = error
         self._change_state("FAILED")
+        if self._hooks.disk_guard is not None:
+            self._hooks.disk_guard.note_error(error)
         callbacks = self._stop(self._failure)
         if self._hooks.on_failed is not None:
             self._hooks.on_failed(self._failure)

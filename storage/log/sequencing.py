@@ -8,6 +8,7 @@ end.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 
 from typing_extensions import Buffer
 
@@ -139,11 +140,20 @@ class SequencedRange(RangeChain):
                 ErrorCode.kafka_storage_error, f"{self._active.path} is full and cannot be rolled"
             )
         try:
-            self._active.reserve(needed, self.config)
+            self._grow(needed)
         except OSError as error:
             raise KafkaError(
                 ErrorCode.kafka_storage_error, f"{self._active.path} cannot grow: {error}"
             ) from error
+
+    def _grow(self, needed: int, *, replicating: bool = False) -> None:
+        """Reserve `needed` bytes in the active segment, if the disk guard allows it. Raises OSError."""
+        reserve = partial(self._active.reserve, needed, self.config)
+        guard = self._hooks.disk_guard
+        if guard is None:
+            reserve()
+        else:
+            guard.grow(self._active.growth(needed, self.config), reserve, replicating=replicating)
 
     def _write_out(self) -> None:
         """Give away everything queued, at once."""

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
+from storage.io.disk_guard import DiskGuard
 from storage.log.partition import PartitionLog
 from storage.log.range_log import RangeLog
 from storage.recovery.chain_scan import ChainScan, Cut, Found, RecoveryReport
@@ -125,6 +126,7 @@ def open_ranges(
     on_progress: Callable[[Iterable[int]], None] | None = None,
     on_sealed: Callable[[int, dict[int, int]], None] | None = None,
     on_failed: Callable[[KafkaError], None] | None = None,
+    disk_guard: DiskGuard | None = None,
     config: LogConfig | None = None,
     cache: SegmentCache | None = None,
     log_start_offsets: Mapping[int, int] | None = None,
@@ -159,7 +161,7 @@ def open_ranges(
     except BaseException:
         opening.close()
         raise
-    hooks = RangeHooks(allocate_segment_id, publish, on_progress, on_sealed, on_failed)
+    hooks = RangeHooks(allocate_segment_id, publish, on_progress, on_sealed, on_failed, disk_guard=disk_guard)
     opened = {found.info.segment_id: found.segment for found in opening.found}
     logs = []
     for tail in ends:
@@ -216,6 +218,7 @@ def create_range(
     on_progress: Callable[[Iterable[int]], None] | None = None,
     on_sealed: Callable[[int, dict[int, int]], None] | None = None,
     on_failed: Callable[[KafkaError], None] | None = None,
+    disk_guard: DiskGuard | None = None,
     config: LogConfig | None = None,
     cache: SegmentCache | None = None,
     start_offsets: Mapping[int, int] | None = None,
@@ -245,7 +248,9 @@ def create_range(
         if error is not None:
             done(None, error)
             return
-        hooks = RangeHooks(allocate_segment_id, publish, on_progress, on_sealed, on_failed)
+        hooks = RangeHooks(
+            allocate_segment_id, publish, on_progress, on_sealed, on_failed, disk_guard=disk_guard
+        )
         log = RangeLog(disk, scheduler, identity, hooks, config, cache, [segment], partitions)
         done(log, None)
 

@@ -13,6 +13,7 @@ from typing import Literal, NamedTuple
 
 from msgspec import Struct
 
+from storage.io.disk_guard import DiskGuard
 from wire.errors import KafkaError
 
 SegmentState = Literal["ACTIVE", "SEALED"]
@@ -139,6 +140,8 @@ class RangeHooks(NamedTuple):
     on_transactional: Callable[[list[TransactionalBatch]], None] | None = None
     """Of a replicated range, on every replica: these are committed, and readers have not seen them yet. In the order of
     the log; what a start finds committed is not told."""
+    disk_guard: DiskGuard | None = None
+    """Limits the growth of the active segment."""
 
 
 class Appended(Struct, frozen=True):

@@ -58,6 +58,11 @@ def encode_roll(roll: Roll) -> bytes:
     return _ROLL.pack(tag, roll.child_id, roll.created_ms)
 
 
+def is_batch(payload: bytes) -> bool:
+    """Whether a normal entry holds records rather than a roll."""
+    return len(payload) > _ROLL.size
+
+
 def decode(payload: bytes, term: int, *, check: bool = True) -> Batch | Roll:
     """`check`: the batch's CRC as well; needless where this node made it. Raises BadPayload."""
     if len(payload) == _ROLL.size and payload[0] in (_ROLL_TAG, _RETIRE_TAG):

@@ -259,10 +259,14 @@ class Segment:
             index = self.indexes[partition] = PartitionIndex(self, partition, start_offset)
         return index
 
-    def reserve(self, needed: int, config: LogConfig) -> None:
-        """Grow the reserved space to `needed` bytes at least, in doubling steps. Raises OSError (ENOSPC)."""
+    def growth(self, needed: int, config: LogConfig) -> int:
+        """Return how many bytes `reserve` adds to the file. The steps double, up to a limit."""
         step = max(config.preallocate_first_bytes, min(self.allocated, config.preallocate_max_bytes))
-        step = max(step, needed - self.allocated)
+        return max(step, needed - self.allocated)
+
+    def reserve(self, needed: int, config: LogConfig) -> None:
+        """Grow the reserved space to at least `needed` bytes. Raises OSError (ENOSPC)."""
+        step = self.growth(needed, config)
         self.file().allocate(self.allocated, step)
         self.allocated += step
 

@@ -19,6 +19,7 @@ from typing import Any
 from storage.io.disk import FlushDone
 
 SECTOR_BYTES = 512
+TOTAL_BYTES = 1 << 40
 
 
 class PowerCut(BaseException):
@@ -254,6 +255,8 @@ class SimDisk:
         self._alive = True
         self._stop_at: int | None = None
         self._failures: list[list[Any]] = []
+        self.free_bytes = TOTAL_BYTES
+        """What `space` reports. Only tests change it."""
         self.changes = 0
         """Changes, flush starts and flush ends so far: the places where `stop_after` can cut."""
         self.flushes: Counter[str] = Counter()
@@ -345,6 +348,9 @@ class SimDisk:
         file = SimFile(self, path, self._inode(path), writable=writable)
         self.open_files.add(file)
         return file
+
+    def space(self) -> tuple[int, int]:
+        return TOTAL_BYTES, self.free_bytes
 
     def exists(self, path: str) -> bool:
         self.check_alive()

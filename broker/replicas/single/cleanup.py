@@ -13,6 +13,7 @@ from broker.replicas.single.topics import Topics
 from storage.cleanup.cleaner import Cleaner
 from storage.cleanup.compaction_job import Worker
 from storage.cleanup.log_start_files import LogStartFiles
+from storage.cleanup.planner import JobLimits
 from storage.cleanup.settled_files import SettledFiles
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
@@ -52,7 +53,7 @@ class TopicCleanup:
             worker,
             self._publisher,
             interval_ms=config.compaction_interval_ms,
-            max_keys=config.limits.compaction_keys,
+            limits=JobLimits(config.limits.compaction_keys, config.disk_reserve_bytes),
         )
         self.retention = Retention(
             topics,

@@ -20,6 +20,7 @@ from broker.replicas.single import layouts
 from broker.replicas.single.layout_store import LayoutStore
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
+from storage.io.disk_guard import DiskGuard
 from storage.log.range_log import RangeLog
 from storage.log.reshape import Reshape, ReshapeOwner
 from storage.recovery.range_recovery import RecoveryReport, create_range, open_ranges
@@ -50,6 +51,7 @@ class Topics:
         term: int,
         on_failure: Callable[[KafkaError], None],
     ) -> None:
+        self.disk_guard = DiskGuard(disk, scheduler, config.disk_reserve_bytes)
         self._disk = disk
         self._store = store
         self._scheduler = scheduler
@@ -250,6 +252,7 @@ class Topics:
             "on_sealed": partial(self._record_sealed, name),
             "on_progress": progressed,
             "on_failed": self._on_failure,
+            "disk_guard": self.disk_guard,
         }
 
     def allocate_segment_id(self) -> int:

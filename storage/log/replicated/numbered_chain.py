@@ -20,6 +20,7 @@ from typing_extensions import Buffer
 
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
+from storage.io.disk_guard import NO_SPACE
 from storage.io.flusher import Outcome
 from storage.log.checkpoint import producers_snapshot
 from storage.log.flush_round import FlushRound
@@ -32,6 +33,7 @@ from storage.log.sequencing import SequencedRange
 from storage.segment.cache import SegmentCache
 from storage.segment.format import (
     BATCH_PREFIX_BYTES,
+    ENTRY_HEADER_BYTES,
     ENTRY_MAGIC,
     MEMBERS_FLAG,
     NOOP_FLAG,
@@ -43,8 +45,8 @@ from storage.segment.format import (
     pack_entry_body,
 )
 from storage.segment.layout import LogConfig, RangeHooks, RangeIdentity, RollEvent
-from storage.segment.numbering import MEMBERSHIP, NOOP, Entry, EntryLike, Numbering
-from storage.segment.payloads import BATCH_AT, Batch, Roll
+from storage.segment.numbering import MEMBERSHIP, NOOP, NORMAL, Entry, EntryLike, Numbering
+from storage.segment.payloads import BATCH_AT, Batch, Roll, is_batch
 from storage.segment.segment_file import Segment
 from wire.errors import KafkaError
 
@@ -225,6 +227,23 @@ class NumberedChain(SequencedRange):
         self._find_numbered()
 
     # Writing.
+
+    def make_room(self, entries: Sequence[EntryLike]) -> bool:
+        """Reserve disk space for entries from the leader. Return False if the follower must not accept them now.
+
+        Entries without records are always accepted, so that elections and rolls work on a full disk.
+        """
+        active = self._active
+        needed = active.end + sum(ENTRY_HEADER_BYTES + len(entry.payload) for entry in entries)
+        if needed <= active.allocated or self._state != "OPEN":
+            return True
+        try:
+            self._grow(needed, replicating=True)
+        except OSError as error:
+            # After any other error the write itself fails the replica.
+            has_records = any(entry.kind == NORMAL and is_batch(entry.payload) for entry in entries)
+            return not (has_records and error.errno in NO_SPACE)
+        return True
 
     def _write_entries(self, entries: Iterable[tuple[EntryLike, Uncommitted, Batch | Roll | None]]) -> None:
         """Raises OSError."""

@@ -356,7 +356,7 @@ def test_damage_is_named_and_not_sent() -> None:
 def test_unreadable_and_shortened_files_are_storage_errors() -> None:
     owner = spread()
     for extent in owner.log.partition(0).indexes:
-        extent.transactional = extent.start_offset, extent.end_offset  # Or `transactional_batches` reads nothing.
+        extent.transactional = extent.start_offset, extent.end_offset
     end = owner.log.partition(0).high_watermark
     owner.disk.fail("read", times=1)
     with pytest.raises(KafkaError) as caught:
