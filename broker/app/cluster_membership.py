@@ -38,6 +38,9 @@ class LocalNode(Protocol):
     def broker(self) -> Broker: ...
 
     @property
+    def is_disk_full(self) -> bool: ...
+
+    @property
     def has_started(self) -> bool: ...
 
 
@@ -192,6 +195,7 @@ class ClusterMembership:
                     self._leads_metadata(),
                     serving,
                     dict(broker.other_listeners),
+                    node.is_disk_full,
                 )
             )
         if self.is_stopping:

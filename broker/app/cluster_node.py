@@ -44,6 +44,8 @@ from broker.replicas.raft.peer_directory import Address, Links, peer_endpoint
 from broker.replicas.raft.term_tasks import TermTasks
 from broker.replicas.reassignment import ReplicaReassigner
 from broker.replicas.record_watch import RecordWatch
+from broker.replicas.repair import ReplicaRepair
+from broker.replicas.scrubber import Scrubber
 from broker.replicas.seals import SealHandler
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
@@ -177,6 +179,7 @@ class ClusterNode:
             ),
             fatal=fatal,
             rpc=self.rpc,
+            config=config,
         )
         self.log_starts = LogStarts(
             scheduler,
@@ -224,8 +227,25 @@ class ClusterNode:
             self.rpc,
             metadata=lambda: self.metadata if self.membership.group is not None else None,
             members=lambda: self.membership.members() or (),
+            full_nodes=self.membership.directory.disk_full,
             on_change=self._reconciles.wake,
         )
+        self._repair = ReplicaRepair(
+            disk,
+            scheduler,
+            self.rpc,
+            self.replica_manager,
+            self.view,
+            lambda group, done: self.leaderships.transfer_leadership(group, None, done),
+        )
+        scrubber = Scrubber(
+            disk,
+            scheduler,
+            self.replica_manager,
+            bytes_per_second=config.scrub_bytes_per_second,
+            interval_ms=config.scrub_interval_ms,
+        )
+        self._tasks.spawn(scrubber.run())
         self.reassigner = ReplicaReassigner(
             node_id,
             self.replica_manager,
@@ -447,7 +467,7 @@ class ClusterNode:
     def received(self, number: int, message: Message) -> None:
         if isinstance(message, PeerPayload):
             self.membership.receive(message.source, message.payload)
-        elif self.membership.accepts(message.source):
+        elif self.membership.accepts(message.source) and self.replica_manager.has_room_for(number, message):
             self.host.received(number, message)
 
     def received_beats(self, peer: int, beats: Sequence[Beat]) -> None:
@@ -460,6 +480,10 @@ class ClusterNode:
     def broker(self) -> Broker:
         """This node as clients see it."""
         return Broker(self.node_id, *self.advertised, self._config.broker_rack or None, self.other_listeners)
+
+    @property
+    def is_disk_full(self) -> bool:
+        return self.replica_manager.disk_guard.is_full
 
     @property
     def has_started(self) -> bool:
@@ -508,6 +532,7 @@ class ClusterNode:
         self.transfer_all_leaderships(over)
 
     def _close(self, done: Callable[[], None]) -> None:
+        self._repair.close()
         self.cleanup.close()
         self._load_reports.close()
         self.log_starts.close()

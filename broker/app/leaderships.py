@@ -33,6 +33,7 @@ class Leaderships:
         metadata: Returns the metadata group once this node has joined it.
         controller: Returns the controller if it runs on this node.
         members: Returns the members of the metadata group.
+        full_nodes: The other nodes whose disks are full.
         on_change: Called when another node reports a changed leader status.
     """
 
@@ -47,6 +48,7 @@ class Leaderships:
         *,
         metadata: Callable[[], MetadataGroup | None],
         members: Callable[[], Collection[int]],
+        full_nodes: Collection[int],
         on_change: Callable[[], None],
     ) -> None:
         self._node_id = node_id
@@ -58,6 +60,7 @@ class Leaderships:
         self._scheduler = scheduler
         self._stop_deadline_ms: int | None = None
         self._members = members
+        self._full_nodes = full_nodes
         self._on_change = on_change
         self._announced: dict[int, tuple[Any, ...]] = {}
         """The status last announced for each group that this node leads."""
@@ -65,9 +68,8 @@ class Leaderships:
         self._announcements = Paced(scheduler, ANNOUNCE_MS, self._announce)
         rpc.on(AllLeaders, self._on_all_leaders)
         rpc.on(LeaderChanges, self._on_leader_changes)
-        rpc.on(
-            TransferLeadership, lambda peer, message: self.transfer_leadership(message.group, message.target)
-        )
+        rpc.on(TransferLeadership, self._on_transfer_request)
+        replica_manager.disk_guard.while_full = self._give_up_ranges
 
     def changed(self, groups: Iterable[int]) -> None:
         """Announce these groups soon, because this node's leadership or their membership may have changed."""
@@ -106,6 +108,20 @@ class Leaderships:
     def _on_leader_changes(self, peer: int, message: LeaderChanges) -> None:
         if self._leaders.apply_changes(peer, message.leaders, message.resigned):
             self._on_change()
+
+    def _on_transfer_request(self, peer: int, message: TransferLeadership) -> None:
+        # The controller balances leaders without regard to disk space, and asks again later.
+        if message.group == METADATA_GROUP or message.target not in self._full_nodes:
+            self.transfer_leadership(message.group, message.target)
+
+    def _give_up_ranges(self) -> None:
+        """This node's disk is full: let replicas with space lead. If there are none, keep serving reads."""
+        excluded = {*self._view.down_nodes(), *self._full_nodes}
+        for hosted in self._replica_manager.led():
+            group = hosted.range.group if hosted.range is not None else None
+            target = best_target(group, excluded) if group is not None else None
+            if target is not None:
+                self.transfer_leadership(hosted.number, target)
 
     def request_transfer(self, leader: int, group: int, target: int) -> None:
         """Ask node `leader` to transfer its leadership of `group` to node `target`. The request may be lost."""

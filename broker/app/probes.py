@@ -118,6 +118,8 @@ class SingleBrokerProbe(_Probe):
                 subject,
                 f"the metadata store failed: {self._broker.store.failure}",
             )
+        if self._broker.topics.disk_guard.is_full:
+            yield _disk_full(subject)
         yield from _cleanup_failures(subject, self._broker.cleanup.cleaner.problems)
         for topic in self._broker.topics:
             for log in topic.ranges:
@@ -149,22 +151,36 @@ class ClusterProbe(_Probe):
         return self.elections
 
     def faults(self) -> Iterator[Finding]:
-        yield from _cleanup_failures(f"node {self._member.node_id}", self._member.cleanup.cleaner.problems)
+        node = f"node {self._member.node_id}"
+        if self._member.replica_manager.disk_guard.is_full:
+            yield _disk_full(node)
+        yield from _cleanup_failures(node, self._member.cleanup.cleaner.problems)
         for hosted in self._member.replica_manager.hosted.values():
-            if hosted.has_failed:
+            if hosted.damage is not None:
+                subject = (
+                    f"{range_name(hosted.record.topic, hosted.record.first, hosted.record.last)} on {node}"
+                )
+                yield Finding(
+                    Kind.REPLICA_DAMAGED,
+                    subject,
+                    f"the replica of range {subject} is damaged: {hosted.damage}",
+                )
+            elif hosted.has_failed:
                 record, failure = (
                     hosted.record,
                     hosted.replica.failure if hosted.replica is not None else None,
                 )
                 reason = failure.message if failure is not None else "its files cannot be opened"
-                yield _failed_replica(
-                    f"node {self._member.node_id}", record.topic, record.first, record.last, reason
-                )
+                yield _failed_replica(node, record.topic, record.first, record.last, reason)
 
 
 def _failed_replica(node: str, topic: str, first: int, last: int, reason: str | None) -> Finding:
     subject = f"{range_name(topic, first, last)} on {node}"
     return Finding(Kind.REPLICA_FAILED, subject, f"the replica of range {subject} takes no writes: {reason}")
+
+
+def _disk_full(node: str) -> Finding:
+    return Finding(Kind.DISK_FULL, node, f"{node} refuses records because its disk is full")
 
 
 def _cleanup_failures(node: str, reasons: Iterable[str]) -> Iterator[Finding]:

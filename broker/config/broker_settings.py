@@ -114,12 +114,15 @@ _LONG = frozenset(
     {
         "compaction_interval_ms",
         "delete_retention_ms",
+        "disk_reserve_bytes",
         "max_compaction_lag_ms",
         "min_compaction_lag_ms",
         "offsets_retention_check_interval_ms",
         "retention_bytes",
         "retention_check_interval_ms",
         "retention_ms",
+        "scrub_bytes_per_second",
+        "scrub_interval_ms",
         "segment_ms",
         "snapshot_log_bytes",
     }

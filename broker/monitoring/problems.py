@@ -39,6 +39,7 @@ class Kind(enum.Enum):
     NO_CONTROLLER = _Traits("no_controller", "critical", blocks_readiness=True, transient=True)
     METADATA_STORE_FAILED = _Traits("metadata_store_failed", "critical", blocks_readiness=True)
     REPLICA_FAILED = _Traits("replica_failed", "critical", blocks_readiness=True)
+    REPLICA_DAMAGED = _Traits("replica_damaged", "critical")
     DISK_FULL = _Traits("disk_full", "critical", blocks_readiness=True)
     DISK_LOW = _Traits("disk_low", "warning")
     CLEANUP_FAILED = _Traits("cleanup_failed", "warning")

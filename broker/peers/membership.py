@@ -23,6 +23,8 @@ class NodeHeartbeat(PeerMessage, frozen=True, tag=1):
     """The sender has caught up with the metadata, has opened all its replicas and is not stopping."""
     other_listeners: dict[str, tuple[str, Port]] = msgspec.field(default_factory=dict)
     """Advertised addresses by listener name. `host` and `port` are those of the default listener."""
+    disk_full: bool = False
+    """The sender cannot store more records, so it should not lead ranges."""
 
 
 class NodeStopping(PeerMessage, frozen=True, tag=2):

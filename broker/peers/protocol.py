@@ -32,6 +32,7 @@ CODEC: Final = MessageCodec(
         transfer.SnapshotChunkRequest,
         transfer.ListSegmentsRequest,
         transfer.SegmentChunkRequest,
+        transfer.RollRequest,
         transactions.VerifyWriteRequest,
         transactions.AbortRequest,
         transactions.CloseRequest,

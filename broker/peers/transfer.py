@@ -67,3 +67,17 @@ class SegmentChunkRequest(Request[Chunk], frozen=True, tag=46):
     segment_id: NonNegative
     generation: NonNegative
     position: NonNegative
+
+
+class RollResponse(PeerMessage, frozen=True, tag=48):
+    index: NonNegative
+    """The Raft index of the committed roll. The leader's sealed segments reach at least this far."""
+    term: NonNegative
+    loss_term: NonNegative
+    """The leader's current term and `HardState.loss_term`."""
+
+
+class RollRequest(Request[RollResponse], frozen=True, tag=47):
+    """A damaged replica to its leader: seal everything that you have now, even if it holds no records."""
+
+    group: int

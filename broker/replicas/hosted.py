@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import logging
 from enum import Enum
 from typing import Final
 
 from broker.metadata.records import RangeRecord
 from broker.replicas.raft.min_insync import ReplicaWaiters
 from broker.replicas.raft.range_group import RangeGroup
+from raftish.tasks import TaskScope
 from storage.cleanup.replica_compaction import ReplicaCompaction
 from storage.log.replicated.log_start import ReplicaFront
 from storage.log.replicated.replica import RangeReplica
+
+log = logging.getLogger("sealog")
 
 
 class Stage(Enum):
@@ -24,7 +28,7 @@ TRANSITIONS: Final = {
     Stage.MAKING: {Stage.HERE, Stage.FAILED},
     Stage.HERE: {Stage.REMOVING, Stage.FAILED},
     Stage.REMOVING: set[Stage](),
-    Stage.FAILED: {Stage.REMOVING},
+    Stage.FAILED: {Stage.MAKING, Stage.REMOVING},
 }
 
 
@@ -42,6 +46,10 @@ class HostedReplica:
         """Created by the first write whose `min.insync.replicas` is above the majority."""
         self.front: ReplicaFront | None = None
         self.compaction: ReplicaCompaction | None = None
+        self.damage: str | None = None
+        """Why the replica's files must be rebuilt. It may still be serving."""
+        self.repair: TaskScope | None = None
+        """The running repair, if there is one."""
         self.led_since_ms = self.led_since_monotonic_ms = 0
         """When the leader or the term last changed, on the wall clock and on the monotonic clock."""
 
@@ -58,6 +66,22 @@ class HostedReplica:
         A returning replica with an empty log replays the memberships of its earlier stay, so its own log cannot tell.
         """
         return node_id in self.record.replicas
+
+    def mark_damaged(self, damage: BaseException) -> None:
+        if self.damage is None:
+            record = self.record
+            log.error(
+                "The replica of %s %d-%d on this node is damaged: %s",
+                record.topic,
+                record.first,
+                record.last,
+                damage,
+            )
+        self.damage = str(damage)
+
+    def stop_repair(self) -> None:
+        if self.repair is not None:
+            self.repair.close()
 
     def stop_cleanup(self) -> None:
         """Stop retention and compaction of this replica."""

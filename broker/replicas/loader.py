@@ -21,6 +21,7 @@ from raftish.net.rpc import RpcEndpoint
 from storage.cleanup.replica_compaction import ReplicaCompaction
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
+from storage.io.disk_guard import DiskGuard
 from storage.log.replicated.ancestry import is_whole
 from storage.log.replicated.install_snapshot import is_taking_over
 from storage.log.replicated.log_start import ReplicaFront
@@ -28,7 +29,7 @@ from storage.log.replicated.replica import RangeReplica
 from storage.recovery.replica_recovery import create_replica, open_replica
 from storage.segment.cache import SegmentCache
 from storage.segment.files import delete_files
-from storage.segment.format import CorruptLog
+from storage.segment.format import CorruptLog, UnknownFormat
 from storage.segment.layout import LogConfig, RangeHooks, RollEvent, TransactionalBatch
 from wire.errors import KafkaError
 
@@ -45,7 +46,7 @@ class ReplicaEvents:
     on_open: Callable[[int], None]
     """The replica can serve. Called again after a snapshot has replaced it."""
     on_gone: Callable[[int], None]
-    """The replica has moved to another node. The range still exists."""
+    """The replica has moved to another node or is being repaired. The range still exists."""
     on_transactional: Callable[[int, list[TransactionalBatch]], None]
     """These batches are committed. Called before the `on_progress` that makes them readable."""
     on_progress: Callable[[int, Iterable[int]], None]
@@ -63,6 +64,8 @@ class ReplicaOwner(Protocol):
 
     hosted: dict[int, HostedReplica]
     cache: SegmentCache
+    disk_guard: DiskGuard
+    repairs_damage: bool
 
     def record(self, group: int) -> RangeRecord | None: ...
 
@@ -141,7 +144,7 @@ class ReplicaLoader:
                 raise Fatal(
                     f"the files of {record.topic} {record.first}-{record.last} are gone from {folder}"
                 )
-            self._join(hosted, self._open_existing(hosted))
+            self._join_existing(hosted)
             return
         # The replica is new, or returns to this node. An earlier attempt to create it may have left partial files.
         delete_files(self._disk, folder)
@@ -165,13 +168,31 @@ class ReplicaLoader:
         """Open or bootstrap the child of a split or merge. An incomplete directory is not reused."""
         is_coming = self._hard_states.is_coming(hosted.number)
         if is_whole(self._disk, directory(hosted.number)) and not is_coming:
-            self._join(hosted, self._open_existing(hosted))
+            self._join_existing(hosted)
         elif not self._is_recorded(hosted) or self._node_id not in hosted.record.holders:
             self._give_up(hosted)
         elif self._is_new(hosted) or is_coming:
             self._child_bootstrap.begin(hosted)
         else:
             raise Fatal(f"the files of range group {hosted.number} are gone from {directory(hosted.number)}")
+
+    def _join_existing(self, hosted: HostedReplica) -> None:
+        try:
+            replica = self._open_existing(hosted)
+        except CorruptLog as damage:
+            # Files of a newer format are not damaged, and must not be replaced.
+            if isinstance(damage, UnknownFormat) or not self._owner.repairs_damage:
+                raise
+            hosted.mark_damaged(damage)
+            self._on_created(hosted, None, None)
+        else:
+            self._join(hosted, replica)
+
+    def reopen(self, hosted: HostedReplica) -> None:
+        """Open a replica that was taken offline, and join its Raft group again. Raises OSError or CorruptLog."""
+        replica = self._open_existing(hosted)
+        hosted.move(Stage.MAKING)
+        self._join(hosted, replica)
 
     def _is_new(self, hosted: HostedReplica) -> bool:
         """Return whether the replica has never voted or left its initial term."""
@@ -339,6 +360,7 @@ class ReplicaLoader:
             publish,
             on_progress=lambda partitions: self._events.on_progress(hosted.number, partitions),
             on_failed=failed,
+            disk_guard=self._owner.disk_guard,
             on_sealed=sealed,
             on_rolled=lambda event: self._scheduler.call_soon(self._rolled, hosted),
             on_transactional=lambda batches: self._events.on_transactional(hosted.number, batches),

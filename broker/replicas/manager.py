@@ -14,15 +14,19 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
+from broker.config.broker_config import BrokerConfig
 from broker.metadata.fatal import Fatal
 from broker.metadata.records import FIRST_GROUP, RangeRecord, directory
 from broker.replicas.hosted import HostedReplica, Stage
 from broker.replicas.loader import ReplicaEvents, ReplicaLoader
 from broker.replicas.raft.hard_states import HardStateTable
+from raftish.core.messages import AppendRequest, Message, SnapshotRequest
 from raftish.host.host import Host
 from raftish.net.rpc import RpcEndpoint
+from raftish.tasks import completion
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
+from storage.io.disk_guard import DiskGuard
 from storage.log.replicated.log_start import ReplicaFront
 from storage.log.replicated.replica import RangeReplica
 from storage.segment.cache import SegmentCache
@@ -56,7 +60,10 @@ class ReplicaManager:
         events: ReplicaEvents,
         fatal: Callable[[Exception], None],
         rpc: RpcEndpoint,
+        config: BrokerConfig,
     ) -> None:
+        self.disk_guard = DiskGuard(disk, scheduler, config.disk_reserve_bytes)
+        self.repairs_damage = config.repair_damaged_replicas
         self.hosted: dict[int, HostedReplica] = {}
         self.handed_over: set[int] = set()
         """The groups whose leadership is being transferred. They accept no writes meanwhile."""
@@ -209,6 +216,44 @@ class ReplicaManager:
             return
         self._wake()
 
+    # Full disks and repair.
+
+    def has_room_for(self, group: int, message: Message) -> bool:
+        """Return False if a Raft message must be dropped for lack of disk space. The leader will send it again.
+
+        The replica stays in its group meanwhile. It votes and applies retention, which may free the space.
+        """
+        if isinstance(message, AppendRequest):
+            replica = self.replica_of(group)
+            return replica is None or replica.make_room(message.entries)
+        return not (isinstance(message, SnapshotRequest) and self.disk_guard.is_full and _is_range(group))
+
+    def take_offline(self, hosted: HostedReplica) -> None:
+        """Close a replica and take it out of its Raft group. Its files, term and vote are kept."""
+        if hosted.stage is Stage.HERE:
+            hosted.move(Stage.FAILED)
+        self._stop(hosted)
+        hosted.range = hosted.front = hosted.compaction = hosted.replica_waiters = None
+        self._events.on_gone(hosted.number)
+
+    async def prepare_for_copy(self, group: int, term: int, loss_term: int) -> None:
+        """Durably update the hard state of an offline replica whose log is about to be replaced. Raises OSError.
+
+        Args:
+            term: The term of the new log's last entry. Raft requires a current term that is no lower.
+            loss_term: The loss term that goes with the new log.
+        """
+        state = self._hard_states.state(group).marked_suspect()
+        if term > state.term:
+            state = state._replace(term=term, vote=None)
+        self._hard_states.write(group, state._replace(loss_term=max(state.loss_term, loss_term)))
+        await completion(self._hard_states.when_all_durable)
+
+    async def reopen(self, hosted: HostedReplica) -> None:
+        """Undo `take_offline`. Raises OSError or CorruptLog."""
+        await completion(self._hard_states.when_all_durable)
+        self._loader.reopen(hosted)
+
     # Removing.
 
     def depart(self, group: int) -> None:
@@ -231,6 +276,10 @@ class ReplicaManager:
 
     def _end(self, hosted: HostedReplica) -> None:
         hosted.move(Stage.REMOVING)
+        hosted.stop_repair()
+        self._stop(hosted)
+
+    def _stop(self, hosted: HostedReplica) -> None:
         group = hosted.number
         self.restores.forget(group)
         if group in self._host.groups:
@@ -281,7 +330,9 @@ class ReplicaManager:
         """Flush and close all replicas. Blocks."""
         self._is_closed = True
         self._loader.close()
+        self.disk_guard.close()
         for hosted in self.hosted.values():
+            hosted.stop_repair()
             hosted.stop_cleanup()
             replica = hosted.replica
             if replica is not None:

@@ -44,11 +44,11 @@ groups:
           runbook: range_under_replicated
 
       - alert: SealogReplicaFailed
-        expr: sealog_problems{kind="replica_failed"} > 0
+        expr: sealog_problems{kind=~"replica_failed|replica_damaged"} > 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} replica(s) on {{ $labels.instance }} stopped after a storage error."
+          summary: "{{ $value }} replica(s) on {{ $labels.instance }} stopped after a storage error, or are damaged."
           runbook: replica_failed
 
       - alert: SealogMetadataStoreFailed

@@ -23,6 +23,8 @@ class RangeReader:
         self.first = first
         self.last = last
         self.config = config
+        self.damage: CorruptLog | None = None
+        """Set when a read or the scrubber finds a damaged file."""
         self._partitions = partitions
 
     def partition(self, partition: int) -> PartitionLog:
@@ -72,7 +74,13 @@ class RangeReader:
                 skip=skip,
                 skip_scan_bytes=self.config.skip_scan_bytes,
             )
+        except KafkaError as error:
+            if isinstance(error.__cause__, CorruptLog):
+                self.damage = error.__cause__
+            raise
         except (OSError, CorruptLog) as error:
+            if isinstance(error, CorruptLog):
+                self.damage = error
             raise KafkaError(ErrorCode.kafka_storage_error, str(error)) from error
 
     def expect(self, partition: int, offset: int, *, limit_offset: int, size_bytes: int) -> None:

@@ -2,8 +2,8 @@
 
 Guarantees: the first batch returned is the one that contains the offset asked for (or the next one, across a
 gap), never a batch wholly below it; nothing at or above the limit; every entry's CRC is checked, so no bytes
-of another partition or of a damaged header go out. The batch's own CRC is left to the client, who checks it
-anyway.
+of another partition or of a damaged header go out. A replica also checks the batch's own CRC when it serves
+data that this process has not written or scanned, because it can repair damage. Otherwise that is left to the client.
 """
 
 from __future__ import annotations
@@ -32,6 +32,8 @@ MAX_READ_BATCHES: Final = 5_000
 NEAR_BYTES: Final = 16 << 10
 """Runs with less than that between them are asked for as one: a device reads what is between them sooner than it
 begins anew."""
+_CRC_END: Final = 21
+"""The position after the CRC in a record batch. The CRC covers everything from there on."""
 _HEAD_BYTES: Final = ENTRY_AND_BATCH.size
 _unpack_head: Final = ENTRY_AND_BATCH.unpack_from
 _unpack_step: Final = struct.Struct(">8xI20xq15xi").unpack_from
@@ -114,7 +116,7 @@ def read(
     total = 0
     skipped = 0
     last_skipped: StoredBatch | None = None
-    for visited, batch in enumerate(walk(log, offset, limit_offset, max_bytes), 1):
+    for visited, batch in enumerate(walk(log, offset, limit_offset, max_bytes, verify_old=True), 1):
         size = len(batch.data)
         # Compaction leaves batches without records. kafka-go and kafkajs cannot get past one, so none is returned.
         if size == BATCH_HEADER_SIZE or (
@@ -158,9 +160,12 @@ def expect(log: PartitionLog, offset: int, *, limit_offset: int, size_bytes: int
         size_bytes -= end - start
 
 
-def walk(log: PartitionLog, offset: int, limit_offset: int, hint_bytes: int) -> Iterator[StoredBatch]:
+def walk(
+    log: PartitionLog, offset: int, limit_offset: int, hint_bytes: int, *, verify_old: bool = False
+) -> Iterator[StoredBatch]:
     """The batches from the one that contains `offset`, whole below `limit_offset`, in order; about
-    `hint_bytes` of them will be asked for, and more than that is not read at once.
+    `hint_bytes` of them will be asked for, and more than that is not read at once. With `verify_old`, the CRCs of a
+    replica's old batches are checked too.
 
     Raises KafkaError(KAFKA_STORAGE_ERROR) naming file and position where an entry is damaged, OSError.
     """
@@ -172,6 +177,9 @@ def walk(log: PartitionLog, offset: int, limit_offset: int, hint_bytes: int) -> 
         segment = index.segment
         segment.load(index)
         salt, guarded_bytes = segment.salt, segment.guarded_bytes
+        verify_below = 0
+        if verify_old and segment.numbering is not None:
+            verify_below = segment.end if segment.state == "SEALED" else segment.scanned_from
         bases, positions, sizes = index.bases, index.positions, index.sizes
         run = max(0, bisect_right(bases, offset) - 1)
         while run < len(bases) and bases[run] < limit_offset:
@@ -218,6 +226,7 @@ def walk(log: PartitionLog, offset: int, limit_offset: int, hint_bytes: int) -> 
                     or magic != ENTRY_MAGIC
                     or owner != partition
                     or end > available
+                    or (position < verify_below and not _crc_holds(data[start:end]))
                 ):
                     raise _damaged(segment.path, position + at)
                 at = end
@@ -260,6 +269,10 @@ def batch_at(log: PartitionLog, offset: int) -> StoredBatchMeta | None:
     for batch in walk(log, offset, log.high_watermark, 0):
         return batch.meta if batch.base_offset <= offset else None
     return None
+
+
+def _crc_holds(batch: memoryview) -> bool:
+    return bool(crc32c(batch[_CRC_END:]) == int.from_bytes(batch[_CRC_END - 4 : _CRC_END], "big"))
 
 
 def _damaged(path: str, position: int) -> KafkaError:

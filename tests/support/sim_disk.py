@@ -282,6 +282,10 @@ class SimDisk:
         "rename", "link", "remove", "read") on paths that contain `path_part`, when `after` of them have passed."""
         self._failures.append([kind, path_part, error, times, after])
 
+    def stop_failing(self) -> None:
+        """Cancel what `fail` has arranged."""
+        self._failures.clear()
+
     def crash(
         self, seed: int, *, keep: str | Callable[[str], str] = "random", scheduler: Any = None
     ) -> SimDisk:

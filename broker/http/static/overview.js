@@ -13,6 +13,7 @@ const ADVICE = {
   no_controller: "Start the nodes that are down, or repair the network between them.",
   metadata_store_failed: "Check the node's disk and log, then restart the node.",
   replica_failed: "Check the node's disk and log, then restart the node.",
+  replica_damaged: "The node rebuilds the replica from its peers. Check the node's disk.",
   disk_full: "Free space: delete a topic, lower its retention, or grow the volume.",
   disk_low: "Lower the retention of the largest topics, or grow the volume.",
   cleanup_failed: "The partition keeps growing until this is fixed. The node's log has the details.",

@@ -81,6 +81,8 @@ class PeerDirectory:
         """Nodes that an unsafe recovery excluded. They stay connected only to be sent `NodeRemoved`."""
         self.stopped: set[int] = set()
         """Nodes that sent `NodeStopping` and have not served since. They count as down despite recent heartbeats."""
+        self.disk_full: set[int] = set()
+        """Nodes whose last heartbeat said that their disk is full."""
         self.hints: Mapping[int, str] = {}
         """Addresses stored by an earlier process, for use until the metadata has been applied."""
         self._rpc = rpc
@@ -135,6 +137,10 @@ class PeerDirectory:
     def on_heartbeat(self, node: int, heartbeat: NodeHeartbeat) -> None:
         if heartbeat.serving:
             self.stopped.discard(node)
+        if heartbeat.disk_full:
+            self.disk_full.add(node)
+        else:
+            self.disk_full.discard(node)
         broker = Broker(node, heartbeat.host, heartbeat.port, heartbeat.rack, heartbeat.other_listeners)
         self._heartbeats[node] = (broker, self._scheduler.monotonic_ms(), heartbeat.leads_metadata)
         self._empty.pop(node, None)

@@ -60,7 +60,9 @@ class LayoutPublisher:
         self._is_closed = True
 
     def logs(self) -> Iterator[TopicLog]:
-        return (self._log_of(topic) for topic in self._topics if topic not in self._unopened)
+        # After a failed store write it is unknown which files the layout names, so none may be overwritten.
+        topics = self._topics if self._store.failure is None else ()
+        return (self._log_of(topic) for topic in topics if topic not in self._unopened)
 
     def begin(self, log: TopicLog) -> None:
         """Nothing is locked: if retention deletes one of the job's segments, the layout write fails."""

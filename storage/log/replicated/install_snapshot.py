@@ -82,6 +82,11 @@ class ChainAside:
         """Of the last entry in it; 0 where there is none."""
         return self._before.last_index if self._before is not None else 0
 
+    @property
+    def last_term(self) -> int:
+        """The term of the last entry; 0 if there is none."""
+        return (self._before.last_term or 0) if self._before is not None else 0
+
     def listed(self, packed: bytes | None) -> bool:
         """What came before the range there, if it has such a list; whether what is here is still of use. Raises
         CorruptLog."""

@@ -42,7 +42,7 @@ class ClusterMachine(Machine):
             {number: (one.name, 9093) for number, one in enumerate(self._peers.machines)},
             self.disk,
             process,
-            BrokerConfig(node_id=self.number, **self.settings),
+            BrokerConfig(node_id=self.number, repair_damaged_replicas=False, **self.settings),
             self,
             self.random.random,
             self._new_uuid,

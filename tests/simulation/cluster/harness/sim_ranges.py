@@ -84,7 +84,9 @@ class SimRanges:
         self.racks = racks or {}
         self.rng = random.Random(seed)
         self.scheduler = SimScheduler()
-        self.config = BrokerConfig(**{"segment_bytes": 1 << 16, **config})
+        # A repair would hide the damage that a bug has caused.
+        defaults = {"segment_bytes": 1 << 16, "repair_damaged_replicas": False, "scrub_bytes_per_second": 0}
+        self.config = BrokerConfig(**(defaults | config))
         self.names: tuple[int, ...] = tuple(range(nodes))
         self.disks = {n: SimDisk(self.scheduler, flush_delay_ms=1.0) for n in self.names}
         self.members, self.lives = {}, {}

@@ -33,6 +33,8 @@ class Brokers:
         """Of each node: whom its `--peers` names."""
         self.admin_addresses: dict[int, str] = {}
         """HOST:PORT of the nodes that serve HTTP."""
+        self.damaged_nodes: set[int] = set()
+        """The nodes whose files the test damages on purpose."""
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
 
     @property
@@ -87,6 +89,9 @@ class Brokers:
     def __exit__(self, *_: object) -> None:
         for node in list(self.processes):
             self.kill(node)
+        # A repair must not hide the damage that a bug has caused.
+        for node in set(self.nodes).difference(self.damaged_nodes):
+            assert "on this node is damaged" not in self.log(node), self.logs()
 
     def kill(self, node: int) -> None:
         process = self.processes.pop(node)

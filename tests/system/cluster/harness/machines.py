@@ -147,6 +147,8 @@ class ClusterUnderTest:
 
     def __exit__(self, *_: object) -> None:
         self.stop()
+        # A repair must not hide the damage that a bug has caused.
+        assert "on this node is damaged" not in self.logs(size_bytes=1 << 40), self.logs()
 
 
 class RaftishCluster(ClusterUnderTest):

@@ -1,0 +1,44 @@
+"""Verifies every checksum of a sealed segment file, in small steps."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import closing
+from typing import Final
+
+from storage.io.disk import Disk
+from storage.segment.cache import SegmentCache
+from storage.segment.format import HEADER_BLOCK_BYTES, CorruptLog
+from storage.segment.scan import Scanner
+from storage.segment.segment_file import Segment
+
+STEP_BYTES: Final = 256 << 10
+MIN_ENTRY_BYTES: Final = 1 << 10
+"""A smaller entry counts as this large, because its cost is CPU time rather than I/O."""
+
+
+def scrub(disk: Disk, path: str) -> Generator[int, None, None]:
+    """Read the file again from its header to its footer. After each step, yield the work done, in bytes.
+
+    Raises:
+        CorruptLog: The file is damaged.
+        OSError: It cannot be read.
+    """
+    with closing(Segment.open_path(disk, path, SegmentCache())) as segment:
+        if segment.state != "SEALED":
+            raise CorruptLog(path, segment.file_size, "the trailer of this sealed segment is damaged")
+        scanner = Scanner(segment.file(), segment.header, HEADER_BLOCK_BYTES, segment.end)
+        work_bytes = 0
+        for entry in scanner.all():
+            work_bytes += max(entry.size, MIN_ENTRY_BYTES)
+            if work_bytes >= STEP_BYTES:
+                yield work_bytes
+                work_bytes = 0
+        if scanner.position != segment.end:
+            raise CorruptLog(path, scanner.position, scanner.reason)
+        for index in segment.indexes.values():
+            segment.load(index)
+        segment.load_producers_packed()
+        if segment.numbering is not None:
+            segment.load_numbering()
+        yield work_bytes + segment.file_size - segment.end

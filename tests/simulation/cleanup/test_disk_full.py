@@ -1,0 +1,121 @@
+"""A full disk refuses writes, loses nothing, and needs no restart."""
+
+from __future__ import annotations
+
+import errno
+
+import pytest
+
+from tests.simulation.cleanup.world import World
+from tests.support.sim_disk import TOTAL_BYTES
+from tests.support.sim_node import batch
+from wire.errors import ErrorCode
+
+RESERVE_BYTES = 256 << 20
+LARGE = b"x" * 200_000
+"""More than a segment has preallocated."""
+
+
+def produce(world: World, value: bytes = LARGE) -> ErrorCode:
+    return world.produce("t", batch(value)).error_code
+
+
+def values(world: World) -> list[bytes | None]:
+    return [value for _, value in world.read(0)]
+
+
+def fill_disk(world: World, node: int, how: str) -> None:
+    if how == "statvfs":
+        world.disk(node).free_bytes = RESERVE_BYTES // 4
+    else:
+        world.disk(node).fail("allocate", ".seg", error=errno.EDQUOT, times=1 << 30)
+        world.disk(node).fail("allocate", "disk-probe", error=errno.EDQUOT, times=1 << 30)
+
+
+def free_disk(world: World, node: int) -> None:
+    world.disk(node).free_bytes = TOTAL_BYTES
+    world.disk(node).stop_failing()
+
+
+def test_writes_are_refused_before_the_disk_is_full_and_resume(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
+    world.create_topic({})
+    assert produce(world) is ErrorCode.none
+    world.advance(100)
+    for node in world.nodes:
+        world.disk(node).free_bytes = RESERVE_BYTES + 1_000
+    for _ in range(5):
+        assert produce(world) is ErrorCode.kafka_storage_error
+        world.advance(1_500)
+    assert caplog.text.count("The disk is full") == len(world.nodes)
+    leaders = set()
+    for _ in range(4):
+        world.advance(600)
+        leaders.add(world.leaders("t")[0])
+    assert len(leaders) == 1, "the leadership does not go round when no node has space"
+    assert values(world) == [LARGE]
+    world.delete_records(0, -1)
+    world.advance(2_500)
+    assert not world.is_on_disk(LARGE), "deletion works on a full disk"
+    for node in world.nodes:
+        free_disk(world, node)
+    assert produce(world) is ErrorCode.none
+    world.advance(1_000)
+    assert caplog.text.count("has space again") == len(world.nodes)
+    assert values(world) == [LARGE]
+
+
+@pytest.mark.parametrize("how", ["statvfs", "quota"])
+def test_a_full_leader_gives_up_its_leadership_and_catches_up_later(how: str) -> None:
+    world = World(3)
+    world.create_topic({"segment.bytes": 1 << 24})
+    full = world.leaders("t")[0]
+    fill_disk(world, full, how)
+    assert produce(world) is ErrorCode.kafka_storage_error
+    for _ in range(4):
+        world.advance(2_000)
+        assert world.leaders("t")[0] not in (full, -1)
+        assert produce(world) is ErrorCode.none
+    assert world.partitions(full)[0].end_offset == 0
+    free_disk(world, full)
+    world.advance(2_000)
+    assert values(world) == [LARGE] * 4
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_a_replica_whose_write_fails_for_lack_of_space_rejoins(role: str) -> None:
+    """On a copy-on-write file system even preallocated space can run out."""
+    world = World(3)
+    world.create_topic({})
+    assert produce(world, b"before") is ErrorCode.none
+    leader = world.leaders("t")[0]
+    full = leader if role == "leader" else (leader + 1) % 3
+    fill_disk(world, full, "statvfs")
+    world.disk(full).fail("write", ".seg", error=errno.ENOSPC)
+    acknowledged = produce(world, b"during") is ErrorCode.none
+    world.advance(3_000)
+    (hosted,) = world.node(full).replica_manager.hosted.values()
+    assert hosted.has_failed
+    assert produce(world, b"after") is ErrorCode.none
+    free_disk(world, full)
+    world.advance(3_000)
+    assert not hosted.has_failed
+    found = values(world)
+    assert found == [b"before", b"during", b"after"] or (not acknowledged and found == [b"before", b"after"])
+
+
+def test_a_cleanup_job_leaves_the_reserve_alone_and_removes_its_files(world: World) -> None:
+    world.create_topic({"cleanup.policy": "compact", "min.compaction.lag.ms": 1_000})
+    world.write(0, (b"k", b"old"), (b"k", b"new"))
+    world.seal()
+    world.advance(100)
+    before = world.paths(0)
+    fill_disk(world, 0, "statvfs")
+    world.advance(2_500)
+    assert "disk_reserve_bytes" in world.node(0).cleanup.cleaner.problems[0]
+    assert world.paths(0) == before
+    free_disk(world, 0)
+    world.advance(1_500)
+    assert world.read(0) == [(b"k", b"new")]
+    assert world.node(0).cleanup.cleaner.problems == []

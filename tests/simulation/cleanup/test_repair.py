@@ -1,0 +1,198 @@
+"""A damaged replica is rebuilt from its peers, and does not vote before that."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.simulation.cleanup.world import World
+from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer, values_in, write_more
+from tests.support.campaigns import campaign_size
+from tests.support.sim_producer import fetch_one
+from wire.errors import ErrorCode
+
+RECORDS = [(b"k", b"value-%02d" % number) for number in range(8)]
+
+
+def cluster(**config: Any) -> World:
+    """The first four records are in a sealed segment and the others in the active one."""
+    world = World(3, repair_damaged_replicas=True, **config)
+    world.create_topic({})
+    world.create_topic({}, name="other")
+    for number, record in enumerate(RECORDS):
+        world.write(0, record)
+        if number == 3:
+            world.seal()
+        world.advance(50)
+    return world
+
+
+def flip(world: World, node: int, text: bytes, paths: list[str]) -> None:
+    disk = world.disk(node)
+    path = next(path for path in paths if text in disk.content(path))
+    disk.overwrite(path, disk.content(path).index(text), b"\xff")
+
+
+def replica_of(world: World, node: int) -> Any:
+    return next(one for one in world.node(node).replica_manager.hosted.values() if one.record.topic == "t")
+
+
+def stop_flip_start(world: World, node: int, text: bytes) -> None:
+    paths = world.paths(node)
+    world.cluster.cut_power(node)
+    flip(world, node, text, paths)
+    world.cluster.start(node)
+    world.cluster.run_until(lambda: len(world.node(node).replica_manager.hosted) == 2)
+    world.cluster.run_until(lambda: replica_of(world, node).damage is not None)
+
+
+def assert_repaired(world: World, expected: list) -> None:
+    world.cluster.run_until(
+        lambda: all(
+            (one := replica_of(world, node)).damage is None and not one.has_failed for node in world.nodes
+        )
+    )
+    world.advance(1_000)
+    world.write(0, (b"k", b"after"))
+    assert world.read(0) == [*expected, (b"k", b"after")]
+    world.assert_files_are_valid()
+    world.restart()
+    assert world.read(0) == [*expected, (b"k", b"after")]
+
+
+@pytest.mark.parametrize("text", [b"value-05", b"SEALOGSG", b"SEALOGFT"], ids=["active", "header", "trailer"])
+def test_damage_found_at_startup_is_repaired_while_other_ranges_serve(text: bytes) -> None:
+    world = cluster()
+    node = (world.leaders("t")[0] + 1) % 3
+    if text == b"SEALOGFT":
+        # Without its trailer the segment only looks unsealed, so damage an entry too.
+        flip(world, node, b"value-01", world.paths(node))
+    stop_flip_start(world, node, text)
+    assert replica_of(world, node).range is None
+    world.write(0, (b"k", b"meanwhile"))
+    world.write(0, (b"k", b"1"), name="other")
+    assert world.read(0, name="other") == [(b"k", b"1")]
+    assert_repaired(world, [*RECORDS, (b"k", b"meanwhile")])
+
+
+def test_a_leader_does_not_serve_a_damaged_batch_and_is_repaired() -> None:
+    world = cluster()
+    leader = world.leaders("t")[0]
+    flip(world, leader, b"value-01", world.paths(leader))
+    assert fetch_one(world.client(leader), "t", 0).error_code is ErrorCode.kafka_storage_error
+    world.cluster.run_until(lambda: replica_of(world, leader).damage is not None)
+    assert_repaired(world, RECORDS)
+
+
+def test_the_scrubber_finds_damage_that_nobody_reads_even_on_two_nodes() -> None:
+    world = cluster(scrub_bytes_per_second=1 << 20)
+    for node, text in ((0, b"value-01"), (1, b"value-02")):
+        flip(world, node, text, world.paths(node))
+    world.cluster.run_until(lambda: replica_of(world, 0).damage and replica_of(world, 1).damage)
+    assert_repaired(world, RECORDS)
+
+
+def test_a_damaged_replica_does_not_help_elect_a_leader_that_lacks_its_records() -> None:
+    """Only the leader and the damaged replica have the last record."""
+    world = cluster()
+    leader = world.leaders("t")[0]
+    damaged, behind = (leader + 1) % 3, (leader + 2) % 3
+    world.cluster.cut_power(behind)
+    world.cluster.controller()
+    world.write(0, (b"k", b"only on two nodes"))
+    world.advance(100)
+    paths = world.paths(damaged)
+    world.cluster.cut_power(leader)
+    world.cluster.cut_power(damaged)
+    flip(world, damaged, b"value-05", paths)
+    world.cluster.start(damaged)
+    world.cluster.start(behind)
+    world.advance(8_000)
+    assert replica_of(world, damaged).has_failed
+    assert not replica_of(world, behind).range.leads
+    assert world.leaders("other")[0] in (damaged, behind)
+    world.cluster.start(leader)
+    world.advance(1_000)
+    assert_repaired(world, [*RECORDS, (b"k", b"only on two nodes")])
+
+
+def test_a_working_replica_stays_in_its_group_while_another_node_is_down() -> None:
+    world = cluster()
+    leader = world.leaders("t")[0]
+    down = (leader + 1) % 3
+    world.cluster.cut_power(down)
+    world.advance(3_000)
+    flip(world, leader, b"value-01", world.paths(leader))
+    assert fetch_one(world.client(leader), "t", 0).error_code is ErrorCode.kafka_storage_error
+    for _ in range(4):
+        world.advance(700)
+        assert not replica_of(world, leader).has_failed
+    world.write(0, (b"k", b"meanwhile"))
+    world.cluster.start(down)
+    world.advance(1_000)
+    assert_repaired(world, [*RECORDS, (b"k", b"meanwhile")])
+
+
+@pytest.mark.parametrize("after_ms", [0, 4, 8, 12, 16])
+def test_a_power_cut_during_the_copy(after_ms: int) -> None:
+    world = cluster()
+    node = (world.leaders("t")[0] + 1) % 3
+    folder = world.directories(node)[0]
+    stop_flip_start(world, node, b"value-05")
+    world.cluster.run_until(lambda: any(name.endswith(".seg.tmp") for name in world.disk(node).list(folder)))
+    world.advance(after_ms)
+    world.cluster.cut_power(node)
+    world.cluster.start(node)
+    world.advance(1_000)
+    assert_repaired(world, RECORDS)
+
+
+@pytest.mark.parametrize("seed", range(campaign_size("SEALOG_REPAIR_SEEDS", 2, soak=40)))
+def test_no_acknowledged_record_is_lost_when_damage_meets_other_faults(seed: int) -> None:
+    """One node's disk goes bad again and again, while any node may lose power or be cut off."""
+    config = {"segment_bytes": 1 << 13, "repair_damaged_replicas": True, "scrub_bytes_per_second": 1 << 20}
+    nodes = SimRanges(seed, **config)
+    rng = nodes.rng
+    assert nodes.create_topic("t", 1).error_code is ErrorCode.none
+    writer = Writer(nodes, "t", 0)
+    write_more([writer], 10)
+    nodes.whole()
+    bad = rng.choice(nodes.names)
+    (group,) = nodes.members[bad].topics.ranges
+    flips = 0
+    for step in range(120):
+        writer.step()
+        hosted = nodes.members[bad].replica_manager.hosted.get(group) if bad in nodes.members else None
+        if step % 10 == 0 and hosted is not None and hosted.replica is not None:
+            # Damage at the very end of the log cannot be told from a torn write, so only sealed segments are hit.
+            segment = rng.choice([one for one in hosted.replica.segments if one.state == "SEALED"])
+            position = rng.randrange(segment.end)
+            byte = nodes.disks[bad].content(segment.path)[position]
+            nodes.disks[bad].overwrite(segment.path, position, bytes([byte ^ 0x10]))
+            flips += 1
+        fault = rng.random()
+        if fault < 0.05 and len(nodes.members) == 3:
+            nodes.cut_power(rng.choice(nodes.names))
+        elif fault < 0.07:
+            nodes.isolate(rng.choice(nodes.names))
+        elif fault < 0.25:
+            nodes.heal()
+        nodes.advance(rng.choice((0, 100, 400)))
+    nodes.heal()
+    if bad in nodes.members:
+        nodes.cut_power(bad)
+        nodes.start(bad)  # The scrubber starts a new pass.
+    nodes.advance(15_000)
+    nodes.run_until(lambda: nodes.members[bad].replica_manager.hosted[group].damage is None)
+    write_more([writer], 1)
+    nodes.whole()
+    assert flips
+    expected = sorted(writer.acked, key=writer.acked.__getitem__)
+    for member in nodes.members.values():
+        stored = (
+            member.topics.get("t")
+            .partitions[0]
+            .fetch(0, read_committed=False, max_bytes=1 << 26, at_least_one=True)
+        )
+        assert values_in(b"".join(stored.records), 0) == expected
