@@ -174,7 +174,7 @@ class AdminApplication:
         # A node does not audit the requests that it gets from its peers, so the change is recorded here.
         audit = self._context.security.authenticator.access.audit
         caller, name = request[_CALLER], f"{request.method} {request.path}"
-        change_id = audit.change(caller, name, (await request.read()).decode())
+        change_id = audit.change(caller, name, loggable((await request.read()).decode()))
         try:
             result = await operation(client, request)
         except Exception as error:

@@ -16,7 +16,7 @@ from typing_extensions import Buffer
 from broker.config.broker_config import BrokerConfig
 from broker.net.call import Call, Steps
 from broker.security.access import AccessControl
-from broker.security.audit import loggable
+from broker.security.audit import MAX_TEXT_CHARS, loggable
 from broker.security.permissions import PERMISSIONS, screen
 from broker.security.quotas import QuotaKind
 from broker.security.screening import ITEM_COST_US, Amendment, KnownTopics, Screening, amended
@@ -31,8 +31,8 @@ log = logging.getLogger("sealog")
 MAX_THROTTLE_STEP_MS: Final = 1_000
 """A throttled request checks again this often, so that a raised quota takes effect."""
 
-INLINE_RESPONSE_BYTES: Final = 32 << 10
-"""A larger response is decoded and encoded in a worker thread if it has to be amended."""
+INLINE_BYTES: Final = 4 << 10
+"""If a request and its response are larger, they are converted in a worker thread for amending and auditing."""
 
 _BYTE_QUOTAS: Final[dict[int, QuotaKind]] = {
     ApiKey.PRODUCE: QuotaKind.PRODUCE_BYTES,
@@ -82,12 +82,11 @@ class Gate:
             if call.api_key == ApiKey.PRODUCE:
                 self._charge(QuotaKind.PRODUCE_BYTES, call, call.size_bytes)
             call.rewrites = (self._throttle,)
-        if access.authorizer.enabled and access.authorizer.restricts(call.caller):
-            call.run(self._authorize(handler, call, request))
-            return
-        if access.audit.sink is not None or call.api_key == ApiKey.SEALOG_CLUSTER:
-            self._audit(call, request)
-        handler(self._node, call, request)
+        is_restricted = access.authorizer.enabled and access.authorizer.restricts(call.caller)
+        if is_restricted or access.audit.sink is not None or call.api_key == ApiKey.SEALOG_CLUSTER:
+            call.run(self._guard(handler, call, request, is_restricted))
+        else:
+            handler(self._node, call, request)
 
     def timed(self, call: Call, step: Callable[[], None]) -> None:
         """Run a step of a request, and count its duration against the request time quota."""
@@ -104,7 +103,7 @@ class Gate:
 
     # Authorization.
 
-    def _authorize(self, handler: Handler, call: Call, request: Any) -> Steps[None]:
+    def _guard(self, handler: Handler, call: Call, request: Any, is_restricted: bool) -> Steps[None]:
         node = self._node
         screening = Screening(
             self._access,
@@ -115,42 +114,42 @@ class Gate:
             call.version,
             request,
         )
-        yield from screen(screening)
+        if is_restricted:
+            yield from screen(screening)
         if screening.amendments:
             call.rewrites = (partial(_amend, screening.amendments), *call.rewrites)
         # A producer with acks=0 gets no response, so Kafka tells it of errors by closing the connection.
         is_silent = call.api_key == ApiKey.PRODUCE and request.acks == 0
         if screening.response is None:
-            self._audit(call, screening.request)
+            if not self._from_peer:
+                yield from self._audit(call, screening.request)
             handler(node, call, screening.request)
         elif not is_silent:
             call.answer_raw([_encode(call, screening.response)])
         if is_silent and (screening.response is not None or screening.amendments):
             call.disconnect("produce with acks=0 refused: not authorized")
 
-    def _audit(self, call: Call, request: Any) -> None:
-        if self._from_peer:
-            return
-        audit = self._access.audit
+    def _audit(self, call: Call, request: Any) -> Steps[None]:
+        audit, caller = self._access.audit, call.caller
         if call.api_key == ApiKey.METADATA:
             self._audit_auto_creation(call, request)
-        elif PERMISSIONS[call.api_key].is_change(request):
-            if audit.sink is None:
-                if call.api_key == ApiKey.SEALOG_CLUSTER:
-                    caller = call.caller
-                    log.warning(
-                        "%s at %s changes the cluster: %s", caller.principal, caller.host, loggable(request)
-                    )
-                return
-            change_id = audit.change(call.caller, APIS[call.api_key].name, request)
+        elif not PERMISSIONS[call.api_key].is_change(request):
+            return
+        elif audit.sink is not None:
+            content = yield from _convert(call, (), partial(loggable, request))
+            change_id = audit.change(caller, APIS[call.api_key].name, content)
             call.rewrites = (partial(self._audit_result, change_id), *call.rewrites)
+        elif call.api_key == ApiKey.SEALOG_CLUSTER:
+            log.warning("%s at %s changes the cluster: %s", caller.principal, caller.host, loggable(request))
 
     def _audit_auto_creation(self, call: Call, request: Any) -> None:
         if self._node.config.auto_create_topics and getattr(request, "allow_auto_topic_creation", True):
             topics = self._node.topics
             missing = [one.name for one in request.topics or () if one.name and topics.get(one.name) is None]
             if missing:
-                self._access.audit.change(call.caller, "AutoCreateTopics", missing)
+                self._access.audit.change(
+                    call.caller, "AutoCreateTopics", [name[:MAX_TEXT_CHARS] for name in missing]
+                )
 
     def _audit_result(self, change_id: int, call: Call, buffers: Sequence[Buffer]) -> Steps[Sequence[Buffer]]:
         response = yield from _convert(call, buffers, lambda: loggable(_decode(call, buffers)))
@@ -197,15 +196,12 @@ def _amend(
 ) -> Steps[Sequence[Buffer]]:
     response = yield from _convert(call, buffers, partial(_decode, call, buffers))
     changed = yield from amended(response, amendments)
-    # A response without content may have gained the results of a large request.
-    if call.size_bytes > INLINE_RESPONSE_BYTES:
-        return [(yield from call.in_worker(partial(_encode, call, changed)))]
     return [(yield from _convert(call, buffers, partial(_encode, call, changed)))]
 
 
 def _convert(call: Call, buffers: Sequence[Buffer], work: Callable[[], T]) -> Steps[T]:
-    """Do work whose cost grows with the size of this response."""
-    if sum(memoryview(one).nbytes for one in buffers) > INLINE_RESPONSE_BYTES:
+    """Do work whose cost grows with the size of the request and of its response."""
+    if call.size_bytes + sum(memoryview(one).nbytes for one in buffers) > INLINE_BYTES:
         return (yield from call.in_worker(work))
     return work()
 

@@ -65,11 +65,13 @@ class AuditLog:
     def change(self, caller: Caller, api: str, request: object) -> int:
         """Record an administrative request before it runs, so that no change can happen without a trace.
 
+        The caller has passed the request through `loggable`.
+
         Returns:
             The id to pass to `result`.
         """
         self._change_id += 1
-        self.write("change", caller, id=self._change_id, api=api, request=loggable(request))
+        self.write("change", caller, id=self._change_id, api=api, request=request)
         return self._change_id
 
     def result(self, caller: Caller, api: str, change_id: int, response: object) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from typing import Final, Protocol
 
@@ -17,6 +18,8 @@ FREE_FAILURES: Final = 3
 MAX_PENALTY_MS: Final = 1_000
 FORGET_FAILURES_MS: Final = 30_000
 MAX_TRACKED_ADDRESSES: Final = 10_000
+MAX_CHECKS_PER_ADDRESS: Final = 64
+"""Password and token checks that may be waiting. This keeps one address from filling the workers' queues."""
 
 Outcome = Identity | LoginFailed
 Done = Callable[[Outcome], None]
@@ -55,6 +58,7 @@ class Authenticator:
         self._tokens = tokens
         self._random_bytes = random_bytes
         self._decoy_secret = random_bytes(32)
+        self._checking: Counter[str] = Counter()
         self._failures: dict[str, tuple[int, int]] = {}
         """By address, oldest first: the number of recent failures and the time of the last one."""
 
@@ -72,7 +76,7 @@ class Authenticator:
                 raise LoginFailed("unknown user or wrong password", user)
             return Identity(user)
 
-        self._passwords.run(check, lambda outcome: self.conclude(origin, "PLAIN", outcome, done))
+        self._check(self._passwords, check, origin, "PLAIN", done)
 
     def verify_token(self, origin: Caller, token: str, done: Done) -> None:
         """Check an OAuth bearer token."""
@@ -80,7 +84,7 @@ class Authenticator:
             self.conclude(origin, "OAUTHBEARER", LoginFailed("OAuth is not configured"), done)
             return
         verify, worker = self._tokens
-        worker.run(lambda: verify(token), lambda outcome: self.conclude(origin, "OAUTHBEARER", outcome, done))
+        self._check(worker, lambda: verify(token), origin, "OAUTHBEARER", done)
 
     def start_scram(self, mechanism: ScramMechanism, message: bytes) -> ScramExchange:
         """Begin a SCRAM login, which needs no password hashing on the server. Raises LoginFailed."""
@@ -102,6 +106,7 @@ class Authenticator:
             claimed = origin._replace(principal=f"User:{outcome.user}" if outcome.user else "")
             self.access.audit.login_failed(claimed, mechanism, str(outcome))
             delay_ms += base_ms
+        if isinstance(outcome, LoginFailed) and not isinstance(outcome, LoginUnavailable):
             self._failures.pop(origin.host, None)
             self._failures[origin.host] = count + 1, now_ms
             if len(self._failures) > MAX_TRACKED_ADDRESSES:
@@ -110,6 +115,21 @@ class Authenticator:
             self.scheduler.call_later(delay_ms, done, outcome)
         else:
             done(outcome)
+
+    def _check(
+        self, worker: Worker, check: Callable[[], Identity], origin: Caller, mechanism: str, done: Done
+    ) -> None:
+        def checked(outcome: Outcome) -> None:
+            self._checking -= Counter([origin.host])
+            self.conclude(origin, mechanism, outcome, done)
+
+        if self._checking[origin.host] >= MAX_CHECKS_PER_ADDRESS:
+            self.conclude(
+                origin, mechanism, LoginUnavailable("too many logins from this address at once"), done
+            )
+        else:
+            self._checking[origin.host] += 1
+            worker.run(check, checked)
 
     def _credential(self, mechanism: ScramMechanism, user: str) -> Credential:
         fallback = decoy(mechanism, user, self._decoy_secret)

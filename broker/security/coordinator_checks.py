@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Generator
 from dataclasses import replace
 from typing import Any, Final
 
 from broker.security.screening import (
     DENIAL_CODES,
     ITEM_COST_US,
+    Check,
     Fields,
     Items,
     Screening,
@@ -81,9 +83,10 @@ def _offset_fetch_of_groups(screening: Screening) -> Work | None:
     """Reading offsets changes nothing, so the handler may read them all, and the response is censored."""
     listed = {group.group_id for group in screening.request.groups if group.topics is None}
 
-    def censor(group: Any) -> Any:
+    def censor(group: Any) -> Generator[int, None, Any]:
         topics = []
         for topic in group.topics:
+            yield ITEM_COST_US
             name = screening.topic_name(topic)
             if group.group_id in listed:
                 if _describes_topic(screening, topic):
@@ -92,8 +95,11 @@ def _offset_fetch_of_groups(screening: Screening) -> Work | None:
                 topics.append(topic)
             else:
                 code = ErrorCode.unknown_topic_id if name is None else ErrorCode.topic_authorization_failed
-                partitions = tuple(replace(one, error_code=code, **_NO_OFFSET) for one in topic.partitions)
-                topics.append(replace(topic, partitions=partitions))
+                partitions = []
+                for one in topic.partitions:
+                    partitions.append(replace(one, error_code=code, **_NO_OFFSET))
+                    yield ITEM_COST_US
+                topics.append(replace(topic, partitions=tuple(partitions)))
         return replace(group, topics=tuple(topics))
 
     screening.amend_each("groups", censor)
@@ -101,6 +107,17 @@ def _offset_fetch_of_groups(screening: Screening) -> Work | None:
         "groups", "groups", "group_id", lambda one, code: {"group_id": one.group_id, "error_code": code}
     )
     return need_on_each(Operation.DESCRIBE, GROUP, groups).apply(screening)
+
+
+def offset_delete(topics: Check) -> Check:
+    """As in Kafka, an error of the group replaces the results of its topics, even if all of them are refused."""
+
+    def apply(screening: Screening) -> Work:
+        yield from topics.apply(screening) or ()
+        screening.response = None
+        screening.amend(lambda response: replace(response, topics=()) if response.error_code else response)
+
+    return Check(topics.text, apply)
 
 
 @check("")
@@ -221,17 +238,23 @@ def transaction_topics(screening: Screening) -> None:
     )
 
 
-def marker_result(marker: Any, code: ErrorCode) -> Fields:
-    """The result of a failed marker of WriteTxnMarkers."""
-    return {
-        "producer_id": marker.producer_id,
-        "topics": [
-            {
-                "name": topic.name,
-                "partitions": [
-                    {"partition_index": index, "error_code": code} for index in topic.partition_indexes
-                ],
-            }
-            for topic in marker.topics
-        ],
-    }
+def refuse_markers(screening: Screening, code: ErrorCode) -> Work:
+    """Refuse WriteTxnMarkers, whose results are nested one level deeper than those of other APIs."""
+
+    def build(suffix: str, **fields: Any) -> Any:
+        return codec.build(screening.api_key, screening.version, f"WritableTxnMarker{suffix}", **fields)
+
+    markers = []
+    for marker in screening.request.markers:
+        topics = []
+        for topic in marker.topics:
+            partitions = []
+            for index in topic.partition_indexes:
+                partitions.append(build("PartitionResult", partition_index=index, error_code=code))
+                yield ITEM_COST_US
+            topics.append(build("TopicResult", name=topic.name, partitions=partitions))
+            yield ITEM_COST_US
+        markers.append(build("Result", producer_id=marker.producer_id, topics=topics))
+        yield ITEM_COST_US
+    screening.respond()
+    screening.amend(lambda response: replace(response, markers=tuple(markers)))

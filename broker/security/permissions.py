@@ -108,9 +108,15 @@ def _results(request_field: str, response_field: str) -> Items:
     return Items(request_field, response_field, None, lambda _, code: {"error_code": code})
 
 
-def _refuse_credentials(screening: Screening, code: ErrorCode) -> None:
+def _refuse_users(screening: Screening, code: ErrorCode) -> Work:
+    screening.respond(error_code=code)
+    return screening.report("results", [{"error_code": code}] * len(screening.request.users or ()))
+
+
+def _refuse_credentials(screening: Screening, code: ErrorCode) -> Work:
     users = {change.name for change in (*screening.request.deletions, *screening.request.upsertions)}
-    screening.respond(results=[{"user": user, "error_code": code} for user in sorted(users)])
+    screening.respond()
+    return screening.report("results", [{"user": user, "error_code": code} for user in sorted(users)])
 
 
 _BY_INDEX: Final = ("topics", "partitions", "partition_index")
@@ -127,7 +133,6 @@ _FETCHED: Final = topic_items(
 _COMMITTED: Final = topic_items(_BY_INDEX, _BY_INDEX)
 _BY_EPOCH: Final = ("topics", "partitions", "partition")
 _GROUPS: Final = named_items("groups", "groups", "group_id")
-_MARKERS: Final = Items("markers", "markers", None, coordinator_checks.marker_result)
 _QUOTA_ENTRIES: Final = Items(
     "entries",
     "entries",
@@ -179,7 +184,7 @@ PERMISSIONS: Final[Mapping[int, Rule]] = {
     ),
     ApiKey.END_TXN: _rule(need(WRITE, TRANSACTIONAL_ID, "transactional_id", error())),
     ApiKey.WRITE_TXN_MARKERS: _change(
-        unless_on_cluster(CLUSTER_ACTION, need_on_cluster(ALTER, _MARKERS.refuse_all))
+        unless_on_cluster(CLUSTER_ACTION, need_on_cluster(ALTER, coordinator_checks.refuse_markers))
     ),
     ApiKey.TXN_OFFSET_COMMIT: _rule(
         need(WRITE, TRANSACTIONAL_ID, "transactional_id", _COMMITTED.refuse_all),
@@ -200,10 +205,12 @@ PERMISSIONS: Final[Mapping[int, Rule]] = {
         need_on_each(DELETE, GROUP, named_items("groups_names", "results", "group_id"))
     ),
     ApiKey.INCREMENTAL_ALTER_CONFIGS: _change(topic_checks.configs(Operation.ALTER_CONFIGS, "responses")),
-    ApiKey.OFFSET_DELETE: _change(_in_group(DELETE), need_on_each(READ, TOPIC, _COMMITTED)),
+    ApiKey.OFFSET_DELETE: _change(
+        _in_group(DELETE), coordinator_checks.offset_delete(need_on_each(READ, TOPIC, _COMMITTED))
+    ),
     ApiKey.DESCRIBE_CLIENT_QUOTAS: _rule(need_on_cluster(Operation.DESCRIBE_CONFIGS, error())),
     ApiKey.ALTER_CLIENT_QUOTAS: _change(need_on_cluster(Operation.ALTER_CONFIGS, _QUOTA_ENTRIES.refuse_all)),
-    ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS: _rule(need_on_cluster(DESCRIBE, error())),
+    ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS: _rule(need_on_cluster(DESCRIBE, _refuse_users)),
     ApiKey.ALTER_USER_SCRAM_CREDENTIALS: _change(need_on_cluster(ALTER, _refuse_credentials)),
     ApiKey.DESCRIBE_CLUSTER: _rule(topic_checks.cluster_operations),
     ApiKey.DESCRIBE_PRODUCERS: _rule(

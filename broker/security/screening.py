@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, replace
+from types import GeneratorType
 from typing import Any, Final, NamedTuple, Protocol
 from uuid import UUID
 
@@ -21,6 +22,7 @@ from wire.errors import ErrorCode
 
 ITEM_COST_US: Final = 15
 """The estimated cost of checking one item of a request or a response."""
+_CHUNK_ITEMS: Final = 200
 
 DENIAL_CODES: Final = {
     ResourceType.TOPIC: ErrorCode.topic_authorization_failed,
@@ -42,7 +44,7 @@ class Amendment(NamedTuple):
 
     field: str | None
     change: Callable[[Any], Any]
-    """Returns the replacement. None drops an item."""
+    """Returns the replacement. None drops an item. For large items it can be a generator that yields its cost."""
 
 
 class KnownTopics(Protocol):
@@ -124,12 +126,30 @@ class Screening:
 
     def report(self, field: str, results: list[Fields]) -> Work:
         """Add results to an array in the response."""
-        built: list[Any] = []
+        built = []
         for result in results:
-            built += getattr(codec.build(self.api_key, self.version, None, **{field: [result]}), field)
-            yield ITEM_COST_US
+            entity = yield from self._build(field, result)
+            built.append(entity)
         added = tuple(built)
         self.amend(lambda response: replace(response, **{field: getattr(response, field) + added}))
+
+    def _build(self, field: str, result: Fields) -> Generator[int, None, Any]:
+        """Build one result. It may hold an array of any length, such as a topic's partitions."""
+
+        def build(fields: Fields) -> Any:
+            return getattr(codec.build(self.api_key, self.version, None, **{field: [fields]}), field)[0]
+
+        yield ITEM_COST_US
+        name, items = next(((name, one) for name, one in result.items() if isinstance(one, list)), ("", []))
+        if not items:
+            return build(result)
+        nested: list[Any] = []
+        for start in range(0, len(items), _CHUNK_ITEMS):
+            chunk = items[start : start + _CHUNK_ITEMS]
+            entity = build(result | {name: chunk})
+            nested += getattr(entity, name)
+            yield ITEM_COST_US * len(chunk)
+        return replace(entity, **{name: tuple(nested)})
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,7 +242,8 @@ def amended(response: Any, amendments: tuple[Amendment, ...]) -> Generator[int, 
             continue
         items = []
         for item in getattr(response, field):
-            items.append(change(item))
+            changed = change(item)
+            items.append((yield from changed) if isinstance(changed, GeneratorType) else changed)
             yield ITEM_COST_US
         response = replace(response, **{field: tuple(item for item in items if item is not None)})
     return response

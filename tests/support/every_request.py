@@ -137,6 +137,9 @@ def _fields(key: ApiKey, version: int, ids: Mapping[str, UUID]) -> dict[str, Any
         case ApiKey.DESCRIBE_CONFIGS:
             return {"resources": resources}
         case ApiKey.ALTER_CONFIGS | ApiKey.INCREMENTAL_ALTER_CONFIGS:
+            if key is ApiKey.ALTER_CONFIGS:
+                # Kafka refuses to reset the cluster's defaults with INVALID_CONFIG. Make sealog refuse it too.
+                resources[-1]["configs"] = [{"name": "nonsense", "value": "1"}]
             return {"resources": resources, "validate_only": True}
         case ApiKey.DESCRIBE_LOG_DIRS:
             return {"topics": None}

@@ -8,6 +8,8 @@ from typing import Any
 import msgpack
 
 from broker.cli.dump.segment_files import Item, Outcomes, as_text, problem
+from broker.security.audit import REDACTED
+from broker.security.records import USERS
 from storage.io.disk import Disk
 from storage.segment.scan import ScannedEntry
 from txn import keys
@@ -56,13 +58,18 @@ def _frame(frame: frames.Frame) -> Iterator[Item]:
         _, puts, deletes = _unpack(frame)
         items = iter(puts)
         for key, value in zip(items, items, strict=True):
-            yield {"kind": "put", **place, "key": key, "value": plain(value)}
+            yield {"kind": "put", **place, "key": key, "value": _shown(key, value)}
         for key in deletes:
             yield {"kind": "delete", **place, "key": key}
     elif frame.kind == frames.RECORDS:
         flat = _unpack(frame)
         for key, version, value in zip(flat[::3], flat[1::3], flat[2::3], strict=True):
-            yield {"kind": "put", **place, "lsn": version, "key": key, "value": plain(value)}
+            yield {"kind": "put", **place, "lsn": version, "key": key, "value": _shown(key, value)}
+
+
+def _shown(key: str, value: Any) -> Any:
+    """Dumps end up in bug reports, and password hashes can be cracked."""
+    return REDACTED if key.startswith(USERS) else plain(value)
 
 
 def _unpack(frame: frames.Frame) -> Any:

@@ -87,6 +87,9 @@ def test_users_acls_and_quotas_from_the_command_line(broker):
     broker.cli("quota", "set", "--user", "carol", "--default-client-id", "--producer-byte-rate", 1024)
     assert "carol <default> producer_byte_rate 1024" in " ".join(broker.cli("quota", "list").split())
     broker.cli("quota", "delete", "--user", "carol", "--default-client-id")
+    dumped = sealog("dump", "--json", broker.data / "metadata")
+    assert "/security/user/carol" in dumped
+    assert "SCRAM" not in dumped
     broker.cli("user", "delete", "carol")
     assert "carol" not in broker.cli("quota", "list") + broker.cli("user", "list")
 

@@ -1,5 +1,7 @@
 """Authorization of requests, on one node and through forwarding. tests/system/security compares it with Kafka."""
 
+from uuid import UUID
+
 import pytest
 
 from broker.net import forwarded
@@ -7,10 +9,12 @@ from broker.security.caller import Caller
 from broker.security.permissions import PERMISSIONS
 from tests.support.every_request import PUBLIC, TOPICS, error_codes, every_request
 from tests.support.sim_node import batch
+from tests.unit.broker.api import test_fairness as fairness
 from tests.unit.broker.security.world import ADDRESS, World
 from wire import codec
 from wire.admin import cluster, layouts, multi_producer
 from wire.apis import APIS, ApiKey
+from wire.codec.schema import message_class
 from wire.errors import ErrorCode
 
 DENIED = ErrorCode.topic_authorization_failed
@@ -242,12 +246,28 @@ def test_a_restarted_node_serves_nobody_until_it_has_the_current_acls():
     assert client.closed
 
 
-def test_a_large_refused_request_does_not_hold_up_other_clients():
+@pytest.fixture(scope="module")
+def audited_broker():
+    """Anonymous clients may use one group, so that the checks behind the group's check run too."""
     world = World()
-    noisy, quiet = world.client("nobody"), world.client()
-    large = noisy.send(ApiKey.DESCRIBE_GROUPS, 5, groups=[f"group-{n}" for n in range(5_000)])
-    for _ in range(3):
-        quiet.call(ApiKey.DESCRIBE_CLUSTER)
-    assert large not in noisy.answers
-    world.scheduler.run_until(lambda: large in noisy.answers)
-    assert len(noisy.answers[large].groups) == 5_000
+    world.grant("ANONYMOUS", f"all group {fairness.GROUP}")
+    return world
+
+
+QUICK = (ApiKey.PRODUCE, ApiKey.METADATA, ApiKey.OFFSET_FETCH, ApiKey.WRITE_TXN_MARKERS)
+
+
+@pytest.mark.parametrize(
+    ("key", "path"),
+    [
+        one if one.values[0] in QUICK else pytest.param(*one.values, id=one.id, marks=pytest.mark.soak)
+        for one in fairness.CASES
+    ],
+)
+def test_refusing_a_long_array_does_not_stall_other_clients(audited_broker, key, path):
+    version = fairness.version_of(key)
+    request = message_class(key, version, "request")
+    for filled_path in ((), path):  # The first request imports the schemas.
+        probe = fairness.Probe(audited_broker, audited_broker.client())
+        probe.run(fairness.frame(key, version, **fairness.filled(request, filled_path, 1, UUID(int=1))))
+    assert probe.largest_iteration <= fairness.MAX_CALLS

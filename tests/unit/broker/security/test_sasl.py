@@ -8,7 +8,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from broker.security.authenticator import MAX_PENALTY_MS
+from broker.security.authenticator import MAX_CHECKS_PER_ADDRESS, MAX_PENALTY_MS
 from broker.security.credentials import Credential
 from broker.security.login import MAX_REQUEST_BYTES, MAX_REQUESTS
 from broker.security.mechanisms import LoginFailed, ScramExchange, parse_bearer, parse_plain
@@ -131,6 +131,21 @@ def test_guessing_slows_down_all_logins_from_that_address_only():
     assert duration_ms("pw", host="10.0.0.8") == 0
     world.scheduler.advance(31_000)
     assert duration_ms("pw") == 0
+
+
+def test_one_address_cannot_fill_the_queue_of_password_checks():
+    world = World(security=INITIAL)
+    waiting = []
+    world.run = lambda check, done: waiting.append(check)
+    clients = [world.sasl_client() for _ in range(MAX_CHECKS_PER_ADDRESS + 1)] + [
+        world.sasl_client(host="10.0.0.8")
+    ]
+    for client in clients:
+        client.call(ApiKey.SASL_HANDSHAKE, mechanism="PLAIN")
+        client.send(ApiKey.SASL_AUTHENTICATE, 2, auth_bytes=b"\0admin\0guess")
+    world.scheduler.advance(200)
+    assert len(waiting) == MAX_CHECKS_PER_ADDRESS + 1
+    assert [client for client in clients if client.closed] == [clients[-2]]
 
 
 def test_a_session_expires_unless_the_same_user_authenticates_again():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import os
 import socket
 
@@ -256,8 +257,9 @@ class Echo(asyncio.Protocol):
 
 def peer_tls(directory, name, authority, trusted, host="127.0.0.1"):
     files = write_certificate(directory, name, authority, hosts=[host], trusted=trusted)
-    server = TlsContext(files, lambda: 0, client_auth="required")
-    return PeerTls(server.for_server(), TlsContext(files, lambda: 0, client_auth=None).current)
+    clock = itertools.count(step=1000).__next__
+    server = TlsContext(files, clock, client_auth="required")
+    return PeerTls(server.for_server(), TlsContext(files, clock, client_auth=None).current)
 
 
 def test_messages_and_tunnels_work_over_mutual_tls(run, tmp_path):
@@ -279,7 +281,7 @@ def test_messages_and_tunnels_work_over_mutual_tls(run, tmp_path):
 
 
 @pytest.mark.parametrize("flaw", ["untrusted", "wrong host", "no TLS"])
-def test_the_secret_alone_does_not_get_past_mutual_tls(run, tmp_path, flaw):
+def test_a_peer_gets_past_mutual_tls_only_with_a_good_certificate(run, tmp_path, flaw):
     authority = CertificateAuthority.create()
     issuer = CertificateAuthority.create() if flaw == "untrusted" else authority
     flawed = peer_tls(
@@ -294,6 +296,9 @@ def test_the_secret_alone_does_not_get_past_mutual_tls(run, tmp_path, flaw):
             assert not one.transport.connected(2)
             # Only a server's name is checked. A client is identified by its issuer and the cluster secret.
             assert flaw == "wrong host" or 2 not in one.transport._gates
+            if flaw != "no TLS":
+                write_certificate(tmp_path, "two", authority, hosts=["127.0.0.1"])
+                await until(lambda: one.transport.connected(2) and two.transport.connected(1))
 
     run(go())
 
