@@ -40,6 +40,24 @@ SOURCE_OPTIONS: Final = (
     *COLUMN_OPTIONS,
 )
 SINK_OPTIONS: Final = ("topic", "sinkId", "batchId")
+SECURITY_OPTIONS: Final = (
+    "kafka.security.protocol",
+    "kafka.sasl.mechanism",
+    "kafka.sasl.jaas.config",
+    "kafka.sasl.oauthbearer.token.endpoint.url",
+    "kafka.sasl.oauthbearer.client.credentials.client.id",
+    "kafka.sasl.oauthbearer.client.credentials.client.secret",
+    "kafka.sasl.oauthbearer.scope",
+    "kafka.ssl.truststore.type",
+    "kafka.ssl.truststore.location",
+    "kafka.ssl.truststore.certificates",
+    "kafka.ssl.keystore.type",
+    "kafka.ssl.keystore.location",
+    "kafka.ssl.keystore.certificate.chain",
+    "kafka.ssl.keystore.key",
+    "kafka.ssl.key.password",
+    "kafka.ssl.endpoint.identification.algorithm",
+)
 CLIENT_OPTIONS: Final = (
     "kafka.bootstrap.servers",
     "kafka.client.id",
@@ -53,7 +71,7 @@ CLIENT_OPTIONS: Final = (
     "kafka.batch.size",
     "kafka.max.request.size",
     "kafka.transaction.timeout.ms",
-    "kafka.security.protocol",
+    *SECURITY_OPTIONS,
 )
 SPARK_OPTIONS: Final = ("checkpointLocation", "queryName")
 """Spark passes these of its own along with the user's options."""
@@ -85,6 +103,7 @@ IGNORED_OPTIONS: Final = (
     "kafka.reconnect.backoff.ms",
     "kafka.retries",
     "kafka.retry.backoff.ms",
+    "kafka.sasl.login.callback.handler.class",
     "kafka.send.buffer.bytes",
     "kafka.session.timeout.ms",
 )
@@ -93,6 +112,7 @@ IGNORED_OPTIONS: Final = (
 USE_FROM_JSON: Final = (
     "parse JSON with Spark's from_json, as in from_json(col('value').cast('string'), schema)"
 )
+_USE_PEM: Final = "JKS and PKCS #12 stores cannot be read; convert the store to PEM and set its type to PEM"
 REJECTED_OPTIONS: Final = {
     "keySchema": USE_FROM_JSON,
     "valueSchema": USE_FROM_JSON,
@@ -105,6 +125,8 @@ REJECTED_OPTIONS: Final = {
     "kafka.value.serializer": "the value column must be binary or string",
     "kafka.interceptor.classes": "the connector does not run Java classes",
     "kafka.partitioner.class": "the connector does not run Java classes; add a partition column",
+    "kafka.ssl.truststore.password": _USE_PEM,
+    "kafka.ssl.keystore.password": _USE_PEM,
     "kafka.transactional.id": "the sink derives its transactional ids from sinkId",
 }
 """Options that cannot be honoured, with what to do instead."""

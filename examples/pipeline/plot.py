@@ -30,6 +30,7 @@ def plot_delays(delays: pd.DataFrame, airlines: pd.DataFrame, path: Path) -> Non
     left.set(title="Mean delay at departure, by week", ylabel="minutes")
     left.legend(title="airport")
     left.grid(alpha=0.3)
+    left.tick_params(axis="x", labelrotation=30)
     names = dict(zip(airlines["carrier"], airlines["name"], strict=True))
     sums = delays.groupby("carrier")[["flights", "dep_delay", "arr_delay"]].sum()
     means = sums[["dep_delay", "arr_delay"]].div(sums["flights"], axis=0).sort_values("dep_delay")

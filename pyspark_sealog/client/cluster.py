@@ -17,6 +17,7 @@ from pyspark_sealog.client.settings import Address, ClientSettings
 from pyspark_sealog.errors import SealogError, UnknownTopicError
 from wire.admin import multi_producer as messages
 from wire.apis import ApiKey
+from wire.client import AuthenticationError
 from wire.errors import ErrorCode, KafkaError
 
 _TRANSACTION_COORDINATOR: Final = 1
@@ -37,7 +38,7 @@ class TopicInfo(NamedTuple):
 class Cluster:
     """Opens connections on demand and caches partition leaders. Not thread-safe.
 
-    Methods raise SealogError when retries time out, and KafkaError for an error that is not retriable.
+    Methods raise SealogError if retries time out or authentication fails, and KafkaError if a broker refuses.
     """
 
     def __init__(self, settings: ClientSettings) -> None:
@@ -67,7 +68,7 @@ class Cluster:
 
     def topic_names(self) -> list[str]:
         """Return the names of all topics that are not internal."""
-        response = self.retry("listing topics", lambda: self._request_metadata(self.any_broker(), None))
+        response = self.retry("listing topics", lambda: self._controller_metadata(None))
         return sorted(topic.name for topic in response.topics if not topic.is_internal)
 
     def describe_topics(self, names: Iterable[str], *, create: bool = False) -> dict[str, TopicInfo]:
@@ -179,15 +180,7 @@ class Cluster:
                 raise KafkaError(ErrorCode.leader_not_available, f"{part} has no leader")
 
     def _refresh(self, names: Sequence[str], *, create: bool = False) -> dict[str, TopicInfo]:
-        # The controller is asked because any other node may lag behind, most of all just after its restart. Its
-        # missing topics or partitions would look like data loss.
-        response = self._request_metadata(self.any_broker(), [])
-        if response.controller_id not in self._brokers:
-            raise KafkaError(ErrorCode.not_controller, "the cluster has no controller")
-        controller_id = response.controller_id
-        response = self._request_metadata(self.connection(self._brokers[controller_id]), names, create=create)
-        if response.controller_id != controller_id:
-            raise KafkaError(ErrorCode.not_controller, "the controller has changed")
+        response = self._controller_metadata(names, create=create)
         topics = {}
         for topic in response.topics:
             if topic.error_code is ErrorCode.unknown_topic_or_partition:
@@ -200,6 +193,16 @@ class Cluster:
                     part = TopicPartition(topic.name, partition.partition_index)
                     self._leaders[part] = self._brokers[partition.leader_id]
         return topics
+
+    def _controller_metadata(self, names: Sequence[str] | None, *, create: bool = False) -> Any:
+        """Ask the controller. Another node may lag behind, and a topic missing there would look like data loss."""
+        controller_id = self._request_metadata(self.any_broker(), []).controller_id
+        if controller_id not in self._brokers:
+            raise KafkaError(ErrorCode.not_controller, "the cluster has no controller")
+        response = self._request_metadata(self.connection(self._brokers[controller_id]), names, create=create)
+        if response.controller_id != controller_id:
+            raise KafkaError(ErrorCode.not_controller, "the controller has changed")
+        return response
 
     def _request_metadata(
         self, connection: Connection, names: Sequence[str] | None, *, create: bool = False
@@ -279,6 +282,8 @@ class Cluster:
         while True:
             try:
                 return call()
+            except AuthenticationError as error:
+                raise SealogError(f"authentication failed: {error}") from error
             except (OSError, KafkaError) as error:
                 if isinstance(error, KafkaError) and not error.retriable:
                     raise

@@ -1,4 +1,4 @@
-"""The `kafka.*` options: broker addresses, timeouts and size limits."""
+"""The `kafka.*` options: broker addresses, TLS and SASL, timeouts and size limits."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from pyspark_sealog.errors import OptionError
-from pyspark_sealog.option_parsing import Options
+from pyspark_sealog.option_parsing import SECURITY_OPTIONS, Options
+from wire.client import ClientSecurity
 from wire.records.batch import (
     COMPRESSION_GZIP,
     COMPRESSION_LZ4,
@@ -39,6 +40,7 @@ class ClientSettings:
     """The parsed `kafka.*` options. Spark pickles them and sends them to the executors."""
 
     servers: tuple[Address, ...]
+    security: ClientSecurity
     client_id: str
     isolation_level: int
     api_timeout_s: float
@@ -71,9 +73,9 @@ def client_settings(given: Mapping[str, str]) -> ClientSettings:
     servers = tuple(map(_address, options.names("kafka.bootstrap.servers")))
     if not servers:
         raise OptionError("option kafka.bootstrap.servers is required: give HOST:PORT of one or more brokers")
-    options.choice("kafka.security.protocol", {"plaintext": None}, None)
     return ClientSettings(
         servers=servers,
+        security=_security(options),
         client_id=options.get("kafka.client.id") or "pyspark-sealog",
         isolation_level=options.choice("kafka.isolation.level", _ISOLATION_LEVELS, READ_COMMITTED),
         api_timeout_s=int32("kafka.default.api.timeout.ms", 60_000) / 1000,
@@ -86,6 +88,18 @@ def client_settings(given: Mapping[str, str]) -> ClientSettings:
         request_bytes=int32("kafka.max.request.size", 8 * _MIB),
         transaction_timeout_ms=int32("kafka.transaction.timeout.ms", 300_000),
     )
+
+
+def _security(options: Options) -> ClientSecurity:
+    properties = {
+        name.removeprefix("kafka."): value
+        for name in SECURITY_OPTIONS
+        if (value := options.get(name)) is not None
+    }
+    try:
+        return ClientSecurity.from_properties(properties)
+    except ValueError as error:
+        raise OptionError(f"invalid security options (their names start with 'kafka.'): {error}") from None
 
 
 def _address(text: str) -> Address:

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from pyspark_sealog.client.partitions import TopicPartition
+from pyspark_sealog.client.partitions import LATEST, TopicPartition
 from pyspark_sealog.errors import DataLossError, OptionError, SealogError, UnknownTopicError
-from tests.system.spark.topics import FIRST_TIMESTAMP_MS, Topics
-from tests.system.spark.without_jvm import batch_reader, read_numbers, stream_reader
+from tests.system.spark.topics import FIRST_TIMESTAMP_MS, Topics, wait_until
+from tests.system.spark.without_jvm import QueryRun, batch_reader, read_numbers, rows, stream_reader
 
 
 @pytest.fixture
@@ -128,6 +128,18 @@ def test_a_deleted_topic_fails_a_stream_unless_data_loss_is_allowed(admin: Topic
     assert read_numbers(lenient, [*planned, *lenient.partitions(first, next_offset(lenient, first))]) == [42]
     strict.stop()
     lenient.stop()
+
+
+@pytest.mark.parametrize(("isolation", "end"), [("read_committed", 10), ("read_uncommitted", 12)])
+def test_a_range_that_ends_in_an_aborted_transaction_is_read_to_its_end(
+    isolation: str, end: int, admin: Topics, topic: str
+) -> None:
+    run = QueryRun(admin.options(topic=topic), "q")
+    run.abort(run.run_tasks(0, [rows([10, 11], partition=0)]))
+    part = TopicPartition(topic, 0)
+    wait_until("the abort has reached the partition", lambda: admin.list_offsets({part: LATEST})[part] >= 12)
+    reader = batch_reader(admin.options(subscribe=topic, **{"kafka.isolation.level": isolation}))
+    assert read_numbers(reader, reader.partitions()) == [*range(end)]
 
 
 def test_options_must_match_the_existing_partitions(admin: Topics, topic: str) -> None:
