@@ -1,7 +1,7 @@
 """Binds the admin port at start, and loads the HTTP server only when the first client connects.
 
-Importing aiohttp and prometheus-client costs more time than the rest of a broker's start, and memory. A broker that
-nobody looks at never pays for it.
+Importing aiohttp and prometheus-client would delay the first Kafka request and take memory, even on a broker that is
+never scraped.
 """
 
 from __future__ import annotations

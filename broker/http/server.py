@@ -109,7 +109,7 @@ class AdminApplication:
         """Apply the browser checks, authenticate, and turn every failure into a JSON error."""
         response: web.StreamResponse
         try:
-            # Probes name the node in ways that nobody configures, and learn nothing worth protecting.
+            # Health probes have no credentials and use arbitrary host names. They learn no names of topics or users.
             if request.match_info.handler not in (self._live, self._ready):
                 browser_guard.check_host(request, self._host_names)
                 browser_guard.check_same_origin(request)
