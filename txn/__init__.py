@@ -1,4 +1,4 @@
-"""Transactions: the metadata store, the coordinator, the transaction buffer and pending offsets.
+"""Transactions: the metadata store, the coordinator, per-partition transaction state and pending offsets.
 
-Imports `storage` and `wire`. State machines are plain classes; the store's log is the only I/O.
+This package depends on `storage` and `wire`. Its state machines are plain classes, and only the store does I/O.
 """

@@ -1,8 +1,7 @@
-"""Where each control record lives in the metadata store (design, section 3), and the indexes over them.
+"""The key layout and indexes of the metadata store. See docs/design.md, "Metadata store".
 
-One place spells every path, so that a record is never looked for under another name than it was written.
-Numbers in keys are zero-padded: key order is numeric order. Names that may hold "/" (transactional ids, group
-ids) come last in a key or are escaped.
+All keys are built and parsed here. Numbers are zero-padded, so key order is numeric order. Names that may contain
+"/" (transactional ids, group ids) are either escaped or placed last in the key.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from txn.store import IndexSpec, Schema
 NODE = "/node"
 NODES = "/nodes/"
 RECOVERIES = "/recoveries"
-"""The numbers, made by chance, of the recoveries without a majority that the cluster went through."""
+"""The random ids of the unsafe recoveries that the cluster has gone through."""
 PRODUCER_IDS = "/producer-ids"
 SEGMENT_IDS = "/segment-ids"
 BROKER_CONFIGS = "/broker-config/"
@@ -35,22 +34,24 @@ RESOLVED = "/resolved/"
 ABORTED = "/aborted/"
 GROUPS = "/group/"
 LAST = "\U0010ffff"
-"""Behind a prefix: above every key that has it."""
+"""Appended to a prefix, this gives an upper bound for the keys under that prefix."""
 TXN_GROUPS = "/txn-group/"
 SINKS = "/sink/"
 
 TxnKey = tuple[int, int, int]
-"""(producer id, epoch, txn_seq): what names a transaction, in the store and in every batch it wrote."""
+"""(producer id, epoch, txn_seq): identifies a transaction in the store and in every batch it wrote."""
 
 
 def first_seq(term: int) -> int:
-    """The first txn_seq of a coordinator's term. The term is the upper half: a number is never used twice, also where a
-    crash took its transaction's header."""
+    """Return the first txn_seq of a coordinator term.
+
+    The term is the upper 32 bits, so a number is never reused even if a crash loses its transaction's header.
+    """
     return (term << 32) + 1
 
 
 def term_of(txn_seq: int) -> int:
-    """The coordinator's term in which the transaction began."""
+    """Return the coordinator term in which a transaction began."""
     return txn_seq >> 32
 
 
@@ -59,7 +60,7 @@ def broker_config(level: str) -> str:
 
 
 def cluster_node(node_id: int) -> str:
-    """What is known of one node of the cluster; NODE is what this node knows of itself."""
+    """Return the key of a node's membership record. `NODE`, in contrast, holds the store's own startup record."""
     return f"{NODES}{node_id:010d}"
 
 
@@ -71,7 +72,7 @@ def txid(transactional_id: str) -> str:
     return TXIDS + transactional_id
 
 
-@lru_cache(maxsize=4_096)  # a transaction's records are named half a dozen times within a moment
+@lru_cache(maxsize=4_096)  # each transaction's keys are built several times in quick succession
 def _txn_path(key: TxnKey) -> str:
     return f"{key[0]:019d}/{key[1]:05d}/{key[2]:020d}"
 
@@ -85,12 +86,12 @@ def txn_op(key: TxnKey, number: int) -> str:
 
 
 def txn_ops(key: TxnKey) -> str:
-    """The prefix of all op records of one transaction."""
+    """Return the prefix of a transaction's op records."""
     return f"{TXN_OPS}{_txn_path(key)}/"
 
 
 def parse_txn(path: str) -> TxnKey:
-    """The transaction named by a `/txn/` or `/txn-op/` path."""
+    """Return the transaction that a `/txn/` or `/txn-op/` key belongs to."""
     _, _, producer_id, epoch, txn_seq = path.split("/")[:5]
     return int(producer_id), int(epoch), int(txn_seq)
 
@@ -104,16 +105,16 @@ def layout(name: str) -> str:
 
 
 def replicated_range(group: int) -> str:
-    """A range that is replicated by a group of its own."""
+    """Return the key of the range that Raft group `group` replicates."""
     return f"{RANGES}{group:020d}"
 
 
 SEGMENTS_PER_RANGE = 1 << 32
-"""Segments have one number each in the whole cluster: a range's are those from its group's number times this on."""
+"""Segment ids are unique in a cluster. A range's ids start at its Raft group id times this constant."""
 
 
 def range_of(segment_id: int) -> int:
-    """The group in whose log the segment was begun; ranges that took partitions over from it may have it as well."""
+    """Return the Raft group that created a segment. Its successors after a split or merge may also hold it."""
     return segment_id // SEGMENTS_PER_RANGE
 
 
@@ -122,7 +123,7 @@ def parse_range(path: str) -> int:
 
 
 def merge(topic: str) -> str:
-    """A merge of ranges of that topic which have to come together first."""
+    """Return the key of a topic's pending merge, whose ranges must first move to the same nodes."""
     return MERGES + topic
 
 
@@ -143,13 +144,13 @@ def aborted(segment_id: int, partition: int, first_offset: int) -> str:
 
 
 def aborted_in(segment_id: int, partition: int | None = None) -> str:
-    """The prefix of all aborted ranges of one segment, or of one partition in it."""
+    """Return the prefix of the aborted ranges of a segment, or of one partition in it."""
     prefix = f"{ABORTED}{segment_id:020d}/"
     return prefix if partition is None else f"{prefix}{partition:010d}/"
 
 
 def parse_aborted(path: str) -> tuple[int, int, int]:
-    """(segment id, partition, first offset)."""
+    """Return (segment id, partition, first offset)."""
     _, _, segment_id, partition, first = path.split("/")
     return int(segment_id), int(partition), int(first)
 
@@ -159,7 +160,7 @@ def txn_group(sink: str, batch: int) -> str:
 
 
 def parse_txn_group(path: str) -> tuple[str, int]:
-    """(sink, batch)."""
+    """Return (sink, batch)."""
     _, _, escaped, batch = path.split("/")
     return unquote(escaped), int(batch)
 
@@ -173,7 +174,7 @@ def group_state(group_id: str) -> str:
 
 
 def group_offsets(group_id: str) -> str:
-    """The prefix of all committed offsets of one group."""
+    """Return the prefix of a consumer group's committed offsets."""
     return f"{GROUPS}{quote(group_id, safe='')}/offset/"
 
 
@@ -187,23 +188,23 @@ OFFSET_PART = "offset/"
 
 
 def group_members(group_id: str, kind: str) -> str:
-    """The prefix of all records of that kind, MEMBER or ASSIGNMENT, of one group."""
+    """Return the prefix of a consumer group's MEMBER or ASSIGNMENT records."""
     return f"{GROUPS}{quote(group_id, safe='')}/{kind}/"
 
 
 def group_member(group_id: str, kind: str, member_id: str) -> str:
-    """MEMBER: what a member of a consumer group of the new protocol wants; ASSIGNMENT: what it has and should have."""
+    """Return the key of a KIP-848 member's subscription (MEMBER) or assignment (ASSIGNMENT) record."""
     return group_members(group_id, kind) + quote(member_id, safe="")
 
 
 def parse_group_member(rest: str) -> tuple[str, str]:
-    """(MEMBER or ASSIGNMENT, member id) of what `parse_group` found behind a group id; other records have no member."""
+    """Split the remainder from `parse_group` into (kind, member id). The id is empty for the group's state record."""
     kind, _, escaped = rest.partition("/")
     return kind, unquote(escaped)
 
 
 def parse_group(path: str) -> tuple[str, str]:
-    """(group id, what follows it) of any path below `/group/`."""
+    """Split a key under `/group/` into (group id, remainder)."""
     escaped, rest = path[len(GROUPS) :].split("/", 1)
     return unquote(escaped), rest
 
@@ -217,10 +218,7 @@ def _sinks_by_age(key: str, value: Any) -> tuple[Any, ...] | None:
 
 
 def _partition_of(key: str) -> str:
-    """Records of one producer id stay together, and so do those of one topic, segment or group.
-
-    A commit's batch names one producer id (its header and ops), so a sharded store keeps it on one shard.
-    """
+    """Group keys by their first two components: the record type and its producer id, topic, segment or group."""
     return "/".join(key.split("/")[1:3])
 
 

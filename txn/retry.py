@@ -1,6 +1,6 @@
-"""Steps that must be recorded, where the store may say "not at this moment" (`TryAgain`): tried until it takes them.
+"""Retries a mandatory store write for as long as the store raises `TryAgain`.
 
-In between nothing is half done: what the steps change in memory was changed before, and whoever asked waits.
+The caller changes its in-memory state first and keeps its request waiting, so no step is left half done.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from txn.store import MetaStore, Op, StoreFailed, TryAgain
 AGAIN_MS: Final = 20
 
 
-def apply_patiently(
+def apply_with_retry(
     store: MetaStore,
     scheduler: Scheduler,
     ops: Sequence[Op],
@@ -22,11 +22,14 @@ def apply_patiently(
     failed: Callable[[StoreFailed], None],
     lazily: bool = False,
 ) -> None:
-    """`applied(lsn)`, mostly at once; `failed` where the store takes nothing any more. `lazily`: as it has it."""
+    """Apply `ops` and call `applied(lsn)`, synchronously unless a retry is needed.
+
+    Calls `failed` if the store has failed permanently. `lazily` is passed to `MetaStore.apply`.
+    """
     try:
         lsn = store.apply(ops, lazily=lazily).lsn
     except TryAgain:
-        scheduler.call_later(AGAIN_MS, apply_patiently, store, scheduler, ops, applied, failed, lazily)
+        scheduler.call_later(AGAIN_MS, apply_with_retry, store, scheduler, ops, applied, failed, lazily)
         return
     except StoreFailed as failure:
         failed(failure)

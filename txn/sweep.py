@@ -1,4 +1,4 @@
-"""What is forgotten when nobody used it for long: looked for in intervals, a bounded part per turn of the loop."""
+"""Base class for periodic expiry of idle state, with bounded work per event-loop iteration."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from txn.store import StoreFailed, TryAgain
 
 
 class Sweep(ABC):
-    """Times in milliseconds of the wall clock."""
+    """A periodic sweep. Times are wall-clock milliseconds."""
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
@@ -20,28 +20,28 @@ class Sweep(ABC):
 
     @abstractmethod
     def part(self, before_ms: int) -> bool:
-        """Forget some of what was not used since `before_ms`; whether there is more to look at. Raises StoreFailed."""
+        """Expire some entries unused since `before_ms` and return whether more remain. May raise StoreFailed."""
 
     def configure(self, expiration_ms: int, interval_ms: int) -> None:
-        """Sweep from now on, every `interval_ms`."""
+        """Set the expiration time and restart the periodic sweep."""
         self._expiration_ms = expiration_ms
         self._interval_ms = interval_ms
         self.close()
         self._timer = self._scheduler.call_later(interval_ms, self._sweep)
 
     def close(self) -> None:
-        """No more sweeps."""
+        """Stop sweeping."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     def _sweep(self) -> None:
-        """One turn's part; the next one follows at once while there is more to look at."""
+        """Run one step. Schedule the next immediately if more work remains, otherwise after the interval."""
         try:
             more = self.part(self._scheduler.now_ms() - self._expiration_ms)
         except TryAgain:
             self._timer = self._scheduler.call_later(AGAIN_MS, self._sweep)
         except StoreFailed:
-            return  # the store has said so to everyone
+            return  # the store reports its own failure
         else:
             self._timer = self._scheduler.call_later(0 if more else self._interval_ms, self._sweep)

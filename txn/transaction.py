@@ -1,10 +1,10 @@
-"""One transaction and one transactional id: plain state, explicit transitions, no I/O.
+"""The state of a transaction and of a transactional id, with explicit transitions and no I/O.
 
-A transaction is (producer id, epoch, txn_seq). Its life is design, section 4:
+A transaction is identified by (producer id, epoch, txn_seq). See docs/design.md, "Transaction states".
 
-    OPEN -> PREPARING -> COMMITTED        OPEN | PREPARING -> ABORTED        (both ends terminal)
+    OPEN -> PREPARING -> COMMITTED        OPEN | PREPARING -> ABORTED
 
-A member of a group transaction stops on the way, with its vote durable and its outcome the group's (T10):
+A member of a multi-producer transaction stops at PREPARED, a durable vote, and waits for the joint outcome (T10):
 
     PREPARING -> PREPARED -> COMMITTED | ABORTED
 """
@@ -24,16 +24,16 @@ if TYPE_CHECKING:
     from txn.participant.partition import Partition
 
 NEVER_MS = 1 << 62
-"""The deadline of a transaction that has none (KIP-939)."""
+"""The deadline of a two-phase transaction, which never times out (KIP-939)."""
 
 UNKNOWN_TERM = -1
-"""In `Transaction.terms`: it may have been let in there, under whatever leader epoch."""
+"""In `Transaction.terms`: the transaction may have been verified for the partition under any leader epoch."""
 
 UNKNOWN_RANGE = -1
-"""In `Transaction.terms`: in whatever ranges have, or had, the partition."""
+"""In `Transaction.terms`: stands for every range that holds or has held the partition."""
 
 MAX_EPOCH = 32767
-"""Largest producer epoch (int16). The last one is kept for fencing, as in Kafka: see `TransactionalId.next_epoch`."""
+"""The largest producer epoch (int16). As in Kafka, it is reserved for fencing; see `TransactionalId.next_epoch`."""
 
 
 class State(enum.StrEnum):
@@ -57,7 +57,7 @@ class AbortCause(enum.StrEnum):
 
 
 STATES: Final = {state.value: state for state in State}
-"""A look-up costs a tenth of `State(value)`: every node makes several per transaction."""
+"""A dict lookup costs a tenth of `State(value)`, and every node does several per transaction."""
 
 TRANSITIONS: dict[State, frozenset[State]] = {
     State.OPEN: frozenset({State.PREPARING, State.ABORTED}),
@@ -69,11 +69,11 @@ TRANSITIONS: dict[State, frozenset[State]] = {
 
 
 class IllegalTransition(Exception):
-    """A transaction was asked to go where its table does not lead: a fault of the broker, never of a client."""
+    """A transition outside `TRANSITIONS` was attempted. This is a broker bug, not a client error."""
 
 
 class SegmentWrite(Struct):
-    """What a transaction wrote to one partition inside one segment: offsets, both ends included."""
+    """The inclusive offset range that a transaction wrote to one partition in one segment."""
 
     first: int
     last: int
@@ -84,7 +84,7 @@ WritesBySegment = dict[int, SegmentWrite]
 
 
 def extend(writes: WritesBySegment, segment_id: int, first: int, last: int) -> None:
-    """A batch more, in the order of the log."""
+    """Add a batch to `writes`. Batches must be added in log order."""
     write = writes.get(segment_id)
     if write is None:
         writes[segment_id] = SegmentWrite(first, last)
@@ -93,12 +93,12 @@ def extend(writes: WritesBySegment, segment_id: int, first: int, last: int) -> N
 
 
 def within(writes: WritesBySegment, group: int) -> WritesBySegment:
-    """Of these, what lies in segments of one range's own log."""
+    """Return the writes to segments that Raft group `group` created."""
     return {segment_id: write for segment_id, write in writes.items() if range_of(segment_id) == group}
 
 
 def joined(one: WritesBySegment, other: WritesBySegment) -> WritesBySegment:
-    """Both."""
+    """Return the union of two sets of writes."""
     found = {segment_id: SegmentWrite(write.first, write.last) for segment_id, write in one.items()}
     for segment_id, write in other.items():
         known = found.setdefault(segment_id, write)
@@ -112,13 +112,13 @@ def may_have_lost(verified_term: int, loss_term: int) -> bool:
 
 
 def span(writes: WritesBySegment) -> tuple[int, int]:
-    """(first, last) offset, of one or more."""
+    """Return the first and last offset of a non-empty set of writes."""
     return min(write.first for write in writes.values()), max(write.last for write in writes.values())
 
 
 @dataclass(frozen=True, slots=True)
 class PendingOffset:
-    """One offset of a TxnOffsetCommit, waiting for its transaction's end."""
+    """An offset from TxnOffsetCommit that takes effect when its transaction commits."""
 
     offset: int
     leader_epoch: int
@@ -127,11 +127,11 @@ class PendingOffset:
 
 TopicPartition = tuple[str, int]
 Place = tuple[int, str, int]
-"""(range's group, topic, partition)"""
+"""(the range's Raft group id, topic, partition)"""
 
 
 class Membership(NamedTuple):
-    """Which attempt at which batch of which sink a transaction is enlisted in (design T10)."""
+    """The sink, batch and attempt of the multi-producer transaction that a transaction is enlisted in (T10)."""
 
     sink: str
     batch: int
@@ -140,7 +140,7 @@ class Membership(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Transaction:
-    """A transaction between its first request and its settlement."""
+    """A transaction from its first request until it is resolved."""
 
     transactional_id: str
     producer_id: int
@@ -153,20 +153,22 @@ class Transaction:
     partitions: set[TopicPartition] = field(default_factory=set)
     groups: set[str] = field(default_factory=set)
     writes: dict[Partition, WritesBySegment] = field(default_factory=dict)
-    """Per partition, what it wrote to each of its segments."""
+    """The offsets written, by partition and segment."""
     lsns: dict[Any, int] = field(default_factory=dict)
-    """Per range log, the position up to which a commit must be durable."""
+    """For each range log, the position that must be durable before the transaction can commit."""
     terms: dict[Place, int] = field(default_factory=dict)
-    """Where other nodes lead the partitions: the leader epoch under which each was let in, or written to last. A range
-    that was split or merged since is one more place of the partition."""
+    """On a cluster: the leader epoch under which each partition was last verified or written.
+
+    A partition has several entries if its range was split or merged during the transaction.
+    """
     offsets: dict[str, dict[TopicPartition, PendingOffset]] = field(default_factory=dict)
     op_count: int = 0
     durable: bool = False
     """Copied from `TransactionalId.durable` when the transaction begins."""
     untraced: bool = False
-    """Nothing tells the next leader that it was begun, but that its id's record says so of all (`TransactionalId`)."""
+    """Whether the transaction began without waiting for a durable record; see `txn.coordinator.untraced`."""
     membership: Membership | None = None
-    """The group transaction that decides this one's outcome, if it is enlisted in one."""
+    """The multi-producer transaction that decides the outcome, if this transaction is enlisted in one."""
     abort_cause: AbortCause = AbortCause.CLIENT
     key: TxnKey = field(init=False)
 
@@ -177,7 +179,7 @@ class Transaction:
     def from_record(
         cls, key: TxnKey, header: Mapping[str, Any], ops: Iterable[Mapping[str, Any]]
     ) -> Transaction:
-        """As its header and its op records have it, but for `writes`: what the `write` ones name, a reader looks up."""
+        """Rebuild a transaction from its header and op records. The caller must fill in `writes`."""
         transaction = cls(
             header["txid"],
             *key,
@@ -208,7 +210,7 @@ class Transaction:
         self.state = state
 
     def record_write(self, partition: Partition, segment_id: int, first: int, last: int) -> bool:
-        """Note an append; whether it was the transaction's first to this partition."""
+        """Record an append and return whether it was the transaction's first to this partition."""
         segments = self.writes.get(partition)
         if segments is None:
             self.writes[partition] = {segment_id: SegmentWrite(first, last)}
@@ -217,9 +219,10 @@ class Transaction:
         return False
 
     def header(self, state: State | None = None) -> dict[str, Any]:
-        """The record under `/txn/`; as if it were in that state, if one is given.
+        """Return the record for `/txn/`, optionally with another `state`.
 
-        `terms` are for another coordinator, which may go on with it, or has to see it closed where it was let in.
+        It includes `terms` so that the next coordinator can continue the transaction or close it on its
+        participants.
         """
         state = self.state if state is None else state
         is_open = state is State.OPEN
@@ -240,7 +243,9 @@ class Transaction:
         return record
 
     def write_ops(self) -> list[dict[str, Any]]:
-        """The `write` records under `/txn-op/`: one per segment, not per partition, so that commits stay cheap."""
+        """Return the `write` records for `/txn-op/`. There is one per segment, not per partition, to keep commits
+        cheap.
+        """
         by_segment: dict[int, dict[str, Any]] = {}
         for partition, segments in self.writes.items():
             for segment_id, write in segments.items():
@@ -257,14 +262,14 @@ class Transaction:
                         "writes": [],
                     }
                 elif term > op["term"]:
-                    # The newest: where leaders continue each other, partitions of a segment differ.
+                    # After a leader change, partitions of one segment can have different terms. Keep the newest.
                     op["term"] = term
                 op["writes"].append([partition.index, write.first, write.last])
         return list(by_segment.values())
 
 
 def offsets_op(group_id: str, offsets: dict[TopicPartition, PendingOffset]) -> dict[str, Any]:
-    """The `offsets` record under `/txn-op/`."""
+    """Return an `offsets` record for `/txn-op/`."""
     return {
         "kind": "offsets",
         "group": group_id,
@@ -273,7 +278,7 @@ def offsets_op(group_id: str, offsets: dict[TopicPartition, PendingOffset]) -> d
 
 
 class LastEnd(Struct, frozen=True):
-    """How the last transaction of an id ended: what makes EndTxn idempotent (design T5)."""
+    """The outcome of an id's last transaction, kept to make EndTxn idempotent (T5)."""
 
     producer_id: int
     epoch: int
@@ -282,26 +287,28 @@ class LastEnd(Struct, frozen=True):
 
 @dataclass(slots=True, eq=False)
 class TransactionalId:
-    """The producer that holds a transactional id now, and its transaction if one is open or ending."""
+    """A transactional id's current producer, and its transaction if one is open or ending."""
 
     name: str
     producer_id: int
     epoch: int
     timeout_ms: int
     term: int
-    """The node's term when this record was written; older than the fence term: see `Identities.holder`."""
+    """The coordinator term in which the record was last written; see `Identities.may_have_lost`."""
     last_end: LastEnd | None = None
     previous: tuple[int, int] | None = None
-    """(producer id, epoch) before the last InitProducerId that named them: its retry gets the same answer."""
+    """The (producer id, epoch) sent in the last InitProducerId, so that a retry gets the same response."""
     two_phase: bool = False
     """Two-phase commit is enabled for this producer (KIP-939)."""
     lost: bool = False
-    """A start found that a transaction of its epoch was begun, and cut off: it can only abort."""
+    """Whether writes of a transaction in the current epoch were lost, so the producer must abort."""
     used_ms: int = 0
-    """When it was last used, by the wall clock; 0: not known. See `txn.coordinator.id_expiry`."""
+    """The wall-clock time of the last use, or 0 if unknown. See `txn.coordinator.id_expiry`."""
     untraced: bool = False
-    """In a cluster, of transactions v2: a transaction may have been begun since this record was written without having
-    been made durable before its first write was answered. See `txn.coordinator.untraced`."""
+    """Whether a transaction may have begun since this record was written without leaving a durable record.
+
+    Only for transactions v2 on a cluster. See `txn.coordinator.untraced`.
+    """
     durable: bool = False
     """Requests in this producer's transactions are acknowledged only after a flush, so that no node failure or power
     cut aborts them. InitProducerId decides this for KIP-939 producers and for those with a long transaction timeout.
@@ -309,14 +316,14 @@ class TransactionalId:
     owner: str = ""
     """The principal that last initialized it; see `txn.core.principal_limits`."""
     early_commit_epoch: int = -1
-    """The last epoch whose commit came with nothing open, and was asked to come again. In memory alone."""
+    """The last epoch in which a commit arrived with no open transaction and was told to retry. Not stored."""
     open: Transaction | None = None
     busy: bool = False
-    """A durable step (an end, an InitProducerId) is under way; whoever comes meanwhile waits in line."""
+    """Whether an EndTxn, abort or InitProducerId is in progress. Other requests queue in `waiting` meanwhile."""
     waiting: list[Callable[[], None]] = field(default_factory=list)
 
     def record(self) -> dict[str, Any]:
-        """The record under `/txid/`."""
+        """Return the record for `/txid/`."""
         last = self.last_end
         return {
             "pid": self.producer_id,
@@ -353,33 +360,37 @@ class TransactionalId:
         )
 
     def note_lost(self) -> None:
-        """A power cut took a transaction begun after its last end, as a trace on the disk or a write that came for it
-        tells: the next EndTxn is that one's (design T5)."""
+        """Record that a transaction was lost after the last EndTxn, so the next EndTxn is not taken for a retry
+        (T5).
+        """
         self.last_end = LastEnd(self.producer_id, self.epoch, False)
 
     @property
     def kept(self) -> Transaction | None:
-        """The transaction that is open, where another producer began it (KIP-939): this one can only end it."""
+        """The open transaction if an earlier producer began it (KIP-939). The current producer can only end it."""
         began = (self.open.producer_id, self.open.epoch) if self.open is not None else None
         return self.open if began != (self.producer_id, self.epoch) else None
 
     def commit_refused(self) -> None:
-        """The record written with PREPARING foretold a commit, and the verdict is the other. A repeated EndTxn must
-        hear that, as what its client aborts after."""
+        """Correct `last_end`, which was stored as a commit with PREPARING, after the transaction aborted.
+
+        A retried EndTxn must get the real outcome.
+        """
         last = self.last_end
         if last is not None:
             self.last_end = LastEnd(last.producer_id, last.epoch, committed=False)
-            # Where the epoch stands still, batches that are missing would be missed by those that follow.
+            # With an unchanged epoch (transactions v1), the lost batches leave a gap in the producer's sequences.
             self.lost |= (self.producer_id, self.epoch) == (last.producer_id, last.epoch)
 
     def was(self, producer_id: int) -> bool:
-        """Whether this id was held under that producer id before its epochs ran out."""
+        """Return whether this transactional id used `producer_id` before its epochs were exhausted."""
         return self.last_end is not None and self.last_end.producer_id == producer_id
 
     def next_epoch(self, bump: int, new_producer_id: Callable[[], int]) -> tuple[int, int]:
-        """(producer id, epoch) after a bump; a fresh producer id at epoch 0 where the epochs run out.
+        """Return the (producer id, epoch) after a bump. If the epochs are exhausted, use a new producer id and
+        epoch 0.
 
-        The largest epoch is never handed to a client (KIP-360), so that a fence above it always exists.
+        The largest epoch is never given to a client, so that a higher epoch always exists for fencing (KIP-360).
         """
         if self.epoch + bump >= MAX_EPOCH:
             return new_producer_id(), 0

@@ -57,7 +57,7 @@ from txn.core.offsets import GroupOffsets
 from txn.core.stats import TransactionStats
 from txn.multi_producer.state import GroupTransaction
 from txn.participant.partition import Partition
-from txn.retry import apply_patiently
+from txn.retry import apply_with_retry
 from txn.store import Conflict, MetaStore, Op, Put, StoreFailed
 from txn.transaction import UNKNOWN_TERM, AbortCause, State, Transaction, TransactionalId, may_have_lost
 from wire.errors import ErrorCode, KafkaError
@@ -233,7 +233,7 @@ class Controller(StoreServices):
     def _closed(self, transaction: Transaction, held: TransactionalId | None, _: KafkaError | None) -> None:
         """No range leader accepts writes of this aborted transaction any more."""
         ops = deletions(transaction.key, transaction.op_count)
-        apply_patiently(self.store, self.scheduler, ops, lambda _: None, lambda _: None, lazily=True)
+        apply_with_retry(self.store, self.scheduler, ops, lambda _: None, lambda _: None, lazily=True)
         if held is not None:
             self.coordinator.release(held)
 
@@ -288,7 +288,7 @@ class Controller(StoreServices):
         if not all(self._takes_writes(group) for group, *_ in places):
             respond(RangeRetired())
             return
-        if self.coordinator.open.in_line(name, lambda: self.admit(request, respond)):
+        if self.coordinator.open.queue_if_busy(name, lambda: self.admit(request, respond)):
             return  # what its predecessor left of it is being ended
         try:
             transaction = self._admit(name, request.producer_id, request.epoch, places, implicit=implicit)
@@ -320,7 +320,7 @@ class Controller(StoreServices):
 
     def _has_durable_trace(self, transaction: Transaction, request: VerifyWriteRequest) -> bool:
         """Whether a coordinator would know of these writes even after a power cut of the whole cluster."""
-        record = self.store.get_told(keys.txn(transaction.key))
+        record = self.store.get_published(keys.txn(transaction.key))
         if record is None or request.implicit:
             return record is not None
         added = {(topic, index) for topic, index in record.value["partitions"]}

@@ -1,12 +1,15 @@
-"""The transaction coordinator: its parts, wired together.
+"""Assembles the transaction coordinator from its parts.
 
-Serves both of Kafka's transaction protocols: the first (partitions and offsets are added before they are used; the
-epoch stays) and transactions v2 (KIP-890: the write itself adds; every end bumps the epoch). Sans I/O: requests and
-timers in, callbacks out; durability comes from the metadata store and the range logs handed in.
+It serves transactions v1 (partitions and offsets are added explicitly, and the epoch stays the same) and
+transactions v2 (KIP-890: a write adds its partition, and every EndTxn bumps the epoch). It does no I/O of its own;
+durability comes from the injected metadata store and range logs.
 
-    admission            what may be done in a transaction         open                 begins, deadlines
-    ends                 EndTxn                                    group_transactions   many that end as one
-    init_producer        InitProducerId (`txn.core.identities`)         id_expiry            ids that nobody uses
+    admission            validates writes and offset commits (`verification`)
+    open                 begins transactions and enforces deadlines (`open_transactions`)
+    ends                 EndTxn (`end_txn`)
+    init_producer        InitProducerId (`identities`)
+    group_transactions   multi-producer transactions (`txn.multi_producer`)
+    id_expiry            expires idle transactional ids (`id_expiry`)
 """
 
 from __future__ import annotations
@@ -34,13 +37,13 @@ from txn.transaction import Transaction, TransactionalId
 
 @dataclass(frozen=True, slots=True)
 class TxnConfig:
-    """Limits of the coordinator. Times in milliseconds, as Kafka's broker configs of the same meaning."""
+    """Limits of the transaction coordinator. Times are in milliseconds."""
 
     max_timeout_ms: int = 900_000
     durable_threshold_ms: int = 60_000
     """Producers with a transaction timeout above this get durable transactions (`TransactionalId.durable`)."""
     two_phase_commit: bool = False
-    """Whether producers may ask for two-phase commit (KIP-939): transactions that no deadline ends."""
+    """Whether producers may request two-phase commit (KIP-939), whose transactions never time out."""
     max_open_transactions: int = 20_000
     max_open_transactions_per_principal: int = 5_000
     max_producer_ids_per_principal: int = 100_000
@@ -50,7 +53,7 @@ class TxnConfig:
 
 
 class Coordinator:
-    """Every transaction of this node."""
+    """The transaction coordinator of one node for one coordinator term."""
 
     def __init__(
         self,
@@ -105,7 +108,7 @@ class Coordinator:
         self.sink_expiry = SinkExpiry(store, scheduler, self.group_transactions.undecided_sinks)
 
     def restore(self, ids: Iterable[TransactionalId], groups: Iterable[GroupTransaction] = ()) -> None:
-        """Take over the transactional ids, some with an open transaction, and the groups that recovery found."""
+        """Load the recovered transactional ids, their open transactions and the multi-producer transactions."""
         self._ids.restore(ids)
         self.group_transactions.restore(groups)
         self.open.restore()
@@ -114,36 +117,36 @@ class Coordinator:
         return self._ids.get(transactional_id)
 
     def release(self, held: TransactionalId) -> None:
-        """The step that was under way for the id is over: whoever waited goes on."""
+        """Mark the id as no longer busy and resume the requests that were waiting for it."""
         self._ids.release(held)
 
     def limit_timeouts(self, max_timeout_ms: int) -> None:
-        """Another limit for the timeouts that producers ask for from now on."""
+        """Set the maximum transaction timeout for subsequent InitProducerId requests."""
         self._ids.max_timeout_ms = max_timeout_ms
 
     def transactional_ids(self) -> Iterator[TransactionalId]:
-        """All of them, each with its open transaction if there is one."""
+        """Iterate over all transactional ids."""
         return iter(self._ids)
 
     def open_transactions(self) -> Iterator[Transaction]:
-        """Those that have no outcome yet, members of undecided groups included."""
+        """Yield the open transactions and the members of undecided multi-producer transactions."""
         yield from self.open
         for group in self.group_transactions:
             yield from group.members.values()
 
     def init_producer(self, request: InitRequest, reply: IdentityReply) -> None:
-        """InitProducerId: see `Identities.init_producer`."""
+        """Handle InitProducerId; see `Identities.init_producer`."""
         self._ids.init_producer(request, self.open.abort, reply)
 
     def forget_partition(self, partition: Partition) -> None:
-        """Its topic is being deleted: open transactions go on without it, and so do their commits."""
+        """Remove a partition of a deleted topic from all undecided transactions, which can still commit."""
         living = [held.open for held in self._ids if held.open is not None]
         for group in self.group_transactions:
             living += group.members.values()
         for transaction in living:
             transaction.partitions.discard((partition.topic, partition.index))
             transaction.writes.pop(partition, None)
-            # All its ranges go, also those that were split or merged since the transaction wrote to them.
+            # Drop all of the topic's ranges, including those that were split or merged since the write.
             for log in [log for log in transaction.lsns if log.directory == partition.log.directory]:
                 del transaction.lsns[log]
             at = partition.topic, partition.index
@@ -151,7 +154,7 @@ class Coordinator:
                 del transaction.terms[place]
 
     def close(self) -> None:
-        """No more timers."""
+        """Cancel all timers."""
         self.open.close()
         self.id_expiry.close()
         self.sink_expiry.close()

@@ -1,8 +1,10 @@
-"""EndTxn: what it ends, what it repeats, and who hears an error (design, section 5).
+"""EndTxn handling for transactions v1 and v2 (KIP-890). See docs/design.md, "Commit protocol".
 
-Serves both of Kafka's transaction protocols: the first, where the epoch stays, and transactions v2 (KIP-890), where
-every end bumps it. Guarantees: success is answered only when durable (T2); a repeated end gets the recorded outcome
-(T5); when an end is answered the next transaction may start (T6). Sans I/O but for the metadata store.
+Invariants:
+
+- Success is reported only when the outcome is durable (T2).
+- A retried EndTxn gets the recorded outcome (T5).
+- The next transaction may begin as soon as EndTxn is answered (T6).
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from wire.errors import ErrorCode, KafkaError
 
 
 class EndTxnHandler:
-    """Methods with a `reply` call it exactly once, now or later."""
+    """Handles EndTxn. Each `reply` is called exactly once, synchronously or later."""
 
     def __init__(
         self,
@@ -33,24 +35,30 @@ class EndTxnHandler:
         self._ending = ending
         self._groups = groups
         self.forget_producer: Callable[[int], None] = lambda _: None
-        """Called with a producer id whose sequences start anew in every partition."""
+        """Called with a producer id whose sequence numbers must be reset in every partition."""
 
     def end(
         self, name: str, producer_id: int, epoch: int, commit: bool, reply: IdentityReply, *, bump: bool
     ) -> None:
-        """EndTxn. `bump`: the answer carries the producer's next epoch (v5, KIP-890).
+        """Commit or abort the producer's transaction.
+
+        Args:
+            name: The transactional id.
+            bump: Whether to bump the epoch and return the new one (EndTxn v5, KIP-890).
 
         Errors: INVALID_PRODUCER_ID_MAPPING, PRODUCER_FENCED, INVALID_TXN_STATE, TRANSACTION_ABORTABLE,
-        KAFKA_STORAGE_ERROR when a flush failed (the transaction is aborted then), COORDINATOR_NOT_AVAILABLE;
+        COORDINATOR_NOT_AVAILABLE, KAFKA_STORAGE_ERROR if a flush failed and the transaction was aborted, and
         COORDINATOR_LOAD_IN_PROGRESS for a commit that may have overtaken its records.
         """
-        if self._open.in_line(name, lambda: self.end(name, producer_id, epoch, commit, reply, bump=bump)):
+        if self._open.queue_if_busy(
+            name, lambda: self.end(name, producer_id, epoch, commit, reply, bump=bump)
+        ):
             return
         with refusals(reply):
             held = self._ids.get(name)
             if held is not None and self._is_repeat(held, producer_id, epoch, commit, bump=bump):
                 self._ids.used(held)
-                self._ids.answer_again(held, reply)
+                self._ids.answer_retry(held, reply)
                 return
             held = self._ids.holder(name, producer_id, epoch, aborting=not commit)
             if held.open is None:
@@ -61,56 +69,56 @@ class EndTxnHandler:
     def _is_repeat(
         self, held: TransactionalId, producer_id: int, epoch: int, commit: bool, *, bump: bool
     ) -> bool:
-        """Whether this EndTxn was answered before and the answer got lost (T5).
+        """Return whether this EndTxn is a retry of the last one (T5).
 
         Raises:
-            KafkaError: INVALID_TXN_STATE or PRODUCER_FENCED where the transaction ended the other way; PRODUCER_FENCED
-                where nobody can tell whether it is a repeat.
+            KafkaError: INVALID_TXN_STATE or PRODUCER_FENCED if the transaction had the opposite outcome, and
+                PRODUCER_FENCED if it is impossible to tell whether this is a retry.
         """
         last = held.last_end
         if held.open is not None or last is None or (last.producer_id, last.epoch) != (producer_id, epoch):
             return False
         still = (producer_id, epoch) == (held.producer_id, held.epoch)
         if not (bump or still):
-            return (
-                False  # a timeout fenced it: only transactions v2 can go on from an answer to its old epoch
-            )
+            # A timeout fenced the producer. Only transactions v2 can continue from a response to its old epoch.
+            return False
         if still and self._ids.may_have_lost(held):
             if last.committed:
-                # First protocol, where the epoch stands still: the end whose answer got lost, again, or the next one,
-                # whose transaction the power cut took without a trace? A commit's success would be a lie to the second
-                # (D2), an abort's to the first. So it is this producer's end; its successor reads what stands.
+                # Transactions v1 does not change the epoch. This is either a retry of the last commit or the end of
+                # a later transaction that a power cut erased. Confirming a commit would be wrong in the second case
+                # (D2), and confirming an abort in the first, so fence the producer.
                 raise KafkaError(
                     ErrorCode.producer_fenced,
-                    f"the machine restarted; nobody can tell which transaction {held.name!r} is ending",
+                    f"the machine restarted and it is unknown which transaction {held.name!r} is ending",
                 )
             return False
         if last.committed is commit:
             return True
         if still:
             return False
-        # A client repeats what it asked for, so a commit comes here only after an abort that was the broker's own, by a
-        # deadline or an administrator: fenced, which Kafka Streams survives (KAFKA-20785).
+        # A retry repeats the original request, so a commit gets here only after a timeout or an administrator
+        # aborted the transaction. Report PRODUCER_FENCED, from which Kafka Streams recovers (KAFKA-20785).
         code = ErrorCode.producer_fenced if commit else ErrorCode.invalid_txn_state
-        raise KafkaError(code, f"the transaction of {held.name!r} ended the other way")
+        raise KafkaError(code, f"the transaction of {held.name!r} already ended with the opposite outcome")
 
     def _end_nothing(self, held: TransactionalId, commit: bool, reply: IdentityReply, *, bump: bool) -> None:
-        """EndTxn where no transaction is open: a record never left the client, or a crash took the transaction.
+        """Handle EndTxn without an open transaction: no record reached the broker, or a crash lost the transaction.
 
-        Under transactions v2 the first such commit of an epoch is asked to come again: the Java client's sender looks
-        whether records are under way before it takes the next request from its queue, so that a commit that is queued
-        in between leaves first, and its records only when it is answered. Any other error would end that producer.
+        Under transactions v2, the first such commit of an epoch gets a retriable error. The Java client's sender
+        checks for in-flight records before it dequeues the next request, so a commit queued in between is sent
+        first, and its records follow only after the response. Any other error would be fatal to that producer.
         """
         if commit and bump and held.early_commit_epoch != held.epoch:
             held.early_commit_epoch = held.epoch
             raise KafkaError(
-                ErrorCode.coordinator_load_in_progress, f"nothing of a transaction of {held.name!r} came yet"
+                ErrorCode.coordinator_load_in_progress,
+                f"no write of the transaction of {held.name!r} has arrived yet",
             )
         if commit or not (bump or self._ids.may_have_lost(held)):
             raise KafkaError(ErrorCode.invalid_txn_state, f"{held.name!r} has no transaction to end")
         held.last_end = LastEnd(held.producer_id, held.epoch, False)
         if self._ids.may_have_lost(held):
-            # Batches of it are missing, so its sequences have a gap; after this abort they may go on from anywhere.
+            # Lost batches left a gap in the producer's sequences, so accept any sequence after this abort.
             self.forget_producer(held.producer_id)
         self._ids.ends(held, bump=bump)
         self._ids.store_and_answer(held, reply)
@@ -153,12 +161,12 @@ class EndTxnHandler:
         )
 
     def _aborted_after_all(self, held: TransactionalId) -> list[Op]:
-        """The verdict went against the client's wish: what is recorded of the id must say so too."""
+        """Return the operations that correct the id's record after its commit ended in an abort."""
         held.commit_refused()
         return self._ids.record_ops(held)
 
     def _vote(self, held: TransactionalId, transaction: Transaction, reply: Reply) -> None:
-        """A group's member: its EndTxn(commit) is a durable vote; the group decides (T10)."""
+        """Handle a multi-producer member's commit, which is only a durable vote (T10)."""
 
         def done(error: KafkaError | None) -> None:
             if transaction.state is not State.PREPARED:

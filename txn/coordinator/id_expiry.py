@@ -1,17 +1,16 @@
-"""Transactional ids that nobody used for long are forgotten (Kafka's transactional.id.expiration.ms).
+"""Expires idle transactional ids (Kafka's transactional.id.expiration.ms).
 
-Guarantees: an id whose transaction is open, ending, or waits for its group's outcome stays, however long that takes.
-What is done in one turn of the loop is bounded, and so is a sweep that finds nothing: ids are kept in the order of
-their last use, so only those that are due are looked at. Producers without a transactional id are no matter of this:
-what a partition remembers of them has a time of its own (producer.id.expiration.ms).
+An id never expires while its transaction is open, ending, or waiting for a multi-producer outcome. Ids are ordered
+by last use, so a sweep inspects only those that are due, a bounded number per event-loop iteration. Producers
+without a transactional id expire separately, per partition (producer.id.expiration.ms).
 
-A use is what begins, ends or renews something: InitProducerId, the begin of a transaction, its end by whomever. Each of
-them but the begin writes the id's record anyway, and an id with a transaction open does not expire, so the time of the
-last use survives a start without a write of its own.
+InitProducerId and the beginning and end of a transaction count as use. All but the beginning write the id's record
+anyway, and an id with an open transaction does not expire, so the last-use time survives a restart without extra
+writes.
 
-An expired id is as if it had never been. A producer that still holds it hears INVALID_PRODUCER_ID_MAPPING, and
-PRODUCER_FENCED where it asks for another epoch by its identity: nobody knows any more whether it was, and it would do
-again what its successor did (apache/kafka pull 17822). One that starts anew, without an identity, gets the id.
+A producer whose id has expired gets INVALID_PRODUCER_ID_MAPPING. If it sends InitProducerId with its old producer
+id and epoch, it gets PRODUCER_FENCED: it may have been fenced before the expiry and would then repeat its
+successor's work (apache/kafka pull 17822). A new producer can register the id again.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from txn.store import Delete, MetaStore
 from txn.sweep import Sweep
 from txn.transaction import TransactionalId
 
-IDS_PER_TURN = 1_000
+IDS_PER_STEP = 1_000
 
 
 class IdExpiry(Sweep):
@@ -36,21 +35,21 @@ class IdExpiry(Sweep):
         identities: Identities,
         undecided: Callable[[], Set[str]],
     ) -> None:
-        """`undecided`: the ids that voted in a group transaction which has no outcome yet."""
+        """`undecided` returns the ids of the members of undecided multi-producer transactions."""
         super().__init__(scheduler)
         self._store = store
         self._ids = identities
         self._undecided = undecided
 
     def part(self, before_ms: int) -> bool:
-        looked, idle = self._ids.unused_since(before_ms, IDS_PER_TURN)
+        looked, idle = self._ids.unused_since(before_ms, IDS_PER_STEP)
         if idle:
             kept = self._undecided()
             for held in idle:
                 if held.name in kept:
                     self._ids.used(held)
             self._forget([held for held in idle if held.name not in kept])
-        return looked == IDS_PER_TURN
+        return looked == IDS_PER_STEP
 
     def _forget(self, expired: list[TransactionalId]) -> None:
         if expired:

@@ -36,20 +36,25 @@ FindPartition = Callable[[str, int], Partition | None]
 
 @dataclass(slots=True)
 class TakenOver:
-    """`ops` make it so: one batch, before all else that the new coordinator records. Whatever it answers as done is
-    durable, so they are by then."""
+    """The result of a coordinator load.
+
+    The caller must apply `ops` as one batch before any other write. They are then durable before the new
+    coordinator acknowledges anything as durable.
+    """
 
     ids: dict[str, TransactionalId] = field(default_factory=dict)
     groups: dict[tuple[str, int], GroupTransaction] = field(default_factory=dict)
-    """Those that are not decided, without their members."""
+    """The undecided multi-producer transactions, without their members."""
     open: list[Transaction] = field(default_factory=list)
-    """They go on; members of an undecided group among them, and such as were kept for another producer."""
+    """Transactions that stay open, including multi-producer members and kept KIP-939 transactions."""
     preparing: list[Transaction] = field(default_factory=list)
-    """Members of an undecided group among them."""
+    """Transactions to decide by their positions, including multi-producer members."""
     committed: list[Transaction] = field(default_factory=list)
     aborted: list[Transaction] = field(default_factory=list)
-    """Leaders may still let them write: the caller closes them there, then deletes their records and releases their
-    ids."""
+    """Aborted transactions whose writes range leaders may still accept.
+
+    The caller closes them on those leaders, then deletes their records and releases their ids.
+    """
     ops: list[Op] = field(default_factory=list)
 
 
@@ -61,8 +66,11 @@ def take_over(
     *,
     nothing_lost: bool,
 ) -> TakenOver:
-    """Reads the store, and changes nothing but what `new_producer_id` does. `nothing_lost`: the store has
-    everything that the last coordinator acknowledged."""
+    """Classify the stored transactions. Writes nothing to the store, except through `new_producer_id`.
+
+    Args:
+        nothing_lost: Whether the store has everything that the previous coordinator acknowledged.
+    """
     found = TakenOver()
     decided = {}
     for key, record in store.scan(keys.TXN_GROUPS):
@@ -70,7 +78,7 @@ def take_over(
         if group.state is GroupState.OPEN:
             found.groups[group.sink, group.batch] = group
         else:
-            # It has done its work: of each member the header says the outcome from this batch on, or that it has none.
+            # The record is no longer needed, because this batch also writes the outcome of each member.
             decided[group.sink, group.batch] = group
             found.ops.append(Delete(key))
     for key, record in store.scan(keys.TXIDS):
@@ -101,7 +109,7 @@ def take_over(
             elif (sink, batch) not in found.groups or found.groups[sink, batch].attempt != attempt:
                 transaction.move(State.ABORTED)
                 if held is not None:
-                    # Fenced, as the step that was cut off would have done: its producer may still be about.
+                    # Finish the interrupted fencing, because the producer may still be running.
                     held.producer_id, held.epoch = held.next_epoch(1, new_producer_id)
                     found.ops.append(Put(keys.txid(held.name), held.record()))
         match transaction.state:
@@ -111,7 +119,7 @@ def take_over(
                 found.preparing.append(transaction)
                 if held is not None:
                     held.open = transaction
-            case State.OPEN if _may_go_on(found, transaction, held, nothing_lost=nothing_lost):
+            case State.OPEN if _may_continue(found, transaction, held, nothing_lost=nothing_lost):
                 assert held is not None
                 held.open = transaction
                 found.open.append(transaction)
@@ -119,7 +127,7 @@ def take_over(
                 if transaction.state is State.OPEN:
                     _aborted(found, transaction, held)
                 elif transaction.terms and held is not None:
-                    ended[held.name] = transaction  # in the order of their keys: the last one stays
+                    ended[held.name] = transaction  # keys are in order, so the latest transaction wins
                 dropped.append(transaction)
     found.aborted += _perhaps_not_closed(found, ended)
     to_close = set(found.aborted)
@@ -133,8 +141,10 @@ def take_over(
 
 
 def _perhaps_not_closed(found: TakenOver, ended: Mapping[str, Transaction]) -> list[Transaction]:
-    """Aborted on record, while some leader may not have heard of that: its producer, if its epoch stands still and it
-    has begun nothing since, could write there under what is over."""
+    """Return the aborted transactions that a range leader may still treat as open.
+
+    If the producer has the same epoch and no newer transaction, its next write could join the aborted one there.
+    """
     aborted = []
     for name, transaction in ended.items():
         held = found.ids[name]
@@ -144,11 +154,14 @@ def _perhaps_not_closed(found: TakenOver, ended: Mapping[str, Transaction]) -> l
     return aborted
 
 
-def _may_go_on(
+def _may_continue(
     found: TakenOver, transaction: Transaction, held: TransactionalId | None, *, nothing_lost: bool
 ) -> bool:
-    """Its id is held by the producer that began it, or it is kept for the one that holds it now (KIP-939); and the
-    group that decides it is undecided."""
+    """Return whether an OPEN transaction survives the load.
+
+    None of it may be lost, its producer must be current or it must be kept (KIP-939), and its multi-producer
+    attempt, if any, must be undecided.
+    """
     if held is None:
         return False
     if not (transaction.durable or nothing_lost):
@@ -183,7 +196,7 @@ def _rebuilt(
             continue
         for index, first, last in op["writes"]:
             partition = find_partition(op["topic"], index)
-            if partition is not None:  # its topic was deleted otherwise
+            if partition is not None:  # None if the topic was deleted
                 transaction.writes.setdefault(partition, {})[op["segment"]] = SegmentWrite(first, last)
                 transaction.terms[keys.range_of(op["segment"]), op["topic"], index] = op["term"]
     return transaction

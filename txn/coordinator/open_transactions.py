@@ -1,8 +1,7 @@
-"""The transactions that are open: how they begin, who waits for them, and what aborts them from outside.
+"""Open transactions: how they begin, time out and are aborted by an administrator.
 
-Guarantees: what is past its deadline is aborted and its producer fenced (T9); deadlines come from an index of the
-metadata store; a request that comes while a durable step of its id is under way waits for it (T6). Sans I/O: timers and
-the store are handed in.
+A transaction past its deadline is aborted and its producer fenced (T9). Deadlines come from an index of the
+metadata store. A request that arrives while its transactional id is busy waits (T6).
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ MAX_TIMER_MS = 60_000
 
 
 class OpenTransactions:
-    """Methods with a `reply` call it exactly once, now or later."""
+    """Tracks the open transactions. Each `reply` is called exactly once, synchronously or later."""
 
     def __init__(
         self,
@@ -42,14 +41,14 @@ class OpenTransactions:
         self._ending = ending
         self._max_open = max_open
         self.forget_member: Callable[[Transaction], None] = lambda _: None
-        """Called with a transaction that is aborted by itself, should it be a member of a group."""
+        """Called with each aborted transaction, to remove it from its multi-producer transaction if it has one."""
         self._count = 0
         self._next_seq = keys.first_seq(term)
         self._timer: Timer | None = None
         self._timer_at_ms = 0
 
     def restore(self) -> None:
-        """Take over what is open of the ids that were restored."""
+        """Count the open transactions of the restored ids and start the deadline timer."""
         self._count = sum(held.open is not None for held in self._ids)
         for held in self._ids:
             if held.open is not None and held.owner:
@@ -58,19 +57,19 @@ class OpenTransactions:
 
     @property
     def count(self) -> int:
-        """Transactions that are open or ending."""
+        """The number of transactions that are open or ending."""
         return self._count
 
     def __iter__(self) -> Iterator[Transaction]:
-        """Those that are open, by deadline. Found by the index, not among all the ids."""
+        """Yield the open transactions in deadline order, using the index instead of scanning all ids."""
         for _, key in self._store.scan_index(keys.OPEN_BY_DEADLINE):
             record = self._store.get(key)
             held = self._ids.get(record.value["txid"]) if record is not None else None
             if held is not None and held.open is not None:
                 yield held.open
 
-    def in_line(self, name: str, call: Callable[[], None]) -> bool:
-        """Whether a durable step of this id is under way; the call waits for it then."""
+    def queue_if_busy(self, name: str, call: Callable[[], None]) -> bool:
+        """If the id is busy, queue `call` to run afterwards and return True."""
         held = self._ids.get(name)
         if held is None or not held.busy:
             return False
@@ -78,11 +77,11 @@ class OpenTransactions:
         return True
 
     def begin(self, held: TransactionalId) -> Transaction:
-        """A new one for the id, which must have none open. Raises KafkaError: POLICY_VIOLATION at the limit."""
+        """Begin a transaction for an id that has none. Raises KafkaError with POLICY_VIOLATION at a limit."""
         if self._count >= self._max_open:
             raise KafkaError(
                 ErrorCode.policy_violation,
-                f"this broker has its limit of {self._max_open} transactions open",
+                f"this broker has reached its limit of {self._max_open} open transactions",
             )
         if held.owner:
             self._ids.principal_limits.check_may_open(held.owner)
@@ -104,14 +103,14 @@ class OpenTransactions:
         return transaction
 
     def store_header(self, transaction: Transaction) -> None:
-        """Record what it is now. Raises KafkaError: COORDINATOR_NOT_AVAILABLE."""
+        """Write the transaction's current header. Raises KafkaError with COORDINATOR_NOT_AVAILABLE."""
         try:
             self._store.apply([Put(keys.txn(transaction.key), transaction.header())], lazily=True)
         except StoreFailed as failure:
             raise unavailable(failure) from failure
 
     def abort(self, held: TransactionalId, transaction: Transaction, reply: Reply) -> None:
-        """Abort it, with the id's record as it is now; others wait in line until that is durable."""
+        """Abort the transaction and store the id's record with it. Other requests wait until that is durable."""
 
         def done(error: KafkaError | None) -> None:
             self.closed(held)
@@ -122,16 +121,16 @@ class OpenTransactions:
         self._ending.abort(transaction, self._ids.record_ops(held), done)
 
     def closed(self, held: TransactionalId) -> None:
-        """The id's transaction came to its end: whoever waited goes on."""
+        """Clear the id's finished transaction and resume its waiting requests."""
         held.open = None
         self._count -= 1
         self._ids.principal_limits.closed(held.name)
         self._ids.release(held)
 
-    # -- deadlines, and who else ends it
+    # -- timeouts and forced aborts
 
     def expire(self) -> None:
-        """Abort what is past its deadline and bump the epoch, as Kafka does (T9). Deadlines come from the index."""
+        """Abort the transactions that are past their deadline and bump their epochs, as Kafka does (T9)."""
         self._timer = None
         now_ms = self._scheduler.now_ms()
         if not self._store.takes():
@@ -143,26 +142,26 @@ class OpenTransactions:
             record = self._store.get(key)
             held = self._ids.get(record.value["txid"]) if record else None
             if held is None or held.busy or held.open is None or held.open.key != keys.parse_txn(key):
-                continue  # it is ending already
+                continue  # already ending
             try:
-                self._fence(held, held.open, AbortCause.TIMEOUT, _swept)
+                self._fence(held, held.open, AbortCause.TIMEOUT, _ignore_result)
             except StoreFailed:
-                return  # nothing can be recorded any more; the store has said so
+                return  # the store reports its own failure
         self._arm_timer()
 
     def _fence(
         self, held: TransactionalId, transaction: Transaction, cause: AbortCause, reply: Reply
     ) -> None:
-        """Abort what is open, and let its producer hear that it is fenced. Raises StoreFailed."""
+        """Bump the epoch to fence the producer, and abort its transaction. Raises StoreFailed."""
         held.last_end = LastEnd(transaction.producer_id, transaction.epoch, False)
         self._ids.bump(held)
         transaction.abort_cause = cause
         self.abort(held, transaction, reply)
 
     def abort_by_administrator(self, producer_id: int, reply: Reply) -> None:
-        """End this producer's open transaction as its timeout would (WriteTxnMarkers; KIP-664).
+        """Abort a producer's open transaction as if it had timed out (WriteTxnMarkers; KIP-664).
 
-        Errors: INVALID_TXN_STATE where it is not the producer's to end any more, COORDINATOR_NOT_AVAILABLE.
+        Errors: INVALID_TXN_STATE if the producer has no open transaction, and COORDINATOR_NOT_AVAILABLE.
         """
         for held in self._ids:
             transaction = held.open
@@ -187,7 +186,7 @@ class OpenTransactions:
         return found
 
     def _arm_timer(self) -> None:
-        """One timer for the earliest deadline; at the latest in a minute, should the clock be set back."""
+        """Set one timer for the earliest deadline, capped at a minute in case the wall clock jumps."""
         first = next(iter(self._deadlines_before(NEVER_MS, limit=1)), None)
         if first is None:
             return
@@ -206,5 +205,5 @@ class OpenTransactions:
             self._timer = None
 
 
-def _swept(_: KafkaError | None) -> None:
-    """A sweep has nobody to answer; a failed store has said so itself."""
+def _ignore_result(_: KafkaError | None) -> None:
+    """No client waits for a timeout abort, and the store reports its own failure."""

@@ -1,6 +1,6 @@
-"""The records of outcomes of segments that are gone: collected in bounded batches, beside the work.
+"""Deletes the `/resolved/` and `/aborted/` records of removed segments, in bounded background batches.
 
-Nothing that names such a segment is left when this begins, so it may end anywhere: a start removes the rest.
+Nothing refers to these segments any more, so deletion can be interrupted at any point. Startup removes the rest.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from txn.retry import AGAIN_MS
 from txn.store import Delete, MetaStore, Op, Put, StoreFailed, TryAgain
 
 BATCH_OPS = 2_000
-"""So many at a time: a segment may have hundreds of thousands, more than a batch or a turn of the loop should hold."""
+"""Deletions per batch. A segment can have hundreds of thousands of records, too many for one loop iteration."""
 
 
 def forget_segments(store: MetaStore, scheduler: Scheduler, segment_ids: Iterable[int]) -> None:
-    """Remove all that is recorded of the outcomes in these segments."""
+    """Delete the outcome records of these segments."""
 
     def paths() -> Iterator[str]:
         for segment_id in segment_ids:
@@ -30,7 +30,7 @@ def forget_segments(store: MetaStore, scheduler: Scheduler, segment_ids: Iterabl
 
 
 def delete_in_batches(store: MetaStore, scheduler: Scheduler, paths: Callable[[], Iterable[str]]) -> None:
-    """Delete the records that `paths` gives; it is asked anew in each turn, until it gives none."""
+    """Delete the keys that `paths` returns, one batch per event-loop iteration, calling it again for each batch."""
     ops: list[Op] = [Delete(path) for path in islice(paths(), BATCH_OPS)]
     if not ops:
         return
@@ -40,13 +40,13 @@ def delete_in_batches(store: MetaStore, scheduler: Scheduler, paths: Callable[[]
         scheduler.call_later(AGAIN_MS, delete_in_batches, store, scheduler, paths)
         return
     except StoreFailed:
-        return  # the store says so to everyone; the next start removes them
+        return  # the store reports its own failure, and the next startup removes the rest
     if len(ops) == BATCH_OPS:
         scheduler.call_soon(delete_in_batches, store, scheduler, paths)
 
 
 def merge_resolved(store: MetaStore, segment_ids: Iterable[int], into: int) -> list[Op]:
-    """What is resolved in these segments is so in another, which takes over all that they hold."""
+    """Return the operations that merge these segments' resolved offsets into those of segment `into`."""
     merged: dict[int, int] = {}
     for segment_id in (*segment_ids, into):
         record = store.get(keys.resolved(segment_id))
@@ -56,12 +56,12 @@ def merge_resolved(store: MetaStore, segment_ids: Iterable[int], into: int) -> l
 
 
 def forget_left_over(store: MetaStore, scheduler: Scheduler, named: Container[int]) -> None:
-    """Remove what an end in the middle left: the records of segments that no layout names. `named` is asked at once."""
+    """Delete the outcome records of segments that are not in `named`, which is read only during this call."""
     left = [
         key
         for prefix in (keys.RESOLVED, keys.ABORTED)
         for key, _ in store.scan(prefix)
         if int(key.split("/")[2]) not in named
     ]
-    # Numbers of segments are never given again, so what is left over stays so.
+    # Segment ids are never reused, so these keys cannot become live again.
     delete_in_batches(store, scheduler, lambda: (key for key in left if store.get(key) is not None))

@@ -1,9 +1,13 @@
-"""Recovery of transactions at start: each undecided one is decided once, before anything is served (design T3).
+"""Transaction recovery of a single broker, which runs before any request is served (T3).
 
-The range logs are open, and all that was found in them is flushed. A PREPARING transaction is committed if every
-position named in it is there (T1), aborted otherwise. An OPEN one goes on if nothing written can be missing (a clean
-stop, or the same kernel boot: D2), and aborts otherwise. Batches above `/resolved` whose transaction the store does not
-know are aborted.
+The range logs must be open and flushed. Then:
+
+- A PREPARING transaction commits if every position that it lists is present (T1), and aborts otherwise.
+- An OPEN transaction continues if none of its writes can be missing: it is durable, or the stop was clean, or the
+  kernel was not rebooted (D2). Otherwise it aborts.
+- Batches above the resolved offset whose transaction has no record are aborted.
+
+See docs/design.md, "Recovery".
 """
 
 from __future__ import annotations
@@ -30,16 +34,16 @@ from txn.transaction import (
 
 
 class LostCommit(Exception):
-    """A transaction recorded as committed misses data that had been flushed: the disk lost it. Never passed over."""
+    """The disk lost flushed data of a committed transaction. The broker refuses to start."""
 
 
 @dataclass(slots=True)
 class Recovered:
-    """What recovery found. Counts of transactions; `lsn` must be durable before anything is served."""
+    """The result of recovery, with transaction counts. `lsn` must be durable before requests are served."""
 
     ids: list[TransactionalId] = field(default_factory=list)
     groups: list[GroupTransaction] = field(default_factory=list)
-    """Group transactions that are not decided, with their members."""
+    """The undecided multi-producer transactions, with their members."""
     committed: int = 0
     aborted: int = 0
     resumed: int = 0
@@ -51,7 +55,7 @@ _Writes = dict[Partition, WritesBySegment]
 
 
 class TransactionRecovery:
-    """One pass over the store and the logs. `topics` holds every topic's partitions by index."""
+    """One recovery pass over the store and the logs. `topics` maps each topic name to its partitions, by index."""
 
     def __init__(
         self,
@@ -78,10 +82,10 @@ class TransactionRecovery:
         self._groups: dict[tuple[str, int], GroupTransaction] = {}
 
     def run(self) -> Recovered:
-        """Decide, rebuild, record.
+        """Decide the pending transactions, rebuild the in-memory state and store the outcomes.
 
         Raises:
-            LostCommit: flushed data of a committed transaction is missing.
+            LostCommit: Flushed data of a committed transaction is missing.
         """
         self._load_aborted()
         ids = {
@@ -105,7 +109,7 @@ class TransactionRecovery:
             self._result.lsn = self._store.apply(self._batch).lsn
         return self._result
 
-    # -- what is there
+    # -- loading
 
     def _partition(self, topic: str, index: int) -> Partition | None:
         partitions = self._topics.get(topic, ())
@@ -126,7 +130,7 @@ class TransactionRecovery:
             self._groups[group.sink, group.batch] = group
 
     def _collect_groups(self) -> None:
-        """A decided group's record has done its work: each member's own header says the outcome, in this batch."""
+        """Delete the records of decided multi-producer transactions. The same batch stores each member's outcome."""
         for group in self._groups.values():
             if group.state is GroupState.OPEN:
                 self._result.groups.append(group)
@@ -150,7 +154,7 @@ class TransactionRecovery:
         return offsets
 
     def _scan_logs(self) -> dict[keys.TxnKey, _Writes]:
-        """Every transactional batch that is not settled yet, by transaction; first offsets in ascending order."""
+        """Return the unresolved transactional writes by transaction, and register them as open in offset order."""
         resolved = self._resolved_offsets = self._resolved()
         found: dict[keys.TxnKey, _Writes] = {}
         for partitions in self._topics.values():
@@ -165,7 +169,7 @@ class TransactionRecovery:
                         partition.transactions.opened(key, batch.base_offset)
         return found
 
-    # -- verdicts
+    # -- decisions
 
     def _decide(
         self, transaction: Transaction, ops: Sequence[dict[str, Any]], ids: dict[str, TransactionalId]
@@ -177,7 +181,7 @@ class TransactionRecovery:
             if self._decide_member(transaction, ops, held):
                 return
         elif transaction.state is State.OPEN:
-            if held is not None and self._goes_on(transaction, held):
+            if held is not None and self._try_resume(transaction, held):
                 return
             self._verdict(transaction, State.ABORTED)
             if held is not None and (held.producer_id, held.epoch) == transaction.key[:2]:
@@ -185,12 +189,12 @@ class TransactionRecovery:
                 held.note_lost()
                 self._batch.append(Put(keys.txid(held.name), held.record()))
         elif transaction.state is State.PREPARING:
-            if self._is_whole(transaction, ops):
+            if self._has_all_writes(transaction, ops):
                 self._commit_verdict(transaction)
             else:
                 self._verdict(transaction, State.ABORTED)
                 self._record_abort(held)
-        elif transaction.state is State.COMMITTED and not self._is_whole(transaction, ops):
+        elif transaction.state is State.COMMITTED and not self._has_all_writes(transaction, ops):
             raise LostCommit(
                 f"transaction {transaction.key} of {transaction.transactional_id!r} was committed, but flushed data "
                 "of it is missing from the log: the disk lost it; restore it, or remove what depends on it"
@@ -200,12 +204,12 @@ class TransactionRecovery:
     def _decide_member(
         self, transaction: Transaction, ops: Sequence[dict[str, Any]], held: TransactionalId | None
     ) -> bool:
-        """A member's outcome is its group's (T10). Whether it stays undecided."""
+        """Give a member the outcome of its multi-producer transaction (T10). Returns True if it stays undecided."""
         assert transaction.membership is not None
         sink, batch, attempt = transaction.membership
         group = self._groups.get((sink, batch))
         current = group is not None and group.state is GroupState.OPEN and group.attempt == attempt
-        if transaction.state is State.PREPARING and self._is_whole(transaction, ops):
+        if transaction.state is State.PREPARING and self._has_all_writes(transaction, ops):
             if group is not None and group.state is GroupState.COMMITTED and group.is_winner(transaction):
                 self._commit_verdict(transaction)
                 return False
@@ -221,14 +225,14 @@ class TransactionRecovery:
             transaction.state is State.OPEN
             and current
             and held is not None
-            and self._goes_on(transaction, held)
+            and self._try_resume(transaction, held)
         ):
             assert group is not None
             group.members[transaction.key] = transaction
             return True
         self._verdict(transaction, State.ABORTED)
         if held is not None and held.open is None:
-            # Fenced, as the step that the stop interrupted would have done: its producer may still be about.
+            # Finish the fencing that the stop interrupted, because the producer may still be running.
             held.producer_id, held.epoch = held.next_epoch(1, lambda: self._new_ids.allocate()[0])
             self._batch.append(Put(keys.txid(held.name), held.record()))
         return False
@@ -238,7 +242,7 @@ class TransactionRecovery:
         for group_id, offsets in transaction.offsets.items():
             self._batch += self._offsets.put_ops(group_id, offsets, self._now_ms)
 
-    def _goes_on(self, transaction: Transaction, held: TransactionalId) -> bool:
+    def _try_resume(self, transaction: Transaction, held: TransactionalId) -> bool:
         if not (self._nothing_lost or transaction.durable):
             return False
         # Only KIP-939 lets a newer producer keep the transaction of an older one.
@@ -250,8 +254,10 @@ class TransactionRecovery:
         self._result.resumed += 1
         return True
 
-    def _is_whole(self, transaction: Transaction, ops: Iterable[dict[str, Any]]) -> bool:
-        """T1: every position named is there, written by this transaction under the named term or before."""
+    def _has_all_writes(self, transaction: Transaction, ops: Iterable[dict[str, Any]]) -> bool:
+        """Check T1: every listed position exists and was written by this transaction, no later than the listed
+        term.
+        """
         for op in ops:
             if op["kind"] != "write":
                 continue
@@ -260,14 +266,14 @@ class TransactionRecovery:
                 if partition is None or last < max(
                     partition.log_start_offset, self._resolved_offsets.get(partition, 0)
                 ):
-                    # The topic was deleted or the records were, or they are settled and compaction may have taken them.
+                    # The topic or the records were deleted, or they are resolved and may have been compacted.
                     continue
-                if not self._stands(partition, transaction.key, op["segment"], op["term"], last):
+                if not self._is_present(partition, transaction.key, op["segment"], op["term"], last):
                     return False
         return True
 
     @staticmethod
-    def _stands(partition: Partition, key: keys.TxnKey, segment_id: int, term: int, last: int) -> bool:
+    def _is_present(partition: Partition, key: keys.TxnKey, segment_id: int, term: int, last: int) -> bool:
         batch = partition.log.batch_at(partition.index, last)
         return (
             batch is not None
@@ -284,7 +290,7 @@ class TransactionRecovery:
 
     def _record_abort(self, held: TransactionalId | None) -> None:
         if held is not None and held.last_end is not None:
-            # It was the id's last end: no other can begin before it is decided.
+            # `last_end` describes this transaction, because no other can begin until it is decided.
             held.commit_refused()
             self._batch.append(Put(keys.txid(held.name), held.record()))
 
@@ -303,11 +309,11 @@ class TransactionRecovery:
         self._settlement.finished(transaction, has_header=has_header)
 
     def _unknown(self, key: keys.TxnKey, writes: _Writes, held: TransactionalId | None) -> None:
-        """Batches of a transaction that nobody remembers: its header was never flushed, so it never committed.
+        """Abort the batches of a transaction without a record. Its header was never flushed, so it never committed.
 
-        Its producer, if it is still the holder, must abort: these batches would answer for repeats of them. Unless it
-        has ended this or a later one since: until such batches are settled each start finds them anew, and what the
-        producer's next EndTxn repeats is that end (T5).
+        If its producer is still current, it must abort too, because these batches would make its retries look like
+        duplicates. That does not apply if the producer has ended a transaction in a later term: every restart finds
+        the batches again until they are resolved, and a retried EndTxn refers to that later end (T5).
         """
         self._result.unknown += 1
         ended_since = held is not None and held.term > keys.term_of(key[2])

@@ -1,9 +1,9 @@
-"""Settlement: the outcomes of finished transactions move to their segments, and their headers are collected.
+"""Resolution moves the outcomes of finished transactions to per-segment records and deletes the transactions'
+records.
 
-After a pass, everything below `/resolved/<segment>` of a partition is visible unless a range under `/aborted/` covers
-it (design T8), so the headers and op records of the transactions that lie wholly below are not needed any more. What
-is written is safe in any prefix: aborted ranges first, then the resolved offsets, then the deletions; the store's log
-keeps that order.
+After a pass, every batch below `/resolved/<segment>` is visible unless a range under `/aborted/` covers it (T8), so
+transactions entirely below that offset need no records. A pass writes aborted ranges, then resolved offsets, then
+deletions. The store's log keeps that order, so every prefix of a pass is safe. See docs/design.md, "Resolution".
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from txn.transaction import State, Transaction, WritesBySegment, span
 
 PASS_DELAY_MS = 250
 PASS_TRANSACTIONS = 32
-"""With so many a pass comes at once: all requests wait while it runs, so it is to be short."""
+"""This many finished transactions trigger a pass at once. A pass blocks the event loop, so it must be short."""
 BATCH_OPS = 2_000
 
 
@@ -32,20 +32,20 @@ class _Finished(Struct, eq=False):
     has_header: bool
     aborted: bool
     writes: dict[Partition, WritesBySegment]
-    """What is not settled yet of what it wrote."""
+    """The writes that are not resolved yet."""
 
 
 class Resolution:
-    """Collects finished transactions in passes that run beside the work and that nobody waits for."""
+    """Resolves finished transactions in background passes that no request waits for."""
 
     def __init__(self, store: MetaStore, scheduler: Scheduler) -> None:
         self._store = store
         self._scheduler = scheduler
         self._queue: list[_Finished] = []
-        """No pass has seen them."""
+        """Transactions that finished since the last pass."""
         self._held: Backlog[_Finished] = Backlog()
-        """By the first offset that is not settled."""
-        self._enough = PASS_TRANSACTIONS
+        """Transactions held back by the last stable offset, keyed by their first unresolved offset."""
+        self._pass_threshold = PASS_TRANSACTIONS
         self._timer: Timer | None = None
 
     def settled_offset(self, partition: Partition) -> int:
@@ -55,19 +55,19 @@ class Resolution:
         return min([partition.last_stable_offset, *unrecorded, *([] if held is None else [held])])
 
     def finished(self, transaction: Transaction, *, has_header: bool = True) -> None:
-        """A transaction reached its end. Without a header (lost in a crash): its batches are aborted, by T3."""
+        """Queue a finished transaction. `has_header` is False if a crash lost its record, which aborts it (T3)."""
         aborted = transaction.state is State.ABORTED
         self._queue.append(
             _Finished(transaction.key, transaction.op_count, has_header, aborted, dict(transaction.writes))
         )
-        if len(self._queue) == self._enough:
+        if len(self._queue) == self._pass_threshold:
             self.close()
-            self._timer = self._scheduler.call_later(1, self._timed_pass)  # behind this one's answer
+            self._timer = self._scheduler.call_later(1, self._timed_pass)  # after this transaction's response
         elif self._timer is None:
             self._timer = self._scheduler.call_later(PASS_DELAY_MS, self._timed_pass)
 
     def forget_partition(self, partition: Partition) -> None:
-        """The partition's topic is deleted: nothing of it needs settling."""
+        """Drop the unresolved writes to a partition whose topic was deleted."""
         for finished in self._queue:
             finished.writes.pop(partition, None)
         for finished in self._held.take(partition, math.inf):
@@ -80,12 +80,12 @@ class Resolution:
         try:
             self.run()
         except StoreFailed:
-            return  # the store says so to everyone; recovery settles from the headers that stand
+            return  # the store reports its own failure, and recovery resolves the remaining headers
         if self._held:
             self._timer = self._scheduler.call_later(PASS_DELAY_MS, self._timed_pass)
 
     def run(self) -> None:
-        """One pass over what has finished since the last one, and what is not held back any more."""
+        """Resolve the newly finished transactions and those that the last stable offset no longer holds back."""
         queue, self._queue = self._queue, []
         new: dict[Partition, list[_Finished]] = defaultdict(
             list, {one: [] for one in self._held.partitions()}
@@ -97,7 +97,7 @@ class Resolution:
         aborted: list[Op] = []
         resolved: dict[int, dict[int, int]] = defaultdict(dict)
         for partition, arrived in new.items():
-            # Never at or above the high watermark: what a crash cuts off gets its offsets used again (T8).
+            # Stay below the high watermark, because offsets that a crash truncates are reused (T8).
             limit = partition.last_stable_offset
             for finished in self._held.take(partition, limit) + arrived:
                 left: WritesBySegment = {}
@@ -115,8 +115,8 @@ class Resolution:
                     settled.append(finished)
         moved = [self._moved(segment_id, offsets) for segment_id, offsets in resolved.items()]
         collected = [op for one in settled if one.has_header for op in deletions(one.key, one.op_count)]
-        # What a pass costs however few it settles must be shared by enough of them.
-        self._enough = max(PASS_TRANSACTIONS, (len(new) + sum(len(put.value) for put in moved)) // 8)
+        # Scale the threshold so that the fixed cost of a pass is spread over enough transactions.
+        self._pass_threshold = max(PASS_TRANSACTIONS, (len(new) + sum(len(put.value) for put in moved)) // 8)
         ops = aborted + moved + collected
         for start in range(0, len(ops), BATCH_OPS):
             self._store.apply(ops[start : start + BATCH_OPS])
@@ -137,5 +137,5 @@ class Resolution:
 
 
 def deletions(key: keys.TxnKey, op_count: int) -> list[Op]:
-    """Of a transaction's header and its op records."""
+    """Return the operations that delete a transaction's header and op records."""
     return [Delete(keys.txn(key)), *[Delete(keys.txn_op(key, number)) for number in range(op_count)]]

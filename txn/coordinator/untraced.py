@@ -1,14 +1,13 @@
-"""In a cluster: transactions v2 that begin without waiting for a flush, and what a new leader makes of their producers.
+"""Lets a transactions v2 producer on a cluster begin a transaction without waiting for a flush.
 
-A transaction's first write is answered before anything of the transaction is durable, as on a broker alone; but there
-a killed process leaves what it wrote to the kernel, and here the next leader has only what a majority has. So the end
-of a transaction v2 (EndTxn v5, KIP-890) records of its id that the next one may be begun `untraced`, in the same batch.
-After a change of leaders by a failure, such an id may have lost a transaction: it can only abort, by the error after
-which its client goes on (`Identities.may_have_lost`). Without this, every transaction would take two flushes: one for
-the trace and one for the commit.
+A transaction is "traced" if its record is durable before its first write is acknowledged, so that any later
+coordinator knows about it. That costs a second flush per transaction. To avoid it, EndTxn v5 (KIP-890) marks the
+transactional id as `untraced` in the batch that it writes anyway, meaning that the next transaction may begin
+without a durable record. If metadata may have been lost since then, the producer gets an abortable error, from
+which clients recover; see `Identities.may_have_lost`.
 
-An id that was not used for a while is recorded as traced again, so that a change of leaders does not disturb it; its
-next transaction waits for its trace, as do those of the first protocol, which could not tell that one was lost (T5).
+The sweep in this module clears the mark of idle ids, so that a later failure does not affect them. Their next
+transaction is traced. Transactions v1 are always traced, because their EndTxn could not detect the loss (T5).
 """
 
 from __future__ import annotations
@@ -20,11 +19,11 @@ from txn.sweep import Sweep
 
 IDLE_MS = 5_000
 INTERVAL_MS = 1_000
-IDS_PER_TURN = 1_000
+IDS_PER_STEP = 1_000
 
 
 class UntracedSweep(Sweep):
-    """Records ids that are idle as traced."""
+    """Clears the `untraced` mark of idle transactional ids."""
 
     def __init__(self, store: MetaStore, scheduler: Scheduler, identities: Identities) -> None:
         super().__init__(scheduler)
@@ -34,7 +33,7 @@ class UntracedSweep(Sweep):
     def part(self, before_ms: int) -> bool:
         untraced = self._ids.untraced
         ops: list[Op] = []
-        for _ in range(min(len(untraced), IDS_PER_TURN)):
+        for _ in range(min(len(untraced), IDS_PER_STEP)):
             name, held = next(iter(untraced.items()))
             if self._ids.get(name) is not held or not held.untraced:
                 del untraced[name]
@@ -51,4 +50,4 @@ class UntracedSweep(Sweep):
                 ops += self._ids.record_ops(held)
         if ops:
             self._store.apply(ops)
-        return len(ops) == IDS_PER_TURN
+        return len(ops) == IDS_PER_STEP

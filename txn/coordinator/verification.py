@@ -1,8 +1,8 @@
-"""What may be done in a transaction: partitions and groups that join it, records and offsets that are part of it.
+"""Adds partitions and consumer groups to transactions, and verifies transactional writes and offset commits.
 
-Serves both of Kafka's transaction protocols: the first (partitions and offsets are added before they are used) and
-transactions v2 (KIP-890: the write itself adds). Guarantee: nothing is written outside a living transaction (design,
-section 5), so none can hang. Sans I/O but for the metadata store.
+Under transactions v1 the client adds them explicitly. Under transactions v2 (KIP-890) the write or offset commit
+adds them. Nothing is accepted outside an open transaction, so no transaction can hang. See docs/design.md,
+"Transaction states".
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from wire.errors import ErrorCode, KafkaError
 
 
 class Verification:
-    """Methods with a `reply` call it exactly once, now or later."""
+    """Verifies requests within transactions. Each `reply` is called exactly once, synchronously or later."""
 
     def __init__(
         self,
@@ -31,7 +31,7 @@ class Verification:
         *,
         max_partitions: int,
     ) -> None:
-        """`max_partitions`: of one transaction."""
+        """`max_partitions` is the limit per transaction."""
         self._store = store
         self._ids = identities
         self._open = open_transactions
@@ -41,17 +41,17 @@ class Verification:
     def add_partitions(
         self, name: str, producer_id: int, epoch: int, partitions: Iterable[TopicPartition], reply: Reply
     ) -> None:
-        """AddPartitionsToTxn: begin if need be, and let these partitions be written to."""
+        """Handle AddPartitionsToTxn, beginning a transaction if none is open."""
         self._join(name, producer_id, epoch, reply, lambda transaction: self._add(transaction, partitions))
 
     def add_offsets(self, name: str, producer_id: int, epoch: int, group_id: str, reply: Reply) -> None:
-        """AddOffsetsToTxn: begin if need be, and let this group's offsets be committed."""
+        """Handle AddOffsetsToTxn, beginning a transaction if none is open."""
         self._join(name, producer_id, epoch, reply, lambda transaction: transaction.groups.add(group_id))
 
     def _join(
         self, name: str, producer_id: int, epoch: int, reply: Reply, change: Callable[[Transaction], None]
     ) -> None:
-        if self._open.in_line(name, lambda: self._join(name, producer_id, epoch, reply, change)):
+        if self._open.queue_if_busy(name, lambda: self._join(name, producer_id, epoch, reply, change)):
             return
         with refusals(reply):
             held = self._ids.holder(name, producer_id, epoch)
@@ -68,19 +68,25 @@ class Verification:
 
     def _too_many(self) -> KafkaError:
         return KafkaError(
-            ErrorCode.policy_violation, f"a transaction may write to {self._max_partitions} partitions"
+            ErrorCode.policy_violation,
+            f"a transaction may write to at most {self._max_partitions} partitions",
         )
 
     def verify(
         self, name: str, producer_id: int, epoch: int, partitions: Iterable[TopicPartition]
     ) -> KafkaError | None:
-        """AddPartitionsToTxn's `verify_only`: whether these partitions belong to the open transaction (KIP-890)."""
+        """Handle AddPartitionsToTxn with `verify_only` (KIP-890). Returns an error unless all partitions were
+        added.
+        """
         try:
             transaction = self._ids.holder(name, producer_id, epoch).open
         except KafkaError as refused:
             return refused
         if transaction is None or not transaction.partitions.issuperset(partitions):
-            return KafkaError(ErrorCode.transaction_abortable, f"not all of these were added to {name!r}")
+            return KafkaError(
+                ErrorCode.transaction_abortable,
+                f"not all of these partitions were added to the transaction of {name!r}",
+            )
         return None
 
     def admit_write(
@@ -93,20 +99,22 @@ class Verification:
         implicit: bool,
         record: bool = True,
     ) -> Transaction:
-        """The open transaction that may write a batch to this partition now.
+        """Verify a transactional write to a partition and return its open transaction.
 
-        `implicit`: the write itself adds the partition and begins the transaction (Produce v12, KIP-890).
-        `record`: False if the caller stores the record of a new transaction itself.
+        Args:
+            name: The transactional id.
+            implicit: Whether the write may begin the transaction and add the partition (Produce v12, KIP-890).
+            record: False if the caller stores the header of a new transaction itself.
 
         Raises:
             KafkaError: INVALID_REQUEST, INVALID_PRODUCER_ID_MAPPING, PRODUCER_FENCED, INVALID_TXN_STATE,
-                TRANSACTION_ABORTABLE, TRANSACTIONAL_ID_AUTHORIZATION_FAILED without a name,
-                POLICY_VIOLATION at a limit.
+                TRANSACTION_ABORTABLE, TRANSACTIONAL_ID_AUTHORIZATION_FAILED without a name, or POLICY_VIOLATION at
+                a limit.
         """
         if name is None:
             raise KafkaError(
                 ErrorCode.transactional_id_authorization_failed,
-                "a transactional batch without a transactional id",
+                "a transactional batch requires a transactional id",
             )
         held = self._ids.holder(name, producer_id, epoch)
         transaction = self._writable(held)
@@ -122,26 +130,31 @@ class Verification:
         return transaction
 
     def admit_further(self, transaction: Transaction, partition: TopicPartition, *, implicit: bool) -> None:
-        """Another partition of a request that `admit_write` let in, in the same turn. Raises as that one does."""
+        """Verify another partition of the same request, in the same event-loop iteration as `admit_write`.
+
+        Raises KafkaError with INVALID_TXN_STATE or POLICY_VIOLATION.
+        """
         if partition in transaction.partitions:
             return
         if not implicit:
             raise _not_added(partition, transaction.transactional_id)
-        # In memory alone: after a restart the batch itself tells that its partition belongs to it.
+        # Not stored: after a restart, the batch itself shows that the partition belongs to the transaction.
         if len(transaction.partitions) >= self._max_partitions:
             raise self._too_many()
         transaction.partitions.add(partition)
 
     @staticmethod
     def is_writing(partition: Partition, producer_id: int, epoch: int) -> bool:
-        """Whether the producer has an open transaction that wrote to the partition."""
+        """Return whether the producer has an open transaction that wrote to the partition."""
         return partition.transactions.is_writing(producer_id)
 
     @staticmethod
     def wrote(
         transaction: Transaction, partition: Partition, segment_id: int, first: int, last: int, lsn: int
     ) -> None:
-        """A batch of this transaction was appended: its commit waits for `lsn`, readers stop before `first`."""
+        """Record an appended batch. The commit will wait for `lsn`, and the last stable offset stays at or below
+        `first`.
+        """
         if transaction.record_write(partition, segment_id, first, last):
             partition.transactions.opened(transaction.key, first)
         transaction.lsns[partition.log] = lsn
@@ -158,14 +171,16 @@ class Verification:
         implicit: bool,
         again: Callable[[], None],
     ) -> None:
-        """TxnOffsetCommit: offsets that count when the transaction commits.
+        """Handle TxnOffsetCommit. The offsets take effect when the transaction commits.
 
-        `implicit`: this is the first the transaction hears of the group (v5, KIP-890); a conflict with another open
-        transaction is refused as abortable there, and waits for the other's end in versions without that error.
-        `again`: called in place of `reply` when the request has waited, to be looked at as if it came now: the group
-        may have moved on meanwhile (KIP-447).
+        Args:
+            implicit: Whether the request may begin the transaction and add the group (v5, KIP-890). If another open
+                transaction holds one of the offsets, an implicit request gets TRANSACTION_ABORTABLE. Older versions
+                lack that error and wait for the other transaction to end.
+            again: Called instead of `reply` after a wait, to validate the request from the start, because the
+                consumer group may have rebalanced meanwhile (KIP-447).
         """
-        if self._open.in_line(name, again):
+        if self._open.queue_if_busy(name, again):
             return
         with refusals(reply):
             held = self._ids.holder(name, producer_id, epoch)
@@ -208,7 +223,7 @@ class Verification:
         reply: Reply,
         again: Callable[[], None],
     ) -> None:
-        """Offsets that waited belong to the transaction that sent them, never to the next one of the same epoch."""
+        """Retry a waiting offset commit unless its transaction has ended. It must not join the next transaction."""
         refused: list[KafkaError] = []
         with refusals(refused.append):
             if self._ids.holder(name, producer_id, epoch).open is not transaction:
@@ -221,9 +236,10 @@ class Verification:
             again()
 
     def _reply_when_safe(self, transaction: Transaction, reply: Reply, *, traced: bool) -> None:
-        """Written, not flushed: a killed process finds it again; after a power cut the transaction aborts (D2).
+        """Reply once the change would survive a process crash. After a power cut, the transaction aborts instead
+        (D2).
 
-        A durable transaction must outlive the power cut, too: flushed. Not `traced`: replicated.
+        A durable transaction waits for a flush. If `traced` is False, the change only has to be replicated.
         """
 
         def recorded(error: Exception | None) -> None:
@@ -235,7 +251,7 @@ class Verification:
             self._store.when_replicated(recorded)
 
     def when_traced(self, durable: bool, done: Callable[[Exception | None], None]) -> None:
-        """When what was recorded so far outlives a kill of this process; a power cut as well, where it must."""
+        """Call `done` once all store writes so far would survive a process crash, or a power cut if `durable`."""
         if durable:
             self._store.when_durable(self._store.lsn, done)
         else:
@@ -243,10 +259,11 @@ class Verification:
 
     @staticmethod
     def _writable(held: TransactionalId) -> Transaction | None:
-        """The open transaction, if there is one.
+        """Return the id's open transaction, or None.
 
         Raises:
-            KafkaError: INVALID_TXN_STATE where it was kept for a new producer (KIP-939): it can only be ended.
+            KafkaError: INVALID_TXN_STATE if the transaction was kept for a new producer, which can only end it
+                (KIP-939).
         """
         if held.kept is not None:
             raise KafkaError(

@@ -1,7 +1,8 @@
-"""How a transaction ends: the parallel commit step and the abort (design, section 4).
+"""The parallel commit and the abort of a transaction. See docs/design.md, "Commit protocol".
 
-Commit: the PREPARING record with all positions is appended and flushed while every participant range flushes up to
-its position; when all are durable the transaction IS committed (T1). One flush delay, however many partitions.
+A commit flushes the PREPARING record, which lists all written positions, while every participating range flushes
+its data. The transaction is committed as soon as all of these are durable (T1). A commit therefore takes one flush
+delay for any number of partitions.
 """
 
 from __future__ import annotations
@@ -15,42 +16,45 @@ from txn import keys
 from txn.core.identities import unavailable
 from txn.core.offsets import GroupOffsets
 from txn.core.stats import TransactionStats
-from txn.retry import apply_patiently
+from txn.retry import apply_with_retry
 from txn.store import MetaStore, Op, Put, StoreFailed
 from txn.transaction import AbortCause, State, Transaction, span
 from wire.errors import ErrorCode, KafkaError
 
 Done = Callable[[KafkaError | None], None]
-"""Called once, when the outcome is durable and exposed; with the error that the client gets otherwise."""
+"""Called once: with None when the outcome is durable and visible, or with the error for the client."""
 RefusedOps = Callable[[], Sequence[Op]]
-"""What is recorded of the transactional id when its commit turned out to be an abort."""
+"""Returns the store operations that correct the transactional id's record if a commit ends in an abort."""
 
 
 class Collector(Protocol):
-    """`txn.coordinator.resolution.Resolution`, or who does its work."""
+    """Receives finished transactions for resolution, like `txn.coordinator.resolution.Resolution`."""
 
     def finished(self, transaction: Transaction) -> None: ...
 
 
 class Participants(Protocol):
-    """The ranges that a transaction wrote to, wherever they are led."""
+    """The ranges that a transaction wrote to, on this node or on others."""
 
     def close(self, transaction: Transaction, done: Done, *, commit: bool) -> None:
-        """No further write of it is taken; `done`, perhaps at once, when `transaction.writes` says where all of it is,
-        or with the error that says why it cannot commit."""
+        """Stop accepting the transaction's writes.
+
+        Calls `done(None)`, possibly synchronously, once `transaction.writes` is complete, or `done(error)` if the
+        transaction cannot commit.
+        """
         ...
 
     def when_standing(self, transaction: Transaction, done: Callable[[Exception | None], None]) -> None:
-        """`done(None)` when all that it wrote is durable; with an error when some of it never will be."""
+        """Call `done(None)` when all of the transaction's writes are durable, or `done(error)` if any was lost."""
         ...
 
     def decided(self, transaction: Transaction) -> None:
-        """Show its outcome to readers."""
+        """Make the transaction's outcome visible to readers."""
         ...
 
 
 class LocalRanges:
-    """`Participants` of a broker that leads all ranges itself: its transactions know where they wrote."""
+    """The `Participants` of a single broker, where `transaction.writes` is always complete."""
 
     def close(self, transaction: Transaction, done: Done, *, commit: bool) -> None:
         done(None)
@@ -64,7 +68,7 @@ class LocalRanges:
 
         def durable(error: Exception | None) -> None:
             nonlocal waiting, failure
-            # A topic deleted meanwhile is no participant any more: nothing of it can be missed.
+            # A topic that was deleted meanwhile is no longer a participant.
             if not (isinstance(error, KafkaError) and error.code is ErrorCode.unknown_topic_or_partition):
                 failure = failure or error
             waiting -= 1
@@ -75,7 +79,7 @@ class LocalRanges:
             log.when_durable(position, durable)
 
     def decided(self, transaction: Transaction) -> None:
-        """The last stable offset moves on, aborted batches are left out from now on."""
+        """Record the aborted ranges, if any, and advance the last stable offsets."""
         aborted = transaction.state is State.ABORTED
         for partition, segments in transaction.writes.items():
             if aborted:
@@ -86,7 +90,7 @@ class LocalRanges:
 
 
 class CommitProtocol:
-    """Runs transactions to their end and exposes the outcome. Holds no transaction itself."""
+    """Commits or aborts transactions and makes the outcome visible. It keeps no per-transaction state."""
 
     def __init__(
         self,
@@ -109,10 +113,12 @@ class CommitProtocol:
     def commit(
         self, transaction: Transaction, with_ops: Sequence[Op], done: Done, *, refused_ops: RefusedOps
     ) -> None:
-        """Prepare, and expose. `with_ops` (the producer's next epoch) joins the PREPARING batch.
+        """Run the parallel commit and make the transaction visible.
 
-        Where the verdict goes against it, `refused_ops` join the ABORTED record: what `with_ops` foretold of the end
-        must not outlive it, or a crash would leave a commit that a repeated EndTxn hears of and no reader ever sees.
+        Args:
+            with_ops: Written atomically with the PREPARING record, such as the producer's next epoch.
+            refused_ops: Written with the ABORTED record if the commit fails. They must undo the success that
+                `with_ops` recorded, or after a crash a retried EndTxn would report a commit that no reader sees.
         """
         started = stopwatch()
 
@@ -127,7 +133,7 @@ class CommitProtocol:
     def vote(
         self, transaction: Transaction, with_ops: Sequence[Op], done: Done, *, refused_ops: RefusedOps
     ) -> None:
-        """Prepare and stop there: a durable vote, nothing visible. The group's outcome ends it (T10)."""
+        """Run the commit up to PREPARED: a durable vote in a multi-producer transaction, not yet visible (T10)."""
 
         def prepared(error: KafkaError | None) -> None:
             if error is None:
@@ -139,7 +145,7 @@ class CommitProtocol:
     def _prepare(
         self, transaction: Transaction, with_ops: Sequence[Op], done: Done, refused_ops: RefusedOps
     ) -> None:
-        """The parallel step; `done` when T1 holds, or with the error that says why it never will."""
+        """Run the parallel step. Calls `done(None)` when T1 holds, or `done(error)`."""
 
         def closed(error: KafkaError | None) -> None:
             if error is not None:
@@ -168,7 +174,7 @@ class CommitProtocol:
             if waiting:
                 return
             if store_error is not None:
-                # Nothing can be recorded any more: whether it is committed is what a restart will find out (T3).
+                # The store has failed, so the outcome is unknown until recovery decides it (T3).
                 done(unavailable(store_error))
             elif log_error is not None:
                 self._refused(transaction, log_error, done, refused_ops)
@@ -186,15 +192,17 @@ class CommitProtocol:
             arrived()
 
         def applied(lsn: int) -> None:
-            # Both kinds of flush start in this turn and run beside each other; neither waits for the other.
+            # Start the store flush and the range flushes in the same iteration, so that they run in parallel.
             self._store.when_durable(lsn, store_durable)
             self._participants.when_standing(transaction, standing)
 
         self._apply([*batch, *with_ops], applied, lambda failure: done(unavailable(failure)))
 
     def settle_prepared(self, transaction: Transaction, done: Done, *, refused_ops: RefusedOps) -> None:
-        """Decide one that a coordinator before this left PREPARING, by its positions (T1). A member of an undecided
-        group has voted then."""
+        """Decide a transaction that an earlier coordinator left in PREPARING, by checking its positions (T1).
+
+        A member of an undecided multi-producer transaction moves to PREPARED instead of COMMITTED.
+        """
         self.committing.add(transaction)
 
         def standing(error: Exception | None) -> None:
@@ -210,13 +218,13 @@ class CommitProtocol:
         self._participants.when_standing(transaction, standing)
 
     def fence(self, transaction: Transaction, done: Done) -> None:
-        """It stays open, but nobody writes to it from `done` on (KIP-939)."""
+        """Keep the transaction open, but reject its writes from the time `done` is called (KIP-939)."""
         self._participants.close(transaction, done, commit=False)
 
     def abort(self, transaction: Transaction, with_ops: Sequence[Op], done: Done) -> None:
-        """Record ABORTED; expose and answer when that is durable, and no further write of it is taken."""
+        """Abort a transaction. Calls `done` once ABORTED is durable and the participants reject its writes."""
         if transaction.durable:
-            # One after the other: should it turn out not to be recorded it goes on, as if nobody had asked for this.
+            # Record first, then close. If the record is lost, a durable transaction must be able to continue.
             def closed(error: KafkaError | None) -> None:
                 self.expose(transaction)
                 done(error)
@@ -245,7 +253,7 @@ class CommitProtocol:
         self._participants.close(transaction, arrived, commit=False)
 
     def _record_abort(self, transaction: Transaction, with_ops: Sequence[Op], done: Done) -> None:
-        """`abort`, of one that takes no writes any more."""
+        """Abort a transaction whose participants are already closed."""
         transaction.abort_cause = AbortCause.WRITE_FAILED
 
         def recorded(failure: KafkaError | None) -> None:
@@ -256,7 +264,7 @@ class CommitProtocol:
         self._record(transaction, with_ops, recorded)
 
     def _record(self, transaction: Transaction, with_ops: Sequence[Op], done: Done) -> None:
-        """ABORTED; `done` when that is durable."""
+        """Write the ABORTED record and call `done` when it is durable."""
         transaction.move(State.ABORTED)
         transaction.finalized_ms = self._scheduler.now_ms()
 
@@ -286,10 +294,10 @@ class CommitProtocol:
             failed(failure)
 
         self.stats.header_writes += 1
-        apply_patiently(self._store, self._scheduler, ops, applied, refused, lazily=lazily)
+        apply_with_retry(self._store, self._scheduler, ops, applied, refused, lazily=lazily)
 
     def finish_abort(self, transaction: Transaction) -> None:
-        """It is decided elsewhere, and durable, that this one aborts: record it and let its readers go on."""
+        """Record and expose an abort that has already been decided durably elsewhere."""
         transaction.move(State.ABORTED)
         transaction.finalized_ms = self._scheduler.now_ms()
         self._apply_and_expose(transaction, [Put(keys.txn(transaction.key), transaction.header())])
@@ -297,7 +305,7 @@ class CommitProtocol:
     def _refused(
         self, transaction: Transaction, error: Exception, done: Done, refused_ops: RefusedOps
     ) -> None:
-        """A participant's flush failed, so T1 does not hold and never will: the verdict is ABORTED."""
+        """Abort because a participant lost writes or failed to flush, so T1 can never hold."""
 
         def recorded(failure: KafkaError | None) -> None:
             done(
@@ -308,24 +316,24 @@ class CommitProtocol:
         self._record_abort(transaction, refused_ops(), recorded)
 
     def finish_commit(self, transaction: Transaction) -> None:
-        """It is decided and durable: record COMMITTED, commit its offsets, show its records."""
+        """Finish a durably decided commit: write COMMITTED, commit its offsets and make its records visible."""
         transaction.move(State.COMMITTED)
         now_ms = transaction.finalized_ms = self._scheduler.now_ms()
         batch: list[Op] = [Put(keys.txn(transaction.key), transaction.header())]
         for group_id, offsets in transaction.offsets.items():
             batch += self._offsets.put_ops(group_id, offsets, now_ms)
-        # Nobody waits, and a failed store changes nothing: recovery comes to the same verdict from PREPARING (T1).
+        # Do not wait for this write. If it is lost, recovery reaches the same outcome from PREPARING (T1).
         self._apply_and_expose(transaction, batch)
 
     def _apply_and_expose(self, transaction: Transaction, ops: Sequence[Op]) -> None:
         def applied(_: object) -> None:
             self.expose(transaction)
 
-        # Readers are told beside the record, and a new coordinator comes to the same outcome without it.
+        # Expose the outcome even if the write fails, because a new coordinator would reach the same one.
         self._apply(ops, applied, applied, lazily=True)
 
     def expose(self, transaction: Transaction) -> None:
-        """Let readers see the outcome."""
+        """Make the outcome visible, release the pending offsets and queue the transaction for resolution."""
         self._participants.decided(transaction)
         self._offsets.release(transaction)
         self._settlement.finished(transaction)

@@ -1,7 +1,7 @@
-"""Numbers that are never handed out twice, also over crashes: producer ids and segment ids.
+"""Allocates producer ids and segment ids that are never reused, even after a crash.
 
-The metadata store remembers the end of the block in use. A restart begins a new block, and whatever record names a
-number comes after its block's record in the store's log: if the first is durable, so is the second.
+The metadata store records the end of the current block, and a restart begins a new block. Any record that uses an
+id follows the block's record in the store's log, so it cannot be durable unless the block's record is.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ BLOCK_SIZE = 1000
 
 
 class IdBlocks:
-    """Ids from 1 on. `key` is where the store keeps the first number of the next block."""
+    """Allocates ids starting at 1. The store keeps the first id of the next block under `key`."""
 
     def __init__(self, store: MetaStore, key: str) -> None:
         self._store = store
@@ -22,10 +22,10 @@ class IdBlocks:
         self._lsn = 0
 
     def allocate(self) -> tuple[int, int]:
-        """(id, store position that must be durable before anything outside the store relies on the id).
+        """Return (id, lsn). The lsn must be durable before anything outside the store relies on the id.
 
         Raises:
-            StoreFailed: the store takes no more records.
+            StoreFailed: The store does not accept writes.
         """
         if self._next == self._end:
             record = self._store.get(self._key)

@@ -1,6 +1,6 @@
-"""Who holds each transactional id: registration, fencing, and the line of requests that wait for a durable step.
+"""Transactional ids: InitProducerId, fencing, and queueing of requests while an id is busy.
 
-InitProducerId lives here (KIP-98, KIP-360). Sans I/O but for the metadata store handed in.
+Source: KIP-98, KIP-360. The injected metadata store does all I/O.
 """
 
 from __future__ import annotations
@@ -17,27 +17,31 @@ from storage.io.clock import Scheduler
 from txn import keys
 from txn.core.id_blocks import IdBlocks
 from txn.core.principal_limits import PrincipalLimits
-from txn.retry import apply_patiently
+from txn.retry import apply_with_retry
 from txn.store import MetaStore, Op, Put, StoreFailed
 from txn.transaction import AbortCause, Transaction, TransactionalId
 from wire.errors import ErrorCode, KafkaError
 
 MAX_NAME_BYTES = 4_000
-"""The longest transactional id: it is part of a key in the metadata store."""
+"""The maximum length of a transactional id, which must fit in a metadata store key."""
 
 
 class Identity(Struct, frozen=True):
-    """What InitProducerId and EndTxn answer: the producer id and epoch to go on with."""
+    """The result of InitProducerId and EndTxn: the producer id and epoch to use next."""
 
     producer_id: int
     epoch: int
     ongoing: tuple[int, int] | None = None
-    """(producer id, epoch) of the transaction that InitProducerId kept (KIP-939): the next EndTxn ends it."""
+    """The (producer id, epoch) of the transaction that InitProducerId kept for the next EndTxn (KIP-939)."""
 
 
 @dataclass(frozen=True, slots=True)
 class InitRequest:
-    """InitProducerId. Without a `name`: an idempotent producer. -1, -1: the caller names no former identity."""
+    """An InitProducerId request.
+
+    `name` is the transactional id, or None for an idempotent producer. `producer_id` and `epoch` are -1 unless the
+    caller has an earlier identity.
+    """
 
     name: str | None
     timeout_ms: int
@@ -55,12 +59,12 @@ Abort = Callable[[TransactionalId, Transaction, Reply], None]
 
 
 class Identities:
-    """All transactional ids of this node.
+    """The registry of transactional ids.
 
-    `term` and `fence_term` count node starts: an id whose record is older than `fence_term` may have lost an open
-    transaction in a power cut; see `holder`. `untraced_fence_term` is the same for those that
-    `txn.coordinator.untraced` speaks of;
-    None where there are none.
+    Args:
+        term: The current coordinator term.
+        fence_term: An id whose record is older than this term may have lost an open transaction; see `holder`.
+        untraced_fence_term: The same for untraced ids (`txn.coordinator.untraced`), or None to never use them.
     """
 
     def __init__(
@@ -88,13 +92,15 @@ class Identities:
         self._durable_threshold_ms = durable_threshold_ms
         self._two_phase_enabled = two_phase_enabled
         self._ids: OrderedDict[str, TransactionalId] = OrderedDict()
-        """The one whose last use is longest ago comes first."""
+        """Ordered from least to most recently used."""
         self._producer_ids = IdBlocks(store, keys.PRODUCER_IDS)
         self.untraced: OrderedDict[str, TransactionalId] = OrderedDict()
-        """The one whose last end is longest ago comes first."""
+        """The untraced ids, ordered by the time of their last EndTxn."""
         self.fence: Callable[[Transaction, Reply], None] = lambda _, done: done(None)
-        """Called with a transaction that is kept for another producer, when that is on record: nobody writes to it from
-        `done` on."""
+        """Stops writes to a transaction that is kept for a new producer (KIP-939), then calls `done`.
+
+        Called after the new producer's record is durable.
+        """
 
     def __iter__(self) -> Iterator[TransactionalId]:
         return iter(self._ids.values())
@@ -111,17 +117,17 @@ class Identities:
     def get(self, name: str) -> TransactionalId | None:
         return self._ids.get(name)
 
-    # -- last uses
+    # -- last use
 
     def used(self, held: TransactionalId) -> None:
-        """It is in use now. In memory alone: what ends a transaction, or renews the id, writes its record anyway."""
+        """Update the id's last-use time in memory. The next EndTxn or InitProducerId stores it."""
         held.used_ms = self._scheduler.now_ms()
         self._ids.move_to_end(held.name)
 
     def unused_since(self, time_ms: int, limit: int) -> tuple[int, list[TransactionalId]]:
-        """(how many were looked at, those that were not used after `time_ms`); looks at no more than `limit`.
+        """Inspect up to `limit` ids and return (the number inspected, those not used after `time_ms`).
 
-        To have a transaction open, or a durable step under way, is to be in use.
+        An id that is busy or has an open transaction counts as in use.
         """
         idle = []
         looked = 0
@@ -136,15 +142,15 @@ class Identities:
         return looked, idle
 
     def forget(self, held: TransactionalId) -> None:
-        """It is as if it had never been: the caller deletes its record."""
+        """Remove an id from memory. The caller must delete its record."""
         del self._ids[held.name]
 
-    # -- holders
+    # -- producer validation
 
     def may_have_lost(self, held: TransactionalId) -> bool:
-        """Whether a power cut since this id's last durable step may have taken a transaction without a trace.
+        """Return whether a transaction of this id may have been lost since its record was last written.
 
-        Never for a durable producer: everything that was acknowledged to it is on disk.
+        A power cut does not affect a durable producer, because everything acknowledged to it is on disk.
         """
         fence_term = self._fence_term
         if held.untraced and self._untraced_fence_term is not None:
@@ -152,17 +158,17 @@ class Identities:
         return held.lost or (held.term < fence_term and not held.durable)
 
     def holder(self, name: str, producer_id: int, epoch: int, *, aborting: bool = False) -> TransactionalId:
-        """The id's state if the caller is its present holder.
+        """Return the id's state after checking that the caller is its current producer.
 
-        After a start on another kernel boot, unflushed transactions may be gone without a trace, so a holder from
-        before can only abort or begin anew: the first part of its transaction could be missing (design D2).
+        After a power cut, the first part of an unflushed transaction may be missing (D2). A producer from before
+        the cut can therefore only abort, which `aborting` allows, or call InitProducerId.
 
         Raises:
-            KafkaError: INVALID_REQUEST without a name, INVALID_PRODUCER_ID_MAPPING, PRODUCER_FENCED,
+            KafkaError: INVALID_REQUEST for an empty name, INVALID_PRODUCER_ID_MAPPING, PRODUCER_FENCED or
                 TRANSACTION_ABORTABLE.
         """
         if not name:
-            raise KafkaError(ErrorCode.invalid_request, "a transactional id has at least one byte")
+            raise KafkaError(ErrorCode.invalid_request, "the transactional id must not be empty")
         held = self._ids.get(name)
         if held is None or (held.producer_id != producer_id and not held.was(producer_id)):
             raise KafkaError(
@@ -181,23 +187,24 @@ class Identities:
     # -- steps that must be durable before they are answered
 
     def bump(self, held: TransactionalId, by: int = 1, *, previous: tuple[int, int] | None = None) -> None:
-        """Move to the next epoch (or producer id, where epochs run out); the caller stores the record.
+        """Advance to the next epoch, or to a new producer id if the epochs are exhausted. The caller stores the
+        record.
 
         Raises:
-            StoreFailed: a new producer id was needed and the store takes no more records.
+            StoreFailed: A new producer id was needed and the store does not accept writes.
         """
         held.producer_id, held.epoch = held.next_epoch(by, lambda: self._producer_ids.allocate()[0])
         held.previous = previous
         self.touch(held)
 
     def touch(self, held: TransactionalId) -> None:
-        """Its record is being written in this term: nothing from before can be missing any more."""
+        """Mark the id as current in this term and clear any suspected loss. The caller stores the record."""
         held.term = self._term
         held.lost = False
         self.used(held)
 
     def ends(self, held: TransactionalId, *, bump: bool) -> None:
-        """Its transaction ends, by a request of transactions v2 if `bump`: the record being written says so."""
+        """Update the id for an EndTxn. `bump` is set for transactions v2. The caller stores the record."""
         self.touch(held)
         held.untraced = bump and self._untraced_fence_term is not None and not held.durable
         if held.untraced:
@@ -213,8 +220,10 @@ class Identities:
     def store_and_answer(
         self, held: TransactionalId, reply: IdentityReply, kept: Transaction | None = None
     ) -> None:
-        """Write the id's record; answer its identity when that is durable, and nobody of before writes to the
-        transaction that is kept. Others wait in line meanwhile."""
+        """Store the id's record and reply with its identity once it is durable and `kept`, if given, is fenced.
+
+        Other requests for the id wait meanwhile.
+        """
         identity = _identity(held, kept)
         held.busy = True
 
@@ -225,7 +234,7 @@ class Identities:
         def durable(error: Exception | None) -> None:
             self._fence(kept, error, done)
 
-        apply_patiently(
+        apply_with_retry(
             self._store,
             self._scheduler,
             self.record_ops(held),
@@ -233,11 +242,13 @@ class Identities:
             durable,
         )
 
-    def answer_again(
+    def answer_retry(
         self, held: TransactionalId, reply: IdentityReply, kept: Transaction | None = None
     ) -> None:
-        """A repeat hears what is recorded, when that is durable: the first call may have heard that it never is. What
-        it did for the transaction that is kept may have been cut off."""
+        """Answer a retry once the id's record is durable, which the first attempt may have failed to achieve.
+
+        Fences `kept` again, because the first attempt may have been interrupted before that step.
+        """
         identity = _identity(held, kept)
 
         def durable(error: Exception | None) -> None:
@@ -246,7 +257,7 @@ class Identities:
         self._store.when_record_durable(keys.txid(held.name), durable)
 
     def _fence(self, kept: Transaction | None, error: Exception | None, done: Reply) -> None:
-        """`error`: why the record is not durable."""
+        """Fence `kept`, if any, unless `error` reports that the id's record is not durable."""
         if error is not None:
             done(unavailable(error))
         elif kept is not None:
@@ -256,7 +267,7 @@ class Identities:
 
     @staticmethod
     def release(held: TransactionalId) -> None:
-        """The durable step is over: whoever waited goes on. Who finds the id busy again gets back in line."""
+        """Mark the id as no longer busy and resume its waiting requests, which queue again if it becomes busy."""
         held.busy = False
         waiting, held.waiting = held.waiting, []
         for call in waiting:
@@ -265,19 +276,21 @@ class Identities:
     # -- InitProducerId
 
     def init_producer(self, request: InitRequest, abort: Abort, reply: IdentityReply) -> None:
-        """A producer id and epoch (InitProducerId; KIP-98, KIP-360, KIP-939).
+        """Handle InitProducerId (KIP-98, KIP-360, KIP-939).
 
-        With a transactional id: fences its former holder and aborts what that left open, within the call, or keeps it
-        for the next EndTxn where that is asked for. A caller that names its (producer id, epoch) must be the holder,
-        or repeat a call whose answer was lost.
+        For an existing transactional id, this fences the previous producer and aborts its open transaction before
+        replying. With `keep_prepared`, the transaction is kept for the next EndTxn instead. A caller that sends a
+        producer id and epoch must be the current producer or be retrying its last request.
 
-        Errors: INVALID_REQUEST, INVALID_TRANSACTION_TIMEOUT, PRODUCER_FENCED,
-        TRANSACTIONAL_ID_AUTHORIZATION_FAILED where two-phase commit is off, POLICY_VIOLATION at the limit of
-        transactional ids, COORDINATOR_NOT_AVAILABLE when the store has failed.
+        Errors: INVALID_REQUEST, INVALID_TRANSACTION_TIMEOUT, PRODUCER_FENCED, TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+        if two-phase commit is disabled, POLICY_VIOLATION at a limit, and COORDINATOR_NOT_AVAILABLE if the store has
+        failed.
         """
         with refusals(reply):
             if (request.producer_id == -1) is not (request.epoch == -1):
-                raise KafkaError(ErrorCode.invalid_request, "an identity is a producer id and an epoch")
+                raise KafkaError(
+                    ErrorCode.invalid_request, "producer id and epoch must both be set or both be -1"
+                )
             if request.name is None:
                 self.principal_limits.take_producer_id(request.owner, self._scheduler.monotonic_ms())
                 self._allocate_idempotent(reply)
@@ -285,7 +298,7 @@ class Identities:
             self._check(request)
             held = self._ids.get(request.name)
             if held is None:
-                self._first(request.name, request, reply)
+                self._register(request.name, request, reply)
                 return
             if held.busy:
                 held.waiting.append(lambda: self.init_producer(request, abort, reply))
@@ -295,26 +308,26 @@ class Identities:
                 if named != held.previous:
                     raise KafkaError(ErrorCode.producer_fenced, f"{request.name!r} has a newer producer")
                 self.used(held)
-                self.answer_again(held, reply, held.kept if request.keep_prepared else None)
+                self.answer_retry(held, reply, held.kept if request.keep_prepared else None)
                 return
-            self._again(held, request, named, abort, reply)
+            self._reinitialize(held, request, named, abort, reply)
 
     def _check(self, request: InitRequest) -> None:
         if not 0 < len((request.name or "").encode()) <= MAX_NAME_BYTES:
-            raise KafkaError(ErrorCode.invalid_request, f"a transactional id has 1 to {MAX_NAME_BYTES} bytes")
+            raise KafkaError(
+                ErrorCode.invalid_request, f"a transactional id must have 1 to {MAX_NAME_BYTES} bytes"
+            )
         if request.two_phase and not self._two_phase_enabled:
             raise KafkaError(
                 ErrorCode.transactional_id_authorization_failed,
                 "two-phase commit is not enabled on this broker",
             )
         if request.keep_prepared and not request.two_phase:
-            raise KafkaError(
-                ErrorCode.invalid_request, "a prepared transaction is kept with two-phase commit only"
-            )
+            raise KafkaError(ErrorCode.invalid_request, "keepPreparedTxn requires two-phase commit")
         if not request.two_phase and not 0 < request.timeout_ms <= self.max_timeout_ms:
             raise KafkaError(
                 ErrorCode.invalid_transaction_timeout,
-                f"transaction timeout {request.timeout_ms} ms is not within 1 and {self.max_timeout_ms} ms",
+                f"transaction timeout {request.timeout_ms} ms is not between 1 and {self.max_timeout_ms} ms",
             )
 
     def _allocate_idempotent(self, reply: IdentityReply) -> None:
@@ -323,16 +336,18 @@ class Identities:
             lsn, lambda error: reply(unavailable(error) if error else Identity(producer_id, 0))
         )
 
-    def _first(self, name: str, request: InitRequest, reply: IdentityReply) -> None:
+    def _register(self, name: str, request: InitRequest, reply: IdentityReply) -> None:
         # Producer ids start at 1, so (0, 0) cannot be a former identity. kafka-go sends it to mean "none".
         if (request.producer_id, request.epoch) not in ((-1, -1), (0, 0)):
-            # It may have expired after it was fenced (`txn.coordinator.id_expiry`); librdkafka repeats on any other
-            # code for ever.
-            raise KafkaError(ErrorCode.producer_fenced, f"{name!r} is not known here any more")
+            # The id may have expired after this producer was fenced (`txn.coordinator.id_expiry`). librdkafka
+            # retries forever on any other error code.
+            raise KafkaError(
+                ErrorCode.producer_fenced, f"transactional id {name!r} is unknown or has expired"
+            )
         if len(self._ids) >= self._max_ids:
             raise KafkaError(
                 ErrorCode.policy_violation,
-                f"this broker holds its limit of {self._max_ids} transactional ids",
+                f"this broker has reached its limit of {self._max_ids} transactional ids",
             )
         self.principal_limits.take_producer_id(request.owner, self._scheduler.monotonic_ms())
         held = TransactionalId(name, self._producer_ids.allocate()[0], 0, request.timeout_ms, self._term)
@@ -348,7 +363,7 @@ class Identities:
         held.two_phase = request.two_phase
         held.durable = request.two_phase or request.timeout_ms > self._durable_threshold_ms
 
-    def _again(
+    def _reinitialize(
         self,
         held: TransactionalId,
         request: InitRequest,
@@ -360,10 +375,10 @@ class Identities:
         kept = transaction if request.keep_prepared and held.two_phase and not held.lost else None
         self._configure(held, request)
         held.untraced = False
-        # A fenced producer's EndTxn is no repeat: it must not be answered with the identity of its successor.
+        # A fenced producer's EndTxn must not be taken for a retry and receive its successor's identity.
         held.last_end = None
-        # With a transaction to abort the epoch moves by two, as in Kafka: one fences, one is the new producer's. A
-        # holder that names itself fences nobody else, and takes the first.
+        # As in Kafka, aborting a transaction bumps the epoch twice: once to fence and once for the new producer. A
+        # producer that reinitializes itself has no other producer to fence, so one bump is enough.
         fences = transaction is not None and kept is None and named is None
         self.bump(held, 2 if fences else 1, previous=named)
         if transaction is None or kept is not None:
@@ -381,7 +396,7 @@ def _identity(held: TransactionalId, kept: Transaction | None) -> Identity:
 
 @contextlib.contextmanager
 def refusals(reply: Callable[[KafkaError], None]) -> Iterator[None]:
-    """What is raised inside to refuse a request becomes its answer."""
+    """Pass a KafkaError raised in the block to `reply`. A StoreFailed becomes COORDINATOR_NOT_AVAILABLE."""
     try:
         yield
     except KafkaError as refused:
@@ -391,4 +406,5 @@ def refusals(reply: Callable[[KafkaError], None]) -> Iterator[None]:
 
 
 def unavailable(error: Exception) -> KafkaError:
+    """Wrap a store failure as COORDINATOR_NOT_AVAILABLE."""
     return KafkaError(ErrorCode.coordinator_not_available, f"the metadata store has failed: {error}")

@@ -1,7 +1,7 @@
-"""Committed offsets of consumer groups, and those that wait for a transaction's end.
+"""Committed offsets of consumer groups, and offsets that are pending in open transactions.
 
-The metadata store holds every committed offset; this module holds only what is pending. Two open transactions
-never hold one (group, partition): the second is refused or waits (design, section 4).
+Committed offsets live in the metadata store; only pending ones are held here. Two open transactions never hold the
+same (group, partition): the second is rejected or waits. See docs/design.md, "Commit protocol".
 """
 
 from __future__ import annotations
@@ -20,14 +20,16 @@ _PAGE_KEYS = 500
 
 
 class GroupOffsets:
-    """Reads the store, writes nothing itself: callers put the operations it builds into their own batches."""
+    """Reads offsets from the store. It never writes: callers add the operations that it builds to their own
+    batches.
+    """
 
     def __init__(self, store: MetaStore) -> None:
         self._store = store
         self._held: dict[GroupPartition, Transaction] = {}
         self._waiting: dict[GroupPartition, list[_Once]] = {}
         self._waits: dict[Transaction, list[_Once]] = {}
-        """The same, by the transaction that waits: its own end sets it free as well."""
+        """The callbacks of `_waiting`, keyed by the waiting transaction, whose own end also releases them."""
 
     def committed(self, group_id: str, topic: str, partition: int) -> PendingOffset | None:
         record = self._store.get(keys.group_offset(group_id, topic, partition))
@@ -55,7 +57,7 @@ class GroupOffsets:
         return len(self._held)
 
     def is_pending(self, group_id: str, topic: str, partition: int) -> bool:
-        """Whether an open transaction holds an offset here: UNSTABLE_OFFSET_COMMIT under require_stable (KIP-447)."""
+        """Return whether an open transaction holds this offset, which means UNSTABLE_OFFSET_COMMIT (KIP-447)."""
         return (group_id, topic, partition) in self._held
 
     def pending_partitions(self, group_id: str) -> list[TopicPartition]:
@@ -63,14 +65,14 @@ class GroupOffsets:
 
     @staticmethod
     def put_ops(group_id: str, offsets: dict[TopicPartition, PendingOffset], now_ms: int) -> list[Op]:
-        """What commits these offsets. The record: [offset, leader epoch, metadata, commit time in ms]."""
+        """Return the operations that commit these offsets as [offset, leader epoch, metadata, commit time in ms]."""
         return [
             Put(keys.group_offset(group_id, topic, partition), [o.offset, o.leader_epoch, o.metadata, now_ms])
             for (topic, partition), o in offsets.items()
         ]
 
     def group_ids(self) -> Iterator[str]:
-        """Every group that has committed offsets, without a walk over these."""
+        """Yield each group that has committed offsets, without scanning the offsets."""
         after = None
         while True:
             for key, _ in self._store.scan(keys.GROUPS, after, limit=1):
@@ -85,7 +87,7 @@ class GroupOffsets:
                 return
 
     def commit_times_ms(self, group_id: str) -> Iterator[tuple[TopicPartition, int]]:
-        """When each offset of a group was committed, by the wall clock."""
+        """Yield each of the group's partitions with the wall-clock time of its last commit."""
         prefix = keys.group_offsets(group_id)
         for key, record in self._store.scan(prefix):
             topic, partition = key[len(prefix) :].rsplit("/", 1)
@@ -93,15 +95,15 @@ class GroupOffsets:
 
     @staticmethod
     def delete_ops(group_id: str, partitions: Iterable[TopicPartition]) -> list[Op]:
-        """What forgets these offsets of a group."""
+        """Return the operations that delete a group's offsets for these partitions."""
         return [Delete(keys.group_offset(group_id, topic, partition)) for topic, partition in partitions]
 
     def delete_group_ops(self, group_id: str) -> list[Op]:
-        """What forgets all offsets of a group."""
+        """Return the operations that delete all offsets of a group."""
         return [Delete(key) for key, _ in self._store.scan(keys.group_offsets(group_id))]
 
     def delete_topic_ops(self, topic: str) -> list[Op]:
-        """What forgets a deleted topic's offsets in every group."""
+        """Return the operations that delete a topic's offsets in every group."""
         found: list[Op] = []
         for key, _ in self._store.scan(keys.GROUPS):
             _, rest = keys.parse_group(key)
@@ -112,7 +114,9 @@ class GroupOffsets:
     def holder(
         self, group_id: str, offsets: dict[TopicPartition, Any], mine: Transaction
     ) -> GroupPartition | None:
-        """A (group, partition) of these that another open transaction holds, if there is one."""
+        """Return one of these offsets' (group, topic, partition) that a transaction other than `mine` holds, or
+        None.
+        """
         for topic, partition in offsets:
             at = (group_id, topic, partition)
             other = self._held.get(at)
@@ -121,7 +125,7 @@ class GroupOffsets:
         return None
 
     def when_released(self, at: GroupPartition, waiting: Transaction, callback: Callable[[], None]) -> None:
-        """Call back when the transaction that holds it ends, or the one that waits does, whichever comes first."""
+        """Call back once, when either the transaction that holds `at` or the `waiting` transaction ends."""
         once = _Once(callback)
         self._waiting.setdefault(at, []).append(once)
         self._waits.setdefault(waiting, []).append(once)
@@ -134,7 +138,7 @@ class GroupOffsets:
             self._held[(group_id, topic, partition)] = transaction
 
     def release(self, transaction: Transaction) -> None:
-        """The transaction ended: whoever waited for one of its partitions goes on, and so does what it waited for."""
+        """Release a finished transaction's offsets and resume the requests that wait for them or belong to it."""
         ready: list[_Once] = []
         for group_id, offsets in transaction.offsets.items():
             for topic, partition in offsets:
@@ -147,7 +151,7 @@ class GroupOffsets:
 
 
 class _Once:
-    """A callback that two lists hold: the first to call it does."""
+    """A callback that runs only the first time it is called."""
 
     __slots__ = ("_callback",)
 

@@ -1,7 +1,4 @@
-"""The members that a group transaction goes on without: aborted, and their producers fenced (design T10).
-
-Sans I/O but for what the parts handed in do.
-"""
+"""Aborts the members that are excluded from a multi-producer transaction and fences their producers (T10)."""
 
 from __future__ import annotations
 
@@ -15,8 +12,8 @@ from txn.transaction import AbortCause, State, Transaction, TransactionalId
 from wire.errors import KafkaError
 
 
-class GroupLosers:
-    """`freed` is called with a group whose losers are all aborted."""
+class ExcludedMembers:
+    """Aborts excluded members. `freed` is called with the multi-producer transaction when all are aborted."""
 
     def __init__(
         self,
@@ -32,7 +29,7 @@ class GroupLosers:
         self._freed = freed
 
     def discard(self, group: GroupTransaction, losers: Sequence[Transaction]) -> None:
-        """Abort and fence these members; the group is busy until that is durable."""
+        """Abort and fence these members. `group` stays busy until that is durable."""
         group.busy = True
         left = 1
 
@@ -61,7 +58,7 @@ class GroupLosers:
             self._ending.abort(transaction, (), done)
             return
         if held.open is transaction or held.open is None:
-            # Fenced: whatever this producer still sends is refused.
+            # Fence the producer so that its remaining requests are rejected.
             try:
                 self._ids.bump(held)
             except StoreFailed as failure:

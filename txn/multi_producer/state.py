@@ -1,4 +1,4 @@
-"""The state of a group transaction: plain data and its transitions (design T10)."""
+"""The state and transitions of a multi-producer transaction (T10)."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ TRANSITIONS: dict[GroupState, frozenset[GroupState]] = {
 }
 
 Winner = tuple[str, int, int]
-"""(transactional id, producer id, epoch) under which a member wrote."""
+"""The (transactional id, producer id, epoch) under which a member wrote."""
 
 
 @dataclass(frozen=True, slots=True)
 class GroupOutcome:
-    """What a committer or a member hears of a batch. `repeated`: it was decided before this call."""
+    """The result for a batch, as returned to a committer or member. `repeated` means it was decided earlier."""
 
     batch: int
     attempt: str
@@ -42,7 +42,7 @@ class GroupOutcome:
 
 @dataclass(frozen=True, slots=True)
 class GroupLimits:
-    """Undecided groups on this node, members of one, and the longest time one may stay undecided, in ms."""
+    """Limits on undecided multi-producer transactions, on members per transaction, and on the timeout in ms."""
 
     groups: int = 10_000
     members: int = 100_000
@@ -54,7 +54,7 @@ OutcomeReply = Callable[[GroupOutcome | KafkaError], None]
 
 @dataclass(slots=True, eq=False)
 class GroupTransaction:
-    """One batch of one sink while it is being decided."""
+    """The multi-producer transaction for one batch of one sink."""
 
     sink: str
     batch: int
@@ -62,7 +62,7 @@ class GroupTransaction:
     generation: int
     deadline_ms: int
     version: int = ABSENT
-    """Of its record in the store."""
+    """The version of its record in the store."""
     state: GroupState = GroupState.OPEN
     superseded: set[str] = field(default_factory=set)
     winners: list[Winner] = field(default_factory=list)
@@ -72,7 +72,7 @@ class GroupTransaction:
 
     @property
     def key(self) -> str:
-        """Of its record in the store."""
+        """The key of its record in the store."""
         return keys.txn_group(self.sink, self.batch)
 
     def move(self, state: GroupState) -> None:
@@ -81,14 +81,14 @@ class GroupTransaction:
         self.state = state
 
     def go_on(self) -> None:
-        """A durable step of it is over: whoever waited goes on."""
+        """Clear `busy` and resume the waiting requests."""
         self.busy = False
         waiting, self.waiting = self.waiting, []
         for call in waiting:
             call()
 
     def check_supersedes(self, attempt: str, generation: int) -> None:
-        """Whether another attempt may take the group over. Raises KafkaError: PRODUCER_FENCED."""
+        """Raise KafkaError with PRODUCER_FENCED unless this attempt may supersede the current one."""
         if attempt in self.superseded or generation < self.generation:
             raise KafkaError(
                 ErrorCode.producer_fenced,
@@ -96,10 +96,10 @@ class GroupTransaction:
             )
 
     def voted(self, winners: Sequence[Winner]) -> list[Transaction]:
-        """The members of these names.
+        """Return the transactions of the named members.
 
         Raises:
-            KafkaError: INVALID_TXN_STATE where one has not voted, INVALID_REQUEST where one is named twice.
+            KafkaError: INVALID_TXN_STATE if one has not voted, or INVALID_REQUEST if one is named twice.
         """
         by_identity = {
             (one.transactional_id, one.producer_id, one.epoch): one
@@ -118,7 +118,7 @@ class GroupTransaction:
         return [by_identity[winner] for winner in winners]
 
     def record(self) -> dict[str, Any]:
-        """The record under `/txn-group/`."""
+        """Return the record for `/txn-group/`."""
         return {
             "state": str(self.state),
             "attempt": self.attempt,

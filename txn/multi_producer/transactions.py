@@ -1,15 +1,16 @@
-"""Group transactions: many producers' transactions that end as one (design T10).
+"""Multi-producer transactions, in which the transactions of many producers commit as one (T10).
 
-A group is one batch of one sink: (sink, batch). Members enlist their own transactions in an *attempt* at it; a member's
-EndTxn(commit) is a durable vote and shows nothing. ONE conditional write on the group's record names the winners: they
-are committed in that instant, every other member of every attempt is aborted and fenced, and the outcome stays under
-`/sink/<sink>`, so that a replay, a late abort or a second committer hears it and changes nothing.
+A multi-producer transaction, called `group` in the code, is identified by (sink, batch). Members enlist their own
+transactions in an *attempt* at it. A member's EndTxn(commit) is a durable vote that makes nothing visible. One
+conditional write then names the winners and commits them. All other members of all attempts are aborted and fenced.
+The outcome is kept under `/sink/<sink>`, so a replay, a late abort or a second committer gets it and changes
+nothing.
 
-    OPEN -> COMMITTED        OPEN -> ABORTED        (both ends terminal; an aborted attempt leaves its group OPEN)
+    OPEN -> COMMITTED        OPEN -> ABORTED        (aborting one attempt leaves the state OPEN)
 
-A newer attempt supersedes the present one, whose members are aborted and fenced; a superseded attempt never comes back.
-Members hang on no connection: a deadline, which can be extended, aborts a group that nobody commits. Sans I/O; the
-metadata store makes it durable.
+A newer attempt permanently supersedes the current one, whose members are aborted and fenced. Members do not depend
+on a connection: an extendable deadline aborts a batch that is never committed. See docs/design.md, "Multi-producer
+transactions".
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from txn import keys
 from txn.core.commit_protocol import CommitProtocol
 from txn.core.identities import Identities, Reply, refusals, unavailable
 from txn.core.offsets import GroupOffsets
-from txn.multi_producer.excluded_members import GroupLosers
+from txn.multi_producer.excluded_members import ExcludedMembers
 from txn.multi_producer.state import (
     GroupLimits,
     GroupOutcome,
@@ -48,7 +49,7 @@ MAX_TIMER_MS = 60_000
 
 
 class GroupTransactions:
-    """All group transactions of this node. Methods with a `reply` call it exactly once, now or later."""
+    """Coordinates all multi-producer transactions. Each `reply` is called exactly once, synchronously or later."""
 
     def __init__(
         self,
@@ -67,12 +68,12 @@ class GroupTransactions:
         self._ending = ending
         self._limits = limits
         self._begin = begin
-        self._losers = GroupLosers(identities, ending, abort_open, freed=self._free)
+        self._losers = ExcludedMembers(identities, ending, abort_open, freed=self._free)
         self._groups: dict[tuple[str, int], GroupTransaction] = {}
         self._timer: Timer | None = None
 
     def restore(self, groups: Iterable[GroupTransaction]) -> None:
-        """Take over the groups, with their members, that recovery found undecided."""
+        """Load the undecided multi-producer transactions that recovery found, with their members."""
         self._groups.update(((group.sink, group.batch), group) for group in groups)
         self._arm_timer()
 
@@ -81,10 +82,10 @@ class GroupTransactions:
             self._timer.cancel()
             self._timer = None
 
-    # -- looking
+    # -- queries
 
     def last_done(self, sink: str) -> GroupOutcome | None:
-        """The outcome of the highest batch of a sink that was committed."""
+        """Return the outcome of a sink's highest committed batch, or None."""
         record = self._store.get(keys.sink(sink))
         if record is None:
             return None
@@ -94,14 +95,14 @@ class GroupTransactions:
         )
 
     def forget_member(self, transaction: Transaction) -> None:
-        """A member was aborted by itself: by its producer, a newer one, or its own deadline."""
+        """Remove a member that was aborted individually: by its producer, by fencing or by its own timeout."""
         if transaction.membership is not None:
             group = self._groups.get(transaction.membership[:2])
             if group is not None:
                 group.members.pop(transaction.key, None)
 
     def may_vote(self, transaction: Transaction) -> bool:
-        """Whether the member's attempt is still the one that can win."""
+        """Return whether the transaction is still a member of the current attempt."""
         assert transaction.membership is not None
         group = self._groups.get(transaction.membership[:2])
         return (
@@ -112,12 +113,12 @@ class GroupTransactions:
         )
 
     def undecided(self) -> set[str]:
-        """The transactional ids of all members of groups that have no outcome yet."""
+        """Return the transactional ids of all members of undecided multi-producer transactions."""
         members = (group.members.values() for group in self._groups.values())
         return {one.transactional_id for of_group in members for one in of_group}
 
     def undecided_sinks(self) -> set[str]:
-        """The sinks with a batch that has no outcome yet."""
+        """Return the sinks that have an undecided batch."""
         return {sink for sink, _ in self._groups}
 
     def get(self, sink: str, batch: int) -> GroupTransaction | None:
@@ -138,13 +139,14 @@ class GroupTransactions:
         member: Winner,
         reply: OutcomeReply,
     ) -> None:
-        """Make the member's transaction, begun here if need be, part of this attempt.
+        """Add the member's transaction to an attempt, beginning the transaction if necessary.
 
-        Answers the recorded outcome where the batch is done already: the member need not write then. An attempt of a
-        higher generation, or another one of the same generation that was not superseded before, supersedes the present.
+        If the batch is already committed, the reply is the recorded outcome and the member need not write. A
+        different attempt supersedes the current one if its generation is at least as high and it was never
+        superseded itself.
 
-        Errors: those of a holder check, PRODUCER_FENCED for a superseded attempt, INVALID_TXN_STATE,
-        INVALID_TRANSACTION_TIMEOUT, POLICY_VIOLATION at a limit.
+        Errors: those of `Identities.holder`, PRODUCER_FENCED for a superseded attempt, INVALID_TXN_STATE,
+        INVALID_TRANSACTION_TIMEOUT, and POLICY_VIOLATION at a limit.
         """
         if self._is_done(sink, batch, reply):
             return
@@ -180,7 +182,7 @@ class GroupTransactions:
                 self._store.when_written(recorded)
 
     def _is_done(self, sink: str, batch: int, reply: OutcomeReply) -> bool:
-        """Whether the batch is done; its recorded outcome is answered then, when it is durable."""
+        """If the batch is already committed, return True and reply with the outcome once it is durable."""
         last = self.last_done(sink)
         if last is None or batch > last.batch:
             return False
@@ -193,7 +195,8 @@ class GroupTransactions:
     def _check_time(self, timeout_ms: int) -> None:
         if not 0 < timeout_ms <= self._limits.timeout_ms:
             raise KafkaError(
-                ErrorCode.invalid_transaction_timeout, f"a group's time is 1 to {self._limits.timeout_ms} ms"
+                ErrorCode.invalid_transaction_timeout,
+                f"the multi-producer timeout must be 1 to {self._limits.timeout_ms} ms, got {timeout_ms}",
             )
 
     def _open(
@@ -202,7 +205,7 @@ class GroupTransactions:
         if len(self._groups) >= self._limits.groups:
             raise KafkaError(
                 ErrorCode.policy_violation,
-                f"this broker has its limit of {self._limits.groups} group transactions",
+                f"this broker has reached its limit of {self._limits.groups} multi-producer transactions",
             )
         deadline_ms = self._scheduler.now_ms() + timeout_ms
         group = GroupTransaction(sink, batch, attempt, generation, deadline_ms)
@@ -216,7 +219,7 @@ class GroupTransactions:
         wanted = Membership(group.sink, group.batch, group.attempt)
         if transaction is None:
             if (held.producer_id, held.epoch) in {(key[0], key[1]) for key in group.members}:
-                # The first protocol's epoch stands still: a second vote could not be told from the first.
+                # Transactions v1 keeps the epoch, so a second vote could not be distinguished from the first.
                 raise KafkaError(
                     ErrorCode.invalid_txn_state,
                     f"{held.name!r} has voted in attempt {group.attempt!r} already",
@@ -229,7 +232,8 @@ class GroupTransactions:
             )
         if len(group.members) >= self._limits.members and transaction.key not in group.members:
             raise KafkaError(
-                ErrorCode.policy_violation, f"a group transaction has at most {self._limits.members} members"
+                ErrorCode.policy_violation,
+                f"a multi-producer transaction may have at most {self._limits.members} members",
             )
         transaction.membership = wanted
         transaction.deadline_ms = max(transaction.deadline_ms, group.deadline_ms)
@@ -244,7 +248,7 @@ class GroupTransactions:
         timeout_ms: int,
         then: Callable[[], None],
     ) -> None:
-        """The newer attempt takes the group over; `then` when the older one's members are aborted and fenced."""
+        """Switch to a newer attempt and call `then` once the old attempt's members are aborted and fenced."""
         losers = list(group.members.values())
         group.superseded.add(group.attempt)
         group.attempt, group.generation = attempt, generation
@@ -253,7 +257,7 @@ class GroupTransactions:
         group.waiting.append(then)
         self._losers.discard(group, losers)
 
-    # -- the end
+    # -- commit and abort
 
     def commit(
         self,
@@ -265,12 +269,13 @@ class GroupTransactions:
         reply: OutcomeReply,
         fingerprint: str = "",
     ) -> None:
-        """Commit exactly these members, with offsets of consumer groups, in one conditional write.
+        """Commit exactly the `winners`, together with consumer group `offsets`, in one conditional write.
 
-        `fingerprint` is stored in the same write, and returned to every later request for this batch or an older one.
+        `fingerprint` is stored in the same write, and returned to every later request for this batch or an older
+        one.
 
-        Errors: PRODUCER_FENCED for a superseded attempt, INVALID_TXN_STATE where a winner has not voted or there is no
-        such group, INVALID_REQUEST where one is named twice.
+        Errors: PRODUCER_FENCED for a superseded attempt, INVALID_TXN_STATE if a winner has not voted or the batch
+        is not open, and INVALID_REQUEST if a winner is named twice.
         """
         if self._is_done(sink, batch, reply):
             return
@@ -284,7 +289,8 @@ class GroupTransactions:
             if group is None and not winners:
                 group = self._open(sink, batch, attempt, 0, self._limits.timeout_ms)
             elif group is not None and not winners and not group.attempt and attempt not in group.superseded:
-                # Nobody enlists for a batch without records, so nothing else names the attempt behind an aborted one.
+                # An empty batch has no members to enlist, so the commit itself starts the attempt after an aborted
+                # one.
                 group.attempt = attempt
             group = self._current(group, sink, batch, attempt)
             chosen = group.voted(winners)
@@ -297,7 +303,7 @@ class GroupTransactions:
     def _finish_commit(
         self, group: GroupTransaction, chosen: Sequence[Transaction], lsn: int, reply: OutcomeReply
     ) -> None:
-        """When the one write is durable: show the winners, answer, discard the others."""
+        """Once the deciding write is durable, expose the winners, reply, and abort the other members."""
         outcome = GroupOutcome(group.batch, group.attempt, len(chosen), False)
 
         def durable(error: Exception | None) -> None:
@@ -305,7 +311,7 @@ class GroupTransactions:
                 reply(unavailable(error))
                 group.go_on()
                 return
-            # All in one turn of the loop: a reader sees none of the batch, or all of it.
+            # Expose all winners in one event-loop iteration, so that readers see all of the batch or none of it.
             for transaction in chosen:
                 self._ending.finish_commit(transaction)
                 del group.members[transaction.key]
@@ -347,7 +353,7 @@ class GroupTransactions:
         return self._put(group, batch)
 
     def abort(self, sink: str, batch: int, attempt: str, reply: OutcomeReply) -> None:
-        """Abort this attempt's members; another attempt may follow. Of a done batch: the outcome, nothing changed."""
+        """Abort an attempt's members. Another attempt may follow. A committed batch only returns its outcome."""
         if self._is_done(sink, batch, reply):
             return
         group = self._groups.get((sink, batch))
@@ -372,7 +378,7 @@ class GroupTransactions:
             self._losers.discard(group, losers)
 
     def extend(self, sink: str, batch: int, attempt: str, timeout_ms: int, reply: OutcomeReply) -> None:
-        """Give an undecided attempt, and its members, this much time from now on."""
+        """Move the deadline of an undecided attempt and its open members to `timeout_ms` from now."""
         if self._is_done(sink, batch, reply):
             return
         with refusals(reply):
@@ -389,13 +395,13 @@ class GroupTransactions:
             outcome = GroupOutcome(batch, attempt, len(group.members), False)
             self._store.when_durable(lsn, lambda error: reply(unavailable(error) if error else outcome))
 
-    # -- the end of the end
+    # -- cleanup
 
     def _free(self, group: GroupTransaction) -> None:
-        """Its losers are gone: whoever waits for the group goes on."""
+        """Called when the excluded members are aborted. Drops a decided transaction and resumes waiting requests."""
         if group.state is not GroupState.OPEN:
             self._groups.pop((group.sink, group.batch), None)
-            # Every member's own header says its outcome by now, and stands before this in the store's log.
+            # Each member's header now holds its outcome and precedes this deletion in the store's log.
             with contextlib.suppress(StoreFailed):
                 self._store.apply([Delete(group.key)])
         group.go_on()
@@ -403,7 +409,7 @@ class GroupTransactions:
     # -- deadlines
 
     def expire(self) -> None:
-        """Abort the groups that nobody committed in time. The record goes with them; the sink's outcome stays."""
+        """Abort the multi-producer transactions that are past their deadline. The sinks' last outcomes are kept."""
         self._timer = None
         if not self._store.takes():
             self._timer = self._scheduler.call_later(AGAIN_MS, self.expire)
@@ -417,7 +423,7 @@ class GroupTransactions:
             try:
                 self._put(group)
             except StoreFailed:
-                return  # nothing can be recorded any more; the store has said so
+                return  # the store reports its own failure
             self._losers.discard(group, losers)
         self._arm_timer()
 
@@ -430,10 +436,10 @@ class GroupTransactions:
             delay_ms = min(max(first - self._scheduler.now_ms(), 0) + 1, MAX_TIMER_MS)
             self._timer = self._scheduler.call_later(delay_ms, self.expire)
 
-    # -- the record
+    # -- persistence
 
     def _put(self, group: GroupTransaction, more: Sequence[Op] = ()) -> int:
-        """One conditional write of the group's record; the position that must be durable."""
+        """Write the record and `more` in one batch, conditional on the record's version, and return the lsn."""
         lsn = self._store.apply([Put(group.key, group.record(), group.version), *more]).lsn
         record = self._store.get(group.key)
         assert record is not None

@@ -1,7 +1,7 @@
-"""What waits for a partition's last stable offset to pass an offset of its own.
+"""Items that wait until a partition's last stable offset passes their offset.
 
-One transaction that stays open holds back all that finish behind it, by the thousand each second. Guarantee: what is
-not due is not looked at, so each costs the logarithm of their number, once. Pure.
+One long-running transaction can hold back thousands of others per second. Each partition has a heap, so an item
+costs logarithmic time once and is not inspected until it is due.
 """
 
 from __future__ import annotations
@@ -17,7 +17,9 @@ T = TypeVar("T")
 
 
 class Backlog(Generic[T]):
-    """An item may wait in several partitions, and is taken out of each by itself."""
+    """Per-partition queues ordered by offset. An item may wait in several partitions and is taken from each
+    separately.
+    """
 
     def __init__(self) -> None:
         self._heaps: dict[Partition, list[tuple[int, int, T]]] = {}
@@ -27,7 +29,7 @@ class Backlog(Generic[T]):
         return bool(self._heaps)
 
     def partitions(self) -> list[Partition]:
-        """Those in which something waits."""
+        """Return the partitions that have waiting items."""
         return list(self._heaps)
 
     def add(self, partition: Partition, offset: int, item: T) -> None:
@@ -39,7 +41,7 @@ class Backlog(Generic[T]):
         return heap[0][0] if heap else None
 
     def take(self, partition: Partition, below: float = math.inf) -> list[T]:
-        """What waits at lower offsets than that, in their order; it waits no more."""
+        """Remove and return the partition's items with offsets less than `below`, in offset order."""
         heap = self._heaps.get(partition)
         due = []
         while heap and heap[0][0] < below:

@@ -1,7 +1,6 @@
-"""What transactions mean for the readers of one partition: its open transactions and its aborted ranges.
+"""The open transactions and aborted ranges of one partition, without I/O.
 
-Gives the last stable offset (design D4) and says of a batch whether it was aborted (T8). Pure; offsets in, answers
-out.
+They determine the last stable offset (D4) and whether a batch was aborted (T8).
 """
 
 from __future__ import annotations
@@ -13,10 +12,10 @@ from txn.keys import TxnKey
 
 
 class PartitionTransactions:
-    """Open transactions by first offset, aborted ranges by producer id.
+    """Open transactions ordered by first offset, and aborted offset ranges by producer id.
 
-    One producer id has at most one transaction at a time, so inside an aborted range [first, last] every batch of
-    that producer id belongs to the aborted transaction: a range and an id are enough.
+    A producer id writes one transaction at a time, so all of its batches within an aborted range [first, last]
+    belong to the aborted transaction.
     """
 
     __slots__ = ("_aborted", "_open", "_writers", "aborted_count")
@@ -24,18 +23,18 @@ class PartitionTransactions:
     def __init__(self) -> None:
         self._open: OrderedDict[TxnKey, int] = OrderedDict()
         self._writers: dict[int, int] = {}
-        """How many transactions each producer id has open here: one, or more where votes of it await their group."""
+        """Open transactions per producer id. There can be several if multi-producer votes await their outcome."""
         self._aborted: dict[int, tuple[list[int], list[int]]] = {}
         self.aborted_count = 0
 
     def opened(self, key: TxnKey, first_offset: int) -> None:
-        """A transaction wrote its first batch here. Offsets only grow, so insertion order is offset order."""
+        """Register a transaction's first batch. Offsets only grow, so insertion order is offset order."""
         if key not in self._open:
             self._writers[key[0]] = self._writers.get(key[0], 0) + 1
         self._open[key] = first_offset
 
     def closed(self, key: TxnKey) -> None:
-        """The outcome is decided and durable; an abort tells its range by `add_aborted` first."""
+        """Remove a transaction whose outcome is durable. For an abort, call `add_aborted` first."""
         if self._open.pop(key, None) is None:
             return
         left = self._writers.pop(key[0]) - 1
@@ -43,8 +42,11 @@ class PartitionTransactions:
             self._writers[key[0]] = left
 
     def add_aborted(self, producer_id: int, first: int, last: int) -> None:
-        """Those that it overlaps become one with it: a replica may hear of one transaction batch by batch and as a
-        whole, and every search here needs ranges that follow each other."""
+        """Add an aborted range, merging it with the ranges that it overlaps.
+
+        A replica may learn of one abort both per batch and as a whole, and the binary searches need disjoint
+        ranges.
+        """
         firsts, lasts = self._aborted.setdefault(producer_id, ([], []))
         begin, end = bisect_left(lasts, first), bisect_right(firsts, last)
         if begin < end:
@@ -53,7 +55,7 @@ class PartitionTransactions:
         self.aborted_count += 1 - (end - begin)
 
     def drop_aborted_below(self, offset: int) -> None:
-        """Forget ranges that end below the log start: their batches are gone."""
+        """Drop the aborted ranges that end below `offset`, the log start."""
         for producer_id in list(self._aborted):
             firsts, lasts = self._aborted[producer_id]
             keep = bisect_left(lasts, offset)
@@ -64,26 +66,26 @@ class PartitionTransactions:
                     del self._aborted[producer_id]
 
     def clear(self) -> None:
-        """Nothing is known."""
+        """Remove all open transactions and aborted ranges."""
         self._open.clear()
         self._writers.clear()
         self._aborted.clear()
         self.aborted_count = 0
 
     def __contains__(self, key: TxnKey) -> bool:
-        """Whether this transaction is open here."""
+        """Return whether the transaction is open in this partition."""
         return key in self._open
 
     def is_writing(self, producer_id: int) -> bool:
-        """Whether a transaction of this producer is open here."""
+        """Return whether the producer has an open transaction in this partition."""
         return producer_id in self._writers
 
     def open_transactions(self) -> list[tuple[TxnKey, int]]:
-        """(transaction, first offset) of each that is open here, by offset."""
+        """Return (transaction, first offset) for each open transaction, in offset order."""
         return list(self._open.items())
 
     def open_producers(self) -> list[int]:
-        """The producer ids of the transactions that are open here."""
+        """Return the producer ids of the open transactions."""
         return [producer_id for producer_id, _, _ in self._open]
 
     @property
@@ -95,10 +97,10 @@ class PartitionTransactions:
         return next(iter(self._open.values()), None)
 
     def aborted_within(self, first: int, last: int) -> list[tuple[int, int, int]]:
-        """(producer id, first, last offset) of the aborted ranges that touch first..last."""
+        """Return (producer id, first offset, last offset) for each aborted range that overlaps [first, last]."""
         found = []
         for producer_id, (firsts, lasts) in self._aborted.items():
-            # Of one producer id they follow each other, so both lists ascend.
+            # One producer's ranges are disjoint, so both lists are sorted.
             touched = range(bisect_left(lasts, first), bisect_right(firsts, last))
             found += [(producer_id, firsts[at], lasts[at]) for at in touched]
         return found

@@ -1,7 +1,7 @@
-"""One partition as readers and transactions see it: the log below, the outcomes above.
+"""A partition as readers and transactions see it: its range log combined with transaction outcomes.
 
-Joins a range log's partition with its `PartitionTransactions`, gives the last stable offset, and answers a fetch
-of either isolation level without markers (kafka-clients: section 1 of docs/design.md says how).
+It provides the last stable offset and serves fetches at both isolation levels without stored transaction markers.
+See docs/design.md, "Reading without markers".
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ Waiter = Callable[[], None]
 
 
 class Slice(Struct, frozen=True):
-    """The answer to one partition of a fetch. Offsets; `records` is empty, never None.
+    """The result of fetching from one partition.
 
-    `next_offset` is where the next fetch of this partition begins, -1 where nothing was found.
+    `next_offset` is where the next fetch should start, or -1 if `records` is empty.
     """
 
     records: list[Buffer]
@@ -35,7 +35,7 @@ _NOTHING = Slice([], 0)
 
 
 class Partition:
-    """A partition's log and its transactions. Offsets throughout; `topic` is the topic's name."""
+    """One partition's log and transaction state. `topic` is the topic's name."""
 
     __slots__ = (
         "_state",
@@ -66,7 +66,7 @@ class Partition:
         """Client traffic on this node since the process started, for metrics."""
 
     def serve_from(self, log: SequencedRange) -> None:
-        """The same partition in another log: a replica was opened, or fetched anew. The caller wakes who waits."""
+        """Switch to another log after a replica was opened or restored. The caller must call `wake`."""
         self.log = log
         self._state = log.partition(self.index)
         self._state.producers.open_producers = self.transactions.open_producers
@@ -80,7 +80,7 @@ class Partition:
 
     @property
     def end_offset(self) -> int:
-        """The next offset to be given out; not all below it need be durable yet."""
+        """The next offset to be assigned. Offsets below it may not be durable yet."""
         return self._state.end_offset
 
     @property
@@ -89,7 +89,9 @@ class Partition:
 
     @property
     def last_stable_offset(self) -> int:
-        """min(first offset of the open transactions, high watermark): design D4. Never below the log start."""
+        """The lower of the oldest open transaction's first offset and the high watermark (D4); at least the log
+        start.
+        """
         first_open = self.transactions.first_open_offset
         state = self._state
         if first_open is None or first_open >= state.high_watermark:
@@ -98,36 +100,36 @@ class Partition:
 
     @property
     def epochs(self) -> list[tuple[int, int]]:
-        """(leader epoch, first offset written under it), in order; of epochs that wrote nothing, nothing."""
+        """(leader epoch, first offset) for each epoch that wrote to the partition, in order."""
         return self._state.epochs
 
     def epoch_at(self, offset: int) -> int:
-        """The leader epoch under which an offset was written; the present one for what is yet to be written."""
+        """Return the leader epoch in which `offset` was written, or the current epoch if it is not written yet."""
         if offset >= self.end_offset:
             return self.log.term
         return max((term for term, first in self._state.epochs if first <= offset), default=self.log.term)
 
     @property
     def producers(self) -> ProducerStates:
-        """The idempotent producers that are remembered here."""
+        """The sequence state of the partition's idempotent producers."""
         return self._state.producers
 
     @property
     def size_bytes(self) -> int:
-        """What its entries take in the segments that are there."""
+        """The size of the partition's entries in the retained segments."""
         return self._state.size_bytes
 
     def readable_end(self, *, read_committed: bool) -> int:
         return self.last_stable_offset if read_committed else self._state.high_watermark
 
     def fetch(self, offset: int, *, read_committed: bool, max_bytes: int, at_least_one: bool) -> Slice:
-        """Batches from the one that holds `offset` on.
+        """Read batches, starting with the one that contains `offset`.
 
-        Under read_committed, aborted batches are left out; where nothing visible follows them, one synthesized
-        control batch stands in their place, so that a client's position reaches the last stable offset.
+        Under read_committed, aborted batches are omitted. If no visible batch follows them, a synthesized control
+        batch takes their place so that the client's position can reach the last stable offset.
 
         Raises:
-            KafkaError: OFFSET_OUT_OF_RANGE below the log start or above the end; KAFKA_STORAGE_ERROR.
+            KafkaError: OFFSET_OUT_OF_RANGE if `offset` is outside the log, or KAFKA_STORAGE_ERROR.
         """
         limit = self.readable_end(read_committed=read_committed)
         if offset == limit:
@@ -154,7 +156,7 @@ class Partition:
         return Slice(records, size, next_offset)
 
     def expect(self, offset: int, *, read_committed: bool, size_bytes: int) -> None:
-        """`fetch` will be asked for this much from `offset` on: the device may begin to read.
+        """Start read-ahead for an upcoming fetch of `size_bytes` from `offset`.
 
         Raises:
             KafkaError: KAFKA_STORAGE_ERROR.
@@ -163,17 +165,16 @@ class Partition:
         self.log.expect(self.index, offset, limit_offset=limit, size_bytes=size_bytes)
 
     def segment_of(self, offset: int) -> int:
-        """The id of the segment that holds an offset of this partition."""
+        """Return the id of the segment that holds `offset`."""
         return self._state.indexes[self._state.chain_position(offset)].segment.segment_id
 
     def segments(self) -> Iterator[int]:
-        """The ids of the segments that hold offsets of this partition, the newest first; also of those that compaction
-        has made one of, which may be many."""
+        """Yield the partition's segment ids, newest first, including the ids of segments that compaction merged."""
         for index in reversed(self._state.indexes):
             yield from reversed(index.segment.header.ids)
 
     def segments_within(self, first: int, last: int) -> list[tuple[int, int, int]]:
-        """(id, first offset, next one's first offset) of the segments that hold offsets from `first` to `last`."""
+        """Return (segment id, start offset, exclusive end offset) for the segments that overlap [first, last]."""
         indexes = self._state.indexes
         if not indexes:
             return []
@@ -185,21 +186,21 @@ class Partition:
         ]
 
     def segments_below(self, offset: int) -> list[int]:
-        """The ids of the segments that hold, or may have held, offsets of this partition below `offset`."""
+        """Return the ids of the segments that start below `offset` in this partition."""
         return [index.segment.segment_id for index in self._state.indexes if index.start_offset < offset]
 
     def advance_log_start(self, offset: int) -> None:
-        """Nothing below `offset` is there any more; the caller has made that durable. Lower than now: no change.
+        """Advance the log start to `offset`, which the caller has made durable. A lower offset has no effect.
 
         Raises:
-            KafkaError: OFFSET_OUT_OF_RANGE above the high watermark.
+            KafkaError: OFFSET_OUT_OF_RANGE if `offset` is above the high watermark.
         """
         self._state.advance_log_start(offset)
         self.transactions.drop_aborted_below(self._state.log_start_offset)
         self.wake()
 
     def add_waiter(self, waiter: Waiter) -> None:
-        """Call `waiter` whenever the high watermark or the last stable offset moved."""
+        """Call `waiter` whenever the high watermark or the last stable offset moves."""
         self._waiters[waiter] = None
 
     def remove_waiter(self, waiter: Waiter) -> None:

@@ -31,7 +31,7 @@ class Journal(Protocol):
         ...
 
     @property
-    def untold(self) -> UncommittedBatches:
+    def unpublished(self) -> UncommittedBatches:
         """Applied batches that have not been published to watches yet, in order."""
         ...
 

@@ -94,7 +94,7 @@ class LeaderJournal:
         return self._durable_lsn
 
     @property
-    def untold(self) -> UncommittedBatches:
+    def unpublished(self) -> UncommittedBatches:
         return self.uncommitted
 
     # Called by the store.
@@ -207,17 +207,17 @@ class FollowerJournal:
     closed = False
     flushes = 0
 
-    def __init__(self, scheduler: Scheduler, lsn: int, untold: Callable[[], UncommittedBatches]) -> None:
+    def __init__(self, scheduler: Scheduler, lsn: int, unpublished: Callable[[], UncommittedBatches]) -> None:
         self.leader: int | None = None
         self.durable_lsn = lsn
         """The last committed lsn that is applied on this node."""
-        self._get_uncommitted = untold
+        self._get_uncommitted = unpublished
         self._waiters = Waiters(scheduler)
         self._failure_waiters = Waiters(scheduler)
         self._scheduler = scheduler
 
     @property
-    def untold(self) -> UncommittedBatches:
+    def unpublished(self) -> UncommittedBatches:
         """The uncommitted batches, if this node is currently the leader."""
         return self._get_uncommitted()
 

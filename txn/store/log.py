@@ -113,7 +113,7 @@ class Log:
         return self._state is LogState.CLOSED
 
     @property
-    def untold(self) -> UncommittedBatches:
+    def unpublished(self) -> UncommittedBatches:
         """Always empty, because a local store publishes a batch to watches as soon as it is applied."""
         return UncommittedBatches()
 

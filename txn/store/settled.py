@@ -13,16 +13,16 @@ class Settled:
     """Builds the initial `Snapshot` of a watch. Valid only until the state next changes.
 
     Args:
-        untold: The most recent batches of `state`, in order, whose effects are hidden.
+        unpublished: The most recent batches of `state`, in order, whose effects are hidden.
         lsn: The lsn of the state before those batches.
     """
 
-    def __init__(self, state: State, untold: UncommittedBatches, lsn: int) -> None:
+    def __init__(self, state: State, unpublished: UncommittedBatches, lsn: int) -> None:
         self._state = state
-        self._lsn = lsn if untold else state.lsn
+        self._lsn = lsn if unpublished else state.lsn
         self._before: dict[str, Record | None] = {}
         self._index_before: dict[tuple[str, str], IndexKey | None] = {}
-        for batch in untold:
+        for batch in unpublished:
             for key, old, _ in batch.effects:
                 self._before.setdefault(key, old)
             for change in batch.index_changes:

@@ -130,9 +130,9 @@ class MetaStore:
         """Return a key's record, including applied changes that are not yet durable."""
         return self._state.get(key)
 
-    def get_told(self, key: str) -> Record | None:
+    def get_published(self, key: str) -> Record | None:
         """Return a key's record as watches see it. In a replicated store, that excludes uncommitted changes."""
-        return self._journal.untold.before(key, self._state.get(key))
+        return self._journal.unpublished.before(key, self._state.get(key))
 
     def scan(
         self, prefix: str, after: str | None = None, limit: int | None = None
@@ -302,7 +302,7 @@ class MetaStore:
         """
         if (key is not None) + (prefix is not None) + (index is not None) != 1:
             raise ValueError("a watch needs exactly one of key, prefix and index")
-        settled = Settled(self._state, self._journal.untold, self._journal.durable_lsn)
+        settled = Settled(self._state, self._journal.unpublished, self._journal.durable_lsn)
         if key is not None:
             return self._watches.add_key(key, callback, settled.of_key(key))
         if prefix is not None:

@@ -93,21 +93,21 @@ class Outcomes:
     # What the metadata say.
 
     def _outcome(self, key: keys.TxnKey) -> State | None:
-        record = self._view().get_told(keys.txn(key))
+        record = self._view().get_published(keys.txn(key))
         return STATES[record.value["state"]] if record is not None else None
 
     def has_header(self, key: keys.TxnKey) -> bool:
-        return self._view().get_told(keys.txn(key)) is not None
+        return self._view().get_published(keys.txn(key)) is not None
 
     def recovered_term(self) -> int:
-        record = self._view().get_told(keys.NODE)
+        record = self._view().get_published(keys.NODE)
         return int(record.value.get(RECOVERED_TERM, 0)) if record is not None else 0
 
     def resolved(self, partition: Partition) -> int:
         """Everything below has its outcome on record (T8)."""
         view = self._view()
         for segment_id in chain(reversed(self._later(partition, keys.RESOLVED)), partition.segments()):
-            record = view.get_told(keys.resolved(segment_id))
+            record = view.get_published(keys.resolved(segment_id))
             if record is not None and partition.index in record.value:
                 return int(record.value[partition.index])
         return 0

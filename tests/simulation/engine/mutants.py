@@ -44,7 +44,7 @@ def _recovery_without_positions() -> list[Change]:
     """A start takes every PREPARING transaction for committed, whatever of it is in the logs (against T3)."""
     from txn.coordinator.recovery import TransactionRecovery
 
-    return [(TransactionRecovery, "_is_whole", lambda *_: True)]
+    return [(TransactionRecovery, "_has_all_writes", lambda *_: True)]
 
 
 def _no_fence_term() -> list[Change]:
@@ -220,7 +220,7 @@ def _compaction_of_undecided() -> list[Change]:
 
 def _group_commit_with_a_loser() -> list[Change]:
     """A group transaction is committed with all who ever enlisted and wrote, whether they won or not."""
-    from txn.multi_producer.excluded_members import GroupLosers
+    from txn.multi_producer.excluded_members import ExcludedMembers
 
     def spare(self: Any, group: Any, losers: Any) -> None:
         from txn.transaction import State
@@ -231,8 +231,8 @@ def _group_commit_with_a_loser() -> list[Change]:
                 group.members.pop(one.key, None)
         discard(self, group, [one for one in losers if one.state is not State.COMMITTED])
 
-    discard = GroupLosers.discard
-    return [(GroupLosers, "discard", spare)]
+    discard = ExcludedMembers.discard
+    return [(ExcludedMembers, "discard", spare)]
 
 
 def _partitions_shown_one_by_one() -> list[Change]:

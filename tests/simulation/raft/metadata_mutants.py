@@ -67,7 +67,7 @@ def watches_lost_at_a_restore():
 
 
 def watches_begin_with_what_is_not_committed():
-    return patch.object(LeaderJournal, "untold", property(lambda self: ()))
+    return patch.object(LeaderJournal, "unpublished", property(lambda self: ()))
 
 
 def leads_before_it_has_caught_up():

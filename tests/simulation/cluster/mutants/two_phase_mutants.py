@@ -27,23 +27,23 @@ def verifies_writes_before_the_record_is_flushed():
 
 def a_new_coordinator_drops_what_is_open():
     """As it does with ordinary transactions after a loss."""
-    may_go_on = load._may_go_on
+    may_continue = load._may_continue
 
     def mutant(found, transaction, held, *, nothing_lost):
-        return nothing_lost and may_go_on(found, transaction, held, nothing_lost=True)
+        return nothing_lost and may_continue(found, transaction, held, nothing_lost=True)
 
-    return patch.object(load, "_may_go_on", mutant)
+    return patch.object(load, "_may_continue", mutant)
 
 
 def aborts_what_is_kept_with_a_hand_over():
     """A coordinator takes over only what the present holder began."""
-    may_go_on = load._may_go_on
+    may_continue = load._may_continue
 
     def mutant(found, transaction, held, *, nothing_lost):
         is_own = held is not None and (held.producer_id, held.epoch) == transaction.key[:2]
-        return is_own and may_go_on(found, transaction, held, nothing_lost=nothing_lost)
+        return is_own and may_continue(found, transaction, held, nothing_lost=nothing_lost)
 
-    return patch.object(load, "_may_go_on", mutant)
+    return patch.object(load, "_may_continue", mutant)
 
 
 def keeps_without_telling_the_leaders():

@@ -179,7 +179,7 @@ def verifies_writes_before_replication():
 
 
 def a_new_coordinator_aborts_what_is_open():
-    return patch.object(load, "_may_go_on", lambda found, transaction, held, *, nothing_lost: False)
+    return patch.object(load, "_may_continue", lambda found, transaction, held, *, nothing_lost: False)
 
 
 def answers_without_a_barrier():
@@ -201,7 +201,7 @@ def forgets_where_transactions_wrote():
 
 def gives_up_where_the_store_takes_nothing_now():
     """An end that cannot be recorded at that moment is answered as if it never could, its repeat as if it was."""
-    return patch.object(commit_protocol, "apply_patiently", _impatiently)
+    return patch.object(commit_protocol, "apply_with_retry", _impatiently)
 
 
 def _impatiently(store, scheduler, ops, applied, failed, lazily=False):

@@ -44,7 +44,7 @@ def recovery_without_positions() -> None:
     """Recovery takes every PREPARING transaction for committed, whatever of it is in the logs (against T3)."""
     from txn.coordinator.recovery import TransactionRecovery
 
-    TransactionRecovery._is_whole = lambda *_: True  # type: ignore[method-assign]
+    TransactionRecovery._has_all_writes = lambda *_: True  # type: ignore[method-assign]
 
 
 MUTANTS: dict[str, Mutate] = {

@@ -25,7 +25,7 @@ class View:
     def put(self, key, value):
         self.records[key] = SimpleNamespace(value=value)
 
-    def get_told(self, key):
+    def get_published(self, key):
         return self.records.get(key)
 
     def scan(self, prefix, after=None):

@@ -60,7 +60,7 @@ def test_one_with_an_undecided_batch_stays() -> None:
 
 
 def test_many_are_forgotten_in_bounded_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sink_expiry, "SINKS_PER_TURN", 10)
+    monkeypatch.setattr(sink_expiry, "SINKS_PER_STEP", 10)
     world = make_world()
     now_ms = world.scheduler.now_ms()
     done = {"batch": 1, "attempt": "a", "members": 1, "done_ms": now_ms}

@@ -14,7 +14,7 @@ from tests.support.sim_transactions import Caller
 from tests.unit.broker.api.transactions.test_multi_producer import World as GroupWorld
 from tests.unit.broker.api.transactions.test_two_phase_commit import TwoPhaseProducer
 from txn import keys
-from txn.coordinator.id_expiry import IDS_PER_TURN
+from txn.coordinator.id_expiry import IDS_PER_STEP
 from txn.core.identities import InitRequest
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -253,7 +253,7 @@ def test_a_sweep_takes_its_time() -> None:
     """Thousands that expire together go in bounded pieces, with others' turns between; those in use are left alone."""
     world = make_world()
     coordinator = world.node.coordinator
-    many = 3 * IDS_PER_TURN + 500
+    many = 3 * IDS_PER_STEP + 500
     answers: list[object] = []
     for number in range(many):
         coordinator.init_producer(InitRequest(f"many-{number}", 60_000), answers.append)
@@ -270,7 +270,7 @@ def test_a_sweep_takes_its_time() -> None:
         world.scheduler.run_until(lambda: world.node.store.count(keys.TXIDS) < left[-1] or left[-1] == 20)
     steps = [before - after for before, after in pairwise(left)]
     assert sum(steps) == many
-    assert max(steps) <= IDS_PER_TURN
+    assert max(steps) <= IDS_PER_STEP
     assert all(producer.end() is OK for producer in used)
     world.kill()
     assert world.node.store.count(keys.TXIDS) == 20
