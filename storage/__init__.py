@@ -1,5 +1,5 @@
-"""Bytes on disk: the disk interface, segments, range logs, producer state, flushing and recovery.
+"""On-disk storage: the disk interface, segments, range logs, producer state, flushing and recovery.
 
-Imports `wire` alone. Nothing here knows of transactions' outcomes; it stores batches and says what is
-durable.
+This package depends only on `wire`. It stores batches and reports what is durable; it does not decide the outcome
+of transactions.
 """

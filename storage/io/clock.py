@@ -1,4 +1,4 @@
-"""Time and deferred calls, handed in: the real loop's, or a simulator's."""
+"""The injected interface for time and deferred calls, implemented by the real event loop and by the simulator."""
 
 from __future__ import annotations
 
@@ -11,19 +11,18 @@ class Timer(Protocol):
 
 
 class Scheduler(Protocol):
-    """What the state machines' shells need of an event loop. An asyncio loop wrapped in `LoopScheduler` is
-    one."""
+    """The event-loop services that sealog's components use. `LoopScheduler` implements it for asyncio."""
 
     def now_ms(self) -> int:
         """Wall-clock time in milliseconds since the epoch."""
         ...
 
     def monotonic_ms(self) -> int:
-        """Milliseconds since some fixed moment; never goes back, whatever becomes of the wall clock."""
+        """Monotonic time in milliseconds from an arbitrary origin, unaffected by changes to the wall clock."""
         ...
 
     def call_soon(self, callback: Callable[..., Any], *args: Any) -> None:
-        """Run the callback at the end of this turn of the loop, in order of calls."""
+        """Run the callback after the current event-loop iteration. Callbacks run in the order scheduled."""
         ...
 
     def call_later(self, delay_ms: float, callback: Callable[..., Any], *args: Any) -> Timer:
@@ -41,7 +40,7 @@ class Periodic:
         self._timer: Timer | None = scheduler.call_later(interval_ms, self._tick)
 
     def _tick(self) -> None:
-        # Set before the work: work that fails once has its turn again.
+        # Reschedule first, so that an exception in `work` does not stop the timer.
         self._timer = self._scheduler.call_later(self._interval_ms, self._tick)
         self._work()
 
@@ -52,7 +51,7 @@ class Periodic:
 
 
 class Paced:
-    """Calls `work` soon after each `wake`, but once for all that come within `interval_ms` of the last time."""
+    """Calls `work` soon after a `wake`, but at most once per `interval_ms`. Wakes in between are coalesced."""
 
     def __init__(self, scheduler: Scheduler, interval_ms: int, work: Callable[[], None]) -> None:
         self._scheduler = scheduler

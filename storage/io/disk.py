@@ -1,9 +1,8 @@
-"""The disk as the rest of the system sees it.
+"""The file system interface used by all of sealog.
 
-Everything that touches a file goes through `Disk` and `File`, so that a simulator can hand in one that loses,
-tears, delays or refuses. Paths are relative to the disk's root and use "/". All calls but `start_flush*` are
-synchronous: reads and writes meet the page cache; only flushes wait for the device, and those run elsewhere.
-A flush covers what was written before it was started.
+All file access goes through `Disk` and `File`, so the simulator can inject lost, torn, delayed and failed writes.
+Paths are relative to the disk's root and use "/". Reads and writes are synchronous and go through the page cache.
+The `start_*` methods wait for the device off the event loop. A flush covers the writes made before it started.
 """
 
 from __future__ import annotations
@@ -22,27 +21,27 @@ class File(Protocol):
     path: str
 
     def pread(self, size_bytes: int, position: int) -> bytes:
-        """Up to `size_bytes` at `position`; fewer only at the end of the file."""
+        """Read `size_bytes` at `position`. Returns fewer bytes only at the end of the file."""
         ...
 
     def will_read(self, size_bytes: int, position: int) -> None:
-        """A hint that this will be read soon: the device may begin now, and nobody waits for it."""
+        """Hint that this range will be read soon, so read-ahead can start. Does not block."""
         ...
 
     def pwritev(self, buffers: Sequence[Buffer], position: int) -> int:
-        """Write all buffers one after another at `position`; the total written. Never a short write."""
+        """Write all buffers consecutively at `position` and return the total size. Never writes partially."""
         ...
 
     def size(self) -> int: ...
 
     def allocate(self, position: int, size_bytes: int) -> None:
-        """Reserve zeroed space, growing the file if need be (posix_fallocate)."""
+        """Reserve zero-filled space, growing the file if necessary (posix_fallocate)."""
         ...
 
     def truncate(self, size_bytes: int) -> None: ...
 
     def flush(self) -> None:
-        """Block until everything written is on the device (fdatasync). For start-up and shutdown."""
+        """Block until all writes are durable (fdatasync). Intended for startup and shutdown."""
         ...
 
     def close(self) -> None: ...
@@ -64,41 +63,41 @@ class Disk(Protocol):
     def exists(self, path: str) -> bool: ...
 
     def list(self, path: str) -> list[str]:
-        """The names in a folder, sorted; an absent folder has none."""
+        """Return the sorted names in a directory, or an empty list if it does not exist."""
         ...
 
     def make_dir(self, path: str) -> None:
-        """Create a folder and its parents; fine if it exists."""
+        """Create a directory and its parents, unless they exist."""
         ...
 
     def remove(self, path: str) -> None: ...
 
     def remove_dir(self, path: str) -> None:
-        """Remove an empty folder."""
+        """Remove an empty directory."""
         ...
 
     def rename(self, old: str, new: str) -> None:
-        """Atomically, replacing `new`."""
+        """Rename a file atomically, replacing `new` if it exists."""
         ...
 
     def link(self, existing: str, new: str) -> None:
-        """Give a file another name, which must not be there yet (FileExistsError): the file lives as long as either."""
+        """Create a hard link. Raises FileExistsError if `new` exists."""
         ...
 
     def flush_dir(self, path: str) -> None:
-        """Block until the folder's entries are on the device."""
+        """Block until the directory's entries are durable."""
         ...
 
     def start_flush(self, file: File, done: FlushDone) -> None:
-        """Flush off the event loop; `done(error)` is called on it. At most one flush per file at a time is
-        asked."""
+        """Flush off the event loop and call `done(error)` on it. Callers start at most one flush per file at a
+        time.
+        """
         ...
 
     def start_flush_dir(self, path: str, done: FlushDone) -> None:
-        """`flush_dir` off the event loop; `done(error)` is called on it."""
+        """Run `flush_dir` off the event loop and call `done(error)` on it."""
         ...
 
     def start_remove(self, path: str, done: FlushDone) -> None:
-        """`remove` off the event loop, as giving back a large file's space takes its time; `done(error)` is called on
-        it."""
+        """Run `remove` off the event loop, since freeing a large file is slow, and call `done(error)` on it."""
         ...

@@ -1,11 +1,13 @@
-"""Group commit of one range: who waits for what to be durable, and when the device is asked.
+"""Group commit for one range: tracks who waits for durability and decides when to flush.
 
-Guarantees: one round of flushes at a time; a round covers everything written before it began, across files,
-and counts only when every file of it is durable; what is appended meanwhile is covered by the next round.
-Whoever waits is answered in order, after the owner has moved its high watermarks. A failed flush is final: no
-further round ever starts, and everyone who waits gets the error.
+Invariants:
 
-Positions ("lsn") are bytes in the range's append order. No I/O of its own: the rounds are the owner's.
+- One flush round runs at a time. It covers everything written before it began, in all files, and completes only
+  when all of them are durable. Later appends are covered by the next round.
+- Waiters are notified in order, after the owner has advanced its high watermarks.
+- A failed flush is final: no further round starts, and all waiters get the error.
+
+A position ("lsn") counts bytes in the range's append order. The owner performs the I/O.
 """
 
 from __future__ import annotations
@@ -29,16 +31,15 @@ TRANSITIONS: Final[Mapping[State, frozenset[State]]] = {
 
 
 class Round(Protocol):
-    """What the owner does for a flusher."""
+    """The flush operation that the owner provides to a `GroupFlusher`."""
 
     def start_round(self) -> None:
-        """Start flushing everything written. The owner calls `round_done` or `stop` later, never from
-        within."""
+        """Start flushing all written data. Call `round_done` or `stop` later, never synchronously."""
         ...
 
 
 class GroupFlusher:
-    """Counts positions and decides when a round starts."""
+    """Tracks the written and durable positions and starts flush rounds."""
 
     def __init__(self, scheduler: Scheduler, owner: Round, linger_ms: float, lsn: int = 0) -> None:
         self._scheduler = scheduler
@@ -53,7 +54,7 @@ class GroupFlusher:
         self.written_lsn = lsn
         self.durable_lsn = lsn
         self.lingering_bytes = math.inf
-        """More than that do not wait for the linger."""
+        """If more than this many bytes are unflushed, a round starts without waiting for the linger time."""
 
     @property
     def state(self) -> State:
@@ -65,7 +66,7 @@ class GroupFlusher:
         self._state = state
 
     def wrote(self, lsn: int) -> None:
-        """Everything up to `lsn` has been written to its files."""
+        """Record that everything up to `lsn` has been written."""
         self.written_lsn = lsn
         if self._state != "IDLE" or lsn <= self.durable_lsn:
             return
@@ -75,6 +76,7 @@ class GroupFlusher:
             self._timer = self._scheduler.call_later(self._linger_ms, self._lingered)
 
     def when_durable(self, lsn: int, callback: Outcome) -> None:
+        """Call back, never synchronously, once `lsn` is durable or the flusher has stopped."""
         if self._state == "STOPPED" or lsn <= self.durable_lsn:
             self._scheduler.call_soon(callback, None if lsn <= self.durable_lsn else self._error)
             return
@@ -82,7 +84,7 @@ class GroupFlusher:
         self.request(lsn)
 
     def request(self, lsn: int) -> None:
-        """Flush up to `lsn` without linger, as soon as it is written."""
+        """Flush up to `lsn` as soon as it is written, without lingering."""
         if lsn > self._wanted_lsn:
             self._wanted_lsn = lsn
         if self._state == "IDLE" and self.durable_lsn < lsn <= self.written_lsn:
@@ -101,8 +103,10 @@ class GroupFlusher:
         self._owner.start_round()
 
     def round_done(self) -> list[Outcome]:
-        """Every file of the round is durable. Returns whom to tell, after the owner's own bookkeeping; the
-        next round, if one is wanted, starts with `proceed`."""
+        """Complete the current round and return the callbacks that are now due.
+
+        The owner updates its own state, runs the callbacks and calls `proceed`.
+        """
         self.durable_lsn = self._round_lsn
         reached = [callback for lsn, callback in self._waiters if lsn <= self.durable_lsn]
         if reached:
@@ -110,12 +114,12 @@ class GroupFlusher:
         return reached
 
     def proceed(self) -> None:
-        """Go on after a round: start the next one at once if somebody waits, else linger."""
+        """After a round, start the next one immediately if it was requested, and otherwise linger."""
         self._change_state("IDLE")
         self.wrote(self.written_lsn)
 
     def stop(self, error: Exception | None) -> list[Outcome]:
-        """No round starts any more. Returns whom to tell of the error: everyone still waiting."""
+        """Stop flushing and return the remaining callbacks, which the owner must call with the error."""
         self._change_state("STOPPED")
         self._error = error
         if self._timer is not None:
@@ -127,7 +131,7 @@ class GroupFlusher:
 
 
 def tell_all(scheduler: Scheduler, callbacks: list[Outcome], error: Exception | None) -> None:
-    """Call all of them; one that raises takes nobody else's answer away."""
+    """Call every callback with `error`. If one raises, the rest run in the next event-loop iteration."""
     for number, callback in enumerate(callbacks):
         try:
             callback(error)

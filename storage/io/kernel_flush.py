@@ -1,10 +1,11 @@
-"""fdatasync that a kernel does beside us: Linux asynchronous I/O (io_submit(2), IOCB_CMD_FDSYNC, since Linux 4.18).
+"""Asynchronous fdatasync through Linux AIO (io_submit(2) with IOCB_CMD_FDSYNC, since Linux 4.18).
 
-A flush by a thread takes the interpreter's lock twice from an event loop that is busy, and waits for it up to a switch
-interval (5 ms) each time. The kernel's own workers need no such lock, and tell of ends by an eventfd.
+A flush in a thread must take the GIL twice from a busy event loop, waiting up to one switch interval (5 ms) each
+time. Kernel workers need no GIL and signal completion through an eventfd.
 
-Guarantees: an end is told once, with what fdatasync would say; what is not taken is said at once, and the caller does
-it otherwise (`storage/io/real_disk.py` has threads). The caller keeps a descriptor open until its flush has ended.
+Each completion is reported once, with the result that fdatasync would give. If a flush cannot be submitted, `start`
+returns False and the caller falls back to a thread (`storage/io/real_disk.py`). The caller must keep the descriptor
+open until its flush completes.
 """
 
 from __future__ import annotations
@@ -18,18 +19,18 @@ import sys
 from collections.abc import Callable
 
 IN_FLIGHT = 256
-"""Flushes at once. A system gives out 65,536 by default (fs.aio-max-nr), among all processes."""
+"""Maximum concurrent flushes. The system-wide limit, fs.aio-max-nr, defaults to 65,536."""
 
 _IOCB_CMD_FDSYNC = 3
 _IOCB_FLAG_RESFD = 1
 _NUMBERS = {"x86_64": (206, 207, 208, 209), "aarch64": (0, 1, 4, 2), "riscv64": (0, 1, 4, 2)}
-"""io_setup, io_destroy, io_getevents, io_submit, which no libc has functions for."""
+"""System call numbers of io_setup, io_destroy, io_getevents and io_submit, which libc does not wrap."""
 
 Ended = Callable[[OSError | None], None]
 
 
 class _Iocb(ctypes.Structure):
-    """struct iocb of linux/aio_abi.h where the byte order is little."""
+    """struct iocb from linux/aio_abi.h, little-endian layout."""
 
     _fields_ = [
         ("data", ctypes.c_uint64),
@@ -48,7 +49,7 @@ class _Iocb(ctypes.Structure):
 
 
 class _Event(ctypes.Structure):
-    """struct io_event of the same file."""
+    """struct io_event from linux/aio_abi.h."""
 
     _fields_ = [
         ("data", ctypes.c_uint64),
@@ -59,21 +60,21 @@ class _Event(ctypes.Structure):
 
 
 class Unsupported(OSError):
-    """This kernel, or what guards it, does not do this."""
+    """The platform, kernel or sandbox does not support Linux AIO."""
 
 
 class KernelFlush:
-    """Of one event loop, which watches `fileno()` and calls `collect` when it can be read."""
+    """An AIO context for one event loop, which must call `collect` whenever `fileno()` is readable."""
 
     def __init__(self, in_flight: int = IN_FLIGHT) -> None:
         """Raises Unsupported."""
         numbers = _NUMBERS.get(platform.machine())
         if sys.platform != "linux" or numbers is None or sys.byteorder != "little":
             raise Unsupported(
-                errno.ENOSYS, f"no such calls are known on {sys.platform}, {platform.machine()}"
+                errno.ENOSYS, f"Linux AIO is not supported on {sys.platform}, {platform.machine()}"
             )
         self._setup, self._destroy, self._getevents, self._submit = numbers
-        # With the interpreter's lock kept: submitting and collecting do not block, and giving it away has its price.
+        # PyDLL keeps the GIL. Submitting and collecting do not block, and releasing the GIL is expensive.
         self._call = ctypes.PyDLL(None, use_errno=True).syscall
         self._call.restype = ctypes.c_long
         self._call.argtypes = [ctypes.c_long] * 6
@@ -104,7 +105,7 @@ class KernelFlush:
         return self._in_flight - len(self._free)
 
     def start(self, fd: int, ended: Ended) -> bool:
-        """False: not taken, as too many are under way or the file's system does not know how; nothing has happened."""
+        """Submit a flush. Returns False if too many are in flight or the kernel rejects it."""
         if not self._free:
             return False
         slot = self._free.pop()
@@ -117,13 +118,13 @@ class KernelFlush:
         return True
 
     def collect(self) -> list[tuple[Ended, OSError | None]]:
-        """The flushes that have ended, and how."""
+        """Return (callback, error or None) for each completed flush, without blocking."""
         with contextlib.suppress(BlockingIOError):
             os.eventfd_read(self._eventfd)
         return self._take(0, ctypes.addressof(self._no_wait))
 
     def close(self) -> list[tuple[Ended, OSError | None]]:
-        """Waits for those under way; how they ended."""
+        """Wait for the flushes in flight, release the context and return their results as `collect` does."""
         found = []
         while self.outstanding:
             found += self._take(1, 0)

@@ -1,9 +1,8 @@
-"""The disk interface on a real file system.
+"""The `Disk` interface on a real file system.
 
-Guarantees: `pwritev` never writes short; a flush that failed is reported once and never repeated here; a file
-that is closed while its flush runs stays open underneath until the flush ended, so a descriptor is never
-reused below it; flushes of different files run in parallel: where the kernel does them (`kernel_flush.py`), as many as
-are asked for, otherwise as many as there are flush threads.
+`pwritev` never writes partially. A failed flush is reported once and never retried. A file that is closed during a
+flush keeps its descriptor until the flush ends, so the descriptor cannot be reused meanwhile. Flushes of different
+files run in parallel, through kernel AIO (`kernel_flush.py`) if available and otherwise in a thread pool.
 """
 
 from __future__ import annotations
@@ -29,18 +28,20 @@ log = logging.getLogger(__name__)
 
 IOV_MAX = 1024
 DEFAULT_FLUSH_THREADS = 16
-"""As many as there are flushes at once, up to this. A commit waits for the flushes of all ranges that it wrote to: with
-fewer threads than ranges it would take several flush delays, not one."""
+"""Maximum size of the flush thread pool, which grows on demand.
+
+A commit flushes every range that it wrote to. With fewer threads than ranges, it would take several flush delays.
+"""
 
 
 class CallSoonThreadsafe(Protocol):
-    """An event loop's method of that name."""
+    """The signature of asyncio's `loop.call_soon_threadsafe`."""
 
     def __call__(self, callback: Callable[..., Any], *args: Any) -> object: ...
 
 
 class Readers(Protocol):
-    """An event loop's methods of these names."""
+    """The reader registration methods of an asyncio loop."""
 
     def add_reader(self, fd: int, callback: Callable[[], Any]) -> object: ...
 
@@ -79,7 +80,7 @@ class RealFile:
         data = os.pread(self._fd, size_bytes, position)
         if len(data) == size_bytes or not data:
             return data
-        # A short read is the end of the file, a signal, or the kernel's 2 GiB limit: ask until nothing comes.
+        # A short read means end of file, a signal or the kernel's 2 GiB limit. Retry until a read is empty.
         parts = [data]
         got = len(data)
         while got < size_bytes and (data := os.pread(self._fd, size_bytes - got, position + got)):
@@ -118,7 +119,7 @@ class RealFile:
         except OSError as error:
             if error.errno not in (errno.EOPNOTSUPP, errno.ENOTSUP, errno.EINVAL, errno.ENOSYS):
                 raise
-            # No reservation on this file system: a hole reads as zeros all the same.
+            # This file system cannot preallocate. A sparse region also reads as zeros.
             if self.size() < position + size_bytes:
                 os.ftruncate(self._fd, position + size_bytes)
 
@@ -153,10 +154,13 @@ class RealFile:
 
 
 class RealDisk:
-    """A `Disk` below one folder of the real file system.
+    """A `Disk` rooted at a directory of the real file system.
 
-    `call_soon_threadsafe` is the event loop's; flushes end there. With the loop's `readers` files are flushed by the
-    kernel, where it can. The flush threads start with the first flush that needs one.
+    Args:
+        call_soon_threadsafe: The event loop's method, used to deliver flush results.
+        flush_threads: The maximum number of flush threads, which are started on demand.
+        readers: The event loop. If given, files are flushed through kernel AIO where it is available.
+        make: Whether to create the root directory.
     """
 
     def __init__(
@@ -186,7 +190,7 @@ class RealDisk:
         try:
             kernel = KernelFlush()
         except Unsupported as error:
-            log.info("files are flushed by threads: %s", error)
+            log.info("kernel AIO is unavailable, flushing files in threads: %s", error)
             return None
         readers.add_reader(kernel.fileno(), self._collect)
         return kernel
@@ -198,7 +202,7 @@ class RealDisk:
     def _path(self, path: str) -> str:
         return os.path.join(self._root, path) if path else self._root
 
-    # Files and folders.
+    # Files and directories.
 
     def open(self, path: str, *, create: bool = False) -> RealFile:
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT | os.O_EXCL if create else 0)
@@ -242,7 +246,7 @@ class RealDisk:
         finally:
             os.close(fd)
 
-    # Flushing off the loop.
+    # Background flushes.
 
     def start_flush(self, file: File, done: FlushDone) -> None:
         if not isinstance(file, RealFile):
@@ -280,7 +284,7 @@ class RealDisk:
             try:
                 ended(error)
             except BaseException:
-                # Whoever waits for the others is not to blame.
+                # Still deliver the remaining results.
                 self._call_soon_threadsafe(self._tell, ends[place + 1 :])
                 raise
 
@@ -310,7 +314,7 @@ class RealDisk:
                 work()
             except OSError as error:
                 outcome = error
-            # A closed loop refuses with RuntimeError: nobody is left to be told.
+            # A closed loop raises RuntimeError, and then no caller is waiting for the result.
             with contextlib.suppress(RuntimeError):
                 self._call_soon_threadsafe(self._finished, done, outcome)
 
@@ -318,11 +322,12 @@ class RealDisk:
         self._outstanding -= 1
         done(outcome)
 
-    # Ownership.
+    # Locking and shutdown.
 
     def lock(self, path: str) -> Lock:
-        """Take the exclusive lock of this file, creating it and writing our process id into it; else
-        `LockHeld`."""
+        """Create and exclusively lock a file, and write this process's id into it. Raises `LockHeld` if it is
+        locked.
+        """
         fd = os.open(self._path(path), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -338,14 +343,14 @@ class RealDisk:
         return Lock(fd)
 
     def close(self) -> None:
-        """Let the flushes already asked for end, and stop the threads. Files stay their owners' to close."""
+        """Wait for pending flushes and stop the threads. Open files must be closed by their owners."""
         if self._closed:
             return
         self._closed = True
         if self._kernel is not None and self._readers is not None:
             self._readers.remove_reader(self._kernel.fileno())
             ends = self._kernel.close()
-            with contextlib.suppress(RuntimeError):  # a closed loop, as above
+            with contextlib.suppress(RuntimeError):  # the loop may be closed
                 self._call_soon_threadsafe(self._tell, ends)
         for _ in self._threads:
             self._queue.put(None)

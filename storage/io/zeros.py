@@ -1,4 +1,4 @@
-"""Where preallocated space begins: fast, because a start looks at a lot of it."""
+"""Finds where zero-filled preallocated space begins. Startup scans a lot of it, so this must be fast."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ _ZEROS: Final = bytes(_BLOCK_BYTES)
 
 
 def used_bytes(data: bytes) -> int:
-    """The length of `data` without the zeros at its end. Whole blocks are compared: `rstrip` goes byte by byte."""
+    """Return the length of `data` without trailing zeros. Compares whole blocks, which is faster than `rstrip`."""
     end = len(data)
     while end:
         start = max(0, end - _BLOCK_BYTES)

@@ -1,7 +1,7 @@
-"""What sealed segments keep in memory and open: a bound shared by as many ranges as use it.
+"""An LRU cache, shared by many ranges, that bounds the open files and loaded indexes of sealed segments.
 
-Guarantee: at most `max_files` sealed segments are open and at most `max_runs` index entries of theirs are
-loaded at once (one more of either while it is being used). What was used longest ago goes first.
+At most `max_files` sealed segments are open and at most `max_runs` index entries are loaded, except that the index
+in use is never evicted.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ DEFAULT_MAX_RUNS = 1_000_000
 
 
 class SegmentCache:
-    """Least recently used first, for open files and for loaded indexes."""
+    """Tracks the use of sealed segments' files and indexes, and releases the least recently used."""
 
     def __init__(self, *, max_files: int = DEFAULT_MAX_FILES, max_runs: int = DEFAULT_MAX_RUNS) -> None:
         self.max_files = max_files
@@ -54,7 +54,7 @@ class SegmentCache:
             oldest.unload()
 
     def forget(self, segment: Segment) -> None:
-        """The segment is gone or closed: nothing of it counts any more."""
+        """Remove a closed or deleted segment from the cache."""
         self._files.pop(segment, None)
         for index in segment.indexes.values():
             if index in self._indexes:

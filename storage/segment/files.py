@@ -1,7 +1,7 @@
-"""Folders of a range on disk: made so that they last, and cleared.
+"""Creates and cleans up range directories.
 
-Guarantee: after `make_dir_durable`, or when every flush of `start_dir_chain` is done, the folder and all
-above it survive a power cut. Files that this package did not make are never removed.
+Once all flushes of `start_dir_chain` complete, the directory and its ancestors survive a power cut. Files that
+sealog did not create are never removed.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ _OF_THE_FOLDER = tuple(
     for name in (LOG_STARTS_NAME, TAKING_OVER_NAME, COMPACTED_NAME, ANCESTORS_NAME)
     for suffix in ("", TEMPORARY_SUFFIX)
 )
-"""Files that go with their folder alone."""
+"""Files that belong to the directory as a whole and are removed only with it."""
 
 
 def ancestors(directory: str) -> list[str]:
-    """The folder itself and all above it, the disk's root ("") last."""
+    """Return the directory and its ancestors, ending with the disk's root ("")."""
     found = [directory]
     while directory:
         directory = directory.rpartition("/")[0]
@@ -40,9 +40,9 @@ def ancestors(directory: str) -> list[str]:
 
 
 def start_dir_chain(disk: Disk, directory: str, done: Callable[[OSError | None], None]) -> int:
-    """Flush the folder and all above it in the background; `done` is called once per folder. How many.
+    """Flush a directory and all its ancestors in the background. Returns how many times `done` will be called.
 
-    All of them always: that a parent exists does not mean that its name is on the device yet.
+    All ancestors are flushed, because an existing directory's entry may not be durable yet.
     """
     paths = ancestors(directory)
     for path in paths:
@@ -59,10 +59,14 @@ def files_of(disk: Disk, segment_path: str) -> list[str]:
 def remove_orphans(
     disk: Disk, directory: str, kept: Iterable[tuple[int, int]], checkpointed: Iterable[int]
 ) -> list[str]:
-    """Remove segments and sidecars that are not among `kept`, (segment id, generation) each, checkpoints of all but the
-    segments in `checkpointed`, and what was being written.
+    """Durably remove temporary files and files that the layout does not refer to, and return their names.
 
-    What was removed; the removal is durable. Raises OSError.
+    Args:
+        kept: The (segment id, generation) of the segments and sidecars to keep.
+        checkpointed: The ids of the segments whose checkpoints to keep.
+
+    Raises:
+        OSError: A removal or flush failed.
     """
     kept, checkpointed = set(kept), set(checkpointed)
     removed = []
@@ -83,8 +87,10 @@ def remove_orphans(
 
 
 def delete_files(disk: Disk, directory: str, segment_id: int | None = None) -> None:
-    """Remove the files of a segment, or of all, and, if nothing else is in it, the folder; durably. Raises
-    OSError."""
+    """Durably remove the files of one segment, or of all segments, and the directory if it is then empty.
+
+    Raises OSError.
+    """
     for name in disk.list(directory):
         parsed = parse_name(name)
         ours = parsed is not None and segment_id in (None, parsed.segment_id)

@@ -1,19 +1,19 @@
-"""The bytes of a segment file and of its checkpoint (design, section 9).
+"""The binary format of segment files and checkpoints. See docs/design.md, "Segment files".
 
-Guarantee: nothing decodes here unless its CRC32C holds. An entry's CRC is seeded with the CRC of its file's
-header block and with its position, so a valid entry is valid only in its own place: neither bytes of another
-file nor an entry quoted inside a record's value can be taken for one. All integers are big-endian.
+Everything is protected by CRC32C. An entry's CRC is seeded with the CRC of the file's header block and with the
+entry's position, so an entry is valid only where it was written. Bytes from another file, or an entry embedded in a
+record value, cannot pass for one. All integers are big-endian.
 
-    header block    4096 bytes: identity of the file, CRC in the last 4
-    entries         32-byte entry header, then the Kafka record batch, without gaps
-    bare entries    (replicated ranges) the same header with a flag, then what the range's group says to itself
-    zeros           the preallocated rest                      (ACTIVE)
-    footer          end mark, index blobs, producers, summary, trailer   (SEALED; the trailer ends the file)
+    header block    4096 bytes that identify the file, with a CRC in the last 4
+    entries         a 32-byte entry header followed by a Kafka record batch, without gaps
+    control entries replicated ranges only: the same header with a flag, followed by a Raft payload ("bare" in code)
+    zeros           preallocated space (ACTIVE only)
+    footer          end mark, index blobs, producers, summary, trailer (SEALED only; the trailer ends the file)
 
-What is known of the outcomes in a sealed segment lies beside it, in a file of its own (`storage.segment.settled`).
+The transaction outcomes of a sealed segment are stored in a sidecar file; see `storage.segment.settled`.
 
-The end mark is an entry without a batch: durable before the rest of the footer is written, it tells an
-unfinished footer from a damaged entry.
+The end mark is an entry without a batch. It is flushed before the rest of the footer is written, which lets
+recovery tell an unfinished footer from a damaged entry.
 """
 
 from __future__ import annotations
@@ -29,16 +29,20 @@ from typing_extensions import Buffer
 
 FORMAT_VERSION: Final = 2
 FIRST_VERSION: Final = 1
-"""Of segments whose entries guard no more of a batch than its own CRC leaves out. Such a file is read, and appended to
-by its own rule; no new one is made."""
+"""The legacy format, whose entry CRC covers only the part of a batch that the batch's own CRC does not.
+
+Such files are still read and appended to, but never created.
+"""
 _FRAME_VERSION: Final = 1
-"""Of trailers and checkpoints; both are bound to their segment, whose version says the rest."""
+"""The version of trailers and checkpoints. Both are tied to a segment, whose version determines their content."""
 HEADER_BLOCK_BYTES: Final = 4096
 ENTRY_HEADER_BYTES: Final = 32
 BATCH_PREFIX_BYTES: Final = 61
-"""A record batch's header, whole: an entry's CRC covers it, so that what readers decide by it (attributes, producer,
-sequence) is checked wherever an entry is. The batch's own CRC, which covers all but 21 of these bytes, is checked
-where a file is scanned, and by clients."""
+"""The size of a record batch header, which the entry's CRC covers in full.
+
+The fields that readers act on (attributes, producer, sequence) are thus verified with every entry. The batch's own
+CRC, which covers all but the first 21 bytes, is verified when a file is scanned, and by clients.
+"""
 GUARDED_BYTES: Final = ENTRY_HEADER_BYTES + BATCH_PREFIX_BYTES
 _GUARDED_BYTES_OF: Final = {FIRST_VERSION: ENTRY_HEADER_BYTES + 21, FORMAT_VERSION: GUARDED_BYTES}
 TRAILER_BYTES: Final = 64
@@ -47,7 +51,7 @@ NOOP_FLAG: Final = 2
 MEMBERS_FLAG: Final = 4
 ROLL_FLAG: Final = 8
 BARE_FLAGS: Final = frozenset({NOOP_FLAG, MEMBERS_FLAG, ROLL_FLAG})
-"""Entries of no partition: no offset is spent on them (D5), and whoever reads batches passes over them."""
+"""Flags of control entries. They belong to no partition, use no offset (D5) and are skipped by readers."""
 ENTRY_MAGIC: Final = 0xE5A7
 SEGMENT_SUFFIX: Final = ".seg"
 CHECKPOINT_SUFFIX: Final = ".ckpt"
@@ -66,14 +70,14 @@ _CHECKPOINT_MAGIC: Final = b"SEALOGCP"
 
 # magic, version, number of parents, topic id, segment id, first, last, term, created_ms, generation
 _HEADER: Final = struct.Struct(">8sHH16sQIIIQI")
-# first index (0: entries have no numbers), term of the entry before it, size of the members; the members follow
+# first Raft index (0 if not replicated), previous entry's term, size of the membership that follows
 _NUMBERED: Final = struct.Struct(">QQH")
 _NUMBERED_AT: Final = 3072
-# the first of the segments that this one stands for; 0: itself
+# the first segment id that compaction merged into this file, or 0
 _STANDS_FOR: Final = struct.Struct(">Q")
 _STANDS_FOR_AT: Final = 3064
 _CRC: Final = struct.Struct(">I")
-# CRC of the payload, its size; the payload follows, and zeros up to the size of a batch's prefix
+# payload CRC, payload size; followed by the payload, zero-padded to BATCH_PREFIX_BYTES
 _BARE: Final = struct.Struct(">II")
 # magic, version, salt, footer position, summary position, summary size, summary CRC
 _TRAILER: Final = struct.Struct(">8sH2xIIIII")
@@ -88,13 +92,13 @@ ENTRY: Final = struct.Struct(">IHHIIIQI")
 """crc, magic, flags, batch size, partition, term, txn_seq, durable position."""
 
 ENTRY_AND_BATCH: Final = struct.Struct(">IH2xIIIQ4x" + "q12xxhi8xqqh" + "8x")
-"""crc, magic, batch size, partition, term, txn_seq; then of the batch behind it: base offset, attributes,
-last offset delta, max timestamp, producer id, producer epoch."""
+"""crc, magic, batch size, partition, term, txn_seq; then from the batch header: base offset, attributes, last
+offset delta, max timestamp, producer id, producer epoch.
+"""
 
 
 class CorruptLog(Exception):
-    """A file is not what it must be, and going on would lose or invent data. Names the file and the
-    position."""
+    """A file is damaged or inconsistent, so continuing would lose or invent data. Includes the path and position."""
 
     def __init__(self, path: str, position: int, reason: str) -> None:
         super().__init__(f"{path} at byte {position}: {reason}")
@@ -108,18 +112,18 @@ class UnknownFormat(CorruptLog):
 
 
 class Numbered(NamedTuple):
-    """Where a segment of a replicated range stands in its log (docs/raft.md, section 7)."""
+    """A segment's position in the Raft log of its range. See docs/raft.md, "The range log as a Raft log"."""
 
     first_index: int
-    """Of its first entry, counted from 1 on in the range's chain."""
+    """The Raft index of the segment's first entry. A range's log starts at index 1."""
     previous_term: int
-    """Of the entry before that; 0 where there is none."""
+    """The term of the preceding entry, or 0 if there is none."""
     members: bytes
-    """The group's members as of that place, as the group encodes them."""
+    """The encoded Raft membership at the start of the segment."""
 
 
 class HeaderBlock(NamedTuple):
-    """Who a segment file is. `salt` is the block's CRC, which binds every entry to this file."""
+    """The identity of a segment file. `salt` is the block's CRC, which ties every entry to this file."""
 
     topic_id: uuid.UUID
     segment_id: int
@@ -129,41 +133,43 @@ class HeaderBlock(NamedTuple):
     created_ms: int
     parents: tuple[int, ...]
     generation: int
-    """How often it was rewritten by compaction. 0: as its range wrote it, without gaps between batches. Where a range
-    took it over from another one, its name there may have another number above 0
-    (`storage.log.replicated.ancestry`)."""
+    """How often compaction has rewritten the segment. Generation 0 is the original, without offset gaps.
+
+    A range that inherited a compacted file may use a different non-zero generation in the file name; see
+    `storage.log.replicated.ancestry`.
+    """
     salt: int
     numbered: Numbered | None = None
-    """None: the file is of a range that is not replicated. Of what compaction wrote only the last entry is there by
-    its number."""
+    """None if the range is not replicated. In a compacted file, only the last entry has a known Raft index."""
     version: int = FORMAT_VERSION
     stands_from: int = 0
-    """Of a replicated range: compaction has made one file of the segments of its range from this one on to its own; 0:
-    of its own alone."""
+    """For a replicated range: the first id of the segments that compaction merged into this file, or 0."""
 
     @property
     def ids(self) -> range:
-        """The segments whose content it has: /aborted and /resolved of all of them speak of it."""
+        """The ids of the segments whose data this file holds. The /aborted and /resolved records of all of them
+        apply.
+        """
         return range(self.stands_from or self.segment_id, self.segment_id + 1)
 
     @property
     def guarded_bytes(self) -> int:
-        """How much of an entry its CRC covers, the CRC included: its header and the begin of the batch."""
+        """The size of the entry prefix that the entry's CRC protects, including the CRC itself."""
         return _GUARDED_BYTES_OF[self.version]
 
 
 def segment_name(segment_id: int, generation: int = 0) -> str:
-    """The file of a segment; each rewriting by compaction is a file of its own."""
+    """Return a segment's file name. Each compaction generation has its own file."""
     return f"{segment_id:020d}{f'.{generation}' if generation else ''}{SEGMENT_SUFFIX}"
 
 
 def settled_name(segment_id: int, generation: int = 0) -> str:
-    """The sidecar of that file of a segment."""
+    """Return the sidecar's name for one generation of a segment."""
     return settled_path(segment_name(segment_id, generation))
 
 
 def settled_path(segment_path: str) -> str:
-    """The sidecar of a segment file, whatever the file is called."""
+    """Return the sidecar's path for a segment file."""
     return segment_path.removesuffix(SEGMENT_SUFFIX) + SETTLED_SUFFIX
 
 
@@ -172,7 +178,7 @@ def checkpoint_name(segment_id: int) -> str:
 
 
 class FileName(NamedTuple):
-    """What a file's name says. `generation` is above 0 for segments that compaction has written."""
+    """A parsed file name. `generation` is positive for files written by compaction."""
 
     segment_id: int
     suffix: str
@@ -185,7 +191,7 @@ _FILE_NAME: Final = re.compile(
 
 
 def parse_name(name: str) -> FileName | None:
-    """The parts of a file name made by this package; None for a stranger's."""
+    """Parse the name of a segment, checkpoint or sidecar file. Returns None for any other name."""
     found = _FILE_NAME.fullmatch(name)
     return FileName(int(found[1]), found[3], int(found[2] or 0)) if found else None
 
@@ -205,7 +211,7 @@ def encode_header_block(
     if len(parents) > MAX_PARENTS:
         raise ValueError(f"a segment has at most {MAX_PARENTS} parents")
     if numbered is not None and len(numbered.members) > MAX_MEMBERS_BYTES:
-        raise ValueError(f"a group's members take at most {MAX_MEMBERS_BYTES} bytes")
+        raise ValueError(f"an encoded Raft membership may have at most {MAX_MEMBERS_BYTES} bytes")
     block = bytearray(HEADER_BLOCK_BYTES)
     _HEADER.pack_into(
         block,
@@ -233,13 +239,13 @@ def encode_header_block(
 
 
 def decode_header_block(block: bytes, path: str) -> HeaderBlock:
-    """Raises CorruptLog, or UnknownFormat for a version written by another program."""
+    """Decode a header block. Raises CorruptLog, or UnknownFormat for an unsupported version."""
     if len(block) < HEADER_BLOCK_BYTES:
         raise CorruptLog(path, 0, f"the file ends after {len(block)} bytes, inside its header block")
     (salt,) = _CRC.unpack_from(block, HEADER_BLOCK_BYTES - 4)
-    # Every version keeps magic, version and CRC in these places, so damage is told from a newer format.
+    # All versions keep the magic, version and CRC in place, so damage can be told from a newer format.
     if block[:8] != _SEGMENT_MAGIC:
-        raise CorruptLog(path, 0, "this is no segment file")
+        raise CorruptLog(path, 0, "this is not a segment file")
     if crc32c(memoryview(block)[: HEADER_BLOCK_BYTES - 4]) != salt:
         raise CorruptLog(path, 0, "the header block is damaged")
     (version,) = struct.unpack_from(">H", block, 8)
@@ -272,20 +278,20 @@ def _decode_numbered(block: bytes) -> Numbered | None:
 
 
 def entry_is_valid(guarded: memoryview, salt: int, position: int) -> bool:
-    """Whether these `HeaderBlock.guarded_bytes` are those of an entry that was written to this place of this file."""
+    """Return whether `guarded`, the first `HeaderBlock.guarded_bytes` of an entry, is valid at this file position."""
     crc, magic = ENTRY.unpack_from(guarded, 0)[:2]
     return bool(magic == ENTRY_MAGIC and crc == crc32c(guarded[4:], salt ^ position))
 
 
 def encode_end_mark(header: HeaderBlock, position: int) -> bytes:
-    """The entry that ends a file at `position`; everything below is durable when it is written."""
+    """Encode the end mark for `position`. All earlier entries must be durable before it is written."""
     guarded = pack_entry_body(ENTRY_MAGIC, END_FLAG, 0, 0, 0, 0, position)
     guarded += bytes(header.guarded_bytes - ENTRY_HEADER_BYTES)
     return pack_crc(crc32c(guarded, header.salt ^ position)) + guarded
 
 
 def encode_bare(flag: int, payload: bytes, term: int, claim: int, salt: int, position: int) -> bytes:
-    """An entry of no partition, whole: header and body."""
+    """Encode a control entry with its header. `claim` is the durable position to record."""
     body = _BARE.pack(crc32c(payload), len(payload)) + payload
     body += bytes(max(0, BATCH_PREFIX_BYTES - len(body)))
     header = pack_entry_body(ENTRY_MAGIC, flag, len(body), 0, term, 0, claim)
@@ -294,12 +300,12 @@ def encode_bare(flag: int, payload: bytes, term: int, claim: int, salt: int, pos
 
 
 def bare_size(payload: bytes) -> int:
-    """Of the whole entry."""
+    """Return the total size of a control entry with this payload."""
     return ENTRY_HEADER_BYTES + max(BATCH_PREFIX_BYTES, _BARE.size + len(payload))
 
 
 def decode_bare(body: Buffer) -> bytes | None:
-    """The payload; None where it is damaged."""
+    """Return the payload of a control entry's body, or None if it is damaged."""
     view = memoryview(body)
     if len(view) < BATCH_PREFIX_BYTES:
         return None
@@ -310,7 +316,7 @@ def decode_bare(body: Buffer) -> bytes | None:
 
 
 class Trailer(NamedTuple):
-    """Where a sealed segment's footer lies; positions in the file, sizes in bytes."""
+    """The location of a sealed segment's footer and summary, in bytes."""
 
     footer_position: int
     summary_position: int
@@ -325,7 +331,7 @@ def encode_trailer(salt: int, trailer: Trailer) -> bytes:
 
 
 def decode_trailer(data: bytes, salt: int) -> Trailer | None:
-    """None when these are not the last bytes of this segment, sealed."""
+    """Decode a trailer, or return None if `data` is not a valid trailer of this segment."""
     if len(data) != TRAILER_BYTES or data[:8] != _TRAILER_MAGIC:
         return None
     (crc,) = _CRC.unpack_from(data, TRAILER_BYTES - 4)
@@ -343,7 +349,7 @@ def encode_checkpoint(salt: int, body: Any) -> bytes:
 
 
 def decode_checkpoint(data: bytes, salt: int) -> Any | None:
-    """The body; None when damaged, of another version or of another segment: then it is as good as absent."""
+    """Return a checkpoint's body, or None if it is damaged or belongs to another version or segment."""
     if len(data) < _CHECKPOINT.size:
         return None
     magic, version, found_salt, size, crc = _CHECKPOINT.unpack_from(data, 0)
@@ -356,5 +362,5 @@ def decode_checkpoint(data: bytes, salt: int) -> Any | None:
 
 
 def unpack(data: Buffer) -> Any:
-    """msgpack whose CRC has been checked, so its sizes are believed."""
+    """Decode msgpack data whose CRC has already been verified."""
     return msgpack.unpackb(data, strict_map_key=False, use_list=True)

@@ -1,8 +1,8 @@
-"""Where one partition's batches lie in one segment.
+"""The sparse offset index of one partition in one segment.
 
-Guarantee: the runs cover every entry of the partition in the segment, in offset order, without overlap, so a
-search for an offset ends in the one run that can hold it. An entry is made per run of adjacent entries, cut
-at a fixed size: few where a partition writes alone, one per batch where partitions interleave.
+Each index entry describes a *run*: adjacent log entries of the partition, up to a fixed size. Runs cover all of the
+partition's entries in offset order without overlap, so an offset maps to exactly one run. A partition that writes
+alone needs few runs; interleaved partitions need one per batch.
 """
 
 from __future__ import annotations
@@ -29,9 +29,8 @@ Undo = tuple[bool, bool, int, bool, tuple[int, int]]
 class PartitionIndex:
     """Offsets, positions and timestamps of one partition in one segment.
 
-    Four parallel arrays, one item per run: first offset, position, size, and the running maximum of the
-    timestamps up to the end of the run. Of a sealed segment they are loaded on demand; the fields beside them
-    always stand.
+    Four parallel arrays hold, per run, the first offset, position, size and running maximum timestamp. For a sealed
+    segment the arrays are loaded on demand; the other fields are always in memory.
     """
 
     __slots__ = (
@@ -58,7 +57,7 @@ class PartitionIndex:
         self.segment = segment
         self.partition = partition
         self.start_offset = start_offset
-        """The first offset that the segment can hold of the partition."""
+        """The partition's lowest possible offset in this segment."""
         self.end_offset = start_offset
         self.max_timestamp = NO_TIMESTAMP
         self.has_untimed = False
@@ -71,7 +70,7 @@ class PartitionIndex:
         """(term, first offset written under it), in order."""
         self.runs = 0
         self.size_bytes = 0
-        """Of all its entries."""
+        """The total size of the partition's entries."""
         self.blob_position = 0
         self.blob_crc = 0
         self.bases = array("Q")
@@ -82,8 +81,7 @@ class PartitionIndex:
     def add(
         self, base_offset: int, end_offset: int, position: int, size: int, term: int, timestamp: int, run: int
     ) -> bool:
-        """Take in an entry of `size` bytes at `position`; whether it began a new run (of at most `run`
-        bytes)."""
+        """Index an entry of `size` bytes and return whether it began a new run. `run` is the maximum run size."""
         if timestamp > self.max_timestamp:
             self.max_timestamp = timestamp
         elif timestamp < 0:
@@ -130,7 +128,7 @@ class PartitionIndex:
     # Footers and checkpoints.
 
     def encode_blob(self) -> bytes:
-        """The arrays, little-endian, one after another."""
+        """Encode the four arrays consecutively, little-endian."""
         return b"".join(
             _to_little(part) for part in (self.bases, self.positions, self.sizes, self.timestamps)
         )
@@ -149,14 +147,14 @@ class PartitionIndex:
             at = end
 
     def unload(self) -> None:
-        """Give the arrays of a sealed segment back; `Segment.load` brings them again."""
+        """Free the arrays of a sealed segment. `Segment.load` reloads them."""
         self.bases = array("Q")
         self.positions = array("I")
         self.sizes = array("I")
         self.timestamps = array("q")
 
     def summary(self) -> list[Any]:
-        """Everything but the arrays, for msgpack."""
+        """Return all fields except the arrays, for msgpack."""
         return [
             self.partition,
             self.start_offset,

@@ -1,7 +1,7 @@
-"""What the owner of a range tells its log, and is told by it: segments, rolls, limits.
+"""Plain data exchanged between a range log and its owner: segment layout, events, hooks and limits.
 
-Plain data. The owner keeps the layout (design, sections 3 and 5) and hands it in; nothing here is read from
-disk.
+The owner stores the layout and passes it in. See docs/design.md, "Segment files" and docs/design.md, "Splits and
+merges".
 """
 
 from __future__ import annotations
@@ -21,24 +21,23 @@ SegmentState = Literal["ACTIVE", "SEALED"]
 
 @dataclass(frozen=True, slots=True)
 class RangeIdentity:
-    """Which range a log is of: partitions `first`..`last` of a topic, its files in `directory`."""
+    """Identifies a range: partitions `first` to `last` of a topic, with its files in `directory`."""
 
     directory: str
     topic_id: uuid.UUID
     first: int
     last: int
     term: int
-    """The leadership generation: written into every batch as its leader epoch, never lower than before."""
+    """The leader's term, written into every batch as its leader epoch. It never decreases."""
 
 
 @dataclass(frozen=True, slots=True)
 class SegmentInfo:
-    """One segment as the layout names it (design, section 5), for opening a range.
+    """One segment as recorded in the layout, used to open a range.
 
-    `first` and `last` are the segment's own partitions: of a parent before a split they are wider than the
-    range. A segment without parents starts at the offsets in `start_offsets`, 0 for partitions not named.
-    Where the parents are no longer listed (dropped by retention) and no `start_offsets` are given, the
-    segment's own first offsets are believed.
+    `first` and `last` are the segment's own partitions, which for the parent of a split extend beyond the range. A
+    segment without parents starts at `start_offsets`, or at 0 for partitions that are not listed. If retention has
+    dropped the parents and `start_offsets` is not given, the first offsets in the file are trusted.
     """
 
     segment_id: int
@@ -48,13 +47,13 @@ class SegmentInfo:
     parents: tuple[int, ...] = ()
     start_offsets: Mapping[int, int] | None = None
     end_offsets: Mapping[int, int] | None = None
-    """Of a sealed segment, where the layout knows them: checked against the file."""
+    """A sealed segment's end offsets, if the layout has them. They are checked against the file."""
     generation: int = 0
-    """How often compaction has rewritten it: which of its files counts."""
+    """The compaction generation, which selects the segment's current file."""
 
 
 def tails(segments: Sequence[SegmentInfo]) -> list[SegmentInfo]:
-    """The segments that nobody continues, one per range, by first partition."""
+    """Return the segments without children, one per range, ordered by first partition."""
     continued = {parent for segment in segments for parent in segment.parents}
     return sorted(
         (segment for segment in segments if segment.segment_id not in continued),
@@ -63,8 +62,11 @@ def tails(segments: Sequence[SegmentInfo]) -> list[SegmentInfo]:
 
 
 def chain_of(tail: SegmentInfo, segments: Sequence[SegmentInfo]) -> list[SegmentInfo]:
-    """The segments that hold the log of a range, in the order given: its tail and, of all ancestors, those that share
-    partitions with it. A parent of several ranges is in the chain of each."""
+    """Return the segments of a range's log in the given order: `tail` and its ancestors that share partitions with
+    it.
+
+    The parent of several ranges appears in the chain of each.
+    """
     by_id = {segment.segment_id: segment for segment in segments}
     chain: set[int] = set()
     wanted = [tail.segment_id]
@@ -82,10 +84,10 @@ def chain_of(tail: SegmentInfo, segments: Sequence[SegmentInfo]) -> list[Segment
 
 @dataclass(frozen=True, slots=True)
 class RollEvent:
-    """A child is durable on disk and ready to take over; its file does not count before the layout says so.
+    """A child segment is durable and ready to become active once the layout includes it.
 
-    `parent_end_offsets` are those of this moment. Appends go on in the parent until the layout is durable, so
-    they are a lower bound; the final ones come with `on_sealed`.
+    Appends continue in the parent until the layout is durable, so `parent_end_offsets` is only a lower bound.
+    `on_sealed` reports the final offsets.
     """
 
     parent_id: int
@@ -95,9 +97,9 @@ class RollEvent:
 
 @dataclass(frozen=True, slots=True)
 class ReshapeEvent:
-    """Children of other ranges than their parents' are durable on disk: a split, a merge, or both at once.
+    """The child segments of a split or merge are durable.
 
-    `children` are (segment id, first partition, last partition); together they cover what the parents cover.
+    `children` lists (segment id, first partition, last partition). Together they cover the parents' partitions.
     """
 
     parents: tuple[int, ...]
@@ -105,14 +107,14 @@ class ReshapeEvent:
 
 
 class LayoutChanged(Exception):
-    """A conditional write on a layout lost: it isn't what the change was made for. Nothing was written."""
+    """A conditional layout write failed because the layout had changed. Nothing was written."""
 
 
 Publish = Callable[[RollEvent, Callable[[OSError | None], None]], None]
 
 
 class TransactionalBatch(NamedTuple):
-    """Where a batch of a transaction lies; offsets, both ends included."""
+    """The partition and inclusive offset range of a transactional batch."""
 
     partition: int
     first: int
@@ -122,30 +124,33 @@ class TransactionalBatch(NamedTuple):
 
 
 class RangeHooks(NamedTuple):
-    """The owner's side of a range log. All are called on the event loop's thread and must not raise."""
+    """Callbacks into the owner of a range log. They run on the event loop's thread and must not raise."""
 
     allocate_segment_id: Callable[[], int]
-    """A number no segment of any topic ever had or will have."""
+    """Returns a segment id that is unique across all topics and never reused."""
     publish: Publish
-    """Make a layout with this child durable, then call back. An error there is the end of this range log."""
+    """Durably adds the child to the layout, then calls back. An error fails the range log."""
     on_progress: Callable[[Iterable[int]], None] | None = None
-    """The high watermarks of these partitions have moved; called before those who wait for durability."""
+    """Called with the partitions whose high watermarks moved, before durability waiters are notified."""
     on_sealed: Callable[[int, dict[int, int]], None] | None = None
-    """This segment's footer is durable; its end offsets, for every partition of the range that has any."""
+    """Called with a segment's id and its end offsets by partition, once its footer is durable."""
     on_failed: Callable[[KafkaError], None] | None = None
-    """A write or flush failed, so this range log is FAILED for good."""
+    """Called when a write or flush error has permanently failed the range log."""
     on_rolled: Callable[[RollEvent], None] | None = None
-    """Of a replicated range, on every replica: the entry by which the child takes over is committed, so a layout may
-    name it. After a start it may come again."""
+    """Called on every replica when a roll entry commits, so the layout may include the child. May repeat after a
+    restart.
+    """
     on_transactional: Callable[[list[TransactionalBatch]], None] | None = None
-    """Of a replicated range, on every replica: these are committed, and readers have not seen them yet. In the order of
-    the log; what a start finds committed is not told."""
+    """Called on every replica with newly committed transactional batches, in log order, before readers see them.
+
+    Batches that were already committed at startup are not reported.
+    """
     disk_guard: DiskGuard | None = None
     """Limits the growth of the active segment."""
 
 
 class Appended(Struct, frozen=True):
-    """Where a batch went. `lsn` is what `when_durable` takes. Of a duplicate: where the first one is."""
+    """The location of an appended batch, or of the original if it is a duplicate. Pass `lsn` to `when_durable`."""
 
     base_offset: int
     last_offset: int
@@ -159,33 +164,35 @@ class LogConfig:
     """Limits of one range log. Sizes are bytes, times milliseconds."""
 
     segment_bytes: int = 1 << 30
-    """A segment that has grown past this is rolled; appends meanwhile go on, so it may end somewhat
-    larger."""
+    """A segment is rolled after it exceeds this size. Appends continue during the roll, so it can end up larger."""
     max_index_entries: int = 1_000_000
-    """A segment whose index has more entries than this is rolled too (24 bytes each in memory)."""
+    """A segment is also rolled when its index exceeds this many entries (24 bytes each in memory)."""
     max_batch_bytes: int = 1_048_588
     run_bytes: int = 16 << 10
     """An index entry covers at most this much, unless one batch alone is larger."""
     preallocate_first_bytes: int = 64 << 10
     preallocate_max_bytes: int = 16 << 20
     flush_linger_ms: float = 20.0
-    """Bytes nobody waits for are flushed after this long, so that the high watermark always advances."""
+    """Data that no request waits for is flushed after this time, so that the high watermark always advances."""
     checkpoint_bytes: int = 64 << 20
-    """An active segment gets a checkpoint when a start would have to scan this much of it,"""
+    """An active segment gets a checkpoint when a restart would have to scan this many bytes of it."""
     checkpoint_entries: int = 1 << 14
-    """or so many entries, and an eighth of its index: of small ones these are what a start's time goes into, some 5 us
-    each. Since a checkpoint has the whole index, all of one segment write nine times that at most."""
+    """It also gets one after this many entries, if they amount to at least an eighth of its index.
+
+    With small batches, restart time is dominated by the entry count (about 5 us each). Every checkpoint contains
+    the whole index, so the ratio limits a segment's total checkpoint writes to nine times the index size.
+    """
     close_checkpoint_bytes: int = 1 << 20
     """A clean close writes a checkpoint only when a restart would have to scan more than this."""
     producer_ttl_ms: int = 86_400_000
     producer_idle_ms: int = 900_000
-    """At `max_producers`, producers idle for longer than this make room, the oldest first."""
+    """At `max_producers`, producers idle for longer than this are evicted, oldest first."""
     max_producers: int = 100_000
     """Per range, counting a producer once for every partition it writes to."""
     skip_scan_bytes: int = 8 << 20
-    """A read gives up after skipping this much, and says how far it came."""
+    """A read stops after skipping this many bytes and reports how far it got."""
     footer_step_bytes: int = 1 << 20
-    """How much of a footer is written per turn of the loop."""
+    """Footer bytes written per event-loop iteration."""
 
     def __post_init__(self) -> None:
         if not 0 < self.segment_bytes <= MAX_SEGMENT_BYTES // 2:

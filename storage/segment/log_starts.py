@@ -1,11 +1,10 @@
-"""Where a topic's partitions begin, in a file of its folder: DeleteRecords and retention hid what lies below.
+"""The `log-starts` file, which records the log start offsets that DeleteRecords and retention have set.
 
-A reader of files alone (`storage.log.sealed`) would show it otherwise. The truth is the owner's, in its
-metadata; this is its latest copy, replaced as a whole a moment after that. Guarantees: it has its name only when it
-is whole and on the
-device; it decodes only if its CRC holds; it names the topic's id, so that it counts for no other topic's segments.
+Without it, a reader that uses only the files (`storage.log.sealed`) would return deleted records. The metadata
+store is authoritative; this file is a copy that is replaced shortly after each change. It is flushed before it is
+renamed, is protected by CRCs, and includes the topic id so that it never applies to another topic's segments.
 
-    header    32 bytes: magic, version, body size, body CRC, CRC of all that in the last 4
+    header    32 bytes: magic, version, body size, body CRC, and a header CRC in the last 4
     body      msgpack [topic id, {partition: first offset}]
 """
 
@@ -31,7 +30,7 @@ _CRC: Final = struct.Struct(">I")
 
 
 class LogStarts(NamedTuple):
-    """First offsets by partition; a partition that is not named begins at 0."""
+    """Log start offsets by partition. A partition that is not listed starts at 0."""
 
     topic_id: uuid.UUID
     offsets: dict[int, int]
@@ -45,9 +44,9 @@ def encode_log_starts(topic_id: uuid.UUID, offsets: Mapping[int, int]) -> bytes:
 
 
 def decode_log_starts(data: bytes, path: str) -> LogStarts:
-    """Raises CorruptLog, UnknownFormat."""
+    """Decode a `log-starts` file. Raises CorruptLog or UnknownFormat."""
     if len(data) < _HEADER_BYTES or data[:8] != _MAGIC:
-        raise CorruptLog(path, 0, "this is no file of log starts")
+        raise CorruptLog(path, 0, "this is not a log-starts file")
     header = data[: _HEADER_BYTES - _CRC.size]
     _, version, size, body_crc = _HEADER.unpack_from(data)
     body = data[_HEADER_BYTES:]
@@ -70,10 +69,10 @@ def log_starts_path(directory: str) -> str:
 
 
 def begin_writing(disk: Disk, directory: str, data: bytes) -> File:
-    """The file under its temporary name, to be flushed and renamed by the caller. Raises OSError."""
+    """Write `data` to the temporary file and return it. The caller flushes and renames it. Raises OSError."""
     path = log_starts_path(directory) + TEMPORARY_SUFFIX
     if disk.exists(path):
-        disk.remove(path)  # of a writer that was cut short
+        disk.remove(path)  # left by an interrupted write
     file = disk.open(path, create=True)
     try:
         file.pwritev((data,), 0)
@@ -84,7 +83,7 @@ def begin_writing(disk: Disk, directory: str, data: bytes) -> File:
 
 
 def read_log_starts(disk: Disk, directory: str) -> LogStarts | None:
-    """None where there is none: nothing was deleted. Raises CorruptLog, UnknownFormat, OSError."""
+    """Read the file, or return None if it does not exist. Raises CorruptLog, UnknownFormat or OSError."""
     path = log_starts_path(directory)
     try:
         file = disk.open_readonly(path)

@@ -1,8 +1,7 @@
-"""The numbers of a replicated range's entries in one segment: index -> place and term (docs/raft.md, section 7).
+"""Maps Raft indexes to file positions and terms within one segment of a replicated range.
 
-Guarantees: entries are counted without a gap from the header block's first index on; a place is known for every
-`PLACE_EVERY_BYTES` at least, so that finding an entry reads no more than that besides; what `truncate` takes
-away is as if it had never been added.
+Entries are numbered consecutively from the first index in the header block. A position is recorded about every
+`PLACE_EVERY_BYTES`, which bounds the scan needed to find an entry. See docs/raft.md, "The range log as a Raft log".
 """
 
 from __future__ import annotations
@@ -21,8 +20,7 @@ PLACE_EVERY_BYTES: Final = 64 << 10
 
 
 class EntryLike(Protocol):
-    """An entry of a range's log as its group hands it in, as `raftish.core.entries.Entry` is. `kind`: one of those
-    below."""
+    """A Raft entry, such as `raftish.core.entries.Entry`. `kind` is NORMAL, NOOP or MEMBERSHIP."""
 
     @property
     def term(self) -> int: ...
@@ -36,7 +34,7 @@ class EntryLike(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """As it is read again."""
+    """A Raft entry read back from a segment."""
 
     term: int
     index: int
@@ -51,7 +49,7 @@ MEMBERSHIP: Final = 2
 
 
 class Numbering:
-    """Of one segment. Positions are bytes in its file."""
+    """The sparse Raft index of one segment. Positions are byte offsets in its file."""
 
     __slots__ = ("first_index", "last_index", "members", "places", "positions", "stored", "terms")
 
@@ -59,21 +57,21 @@ class Numbering:
         self.first_index = first_index
         self.last_index = first_index - 1
         self.terms: list[tuple[int, int]] = []
-        """(first index, term), in order: each term that wrote here, once."""
+        """(first index, term) for each term that wrote to the segment, in order."""
         self.members: list[tuple[int, bytes]] = []
-        """(index, payload) of the entries that change the group's members."""
+        """(index, payload) of each membership change entry."""
         self.places = array("Q")
-        """Some indexes, and beside them the positions of their entries."""
+        """The sampled Raft indexes. `positions` holds their file positions."""
         self.positions = array("I")
         self.stored: tuple[int, int, int] | None = None
-        """Of a sealed segment, position, count and CRC of the places in the footer."""
+        """For a sealed segment: the position, count and CRC of the samples in the footer."""
 
     @property
     def last_term(self) -> int | None:
         return self.terms[-1][1] if self.terms else None
 
     def add(self, position: int, term: int) -> int:
-        """Count the entry at `position`; its index."""
+        """Number the entry at `position` and return its index."""
         self.last_index = index = self.last_index + 1
         terms = self.terms
         if not terms or terms[-1][1] != term:
@@ -101,14 +99,14 @@ class Numbering:
         return self.terms[bisect_right(self.terms, index, key=_first) - 1][1]
 
     def place_before(self, index: int) -> tuple[int, int]:
-        """(index, position) of the nearest known entry that is not behind `index`."""
+        """Return (index, position) of the last sampled entry at or before `index`."""
         at = bisect_right(self.places, index) - 1
         return (self.places[at], self.positions[at]) if at >= 0 else (self.first_index, HEADER_BLOCK_BYTES)
 
     # Footers and checkpoints.
 
     def encode_places(self) -> bytes:
-        """Indexes, then positions, little-endian."""
+        """Encode the sampled indexes, then their positions, little-endian."""
         parts: list[array[int]] = [self.places[:], self.positions[:]]
         if sys.byteorder == "big":
             for part in parts:
@@ -119,7 +117,7 @@ class Numbering:
         assert self.stored is not None
         position, count, crc = self.stored
         if len(blob) != count * BYTES_PER_PLACE or crc32c(blob) != crc:
-            raise CorruptLog(path, position, "the places of the entries are damaged")
+            raise CorruptLog(path, position, "the Raft index of this segment is damaged")
         self.places, self.positions = array("Q"), array("I")
         self.places.frombytes(blob[: count * 8])
         self.positions.frombytes(blob[count * 8 :])
@@ -128,11 +126,11 @@ class Numbering:
             self.positions.byteswap()
 
     def unload(self) -> None:
-        """Give the places of a sealed segment back."""
+        """Free the samples of a sealed segment."""
         self.places, self.positions = array("Q"), array("I")
 
     def summary(self) -> list[Any]:
-        """Everything but the places, for msgpack."""
+        """Return all fields except the samples, for msgpack."""
         return [
             self.last_index,
             [list(term) for term in self.terms],

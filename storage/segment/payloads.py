@@ -1,11 +1,10 @@
-"""What the entries of a replicated range say (docs/raft.md, section 7): a batch for a partition, or a roll.
+"""The payloads of a replicated range's Raft entries. See docs/raft.md, "The range log as a Raft log".
 
-    batch    1 u8 | partition u32 | txn_seq u64 | the batch as it lies in the log, offsets and leader epoch set
-    roll     2 u8 | id of the child u64 | when it was made, ms u64
-    retire   3 u8 | the same: a roll behind which no data follows
+    batch    1 u8 | partition u32 | txn_seq u64 | the record batch, with its offsets and leader epoch set
+    roll     2 u8 | child segment id u64 | creation time in ms u64
+    retire   3 u8 | the same fields; a roll after which the range takes no more data
 
-Guarantee: what `decode_batch` gives out is whole: its CRC holds. Place, file and claim are no part of it: each replica
-frames the batch anew.
+A payload contains no file position or durable watermark, because each replica writes its own entry header.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ pack_batch_head: Final = _BATCH.pack
 
 
 class BadPayload(ValueError):
-    """Not what a leader of this format sends."""
+    """A Raft entry's payload is malformed or damaged."""
 
 
 class Batch(NamedTuple):
@@ -37,16 +36,16 @@ class Batch(NamedTuple):
     txn_seq: int
     header: BatchHeader
     data: memoryview
-    """The batch, whole."""
+    """The complete record batch."""
 
 
 class Roll(NamedTuple):
-    """The segment ends here, and this one goes on: at the same place on every replica."""
+    """Ends the current segment and starts the child, at the same log index on every replica."""
 
     child_id: int
     created_ms: int
     retires: bool = False
-    """The range ends here: other ranges take its partitions over, and the child holds what the group says to itself."""
+    """Whether the range ends here. Other ranges take over its partitions, and the child holds only control entries."""
 
 
 def encode_batch(partition: int, txn_seq: int, prefix: Buffer, rest: Buffer) -> bytes:
@@ -64,12 +63,12 @@ def is_batch(payload: bytes) -> bool:
 
 
 def decode(payload: bytes, term: int, *, check: bool = True) -> Batch | Roll:
-    """`check`: the batch's CRC as well; needless where this node made it. Raises BadPayload."""
+    """Decode a payload. Set `check` to False to skip the batch CRC for locally created entries. Raises BadPayload."""
     if len(payload) == _ROLL.size and payload[0] in (_ROLL_TAG, _RETIRE_TAG):
         tag, child_id, created_ms = _ROLL.unpack(payload)
         return Roll(child_id, created_ms, tag == _RETIRE_TAG)
     if len(payload) < BATCH_AT + BATCH_HEADER_SIZE or payload[0] != _BATCH_TAG:
-        raise BadPayload(f"an entry of {len(payload)} bytes that is no batch and no roll")
+        raise BadPayload(f"an entry of {len(payload)} bytes is neither a batch nor a roll")
     _, partition, txn_seq = _BATCH.unpack_from(payload)
     data = memoryview(payload)[BATCH_AT:]
     try:

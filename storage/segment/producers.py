@@ -1,9 +1,12 @@
-"""What a partition remembers of its idempotent producers, and what it therefore accepts.
+"""The state of a partition's idempotent producers, and the sequence checks based on it.
 
-Guarantees: a batch is appended at most once as long as it is among its producer's last five; sequences of one
-epoch have no gap; an older epoch never writes again. Bounded: the states of all partitions of a range share
-one budget, producers idle for long make room, and at the hard limit a new producer is refused. A producer whose
-transaction is open is never forgotten, or a repeat of its first batch would be taken for a new one.
+Invariants:
+
+- A retry of one of a producer's last five batches is recognized and not appended again.
+- Sequences within an epoch have no gaps, and an older epoch cannot write again.
+- All partitions of a range share one budget. At its limit, long-idle producers are evicted, and if there are none,
+  new producers are rejected.
+- A producer with an open transaction is never evicted, because a retry of its first batch would be appended twice.
 
 Source: Kafka's ProducerStateManager and ProducerAppendInfo (KIP-98, KIP-360); KIP-890 for transactions v2.
 """
@@ -27,19 +30,21 @@ RECLAIM_TO: Final = 0.9
 
 
 class Duplicate(NamedTuple):
-    """The batch is already in the log, here."""
+    """The offsets at which a retried batch was originally appended."""
 
     base_offset: int
     last_offset: int
 
 
 class SequenceGap(KafkaError):
-    """What comes before the batch is not here. It may be on its way, where clients have just turned to this node."""
+    """The producer's preceding batch is missing. Just after a leader change, it may still be in flight."""
 
 
 class SequenceOverlap(KafkaError):
-    """The batch comes too late, and is none that is here: its sequences belong to others, the last of which is at
-    `last_base_offset`."""
+    """The batch's sequences are already used, but it matches no remembered batch.
+
+    `last_base_offset` is the base offset of the producer's latest batch.
+    """
 
     def __init__(self, code: ErrorCode, message: str, last_base_offset: int) -> None:
         super().__init__(code, message)
@@ -70,9 +75,11 @@ class ProducerBudget:
         self.next_reclaim_ms = 0
 
     def make_room(self, now_ms: int) -> None:
-        """At the limit, forget producers that have been idle for long, the oldest first; at most once a
-        second, since it looks at all. Raises KafkaError(THROTTLING_QUOTA_EXCEEDED), which clients retry,
-        without room."""
+        """Evict long-idle producers, oldest first. This scans all producers, so it runs at most once a second.
+
+        Raises:
+            KafkaError: THROTTLING_QUOTA_EXCEEDED, which clients retry, if there is still no room.
+        """
         if now_ms >= self.next_reclaim_ms:
             self.next_reclaim_ms = now_ms + RECLAIM_PAUSE_MS
             latest = now_ms - self.idle_ms
@@ -87,12 +94,12 @@ class ProducerBudget:
         if self.count >= self.limit:
             raise KafkaError(
                 ErrorCode.throttling_quota_exceeded,
-                f"the range remembers {self.limit} active producers already, its limit",
+                f"the range has reached its limit of {self.limit} active producers",
             )
 
 
 class ProducerStates:
-    """The producers of one partition. Pure: times are handed in, milliseconds of the wall clock."""
+    """The producer states of one partition. Times are wall-clock milliseconds supplied by the caller."""
 
     __slots__ = ("budget", "open_producers", "states")
 
@@ -100,7 +107,7 @@ class ProducerStates:
         self.states: dict[int, ProducerState] = {}
         self.budget = budget
         self.open_producers: Callable[[], Collection[int]] = tuple
-        """Gives the producer ids with a transaction open in this partition; whoever knows transactions sets it."""
+        """Returns the ids of the producers with an open transaction here. The transaction layer sets it."""
         budget.members.append(self)
 
     def __len__(self) -> int:
@@ -109,12 +116,16 @@ class ProducerStates:
     def check(
         self, header: BatchHeader, now_ms: int, *, require_known_producer: bool = False
     ) -> Duplicate | None:
-        """Whether the batch may be appended: None when it may, its place when it has been already.
+        """Check a batch's epoch and sequence. Returns None if it may be appended, or the original's offsets for a
+        retry.
 
-        With `require_known_producer` a producer without state must start at sequence 0 (transactions v2);
-        else it may start anywhere, since its state may have expired. Raises KafkaError:
-        INVALID_PRODUCER_EPOCH for an epoch below the last seen, OUT_OF_ORDER_SEQUENCE_NUMBER for a gap
-        (`SequenceGap`) or an overlap that is no known duplicate, THROTTLING_QUOTA_EXCEEDED at the limit of producers.
+        Args:
+            require_known_producer: Whether a producer without state must start at sequence 0 (transactions v2).
+                Otherwise any sequence is accepted, because the state may have expired.
+
+        Raises:
+            KafkaError: INVALID_PRODUCER_EPOCH for an old epoch, OUT_OF_ORDER_SEQUENCE_NUMBER (`SequenceGap` or
+                `SequenceOverlap`), or THROTTLING_QUOTA_EXCEEDED at the producer limit.
         """
         state = self.states.get(header.producer_id)
         sequence = header.base_sequence
@@ -179,14 +190,14 @@ class ProducerStates:
         self.states.clear()
 
     def expire(self, now_ms: int, ttl_ms: int) -> int:
-        """Forget producers that wrote nothing for `ttl_ms`; how many."""
+        """Remove producers that have been idle for `ttl_ms` and return their number."""
         expired = self.idle_since(now_ms - ttl_ms)
         for producer_id in expired:
             self.forget(producer_id)
         return len(expired)
 
     def idle_since(self, time_ms: int) -> list[int]:
-        """The producers that wrote nothing after `time_ms`, less those whose transaction is open."""
+        """Return the producers that wrote nothing after `time_ms` and have no open transaction."""
         idle = [producer_id for producer_id, state in self.states.items() if state.active_ms <= time_ms]
         if not idle:
             return idle
@@ -194,14 +205,14 @@ class ProducerStates:
         return [producer_id for producer_id in idle if producer_id not in living]
 
     def snapshot(self) -> list[Any]:
-        """Plain data for msgpack, from which `restore` makes the same states again."""
+        """Return the states as plain data for msgpack; see `restore`."""
         return [
             [producer_id, state.epoch, state.active_ms, [list(batch) for batch in state.batches]]
             for producer_id, state in self.states.items()
         ]
 
     def restore(self, snapshot: Iterable[Any]) -> None:
-        """Replace everything by a snapshot's content, limit or not: what was accepted stays known."""
+        """Replace all states with a snapshot's. The limit is ignored, so that no accepted producer is lost."""
         self.clear()
         for producer_id, epoch, active_ms, batches in snapshot:
             self.states[producer_id] = ProducerState(
@@ -211,7 +222,7 @@ class ProducerStates:
 
 
 class Replaced(Struct, frozen=True):
-    """A producer as it was before a batch: `epoch` -1 where it was not known."""
+    """A producer's state before an update. `epoch` is -1 if the producer was unknown."""
 
     producer_id: int
     epoch: int
@@ -220,8 +231,7 @@ class Replaced(Struct, frozen=True):
 
 
 class RevocableProducerStates(ProducerStates):
-    """Remembers what each update replaced, so that a truncation can put it back; the oldest are forgotten as their
-    batches are committed."""
+    """Producer states with an undo log, so that truncating uncommitted batches can restore the earlier state."""
 
     __slots__ = ("replaced",)
 
@@ -239,7 +249,7 @@ class RevocableProducerStates(ProducerStates):
         super().update(header, base_offset, now_ms)
 
     def committed(self) -> None:
-        """The oldest update stands."""
+        """Drop the undo record of the oldest update, whose batch is now committed."""
         self.replaced.popleft()
 
     def revoke(self) -> None:

@@ -1,8 +1,8 @@
-"""Reading a segment from its bytes alone: entry by entry, until something is no entry.
+"""Scans a segment's entries sequentially, without an index, up to the first invalid one.
 
-Guarantee: an entry that comes out is whole (both CRCs hold) and is what its header says; where the scan
-stops, it says whether clean space, an unfinished footer or something torn lies there, and whether a valid
-entry further on proves that the place had been durable.
+Every returned entry has passed both the entry CRC and the batch CRC. Where the scan stops, `Scanner.rest` reports
+whether it found clean space, an unfinished footer or a torn write, and whether a later valid entry proves that the
+position had been durable.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ _MAGIC_AT: Final = 4
 
 
 class ScannedEntry(NamedTuple):
-    """An entry as found. `size` is that of the batch, without the entry's header."""
+    """A batch entry. `size` is the batch's size, without the entry header."""
 
     position: int
     partition: int
     term: int
     txn_seq: int
     durable: int
-    """What the writer knew to be durable in this file; 0 says: not even all of the parents."""
+    """The file's durable watermark when the entry was written. 0 means that even the parents may not be durable."""
     size: int
     header: BatchHeader
 
@@ -49,7 +49,7 @@ class ScannedEntry(NamedTuple):
 
 
 class BareEntry(NamedTuple):
-    """An entry of no partition (replicated ranges). `size` is that of its body, without the entry's header."""
+    """A control entry of a replicated range. `size` is its body's size, without the entry header."""
 
     position: int
     flag: int
@@ -64,25 +64,26 @@ class BareEntry(NamedTuple):
 
 
 class Rest(NamedTuple):
-    """What lies where the entries end, at `position`."""
+    """Describes the bytes from `position`, the end of the valid entries, to the end of the file."""
 
     position: int
     dropped: int
-    """Bytes from there to the last one that is not zero."""
+    """The distance from `position` to the last non-zero byte."""
     reason: str
-    """Empty when there is nothing (zeros or the end of the file); else why it is no entry."""
+    """Why the bytes are not a valid entry. Empty for zeros, an end mark or the end of the file."""
     ended: bool
-    """The file was complete: an end mark stands here, whole or torn, and at most the rest of a footer behind
-    it."""
+    """Whether an end mark, complete or torn, is at `position`. Only part of a footer can follow it."""
     proof: int
-    """The position of a valid entry beyond that says this place was durable; 0 without one."""
+    """The position of a later valid entry that records `position` as durable, or 0 if there is none."""
     claim: int
-    """The highest durable position that any entry beyond claims."""
+    """The highest durable watermark in any later valid entry."""
 
 
 class Scanner:
-    """Walks the entries of one file from `position` up to `limit`. After the iteration `position` is where
-    they end, and `rest()` looks at what is there."""
+    """Iterates over the batch entries of one file from `position` to `limit`.
+
+    Afterwards, `position` is the end of the valid entries and `rest()` describes what follows.
+    """
 
     def __init__(self, file: File, header: HeaderBlock, position: int, limit: int) -> None:
         self.position = position
@@ -102,13 +103,13 @@ class Scanner:
                 yield entry
 
     def all(self) -> Iterator[ScannedEntry | BareEntry]:
-        """With those of no partition."""
+        """Yield all entries, including control entries."""
         while (entry := self._next()) is not None:
             yield entry
             self.position = entry.end
 
     def _bytes(self, position: int, size: int) -> memoryview:
-        """`size` bytes at `position`, fewer at the limit."""
+        """Return `size` bytes at `position`, or fewer at the limit."""
         start = position - self._chunk_at
         if start < 0 or start + size > len(self._chunk):
             want = min(max(size, CHUNK_BYTES), self._limit - position)
@@ -127,7 +128,7 @@ class Scanner:
         if flags in BARE_FLAGS:
             payload = decode_bare(self._bytes(position + ENTRY_HEADER_BYTES, size))
             if payload is None:
-                self.reason = "an entry of no partition is damaged"
+                self.reason = "a control entry is damaged"
                 return None
             return BareEntry(position, flags, term, durable, size, payload)
         if flags:
@@ -153,12 +154,12 @@ class Scanner:
         return ScannedEntry(position, partition, term, txn_seq, durable, size, header)
 
     def rest(self) -> Rest:
-        """Look at everything from where the entries end. Reads the whole rest of the file."""
+        """Analyze everything after the valid entries. Reads the rest of the file."""
         last_byte = self.position
         proof = claim = 0
         at = self.position
         while at < self._limit:
-            # Chunks overlap, so that a header across the border is found whole in one of them.
+            # Chunks overlap so that a header that spans a boundary is complete in one of them.
             data = self._file.pread(min(CHUNK_BYTES, self._limit - at), at)
             used = used_bytes(data)
             if used:
@@ -176,7 +177,7 @@ class Scanner:
         return Rest(self.position, dropped, reason, ended, proof, claim)
 
     def _is_torn_end_mark(self, dropped: int) -> bool:
-        """Whether all there is are some bytes of the end mark that belongs here."""
+        """Return whether the remaining bytes are a partially written end mark for this position."""
         expected = encode_end_mark(self._header, self.position)
         found = bytes(self._bytes(self.position, len(expected)))
         return dropped <= len(expected) and all(
@@ -184,7 +185,7 @@ class Scanner:
         )
 
     def _claims(self, data: bytes, at: int) -> Iterator[tuple[int, int]]:
-        """(position, durable position claimed) of every valid entry header that starts in these bytes."""
+        """Yield (position, durable watermark) for each valid entry header that starts in `data`."""
         view = memoryview(data)
         size = self._guarded_bytes
         found = data.find(_MAGIC_BYTES)

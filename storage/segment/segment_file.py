@@ -1,7 +1,7 @@
-"""One segment file: its bytes, its index, how it is made, filled, sealed and opened.
+"""One segment file and its indexes: creating, opening, filling and sealing it.
 
-Guarantees: space is reserved before it is written, so a full disk is met by `reserve`, not by a write;
-reserved space reads as zeros; nothing is appended after `seal`; a footer is believed only whole.
+Space is reserved before it is written, so a full disk fails `reserve` and not a write. Reserved space reads as
+zeros. A sealed segment is never appended to, and a footer is trusted only if it is complete.
 """
 
 from __future__ import annotations
@@ -40,12 +40,15 @@ TRANSITIONS: Final[Mapping[State, frozenset[State]]] = {
     "FULL": frozenset({"WRITABLE", "SEALED"}),
     "SEALED": frozenset(),
 }
-"""WRITABLE takes entries; FULL takes none and waits for its footer, or (replicated ranges) for the entry that ended it
-to be committed or truncated; SEALED has a durable footer."""
+"""WRITABLE accepts entries. SEALED has a durable footer.
+
+FULL accepts none and waits for its footer or, in a replicated range, for its roll entry to be committed or
+truncated.
+"""
 
 
 class Segment:
-    """A segment file and everything in memory about it. Positions are bytes from the start of the file."""
+    """A segment file and its in-memory state. Positions are byte offsets in the file."""
 
     __slots__ = (
         "_cache",
@@ -84,31 +87,36 @@ class Segment:
         self.segment_id = header.segment_id
         self.salt = header.salt
         self.generation = header.generation
-        """Which of its segment's files this is, by its name."""
+        """The generation in the file's name, which for an inherited file can differ from the header's."""
         self.guarded_bytes = header.guarded_bytes
         self.state: State = state
         self.end = HEADER_BLOCK_BYTES
-        """Where the next entry goes: everything below is written."""
+        """The position of the next entry. Everything before it is written."""
         self.durable_end = 0
-        """Everything below is known to be on the device. 0 until the parents are, all of them: an entry that
-        carries a claim above 0 therefore says that no parent has a gap."""
+        """Everything before this position is durable.
+
+        It stays 0 until all parents are durable, so an entry with a non-zero watermark proves that they are
+        complete.
+        """
         self.committed_end = 0
-        """Of a replicated range: everything below is known to be committed. What is not may yet be truncated, so it
-        is this that entries claim there, as far as it is durable."""
+        """In a replicated range, everything before this position is committed.
+
+        Later entries may still be truncated, so the watermark in entry headers is capped at this position.
+        """
         self.numbering = Numbering(header.numbered.first_index) if header.numbered is not None else None
         self.allocated = HEADER_BLOCK_BYTES
         self.file_size = 0
-        """Of a sealed segment, footer included."""
+        """The size of a sealed segment's file, including the footer."""
         self.indexes: dict[int, PartitionIndex] = {}
         self.runs = 0
         self.scanned_from = HEADER_BLOCK_BYTES
-        """Where the scan of the last start began: behind its checkpoint, if it had one."""
+        """Where the startup scan began, which is after the checkpoint if there was one."""
         self.entries = 0
-        """How many were scanned and written from there on; replicated ones also where they were truncated since."""
+        """The number of entries scanned or written since `scanned_from`, including truncated ones."""
         self.producers_at: tuple[int, int, int] | None = None
-        """Of a sealed segment, the producer snapshot's position, size and CRC."""
+        """For a sealed segment: the position, size and CRC of the producer snapshot."""
 
-    # Making and opening.
+    # Creating and opening.
 
     @classmethod
     def create(
@@ -122,10 +130,9 @@ class Segment:
         cache: SegmentCache,
         numbered: Numbered | None = None,
     ) -> Segment:
-        """Make the file and write its header block; the caller flushes the file and the folder before it
-        counts.
+        """Create the file and write its header block. The caller must flush the file and its directory.
 
-        Raises OSError; what was made of the file is removed then.
+        Raises OSError, after removing the partial file.
         """
         path = f"{identity.directory}/{segment_name(segment_id)}"
         block = encode_header_block(
@@ -162,10 +169,16 @@ class Segment:
         generation: int = 0,
         is_ancestor: bool = False,
     ) -> Segment:
-        """Open a file and read who it is; WRITABLE or, with a whole footer, SEALED. Entries are not looked
-        at. `is_ancestor`: the file may have had another generation in the range that it comes from.
+        """Open a segment and read its header and footer, but not its entries.
 
-        Raises CorruptLog when the file is absent or not this segment, OSError.
+        The result is SEALED if the footer is complete, and WRITABLE otherwise.
+
+        Args:
+            is_ancestor: The file was inherited from another range, where it may have had another generation.
+
+        Raises:
+            CorruptLog: The file is missing, damaged or belongs to another segment.
+            OSError: Reading failed.
         """
         name = segment_name(segment_id, generation)
         path = f"{directory}/{name}" if directory else name
@@ -187,7 +200,7 @@ class Segment:
 
     @classmethod
     def open_path(cls, disk: Disk, path: str, cache: SegmentCache, *, readonly: bool = True) -> Segment:
-        """As `open`, of a file by whatever name. Raises CorruptLog, OSError (FileNotFoundError)."""
+        """Like `open`, for a file at any path. Raises CorruptLog or OSError, including FileNotFoundError."""
         file = disk.open_readonly(path) if readonly else disk.open(path)
         try:
             header = decode_header_block(file.pread(HEADER_BLOCK_BYTES, 0), path)
@@ -224,7 +237,7 @@ class Segment:
     # Files.
 
     def file(self) -> File:
-        """The open file; of a sealed segment opened on demand and closed by the cache."""
+        """Return the open file. A sealed segment's file is opened on demand and closed by the cache."""
         file = self._file
         if self.state == "SEALED":
             if file is None:
@@ -253,7 +266,7 @@ class Segment:
         self.state = state
 
     def index_of(self, partition: int, start_offset: int) -> PartitionIndex:
-        """The partition's index, made with this start where there is none yet."""
+        """Return the partition's index, creating it with `start_offset` if it does not exist."""
         index = self.indexes.get(partition)
         if index is None:
             index = self.indexes[partition] = PartitionIndex(self, partition, start_offset)
@@ -271,8 +284,10 @@ class Segment:
         self.allocated += step
 
     def cut(self, position: int, config: LogConfig) -> None:
-        """Take away everything from `position` on, and wait until that is durable: only then may anything be written
-        over the place, or a power cut could mix old and new sectors. Raises OSError."""
+        """Truncate the file at `position` and block until that is durable. Raises OSError.
+
+        The flush must precede any overwrite, or a power cut could leave a mix of old and new sectors.
+        """
         file = self.file()
         file.truncate(position)
         self.allocated = self.end = position
@@ -282,16 +297,16 @@ class Segment:
 
     # Sealing.
 
-    # Three steps, a flush of the file after each: the end mark says that all entries are durable, the trailer
-    # that the rest of the footer is. Whatever order the device writes in, neither ever promises too much.
+    # Sealing has three steps, each followed by a flush: end mark, footer body, trailer. The end mark asserts that
+    # all entries are durable and the trailer that the body is, regardless of the device's write order.
 
     def write_end_mark(self) -> None:
-        """Begin the footer; every entry is durable. Raises OSError."""
+        """Begin the footer. All entries must be durable. Raises OSError."""
         assert self.state == "FULL"
         self.file().pwritev((encode_end_mark(self.header, self.end),), self.end)
 
     def footer_steps(self, producers: bytes, step_bytes: int) -> Iterator[None]:
-        """Write the footer's body: each `next` about `step_bytes`. Raises OSError from `next`."""
+        """Write the footer's body, about `step_bytes` per iteration. Iterating may raise OSError."""
         file = self.file()
         position = self.end + self.guarded_bytes
         pending: list[bytes] = []
@@ -336,14 +351,14 @@ class Segment:
         self.file_size = self.allocated
 
     def sealed(self) -> None:
-        """The footer is durable."""
+        """Mark the segment as sealed, once its footer is durable."""
         self.change_state("SEALED")
         self._cache.used_file(self)
         for index in self.indexes.values():
             self._cache.used_index(index)
 
     def load(self, index: PartitionIndex) -> None:
-        """Make the arrays of an index present, and count their use. Raises CorruptLog, OSError."""
+        """Load an index's arrays if necessary and mark them as recently used. Raises CorruptLog or OSError."""
         if self.state != "SEALED":
             return
         if index.runs and not index.bases:
@@ -352,7 +367,7 @@ class Segment:
         self._cache.used_index(index)
 
     def load_numbering(self) -> Numbering:
-        """With its places. Raises CorruptLog, OSError."""
+        """Return the Raft numbering with its samples loaded. Raises CorruptLog or OSError."""
         numbering = self.numbering
         assert numbering is not None
         if self.state == "SEALED" and not numbering.places and numbering.stored is not None:
@@ -361,12 +376,12 @@ class Segment:
         return numbering
 
     def load_producers(self) -> list[Any]:
-        """The producer snapshot in the footer: [partition, states] pairs. Raises CorruptLog, OSError."""
+        """Return the footer's producer snapshot as [partition, states] pairs. Raises CorruptLog or OSError."""
         producers: list[Any] = unpack(self.load_producers_packed())
         return producers
 
     def load_producers_packed(self) -> bytes:
-        """The same as it stands there."""
+        """Return the footer's producer snapshot, still encoded."""
         assert self.producers_at is not None
         position, size, crc = self.producers_at
         packed = self.file().pread(size, position)
@@ -375,10 +390,10 @@ class Segment:
         return packed
 
     def keep(self, partitions: Container[int]) -> None:
-        """Nothing is known of it any more but what it has of these."""
+        """Drop the indexes of all partitions except `partitions`."""
         self.indexes = {number: index for number, index in self.indexes.items() if number in partitions}
         self.runs = sum(index.runs for index in self.indexes.values())
 
     def end_offsets(self) -> dict[int, int]:
-        """Per partition with entries here or named in the footer, the offset after the last one."""
+        """Return the end offset of each partition that has an index in this segment."""
         return {partition: index.end_offset for partition, index in self.indexes.items()}

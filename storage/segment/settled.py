@@ -1,16 +1,15 @@
-"""What is known of the outcomes in a sealed segment, in a file beside it: `<segment>[.<generation>].settled`.
+"""The sidecar file with a sealed segment's transaction outcomes: `<segment>[.<generation>].settled`.
 
-With it a sealed segment carries all that a reader needs. Guarantees: it is written only when every outcome in the
-segment is known for good, so it never changes; it has its name only when it is whole and on the device; it decodes only
-if its CRC holds, and belongs to one file alone, by the CRC of that file's header block. Losing it loses nothing: it is
-written anew.
+Together with its sidecar, a sealed segment can be read without the metadata store. A sidecar is written only when
+all outcomes in the segment are final, so it never changes. It is flushed before it is renamed, is protected by
+CRCs, and is tied to one segment file by that file's salt. A lost sidecar is written again.
 
-    header    64 bytes: magic, version, the segment's salt, body size and CRC, CRC in the last 4
-    body      msgpack, one object after another:
+    header    64 bytes: magic, version, the segment's salt, body size, body CRC, and a header CRC in the last 4
+    body      a sequence of msgpack objects:
               [topic, topic id, segment id, generation]
-              then, per partition and at most so many ranges, [partition, first, end, [producer id, first, last, ...]]
+              then for each partition, in chunks: [partition, first, end, [producer id, first, last, ...]]
 
-Storage knows no outcomes: the owner of the segment says what they are.
+The segment's owner supplies the outcomes.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from storage.segment.format import TEMPORARY_SUFFIX, CorruptLog, UnknownFormat, 
 SETTLED_VERSION: Final = 1
 SETTLED_HEADER_BYTES: Final = 64
 RANGES_PER_STEP: Final = 2_000
-"""So many aborted ranges are packed and written per turn of the loop."""
+"""Aborted ranges written per event-loop iteration."""
 
 _MAGIC: Final = b"SEALOGST"
 # magic, version, salt, body size, body CRC
@@ -48,9 +47,9 @@ class Aborted(NamedTuple):
 
 
 class SettledPartition(NamedTuple):
-    """The outcomes of the offsets `first` up to, and without, `end`: what is not aborted is committed.
+    """The outcomes of the offsets in [first, end). Everything that is not in `aborted` is committed.
 
-    What was deleted before the file was written lies below `first`: of that nothing is known any more.
+    Offsets below `first` were deleted before the file was written, and their outcomes are unknown.
     """
 
     first: int
@@ -59,7 +58,7 @@ class SettledPartition(NamedTuple):
 
 
 class Owner(NamedTuple):
-    """Whose outcomes these are."""
+    """Identifies the segment that a sidecar describes."""
 
     topic: str
     topic_id: uuid.UUID
@@ -68,7 +67,7 @@ class Owner(NamedTuple):
 
 
 class Settled(NamedTuple):
-    """A whole sidecar."""
+    """The contents of a sidecar."""
 
     owner: Owner
     partitions: dict[int, SettledPartition]
@@ -78,7 +77,7 @@ Partitions = Iterable[tuple[int, SettledPartition]]
 
 
 def _pieces(owner: Owner, partitions: Partitions) -> Iterator[bytes]:
-    """The body, in pieces of a bounded size."""
+    """Yield the encoded body in pieces of bounded size."""
     yield msgpack.packb([owner.topic, owner.topic_id.bytes, owner.segment_id, owner.generation])
     for partition, found in partitions:
         for at in range(0, max(1, len(found.aborted)), RANGES_PER_STEP):
@@ -89,10 +88,10 @@ def _pieces(owner: Owner, partitions: Partitions) -> Iterator[bytes]:
 def write_steps(
     disk: Disk, segment_path: str, salt: int, owner: Owner, partitions: Partitions
 ) -> Iterator[File]:
-    """Write the file under a temporary name; each `next` a bounded piece, giving the open file. Raises OSError."""
+    """Write the sidecar under its temporary name, yielding the open file after each piece. Raises OSError."""
     path = settled_path(segment_path) + TEMPORARY_SUFFIX
     if disk.exists(path):
-        disk.remove(path)  # of a writer that was cut short
+        disk.remove(path)  # left by an interrupted write
     file = disk.open(path, create=True)
     try:
         position = SETTLED_HEADER_BYTES
@@ -111,7 +110,7 @@ def write_steps(
 
 
 def write_now(disk: Disk, segment_path: str, salt: int, owner: Owner, partitions: Partitions) -> None:
-    """Write it whole; durable when the folder is flushed. Blocks. Raises OSError."""
+    """Write, flush and rename the sidecar synchronously. The caller must flush the directory. Raises OSError."""
     for file in write_steps(disk, segment_path, salt, owner, partitions):
         written = file
     try:
@@ -123,10 +122,11 @@ def write_now(disk: Disk, segment_path: str, salt: int, owner: Owner, partitions
 
 
 class SettledWriter:
-    """Writes one sidecar beside the work: a bounded piece per turn, every flush off the loop.
+    """Writes one sidecar in the background, one piece per event-loop iteration, and flushes it off the loop.
 
-    `done` with an OSError where it could not be written (what is left of it a start removes), else None. Before it gets
-    its name `wanted` is asked whether the segment is still that one; if not, nothing stays.
+    Args:
+        wanted: Called before the rename. If it returns False, the segment has changed and the file is discarded.
+        done: Called with None, or with the OSError that prevented the write. Startup removes any leftovers.
     """
 
     def __init__(
@@ -149,7 +149,7 @@ class SettledWriter:
         scheduler.call_soon(self._step)
 
     def stop(self) -> None:
-        """The node stops: nothing more happens."""
+        """Abandon the write at shutdown. `done` is not called."""
         self._stopped = True
         if self._file is not None:
             self._file.close()
@@ -183,7 +183,7 @@ class SettledWriter:
             self._end(failure)
 
     def _named(self, error: OSError | None) -> None:
-        # It is whole, whether or not its name outlives a power cut; a start writes what is missing.
+        # The file is complete even if the rename is not durable. Startup rewrites a missing sidecar.
         if not self._stopped:
             self._done(error)
 
@@ -194,7 +194,7 @@ class SettledWriter:
 
 
 def read_settled(disk: Disk, segment_path: str, salt: int) -> Settled | None:
-    """The sidecar of this segment file; None where there is none. Raises CorruptLog, UnknownFormat, OSError."""
+    """Read a segment's sidecar, or return None if it has none. Raises CorruptLog, UnknownFormat or OSError."""
     path = settled_path(segment_path)
     try:
         file = disk.open_readonly(path)
@@ -207,14 +207,16 @@ def read_settled(disk: Disk, segment_path: str, salt: int) -> Settled | None:
 
 
 def decode_settled(data: bytes, path: str, salt: int | None) -> Settled:
-    """`salt` is that of the segment that it should belong to; None: of any.
+    """Decode a sidecar. `salt` is that of the expected segment, or None to accept any.
 
-    Raises CorruptLog where it is damaged or another segment's, UnknownFormat for another version.
+    Raises:
+        CorruptLog: The file is damaged or belongs to another segment.
+        UnknownFormat: The file has an unsupported version.
     """
     if len(data) < SETTLED_HEADER_BYTES:
         raise CorruptLog(path, len(data), "the file ends inside its header")
     if data[:8] != _MAGIC:
-        raise CorruptLog(path, 0, "this is no file of outcomes")
+        raise CorruptLog(path, 0, "this is not a .settled file")
     (crc,) = _CRC.unpack_from(data, SETTLED_HEADER_BYTES - _CRC.size)
     if crc != crc32c(data[: SETTLED_HEADER_BYTES - _CRC.size]):
         raise CorruptLog(path, 0, "the header is damaged")

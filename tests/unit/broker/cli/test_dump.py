@@ -185,7 +185,7 @@ def test_what_is_no_file_of_ours(data: Path, tmp_path: Path) -> None:
     stranger = tmp_path / "x.txt"
     stranger.write_bytes(b"hello" * 2_000)
     for path, said in (
-        (stranger, "at byte 0: this is no segment file"),
+        (stranger, "at byte 0: this is not a segment file"),
         (tmp_path / "absent", "no file, and no topic"),
         (data / "nosuchtopic", "no file, and no topic"),
         (tmp_path, "has no segments"),

@@ -99,7 +99,7 @@ def test_missing_unsealed_and_damaged_files_are_named_in_the_error(data: Path, t
     with pytest.raises(Exception, match=f"{middle.name}.*damaged"):
         read_files(folder)
     middle.write_bytes(b"nothing of ours" * 1_000)
-    with pytest.raises(Exception, match="no segment file"):
+    with pytest.raises(Exception, match="not a segment file"):
         read_files(folder)
 
 

@@ -136,7 +136,7 @@ def test_what_it_cannot_be_is_said_clearly(world: SimNode, path: Path, tmp_path:
         open_sealed(str(tmp_path / "nowhere" / "x.seg"))
     assert not (tmp_path / "nowhere").exists(), "reading makes no folder"
     (tmp_path / "x.seg").write_bytes(b"a file of another program" * 1_000)
-    with pytest.raises(CorruptLog, match="no segment file"):
+    with pytest.raises(CorruptLog, match="not a segment file"):
         open_sealed(str(tmp_path / "x.seg"))
     alone = tmp_path / "alone.seg"
     shutil.copy(path, alone)
