@@ -1,13 +1,11 @@
-"""What a session meets on every node whose ranges have groups of their own: which handler answers where.
+"""Decides where each Kafka request is handled on a cluster node.
 
-    HERE            from this node's replicas, and from what it knows of the cluster
-    at the leader   of the metadata's group: here while this node is it (`Controller`), handed on to it otherwise
+The APIs in `HERE` are answered from the local replicas and the local view of the cluster. The others need the
+controller: they run here if this node is the controller, and are forwarded otherwise.
 
-Writes wait while a range is handed over to others by a split or a merge. A node that has just started lets the leader
-answer, and what is of data wait, until it is current (`currency.py`).
-
-Guarantee: when this node leads the metadata no more, whoever waits for the controller's answer is cut off before
-anything of it can fail.
+Writes wait while a split, a merge or a leadership transfer is in progress. A starting node forwards Metadata and delays
+data requests until it has caught up with the metadata. A deposed controller closes the connections that wait for it
+instead of returning an error, because its proposals may still commit.
 """
 
 from __future__ import annotations
@@ -73,12 +71,11 @@ VERIFIED_PER_STEP: Final = 500
 """How many batches of a transactional Produce are checked before the request may pause."""
 LOOK_AGAIN_MS: Final = 5
 MAX_HELD_MS: Final = 10_000
-"""A write waits no longer for the ranges that succeed the one it is for."""
+"""How long a request waits for a split or merge to finish, or for this node to catch up."""
 
 
 class RequestRouter:
-    """In place of a `broker.app.node.Node`, for sessions. `cluster_id` is known once the metadata's first leader
-    was."""
+    """The handler table and handler context that the sessions of a cluster node use."""
 
     def __init__(
         self,
@@ -102,7 +99,7 @@ class RequestRouter:
         self.cluster = view
         self.changes = log_starts
         self.coordinator = admissions
-        """What takes writes asks it, as a node asks its coordinator."""
+        """Verifies transactional writes. Produce uses it like the coordinator of a single broker."""
         self.read_ahead_budget = Budget(self.config.limits.read_ahead_bytes)
         self.controller: Controller | None = None
         self._begin_confirmation: BeginConfirmation | None = None
@@ -111,7 +108,7 @@ class RequestRouter:
         self._cluster_id = cluster_id
         self._most_asked = 1000
         self._asked: list[Call] = []
-        """Calls that the controller here has not answered yet, and some that it has."""
+        """The calls given to the local controller. Answered ones are removed lazily."""
         self._of_data: dict[int, Handler] = {key: HANDLERS[key] for key in OF_DATA} | {
             ApiKey.PRODUCE: self._produce,
             ApiKey.LIST_OFFSETS: self._after_barrier(HANDLERS[ApiKey.LIST_OFFSETS]),
@@ -130,7 +127,7 @@ class RequestRouter:
 
     @property
     def config(self) -> BrokerConfig:
-        """What is in force."""
+        """The effective configuration."""
         return self.settings.current
 
     @property
@@ -142,7 +139,7 @@ class RequestRouter:
     def serve_as(
         self, controller: Controller | None, begin_confirmation: BeginConfirmation | None = None
     ) -> None:
-        """From now on; None: another node leads the metadata. What waits for the one of before is cut off."""
+        """Route to this local controller, or forward if None. Disconnects the calls that wait for the previous one."""
         self.controller = controller
         self._begin_confirmation = begin_confirmation
         asked, self._asked = self._asked, []
@@ -211,14 +208,14 @@ class RequestRouter:
 
         return handle
 
-    # A start.
+    # Catching up after a start.
 
     def on_caught_up(self) -> None:
-        """What it does not know is not there: connections that it has, too, wait no more."""
+        """Stop delaying data requests, also on open connections."""
         self.handlers.update(self._of_data)
 
     def _when_caught_up(self, handler: Handler) -> Handler:
-        """The connection waits: it would hear that a topic is not there which this node has not heard of yet."""
+        """Delay a request until this node has caught up. It might otherwise report an existing topic as unknown."""
 
         def handle(node: Any, call: Call, request: Any) -> None:
             call.hold()
@@ -232,11 +229,14 @@ class RequestRouter:
 
         return handle
 
-    # Handlers of its own.
+    # Handlers that differ in a cluster.
 
     def _is_cut_off(self, call: Call) -> bool:
-        """Where no leader of the metadata is known, others may know better who leads what: a client that has a
-        connection to this node alone would ask it again and again, so it is cut off, and not greeted."""
+        """Disconnect the client and return True if no controller is known.
+
+        Other nodes may have better metadata. A client that is connected only to this node would otherwise keep asking
+        it.
+        """
         if self.controller is not None or self.cluster.controller() != NO_NODE:
             return False
         call.disconnect("no leader of the metadata is known")
@@ -247,7 +247,7 @@ class RequestRouter:
             HANDLERS[ApiKey.API_VERSIONS](node, call, request)
 
     def _metadata(self, node: Any, call: Call, request: Any) -> None:
-        """A topic that is not known here may be new, or shall be made."""
+        """Answer locally unless a topic is unknown here. It may be new, or may have to be created."""
         if self._is_cut_off(call):
             return
         knows = self._has_caught_up() and all(self._knows(one) for one in request.topics or ())
@@ -257,9 +257,11 @@ class RequestRouter:
             self._at_the_leader(HANDLERS[ApiKey.METADATA])(node, call, request)
 
     def _find_coordinator(self, node: Any, call: Call, request: Any) -> None:
-        """Where the controller cannot be named, the request waits a moment for one and is cut off otherwise. Never
-        COORDINATOR_NOT_AVAILABLE: after three of those librdkafka 2.16 waits, beyond all its timeouts, until a
-        connection comes or goes (rdkafka_coord.c)."""
+        """Name the controller, or wait briefly for one and otherwise disconnect.
+
+        Never returns COORDINATOR_NOT_AVAILABLE: after three of those, librdkafka 2.16 ignores its timeouts and waits
+        until a connection opens or closes (rdkafka_coord.c).
+        """
         controller = self.cluster.controller()
         if any(broker.id == controller for broker in self.cluster.brokers()):
             HANDLERS[ApiKey.FIND_COORDINATOR](node, call, request)
@@ -287,7 +289,8 @@ class RequestRouter:
             return
         self._start_write(call, request, self.scheduler.monotonic_ms() + MAX_HELD_MS)
 
-    # The steps are methods: closures that name each other would keep the records until the garbage collector comes.
+    # The steps are methods, because closures that refer to each other would keep the records alive until the next
+    # garbage collection.
 
     def _start_write(self, call: Call, request: Any, deadline_ms: int) -> None:
         admit = partial(self._admit, call, request, deadline_ms)
@@ -342,8 +345,10 @@ class RequestRouter:
         *,
         otherwise: Callable[[], None],
     ) -> None:
-        """`otherwise` at once, unless ranges are handed over to others just now: then `again`, when they have been; the
-        connection waits. After the deadline clients hear that somebody else leads, and come again."""
+        """Call `otherwise` now, unless a split or merge blocks the write. In that case call `again` when it is over.
+
+        After the deadline the write goes ahead, and the client gets NOT_LEADER_OR_FOLLOWER and retries.
+        """
         if (
             not self.topics.changing
             or self.scheduler.monotonic_ms() > deadline_ms
@@ -364,7 +369,7 @@ class RequestRouter:
         return any(self.cluster.is_handed_over(one) for one, _ in self._batches(call, request))
 
     def _is_held(self, call: Call, request: Any) -> bool:
-        """Whether another node is about to lead a partition of the request: it waits for that."""
+        """Return whether the leadership of one of the request's partitions is being transferred."""
         return self.cluster.is_any_held() and any(
             self.cluster.is_held(one) for one, _ in self._batches(call, request)
         )

@@ -1,6 +1,6 @@
-"""What a node knows of its cluster, as the handlers ask for it: who is there, who leads what, who can be read from.
+"""The interface through which request handlers see the cluster: brokers, leaders and replicas.
 
-The implementations are `broker.replicas.single.view.SingleBrokerView` and `broker.replicas.view.RangesView`.
+It is implemented by `SingleBrokerView` and, in a cluster, by `RangesView`.
 """
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ from txn.participant.partition import Partition
 from wire.errors import KafkaError
 
 NO_NODE = -1
-"""In place of a node's number: none is known."""
+"""The node id that means "unknown"."""
 
 METADATA = "metadata"
-"""The name of the metadata's group, where ranges have groups of their own; all nodes are members of it."""
+"""The display name of the metadata Raft group. All nodes are its members."""
 
 CURRENT_LAG = 1000
-"""Entries: a replica that is not further behind can be made the leader at once."""
+"""A replica that lags by at most this many entries is in sync, and can take over the leadership at once."""
 
 ReplicaWait = Callable[[Callable[[KafkaError | None], None]], None]
 """Calls its argument when enough replicas have a committed write, or with the reason why they will not."""
 
 GROUP, TRANSACTION = 0, 1
-"""What a coordinator is for (FindCoordinator)."""
+"""The key types of FindCoordinator."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ def on_listener(brokers: Sequence[Broker], listener: str) -> Sequence[Broker]:
 
 @dataclass(frozen=True, slots=True)
 class Leadership:
-    """Of one partition: `leader` may be NOBODY; `epoch` is its range's term; `in_sync` have what is committed."""
+    """The leadership of one partition. `leader` may be NO_NODE; `epoch` is the Raft term of its range."""
 
     leader: int
     epoch: int
@@ -66,7 +66,7 @@ class Leadership:
 
 @dataclass(frozen=True, slots=True)
 class RangeStatus:
-    """Of one replicated log, as this node sees it. `lag`: entries behind, by replica, where this node leads."""
+    """One Raft group as this node sees it. `lag` is in entries, by replica, and is known only at the leader."""
 
     name: str
     replicas: tuple[int, ...]
@@ -80,12 +80,12 @@ class RangeStatus:
     is_fixed: bool = False
     is_moving: bool = False
     preferred_leader: int | None = None
-    """These as `RangeView` has them."""
+    """This and the fields above it are as in `RangeView`."""
     out_of_sync: frozenset[int] = frozenset()
     """Replicas that do not answer their leader, or that it has reported as too far behind."""
 
     def for_placement(self) -> RangeView:
-        """A replica of which nothing is known counts as current: a transfer to it would wait, or be given up."""
+        """Convert for placement. A replica of unknown lag counts as current: at worst a transfer to it is given up."""
         current = (
             frozenset(node for node in self.replicas if self.lag.get(node, 0) <= CURRENT_LAG)
             - self.out_of_sync
@@ -108,7 +108,7 @@ class RangeStatus:
 
 
 class ClusterView(Protocol):
-    """As this node sees it at the moment; it may be behind. No call waits for anything."""
+    """This node's current view, which may be stale. No method blocks."""
 
     @property
     def node_id(self) -> int: ...
@@ -119,23 +119,24 @@ class ClusterView(Protocol):
         ...
 
     def brokers(self) -> Sequence[Broker]:
-        """Those that are named to clients; some may be away."""
+        """Return the brokers to list to clients. Some may be down."""
         ...
 
     def controller(self) -> int:
-        """The node that takes changes of topics and of the cluster, or NOBODY."""
+        """Return the controller's node id, or NO_NODE."""
         ...
 
     def leadership(self, partition: Partition | None) -> Leadership:
-        """None: of whatever partition, on a node that leads none."""
+        """Return the leader, epoch and replicas of a partition. None stands for a partition that this node does not
+        have."""
         ...
 
     def leads(self, partition: Partition) -> bool:
-        """Whether this node leads it, so far as it knows."""
+        """Return whether this node believes that it leads the partition."""
         ...
 
     def has_committed_in_term(self, partition: Partition) -> bool:
-        """Whether its high watermark, on the node that leads it, is no lower than any other leader has told."""
+        """Return whether this leader's high watermark is at least as high as any that an earlier leader reported."""
         ...
 
     def confirm_leadership(self, partitions: Iterable[Partition], done: Callable[[], None]) -> bool:
@@ -148,7 +149,7 @@ class ClusterView(Protocol):
         ...
 
     def led_lately(self, partition: Partition) -> bool:
-        """Whether clients may still have batches under way to, or failing at, the node that led it before this one."""
+        """Return whether clients may still have batches in flight to the partition's previous leader."""
         ...
 
     def goes_on(self, partition: Partition) -> bool:
@@ -167,30 +168,30 @@ class ClusterView(Protocol):
         ...
 
     def replicas(self, partition: Partition) -> Sequence[Replica]:
-        """All that hold it, as the leader knows them; of use on the leader alone."""
+        """Return the followers that may serve consumers. Meaningful only at the leader."""
         ...
 
     def ranges(self) -> Sequence[RangeStatus]:
-        """Everything that is replicated, the metadata too."""
+        """Return the status of all Raft groups, including the metadata group."""
         ...
 
     def down_nodes(self) -> Collection[int]:
-        """The nodes that do not answer this one."""
+        """Return the members that are unreachable from this node or are stopping."""
         ...
 
     def coordinator(self, kind: int, key: str) -> int:
-        """The node of a GROUP's or a TRANSACTION id's coordinator, or NOBODY."""
+        """Return the coordinator of a consumer group (GROUP) or transactional id (TRANSACTION), or NO_NODE."""
         ...
 
     def replication_factor(self, wanted: int) -> int:
-        """Of a new topic; -1: whatever is usual.
+        """Resolve the replication factor of a new topic. -1 means the default.
 
         Raises:
-            KafkaError: INVALID_REPLICATION_FACTOR: there are not so many nodes.
+            KafkaError: INVALID_REPLICATION_FACTOR if the cluster has too few nodes.
         """
         ...
 
 
 def range_name(topic: str, first: int, last: int) -> str:
-    """What people read: the topic and its partitions."""
+    """Return the display name of a range: its topic and its partitions."""
     return f"{topic} {first}" if first == last else f"{topic} {first}-{last}"

@@ -1,4 +1,4 @@
-"""The marker of a cluster's data folder: which node it is of. A folder of another make is refused, never touched."""
+"""The marker file that ties a data directory to one cluster node. Any other directory is refused and left untouched."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ BOOT_ID = "raft/boot-id"
 FORMAT_VERSION = 2
 REMOVED_LINE = "this node was removed from its cluster: it serves no more, and its folder is of no use"
 KIND = "cluster of ranges"
-"""Before there were groups for ranges a folder was of a `cluster`: such a one is another make."""
+"""An earlier, incompatible layout used the kind `cluster`."""
 
 
 def claim(disk: Disk, node_id: int) -> None:
-    """Check the marker; write it into an empty folder.
+    """Check the marker, or write it into an empty directory.
 
     Raises:
-        ForeignDataDirectory: the folder is of a broker alone, of another node, of another format, or holds
-        something else.
+        ForeignDataDirectory: The directory belongs to a single broker, another node or a removed node, has another
+            format, or holds other files.
     """
     line = f"sealog {KIND} format {FORMAT_VERSION} node {node_id}"
     if disk.exists(MARKER):
@@ -58,14 +58,14 @@ def claim(disk: Disk, node_id: int) -> None:
 
 
 def mark_removed(disk: Disk) -> None:
-    """Blocks until it is durable that the folder's node is out: no start takes the folder any more. Raises OSError."""
+    """Durably mark the node as removed, so that it refuses to start again. Blocks. Raises OSError."""
     if not disk.exists(REMOVED):
         disk.open(REMOVED, create=True).close()
         disk.flush_dir("")
 
 
 def make_dir_durable(disk: Disk, directory: str) -> None:
-    """Blocks until the folder and all above it are on the device."""
+    """Create a directory, and flush it and its ancestors. Blocks."""
     disk.make_dir(directory)
     for path in ancestors(directory):
         disk.flush_dir(path)

@@ -1,5 +1,4 @@
-"""What a node knows of its cluster, where ranges have groups of their own: a
-`broker.metadata.cluster_view.ClusterView`."""
+"""The `ClusterView` of a cluster node: combines the range records, the local Raft state and the peers' reports."""
 
 from __future__ import annotations
 
@@ -34,16 +33,21 @@ from txn.participant.partition import Partition
 from wire.errors import ErrorCode
 
 LATELY_MS: Final = 60_000
-"""As in `broker.replicas.raft.view`."""
+"""How long a leadership counts as recent; see `ClusterView.led_lately`."""
 GOES_ON_MS: Final = 5_000
-"""So long a batch of a transaction that is ahead of its turn may be waited for after a hand-over."""
+"""How long a new leader tolerates a transaction's batches arriving out of order; see `ClusterView.goes_on`."""
 SILENT_TIMEOUTS: Final = 1.5
-"""A replica that has answered its leader nothing for so many election timeouts cannot take over."""
+"""A follower that has not responded for this many election timeouts is out of sync."""
 
 
 class RangesView:
-    """`named` are the nodes that clients hear of, `live_nodes` the numbers of those that were heard lately;
-    `metadata` is the metadata's group, `members` who belongs to it."""
+    """What this node currently knows about brokers, ranges and leaders.
+
+    Args:
+        named: Returns the brokers to list to clients.
+        live_nodes: Returns the nodes with a recent heartbeat.
+        metadata: Returns the metadata Raft group once this node has joined it.
+    """
 
     def __init__(
         self,
@@ -99,7 +103,7 @@ class RangesView:
         return led.has_committed_in_term and not led.replica.is_retired
 
     def group_has_committed_in_term(self, group: int) -> bool:
-        """Whether this node's term there has a commit; also of a range that others have succeeded."""
+        """Return whether this node has committed an entry in its term as leader of `group`, which may be retired."""
         hosted = self._replica_manager.hosted.get(group)
         return hosted is not None and hosted.range is not None and hosted.range.has_committed_in_term
 
@@ -128,8 +132,10 @@ class RangesView:
         return hosted.range.group if hosted is not None and hosted.range is not None else None
 
     def is_handed_over(self, partition: Partition) -> bool:
-        """Whether writes can go nowhere for a moment, but may go on from here: this node leads the range that ends, or
-        has a part in the one that begins, which nobody leads yet."""
+        """Return whether writes should wait for a split or merge.
+
+        That is so if this node leads the ending parent range, or has a replica of a child that has no leader yet.
+        """
         group = self._topics.group_of(partition)
         record = self._topics.ranges.get(group) if group is not None else None
         if group is None or record is None:
@@ -145,7 +151,7 @@ class RangesView:
         return bool(self._replica_manager.handed_over)
 
     def is_held(self, partition: Partition) -> bool:
-        """Whether another node is about to lead it in place of this one."""
+        """Return whether this node is transferring the leadership of the partition's range."""
         return self._topics.group_of(partition) in self._replica_manager.handed_over
 
     def led_lately(self, partition: Partition) -> bool:
@@ -180,12 +186,12 @@ class RangesView:
         return self._clock.monotonic_ms() - hosted.led_since_monotonic_ms < GOES_ON_MS
 
     def _hosted(self, partition: Partition) -> HostedReplica | None:
-        """What it is served from here."""
+        """Return the local replica that serves the partition, if any."""
         group = self._topics.serving_group(partition)
         return self._replica_manager.hosted.get(group) if group is not None else None
 
     def leadership(self, partition: Partition | None) -> Leadership:
-        """As clients hear of it: a leader that they are not told how to reach is none (as in Kafka)."""
+        """Return the leadership to report to clients. As in Kafka, a leader that is not among `brokers` is omitted."""
         group = self._topics.group_of(partition) if partition is not None else None
         if group is None:
             return self._no_leader
@@ -201,7 +207,7 @@ class RangesView:
         return replace(known, leader=NO_NODE)
 
     def _was_never_led(self, group: int) -> bool:
-        """So far as this node knows. It may have been voted for already."""
+        """Return whether this node knows of no leader of the range so far. An election may be under way."""
         if self.of_group(group).leader != NO_NODE:
             return False
         hosted = self._replica_manager.hosted.get(group)
@@ -211,7 +217,7 @@ class RangesView:
         return self.of_group(group).epoch <= self._topics.ranges[group].base_term
 
     def _or_of_parent(self, group: int, partition: Partition, known: Leadership) -> Leadership:
-        """As long as a range that has just begun never had a leader, the one of before is where clients are served."""
+        """Until a child range has had a leader, direct clients to the leader of its parent."""
         record = self._topics.ranges.get(group)
         if record is None or not record.parents or not self._was_never_led(group):
             return known
@@ -222,7 +228,7 @@ class RangesView:
         return known
 
     def of_group(self, group: int) -> Leadership:
-        """Of one range, by what this node's replica heard, or by what others say."""
+        """Return a range's leadership, from the local replica or from other nodes' reports, whichever is newer."""
         record = self._topics.ranges.get(group)
         if record is None:
             return self._no_leader
@@ -242,12 +248,12 @@ class RangesView:
         return Leadership(led.leader, led.term, led.voters, led.in_sync)
 
     def leader_of(self, group: int) -> int | None:
-        """As far as it is known here."""
+        """Return the leader of a range, or None if none is known."""
         leader = self.of_group(group).leader
         return leader if leader != NO_NODE else None
 
     def known_leaders(self) -> dict[int, LeaderStatus]:
-        """What this node knows of who leads what."""
+        """Return the status of every range whose leader this node knows, for `AllLeaders`."""
         found = {}
         for group in self._topics.ranges:
             hosted = self._replica_manager.hosted.get(group)
@@ -263,14 +269,14 @@ class RangesView:
         return found
 
     def leader_status(self, group: int) -> LeaderStatus | None:
-        """What the group's leader says of it, this node or another."""
+        """Return the latest status from the range's leader, which may be this node."""
         hosted = self._replica_manager.hosted.get(group)
         if hosted is not None and hosted.range is not None and hosted.range.leads:
             return self.led(hosted)
         return self._leaders.get(group)
 
     def led(self, hosted: HostedReplica) -> LeaderStatus:
-        """What this node says of a group that it leads."""
+        """Return the status of a range that this node leads."""
         assert hosted.range is not None
         assert hosted.range.group is not None
         raft = hosted.range.group.raft
@@ -334,8 +340,10 @@ class RangesView:
         )
 
     def replicas(self, partition: Partition) -> Sequence[Replica]:
-        """Its followers, as a consumer of another rack may be sent to them (KIP-392). What they show is at most one
-        heartbeat behind, so the one that has nearly all has the offset."""
+        """Return the in-sync followers that a consumer in another rack may be sent to (KIP-392).
+
+        They are given the leader's offsets, because an in-sync follower is at most one heartbeat behind.
+        """
         hosted = self._hosted(partition)
         if hosted is None or not self.leads(partition):
             return ()

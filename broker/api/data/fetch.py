@@ -345,7 +345,7 @@ class _Fetch:
         return found
 
     def _replica_for(self, partition: Partition, fetch_offset: int) -> int:
-        """The replica that the client should rather ask (KIP-392), or NOBODY: it is answered here.
+        """The replica that the client should rather ask (KIP-392), or NO_NODE: it is answered here.
 
         Raises:
             KafkaError: this node only follows, and the client named no rack, or the node does not have that offset.

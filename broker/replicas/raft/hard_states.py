@@ -1,16 +1,16 @@
-"""What a node promised in its terms, of all its groups: `raftish.host.host.HardStates` in one file, with one flush
-for all.
+"""The Raft hard state of all groups of a node, in one file, so that they share a flush.
 
-    place k    two sectors of 4096 bytes, written in turn; the one with the higher number counts
+    slot       two sectors of 4096 bytes, written alternately; the one with the higher number is current
     sector     number u64 | group u64 | since u64 | term u64 | vote i64 | loss term u64 | suspect u8 |
-               incarnation u64 | crc32c; group 0: the place is free
-    since      its highest bits: LEFT, the group has moved away from this node; COMING, it comes back
+               incarnation u64 | crc32c; group 0 marks a free slot
+    since      a metadata index; its top bits are LEFT (the replica has moved away) and COMING (it is returning)
 
-A device writes a sector whole or not at all, so a power cut leaves the new promise there or the one before. Guarantee:
-a place that was damaged later is refused (`Fatal`), since its other sector holds an earlier promise: to go by that
-could mean a second vote in a term. `since` is the owner's word of when the group came here, or left. What was promised
-is kept when a group leaves, until the group is no more: so an older word of when it came does not bring it back, and if
-it does come back, its term and vote are what they were.
+A device writes a sector atomically, so a power cut leaves either the new state or the previous one. A slot that is
+damaged later raises `Fatal`: falling back to its older sector could mean a second vote in one term.
+
+`since` is the metadata index at which the replica came or left. The slot of a replica that has left is kept until its
+range is deleted. A replayed older record then cannot bring the replica back, and a returning replica keeps its term and
+vote.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ _SECTOR: Final = Struct(">QQQQqQ?QI")
 _NO_VOTE: Final = -1
 _FREE: Final = 0
 _MADE: Final = 2
-"""The number of a place's second sector, with which it has been made."""
+"""A slot is complete once both sectors have been written, that is, from this sector number on."""
 _LEFT: Final = 1 << 63
 _COMING: Final = 1 << 62
 _SINCE: Final = _COMING - 1
-_ADVICE: Final = "this node has lost what it promised, and its folder must not be used any more"
+_ADVICE: Final = "the Raft hard state is lost. Replace this node with one that has a new id"
 
 
 @dataclass(slots=True)
@@ -59,7 +59,11 @@ def _packed(slot: _Slot) -> bytes:
 
 
 class HardStateTable:
-    """Raises OSError, `Fatal`. What is `found` after a start is flushed. `is_new`: the file was not there."""
+    """The `HardStates` of a node. The constructor reads and flushes the file, and raises OSError or `Fatal`.
+
+    Attributes:
+        is_new: The file did not exist.
+    """
 
     def __init__(
         self,
@@ -70,8 +74,13 @@ class HardStateTable:
         readonly: bool = False,
         on_failed: Callable[[OSError], None] = lambda _: None,
     ) -> None:
-        """`readonly`: it is looked at, and must be there. `on_failed` once, when a write or flush has: no change raises
-        for that, and none is ever said to be durable from then on."""
+        """Open or create the table.
+
+        Args:
+            readonly: Only inspect the file, which must exist.
+            on_failed: Called once if a write or flush fails. Changes do not raise; `when_all_durable` reports the
+                error.
+        """
         self._on_failed = on_failed
         self._failure: OSError | None = None
         self._disk = disk
@@ -108,7 +117,7 @@ class HardStateTable:
             sectors.append(_Slot(position, number, group, since, state))
         slot = max(sectors, key=lambda one: one.number, default=_Slot(position, 0, 0, 0, HardState(0, None)))
         if empty:
-            # Both are written before a group takes part: a place that was still being made promised nothing.
+            # Both sectors are written before a group takes part, so an incomplete slot holds no vote.
             if slot.number > _MADE or slot.hard_state.vote is not None:
                 raise Fatal(f"{path} lacks what it had at byte {position}: {_ADVICE}")
             if slot.number and not self._readonly:
@@ -124,20 +133,20 @@ class HardStateTable:
 
     @property
     def groups(self) -> dict[int, int]:
-        """Those that have a place, each with its `since`."""
+        """The `since` of every group that has a slot."""
         return {group: slot.since & _SINCE for group, slot in self._slots.items()}
 
     def since(self, group: int) -> int | None:
-        """None: it has no place."""
+        """Return the metadata index at which the replica came or left, or None if it has no slot."""
         slot = self._slots.get(group)
         return slot.since & _SINCE if slot is not None else None
 
     def has_left(self, group: int) -> bool:
-        """Whether the group has moved away, and its place is kept for what it promised."""
+        """Return whether the replica has moved away and its slot only preserves its term and vote."""
         return group in self._slots and bool(self._slots[group].since & _LEFT)
 
     def is_coming(self, group: int) -> bool:
-        """Whether it comes back, and nothing is here of it yet that counts."""
+        """Return whether the replica is returning, so that any files of it must be discarded."""
         return bool(self._slots[group].since & _COMING)
 
     def leave(self, group: int, since: int) -> None:
@@ -148,7 +157,7 @@ class HardStateTable:
         self._mark(group, since | _COMING)
 
     def came_back(self, group: int) -> None:
-        """What is here of it counts from now on."""
+        """Mark a returning replica's new files as valid."""
         self._mark(group, self._slots[group].since & _SINCE)
 
     def _mark(self, group: int, since: int) -> None:
@@ -163,9 +172,9 @@ class HardStateTable:
         return self._slots[group].hard_state
 
     def add(self, group: int, since: int, term: int = 0) -> None:
-        """A place for a group that begins here, in a term in which nobody leads. It takes part when that is durable."""
+        """Add a slot for a new replica, starting in `term`. The replica may take part once the slot is durable."""
         assert group != _FREE
-        assert group not in self._slots, f"group {group} has a place already"
+        assert group not in self._slots, f"group {group} already has a slot"
         if self._free:
             slot = self._free.pop()
         else:
@@ -182,19 +191,19 @@ class HardStateTable:
         self._put(slot)
 
     def recover(self, group: int, since: int, hard_state: HardState) -> None:
-        """For an unsafe recovery: it is here as of then, and has promised this."""
+        """Overwrite a slot during an unsafe recovery."""
         slot = self._slots[group]
         slot.since, slot.hard_state = since, hard_state
         self._put(slot)
 
     def flush(self) -> None:
-        """For a table that no group uses; blocks until all of it is durable. Raises OSError."""
+        """Flush synchronously, for offline tools. Raises OSError."""
         if self._failure is not None:
             raise self._failure
         self._file.flush()
 
     def remove(self, group: int) -> None:
-        """What it promised is of no use to anybody any more: the group is gone, or this node's part in it."""
+        """Free the slot of a replica whose term and vote are no longer needed."""
         slot = self._slots.pop(group)
         slot.group, slot.since, slot.hard_state = _FREE, 0, HardState(0, None)
         self._put(slot)
@@ -204,7 +213,7 @@ class HardStateTable:
     def _put(self, slot: _Slot) -> None:
         self._write(slot)
         if slot.number == _MADE + 1:
-            # The first promise in both: otherwise a place that lost it would look like one that was being made.
+            # Write the first change to both sectors. Otherwise a slot that lost it would look merely incomplete.
             self._write(slot)
 
     def _write(self, slot: _Slot) -> None:

@@ -1,12 +1,11 @@
-"""A group's log in files: `raftish.host.host.GroupLog`.
+"""A Raft log in plain files, used by the metadata group.
 
-    file     first index u64 | term of the entry before it u64 | crc32c u32, then frames, then zeros
-    frame    size of the payload + 1 u32 | crc32c u32 of what follows | term u64 | index u64 | kind u8 | payload
+    file     first index u64 | term of the previous entry u64 | crc32c u32, then frames, then zeros
+    frame    payload size + 1 u32 | crc32c u32 of the rest | term u64 | index u64 | kind u8 | payload
 
-Guarantees: `write` then `when_all_durable` means that all of it is on the device; what is cut off never comes back, for
-the cut is on the device before anything is written over its place; a file that is not the last one must be whole
-(`CorruptRaftLog`), the last one loses what was torn, but nothing that was noted as durable (`durable_mark`). What a
-checkpoint covers is dropped by whole files.
+A truncation is durable before anything is written in its place, so truncated entries never reappear. Only the last file
+may have a torn tail, and only above the `DurableWatermark`; any other damage raises `CorruptRaftLog`. Entries that a
+snapshot covers are deleted a whole file at a time.
 """
 
 from __future__ import annotations
@@ -44,21 +43,21 @@ MARK: Final = "durable"
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogLimits:
     part_bytes: int = 64 << 20
-    """Of a file of the log."""
+    """The size at which a new file is started."""
     keep_bytes: int = 256 << 20
-    """Of what a snapshot covers, for nodes that come back. What is farther behind fetches the snapshot."""
+    """How much of the log to keep before the snapshot, for followers that are a little behind."""
 
 
 class CorruptRaftLog(OSError):
-    """The log lacks what it had: this node must not take part. Give it an empty folder; it fetches the state."""
+    """The log has lost durable entries. The node must not take part in its Raft group."""
 
 
 class NoRaftLog(CorruptRaftLog):
-    """No file of it is there."""
+    """The directory holds no log file."""
 
 
 class _Part:
-    """One file. `positions` of its frames; the last one ends at `end`."""
+    """One log file. `positions` are the offsets of its frames, and the last frame ends at `end`."""
 
     __slots__ = (
         "allocated",
@@ -92,7 +91,7 @@ class _Part:
 
 
 class FileLog:
-    """Blocks while it reads what is there. Raises OSError, `CorruptRaftLog`."""
+    """A `GroupLog`. The constructor blocks while it reads the files, and raises OSError or `CorruptRaftLog`."""
 
     def __init__(
         self,
@@ -104,8 +103,13 @@ class FileLog:
         step_bytes: int = 16 << 20,
         readonly: bool = False,
     ) -> None:
-        """A file is begun behind `part_bytes`, and allocated by `step_bytes`. `readonly`: it is looked at, as a start
-        would, without changing a byte."""
+        """Open or create the log.
+
+        Args:
+            part_bytes: The size at which a new file is started.
+            step_bytes: Files are preallocated in steps of this size.
+            readonly: Check the files as a start would, but change nothing.
+        """
         self._disk = disk
         self._scheduler = scheduler
         self._directory = directory
@@ -119,7 +123,7 @@ class FileLog:
         self._flusher = GroupFlusher(scheduler, self, _LINGER_MS)
         self._readonly = readonly
         self.torn: tuple[str, int] | None = None
-        """Path and position of what is no entry, where it was looked for (`readonly`): a start cuts it off."""
+        """With `readonly`: the path and position of a torn tail that a start would cut off."""
         if not readonly:
             make_dir_durable(disk, directory)
         names = [name for name in disk.list(directory) if name.endswith(SUFFIX)]
@@ -150,7 +154,7 @@ class FileLog:
         return sum(part.end for part in self._parts)
 
     def members_after(self, index: int) -> list[tuple[int, Membership]]:
-        """(index, members) of the entries behind `index` that change them."""
+        """Return (index, membership) of each membership entry after `index`."""
         return [(at, membership.decode(payload)) for at, payload in self._members if at > index]
 
     def term_at(self, index: int) -> int | None:
@@ -165,7 +169,7 @@ class FileLog:
         part = self._part_of(first)
         start = part.positions[first - part.first]
         room = start + max_bytes + _FRAME.size
-        # All that end within the room; the first one in any case.
+        # Take all entries that fit, but at least one.
         fitting = len(part.positions) if part.end <= room else bisect_right(part.positions, room) - 1
         upto = max(first, min(last, part.first + fitting - 1))
         data = part.file.pread(part.end_of(upto) - start, start)
@@ -252,7 +256,7 @@ class FileLog:
         self._written += 1
 
     def _drop(self, part: _Part) -> None:
-        """One after the other, so that a power cut leaves no gap between files."""
+        """Delete one file durably before the next, so that a power cut leaves no gap."""
         part.file.close()
         self._disk.remove(part.path)
         self._disk.flush_dir(self._directory)
@@ -278,7 +282,7 @@ class FileLog:
         self._flusher.when_durable(self._written, callback)
 
     def flush(self) -> None:
-        """For a log that no group uses; blocks until all of it is durable."""
+        """Flush synchronously, for offline tools."""
         for part in self._parts:
             part.file.flush()
 
@@ -310,10 +314,10 @@ class FileLog:
         self._flusher.proceed()
         tell_all(self._scheduler, callbacks, None)
 
-    # What is not needed any more, and beginning anew.
+    # Trimming and restarting.
 
     def trim(self, index: int, keep_bytes: int) -> None:
-        """Drop files whose entries are all up to `index`, while more than `keep_bytes` stay."""
+        """Delete the files that end at or before `index`, as long as at least `keep_bytes` remain."""
         while len(self._parts) > 1 and self._parts[0].last <= index:
             if self.size_bytes - self._parts[0].end < keep_bytes:
                 return
@@ -321,7 +325,7 @@ class FileLog:
             self._members = [one for one in self._members if one[0] >= self.first_index]
 
     def restart_at(self, index: int, term: int) -> None:
-        """An empty log that goes on behind this entry. Blocks until that is durable."""
+        """Replace the log with an empty one that follows the entry (`index`, `term`). Blocks until that is durable."""
         self._mark.lower(0)
         for part in self._parts[::-1]:
             self._drop(part)
@@ -343,7 +347,7 @@ class FileLog:
         if len(head) < _HEAD.size or crc32c(head[:16]) != int.from_bytes(head[16:], "big"):
             if not is_last or size > _HEAD.size:
                 raise CorruptRaftLog(f"{path}: its head is damaged")
-            # It was being made: nothing was in it yet, or the head would have been flushed.
+            # A crash interrupted its creation. It holds no entries, because the header is flushed before any.
             file.close()
             if not self._readonly:
                 self._disk.remove(path)
@@ -369,7 +373,7 @@ class FileLog:
         self._parts.append(part)
 
     def _scan(self, part: _Part, size: int) -> None:
-        """Find the frames, up to the first place that is not one."""
+        """Index the frames, up to the first invalid one."""
         data, base = b"", part.end
         while True:
             at = part.end - base
@@ -394,5 +398,5 @@ class FileLog:
 
 
 def _has_more(file: File, position: int, size: int) -> bool:
-    """Whether anything but zeros lies behind."""
+    """Return whether the file has any non-zero byte from `position` on."""
     return any(used_bytes(file.pread(_READ_BYTES, at)) for at in range(position, size, _READ_BYTES))

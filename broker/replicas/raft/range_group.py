@@ -1,10 +1,7 @@
-"""A replicated range as its group's log and machine: between `raftish.host.host` and `storage.log.replicated.replica`.
+"""Adapts a `RangeReplica` to the Raft host: the range's segments are the Raft log, and there is no second copy.
 
-    FOLLOWING -> LEADING(term) -> FOLLOWING        as the group says who leads
-
-Guarantees: what a turn appended is proposed together, so it shares one append and one flush; batches carry the term
-that their entries have; high watermarks move with the group's commit index and by nothing else; the log is one, the
-range's.
+The batches appended in one event-loop iteration are proposed together, so they share one append and one flush. A batch
+carries the term of its entry. High watermarks follow the group's commit index and nothing else.
 """
 
 from __future__ import annotations
@@ -22,11 +19,11 @@ from storage.log.replicated.replica import NotTaken, RangeReplica
 from storage.segment.format import CorruptLog
 
 Restore = Callable[[SnapshotRequest, Done], None]
-"""Replaces the replica's files by the leader's and hands over the new replica: `RangeGroup.replaced`."""
+"""Installs a snapshot, and passes the new replica to `RangeGroup.replaced`."""
 
 
 class RangeGroup:
-    """`raftish.host.host.GroupLog` and `LogMachine` of one range on one node. `join` makes it part of a host."""
+    """The `GroupLog` and `LogMachine` of one range on one node."""
 
     def __init__(
         self,
@@ -35,20 +32,21 @@ class RangeGroup:
         restore: Restore | None = None,
         on_leader: Callable[[], None] = lambda: None,
     ) -> None:
-        """`on_leader`: the leader or the term is another one now."""
+        """`on_leader` is called when the leader or the term changes."""
         self.replica = replica
         self.group: Group | None = None
         self._node = node
         self._restore = restore
         self._on_leader = on_leader
         self._term = 0
-        """Of this node's last leadership."""
+        """The last term in which this node was the leader."""
         self._told_term = 0
 
     def join(
         self, host: Host, number: int, hard_state: HardState, *, is_new: bool = False, may_stand: bool = True
     ) -> Group:
-        """`hard_state` as a start found it, and flushed; so is the replica. The rest as `Raft` takes it."""
+        """Add the group to `host`. `hard_state` and the replica must be durable. The other arguments are those of
+        `Raft`."""
         self.group = host.add(
             number,
             self,
@@ -112,19 +110,20 @@ class RangeGroup:
 
     @property
     def has_committed_in_term(self) -> bool:
-        """Whether the high watermarks are no lower than any leader has told before: its term has a commit."""
+        """Whether this leader has committed in its term. Its high watermarks then cover those of all earlier
+        leaders."""
         return self.replica.term_at(self.replica.commit_index) == self._term
 
     @property
     def is_held(self) -> bool:
-        """Whether another node is to lead, and nothing is taken meanwhile."""
+        """Whether writes are held back for a leadership transfer."""
         return self.replica.is_held
 
     def _propose(self, payloads: Sequence[bytes]) -> int:
         group = self.group
         assert group is not None
         if not group.raft.is_leader or group.raft.term != self._term:
-            # It is told in this turn, or was never told of this term.
+            # Raft has moved on, and `led_by` has not reported that yet.
             raise NotTaken("another term has begun")
         try:
             return group.propose(payloads, _nobody_waits).first
@@ -141,10 +140,10 @@ class RangeGroup:
         self._restore(request, done)
 
     def replaced(self, replica: RangeReplica) -> None:
-        """Files were fetched, and this was opened from them; the old one is closed."""
+        """Switch to the replica that a snapshot installation has opened. The old one is closed already."""
         self.replica = replica
         replica.follow(self._told_term)
 
 
 def _nobody_waits(error: Exception | None) -> None:
-    """Those who do wait for positions, at the replica."""
+    """Ignore a proposal's result: producers wait for the replica's high watermark instead."""
