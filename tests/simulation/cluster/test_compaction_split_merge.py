@@ -347,8 +347,8 @@ def test_the_last_values_stay_under_faults_beside_changes_of_ranges(seed):
 
 
 def test_most_runs_are_about_what_came_before():
-    counts = [run_with_reshapes(seed) for seed in range(1, 6)]
-    assert sum(one.reshapes for one in counts) > 30
+    counts = [run_with_reshapes(seed) for seed in range(3, 8)]
+    assert sum(one.reshapes for one in counts) > 40
     assert sum(one.before for one in counts) > 40
     assert sum(one.in_parts for one in counts) > 3
     assert sum(one.joined for one in counts) > 3
