@@ -44,12 +44,20 @@ groups:
           runbook: range_under_replicated
 
       - alert: SealogReplicaFailed
-        expr: sealog_problems{kind=~"replica_failed|replica_damaged"} > 0
+        expr: sealog_problems{kind="replica_failed"} > 0
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} replica(s) on {{ $labels.instance }} stopped after a storage error, or are damaged."
           runbook: replica_failed
+
+      - alert: SealogReplicaDamaged
+        expr: sealog_problems{kind="replica_damaged"} > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} replica(s) on {{ $labels.instance }} have a damaged file and are not rebuilt yet."
+          runbook: replica_damaged
 
       - alert: SealogMetadataStoreFailed
         expr: sealog_problems{kind="metadata_store_failed"} > 0

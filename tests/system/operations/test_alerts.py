@@ -109,18 +109,19 @@ def test_storage_errors_fire_alerts_and_are_logged_as_json(tmp_path: Path) -> No
 
 
 def test_the_remaining_rules_fire_on_recorded_series_after_their_delay(tmp_path: Path) -> None:
-    """These faults cannot be caused without privileges or without waiting for minutes."""
+    """These faults need privileges, take minutes to build up, or are repaired before a scrape sees them."""
     promtool = require_program("promtool", "the alert rules are tested with it")
     slow = {'le="0.05"': "0+1x30", 'le="1.0"': "0+2x30", 'le="+Inf"': "0+2x30"}
     series = {
         'sealog_problems{kind="disk_low"}': "1x30",
         'sealog_problems{kind="disk_full"}': "1x30",
         'sealog_problems{kind="cleanup_failed"}': "1x30",
+        'sealog_problems{kind="replica_damaged"}': "1x30",
         "sealog_internal_errors_total": "0+1x30",
         **{f"sealog_flush_duration_seconds_bucket{{{bucket}}}": values for bucket, values in slow.items()},
         **{f"sealog_event_loop_lag_seconds_bucket{{{bucket}}}": values for bucket, values in slow.items()},
     }
-    early = ["SealogDiskFull", "SealogInternalErrors"]
+    early = ["SealogDiskFull", "SealogReplicaDamaged", "SealogInternalErrors"]
     late = [*early, "SealogDiskLow", "SealogCleanupFailed", "SealogSlowFlushes", "SealogEventLoopSaturated"]
     checks = [
         {
