@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import itertools
+import sys
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
@@ -10,12 +12,28 @@ from bench.load import JavaLoad
 from bench.report import Result, Table, Target, percentile
 from bench.setting import alternate
 from bench.systems.sealog import SealogProcess
+from bench.systems.server_process import ServerProcess
 from bench.throughput import Throughput
 from bench.workloads.bulk import Case
 
 CASES = (Case(1024, 1), Case(1024, 12), Case(100, 12), Case(1024, 12, 0, "lz4"), Case(1024, 12, 0, "zstd"))
 MAX_LOSS_PERCENT = 10.0
 THIS, BASELINE = "this checkout", "baseline"
+
+
+class _Baseline(ServerProcess):
+    """The broker of another checkout. Its settings are the defaults, so that older versions start too."""
+
+    start_timeout_s = stop_timeout_s = 120.0
+
+    def __init__(self, data: Path, checkout: Path) -> None:
+        super().__init__(data)
+        self._checkout = checkout
+
+    def command(self) -> Sequence[str]:
+        serve = [sys.executable, "-m", "broker", "serve", "--data", str(self.data), "--listen", self.address]
+        # `python -m broker` looks in the working directory first.
+        return ["sh", "-c", 'cd "$0" && exec "$@"', str(self._checkout), *serve]
 
 
 def run(folder: Path, checkout: Path, *, megabytes: int, rounds: int) -> Result:
@@ -31,10 +49,7 @@ def run(folder: Path, checkout: Path, *, megabytes: int, rounds: int) -> Result:
     with (
         JavaLoad() as load,
         SealogProcess(folder / "this") as this,
-        # `python -m broker` looks in the working directory first.
-        SealogProcess(
-            folder / "baseline", program=["sh", "-c", 'cd "$0" && exec "$@"', str(checkout)]
-        ) as baseline,
+        _Baseline(folder / "baseline", checkout) as baseline,
     ):
         brokers = {BASELINE: baseline, THIS: this}
 

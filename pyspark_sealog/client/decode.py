@@ -315,7 +315,9 @@ def _headers(source: pa.Buffer, data: Bytes, counts: Ints, at: Ints, ends: Ints)
     try:
         keys.validate(full=True)
     except pa.ArrowInvalid:
-        raise _corrupt("a header key is not valid UTF-8") from None
+        # Brokers accept such keys. The Java client replaces the invalid bytes, too.
+        raw = _slices(source, columns[0], columns[1]).to_pylist()
+        keys = pa.array([key.decode(errors="replace") for key in raw], pa.string())
     values = _slices(source, columns[2], columns[3])
     items = pa.StructArray.from_arrays([keys, values], names=["key", "value"])
     nulls = counts == 0

@@ -6,7 +6,6 @@ transaction is durable.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -14,16 +13,15 @@ from typing_extensions import Buffer
 
 from broker.api.context import DataContext
 from broker.api.data import leader_hints, retried_batches
-from broker.metadata.cluster_view import NO_NODE, ClusterView, ReplicaWait, on_listener
+from broker.api.data.produce_response import ProduceState, finish
+from broker.metadata.cluster_view import ClusterView
 from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, stepwise
 from broker.net.pacing import BUDGET_US
-from storage.log.sequencing import SequencedRange
 from storage.segment.layout import Appended
 from storage.segment.producers import SequenceGap, SequenceOverlap
 from txn.participant.partition import Partition
-from txn.transaction import Transaction
-from wire.codec.produce_codec import ProducePartitionResult, ProduceTopicResult, encode_produce_response
+from wire.codec.produce_codec import ProducePartitionResult, ProduceTopicResult
 from wire.errors import NO_ERROR, ErrorCode, KafkaError
 from wire.records.batch import LOG_APPEND_TIME_BIT, NO_TIMESTAMP, TRANSACTIONAL_BIT, BatchHeader
 from wire.records.cost import TooExpensiveError
@@ -37,8 +35,6 @@ ZSTD_VERSION = 7
 TOPIC_ID_VERSION = 13
 PARTITION_COST_US = 15
 """Handling one partition of the request, apart from its records."""
-MAX_RECORD_ERRORS = 10_000
-"""The limit for the `record_errors` of all partitions in one response."""
 _OF_THE_LOG = frozenset(
     {
         ErrorCode.out_of_order_sequence_number,
@@ -46,64 +42,14 @@ _OF_THE_LOG = frozenset(
         ErrorCode.invalid_timestamp,
     }
 )
-"""Errors that come with the log's start offset, as in Kafka: the batch was held to what the log has."""
+"""Errors that Kafka reports together with the log start offset."""
 
 _Validated = tuple[BatchHeader, Buffer] | KafkaError
 
 
-class _Produce:
-    """One request while it waits: what was appended, and how many logs are still to answer."""
-
-    __slots__ = (
-        "acks",
-        "admitted",
-        "call",
-        "durable",
-        "durable_at",
-        "entities",
-        "failed",
-        "now_ms",
-        "paused_at",
-        "record_errors_left",
-        "replica_waits",
-        "results",
-        "traced",
-        "transactional",
-        "transactional_id",
-        "view",
-        "waiting",
-        "written",
-    )
-
-    def __init__(self, call: Call, request: ProduceRequest, now_ms: int, view: ClusterView) -> None:
-        self.call = call
-        self.view = view
-        self.transactional_id: str | None = request.transactional_id
-        self.acks: int = request.acks
-        self.now_ms = now_ms
-        self.results: list[ProduceTopicResult] = []
-        self.admitted: dict[tuple[int, int], Transaction] = {}
-        """By (producer id, epoch): the transaction that the request's batches are of."""
-        self.durable_at: dict[SequencedRange, int] = {}
-        self.replica_waits: dict[SequencedRange, ReplicaWait] = {}
-        """The logs whose `min.insync.replicas` asks for more than a commit."""
-        self.transactional: set[SequencedRange] = set()
-        self.traced = False
-        """That its transaction is open must survive a kill of this process as the batch does (design D2)."""
-        self.durable = False
-        """The request belongs to a durable transaction: the response waits for a flush, whatever `acks` says."""
-        self.failed: dict[SequencedRange, Exception] = {}
-        self.written: list[tuple[ProducePartitionResult, Partition, SequencedRange]] = []
-        self.waiting = 0
-        self.paused_at: set[tuple[SequencedRange, int]] = set()
-        self.record_errors_left = MAX_RECORD_ERRORS
-        self.entities = 0
-        """The number of topics and partitions in the response."""
-
-
 @stepwise
 def handle(node: DataContext, call: Call, request: ProduceRequest) -> Steps[None]:
-    state = _Produce(call, request, node.scheduler.now_ms(), node.cluster)
+    state = ProduceState(call, request, node.scheduler.now_ms(), node.cluster)
     has_valid_acks = state.acks in (-1, 0, 1)
     by_id = call.version >= TOPIC_ID_VERSION
     find_topic = node.topics.get_by_id if by_id else node.topics.get
@@ -131,17 +77,17 @@ def handle(node: DataContext, call: Call, request: ProduceRequest) -> Steps[None
         state.entities += 1 + len(results)
         if not results:
             yield from _pause(node, state, PARTITION_COST_US)
-    _finish(node, state)
+    finish(node, state)
 
 
-def _pause(node: DataContext, state: _Produce, cost_us: int = 0) -> Steps[None]:
+def _pause(node: DataContext, state: ProduceState, cost_us: int = 0) -> Steps[None]:
     _pausing(state)
     yield cost_us
     _resumed(node, state)
 
 
 def _validate_in_worker(
-    state: _Produce, topic: TopicView, part: ProducePartitionProduceData
+    state: ProduceState, topic: TopicView, part: ProducePartitionProduceData
 ) -> Steps[_Validated]:
     allow_zstd = state.call.version >= ZSTD_VERSION
     validate = partial(validate_batch, part.records, topic.rules, state.now_ms, allow_zstd)
@@ -152,32 +98,21 @@ def _validate_in_worker(
         return error.with_traceback(None)
 
 
-def _pausing(state: _Produce) -> None:
+def _pausing(state: ProduceState) -> None:
     """Note what was appended so far. Raft may roll it back before the request starts to wait for it."""
     state.paused_at.update((log, log.appended_lsn) for log in state.durable_at)
 
 
-def _resumed(node: DataContext, state: _Produce) -> None:
+def _resumed(node: DataContext, state: ProduceState) -> None:
     """Forget what may have changed while the request was paused: its transaction, for one, may have ended."""
     state.admitted.clear()
     state.view = node.cluster
     state.now_ms = node.scheduler.now_ms()
 
 
-def _finish(node: DataContext, state: _Produce) -> None:
-    """All is appended or refused: answer when it is as safe as was asked for."""
-    acks = state.acks
-    if acks == 0:
-        for log in state.durable_at:
-            log.request_flush()
-        _answer_acks_0(state)
-        return
-    _wait(node, state, acks)
-
-
 def _append(
     node: DataContext,
-    state: _Produce,
+    state: ProduceState,
     topic: TopicView | None,
     key: Any,
     part: ProducePartitionProduceData,
@@ -282,7 +217,7 @@ def _append(
 
 
 def _rejected(
-    state: _Produce,
+    state: ProduceState,
     partition: Partition | None,
     key: Any,
     part: ProducePartitionProduceData,
@@ -354,7 +289,7 @@ def _of_aborted(partition: Partition, producer_id: int, overlap: SequenceOverlap
 
 
 def _accepted(
-    state: _Produce, partition: Partition, header: BatchHeader, appended: Appended, append_time_ms: int
+    state: ProduceState, partition: Partition, header: BatchHeader, appended: Appended, append_time_ms: int
 ) -> ProducePartitionResult:
     partition.bytes_in += header.size_bytes
     partition.records_in += header.record_count
@@ -393,90 +328,3 @@ def _code_for(call: Call, code: ErrorCode) -> ErrorCode:
     if code is ErrorCode.transaction_abortable and call.version < ABORTABLE_VERSION:
         return ErrorCode.invalid_producer_id_mapping
     return code
-
-
-def _wait(node: DataContext, state: _Produce, acks: int) -> None:
-    state.waiting = 1
-
-    def arrived(log: SequencedRange | None = None, error: Exception | None = None) -> None:
-        if log is not None and error is not None:
-            state.failed[log] = error
-        state.waiting -= 1
-        if not state.waiting:
-            _answer(state)
-
-    def for_log(log: SequencedRange) -> Callable[[Exception | None], None]:
-        return lambda error: arrived(log, error)
-
-    def committed(log: SequencedRange, error: Exception | None) -> None:
-        if error is None and log in state.replica_waits:
-            state.replica_waits[log](for_log(log))
-        else:
-            arrived(log, error)
-
-    for log, lsn in state.paused_at:
-        if log.was_rolled_back(lsn):
-            state.failed[log] = KafkaError(ErrorCode.not_leader_or_follower, "the batch was not replicated")
-    for log, lsn in state.durable_at.items():
-        if lsn and (acks == -1 or state.durable):
-            state.waiting += 1
-            log.when_durable(lsn, partial(committed, log))
-        elif lsn:
-            log.request_flush()
-        if log in state.transactional:
-            state.waiting += 1
-            log.when_replicated(for_log(log))
-        elif acks == 1:
-            state.waiting += 1
-            log.when_written(for_log(log))
-
-    def traced(error: Exception | None) -> None:
-        if error is not None and state.durable:
-            # Without its record in the metadata store, the transaction would not survive a restart.
-            for log in state.transactional:
-                state.failed.setdefault(log, error)
-        arrived()
-
-    if state.traced:
-        state.waiting += 1
-        node.coordinator.admission.when_traced(state.durable, traced)
-    arrived()
-
-
-def _answer(state: _Produce) -> None:
-    if state.failed:
-        _mark_failed(state)
-    call = state.call
-    hinted = [one for topic in state.results for one in topic.partitions if one.leader_id != NO_NODE]
-    endpoints = (
-        leader_hints.endpoints(on_listener(state.view.brokers(), call.caller.listener), hinted)
-        if hinted
-        else ()
-    )
-    encode = partial(
-        encode_produce_response, call.version, call.correlation_id, state.results, node_endpoints=endpoints
-    )
-    call.answer_encoded(encode, state.entities + MAX_RECORD_ERRORS - state.record_errors_left)
-
-
-def _mark_failed(state: _Produce) -> None:
-    """What was written to a log that failed, went with its topic, or has another leader now, is not there."""
-    for result, partition, log in state.written:
-        error = state.failed.get(log)
-        if error is not None:
-            result.error = error.code if isinstance(error, KafkaError) else ErrorCode.kafka_storage_error
-            result.error_message = str(error)
-            state.call.stats.errors[result.error] += 1
-            result.base_offset = result.log_append_time = result.log_start_offset = -1
-            if result.error in leader_hints.OF_PRODUCE:
-                leader_hints.name_leader(state.view, partition, result)
-
-
-def _answer_acks_0(state: _Produce) -> None:
-    """No answer is awaited; an error closes the connection, so that the producer notices (as in Kafka)."""
-    for topic_result in state.results:
-        for one in topic_result.partitions:
-            if one.error is not ErrorCode.none:
-                state.call.disconnect(f"produce with acks=0 refused: {one.error.name}")
-                break
-    state.call.answer_nothing()

@@ -109,10 +109,8 @@ def test_corrupt_records_are_handled_like_the_reference_decoder_does(seed: int) 
         {one.offset for one in expected}
     ):
         expected = "refused"
-    if isinstance(expected, list) and any(
-        "\udc80" <= char <= "\udcff" for one in expected for name, _ in one.headers for char in name
-    ):
-        expected = "refused"  # a header key that is not UTF-8 cannot go into a string column
+    if isinstance(expected, list):
+        expected = [one._replace(headers=tuple(map(with_valid_key, one.headers))) for one in expected]
     assert outcome(columns) == expected
 
 
@@ -184,3 +182,13 @@ def test_the_partitioner_equals_that_of_kafka_python() -> None:
     keys = [rng.randbytes(size) for size in [*range(20), 63, 64, 65, 1000]]
     column = pa.array([b"before", *keys], type=pa.binary()).slice(1)
     assert partition_of_keys(column, 7).tolist() == [(murmur2(key) & 0x7FFFFFFF) % 7 for key in keys]
+
+
+def with_valid_key(header: tuple[str, bytes | None]) -> tuple[str, bytes | None]:
+    return header[0].encode(errors="surrogateescape").decode(errors="replace"), header[1]
+
+
+def test_a_header_key_that_is_not_utf_8_is_read_with_replacement_characters() -> None:
+    data = build_batch([Record(None, b"v", (("a\udcff", b"x"), ("b", None)))])
+    (group,) = decode(split_batches(data, check_crcs=True), 0, 1, with_headers=True)
+    assert [header["key"] for header in group.headers.to_pylist()[0]] == ["a\ufffd", "b"]

@@ -1,0 +1,168 @@
+"""The state of a Produce request, and its response once the appended batches are as durable as the producer asked."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from broker.api.context import DataContext
+from broker.api.data import leader_hints
+from broker.metadata.cluster_view import NO_NODE, ClusterView, ReplicaWait, on_listener
+from broker.net.call import Call
+from storage.log.sequencing import SequencedRange
+from txn.participant.partition import Partition
+from txn.transaction import Transaction
+from wire.codec.produce_codec import ProducePartitionResult, ProduceTopicResult, encode_produce_response
+from wire.errors import ErrorCode, KafkaError
+from wire.request_types import ProduceRequest
+
+MAX_RECORD_ERRORS = 10_000
+"""The limit for the `record_errors` of all partitions in one response."""
+
+
+class ProduceState:
+    """What one request has appended, and how many logs it is still waiting for."""
+
+    __slots__ = (
+        "acks",
+        "admitted",
+        "call",
+        "durable",
+        "durable_at",
+        "entities",
+        "failed",
+        "now_ms",
+        "paused_at",
+        "record_errors_left",
+        "replica_waits",
+        "results",
+        "traced",
+        "transactional",
+        "transactional_id",
+        "view",
+        "waiting",
+        "written",
+    )
+
+    def __init__(self, call: Call, request: ProduceRequest, now_ms: int, view: ClusterView) -> None:
+        self.call = call
+        self.view = view
+        self.transactional_id: str | None = request.transactional_id
+        self.acks: int = request.acks
+        self.now_ms = now_ms
+        self.results: list[ProduceTopicResult] = []
+        self.admitted: dict[tuple[int, int], Transaction] = {}
+        """By (producer id, epoch): the transaction that the request's batches are of."""
+        self.durable_at: dict[SequencedRange, int] = {}
+        self.replica_waits: dict[SequencedRange, ReplicaWait] = {}
+        """The logs whose `min.insync.replicas` asks for more than a commit."""
+        self.transactional: set[SequencedRange] = set()
+        self.traced = False
+        """That its transaction is open must survive a kill of this process as the batch does (design D2)."""
+        self.durable = False
+        """The request belongs to a durable transaction: the response waits for a flush, whatever `acks` says."""
+        self.failed: dict[SequencedRange, Exception] = {}
+        self.written: list[tuple[ProducePartitionResult, Partition, SequencedRange]] = []
+        self.waiting = 0
+        self.paused_at: set[tuple[SequencedRange, int]] = set()
+        self.record_errors_left = MAX_RECORD_ERRORS
+        self.entities = 0
+        """The number of topics and partitions in the response."""
+
+
+def finish(node: DataContext, state: ProduceState) -> None:
+    """Respond as `acks` requires. Every batch has been appended or rejected."""
+    acks = state.acks
+    if acks == 0:
+        for log in state.durable_at:
+            log.request_flush()
+        _answer_acks_0(state)
+        return
+    _wait(node, state, acks)
+
+
+def _wait(node: DataContext, state: ProduceState, acks: int) -> None:
+    state.waiting = 1
+
+    def arrived(log: SequencedRange | None = None, error: Exception | None = None) -> None:
+        if log is not None and error is not None:
+            state.failed[log] = error
+        state.waiting -= 1
+        if not state.waiting:
+            _answer(state)
+
+    def for_log(log: SequencedRange) -> Callable[[Exception | None], None]:
+        return lambda error: arrived(log, error)
+
+    def committed(log: SequencedRange, error: Exception | None) -> None:
+        if error is None and log in state.replica_waits:
+            state.replica_waits[log](for_log(log))
+        else:
+            arrived(log, error)
+
+    for log, lsn in state.paused_at:
+        if log.was_rolled_back(lsn):
+            state.failed[log] = KafkaError(ErrorCode.not_leader_or_follower, "the batch was not replicated")
+    for log, lsn in state.durable_at.items():
+        if lsn and (acks == -1 or state.durable):
+            state.waiting += 1
+            log.when_durable(lsn, partial(committed, log))
+        elif lsn:
+            log.request_flush()
+        if log in state.transactional:
+            state.waiting += 1
+            log.when_replicated(for_log(log))
+        elif acks == 1:
+            state.waiting += 1
+            log.when_written(for_log(log))
+
+    def traced(error: Exception | None) -> None:
+        if error is not None and state.durable:
+            # Without its record in the metadata store, the transaction would not survive a restart.
+            for log in state.transactional:
+                state.failed.setdefault(log, error)
+        arrived()
+
+    if state.traced:
+        state.waiting += 1
+        node.coordinator.admission.when_traced(state.durable, traced)
+    arrived()
+
+
+def _answer(state: ProduceState) -> None:
+    if state.failed:
+        _mark_failed(state)
+    call = state.call
+    hinted = [one for topic in state.results for one in topic.partitions if one.leader_id != NO_NODE]
+    endpoints = (
+        leader_hints.endpoints(on_listener(state.view.brokers(), call.caller.listener), hinted)
+        if hinted
+        else ()
+    )
+    encode = partial(
+        encode_produce_response, call.version, call.correlation_id, state.results, node_endpoints=endpoints
+    )
+    call.answer_encoded(encode, state.entities + MAX_RECORD_ERRORS - state.record_errors_left)
+
+
+def _mark_failed(state: ProduceState) -> None:
+    """Report an error for batches whose log has failed, was deleted, or has another leader now."""
+    for result, partition, log in state.written:
+        error = state.failed.get(log)
+        if error is not None:
+            result.error = error.code if isinstance(error, KafkaError) else ErrorCode.kafka_storage_error
+            result.error_message = str(error)
+            state.call.stats.errors[result.error] += 1
+            result.base_offset = result.log_append_time = result.log_start_offset = -1
+            if result.error in leader_hints.OF_PRODUCE:
+                leader_hints.name_leader(state.view, partition, result)
+
+
+def _answer_acks_0(state: ProduceState) -> None:
+    """There is no response. As in Kafka, an error closes the connection, so that the producer notices."""
+    for topic_result in state.results:
+        for one in topic_result.partitions:
+            if one.error is not ErrorCode.none:
+                state.call.disconnect(f"produce with acks=0 refused: {one.error.name}")
+                break
+    state.call.answer_nothing()
