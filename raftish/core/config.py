@@ -1,4 +1,4 @@
-"""Times and limits of a group."""
+"""Timeouts and limits of a Raft group."""
 
 from __future__ import annotations
 
@@ -8,26 +8,27 @@ from dataclasses import dataclass
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
     election_timeout_ms: float = 1000
-    """A node that heard of no leader for one to two of these stands for election; a leader that heard no majority
-    for one of them steps down; no vote is given within one of them after a leader was heard."""
+    """A follower campaigns after one to two timeouts without a leader. A leader steps down after one timeout
+    without a majority. A node grants no vote within one timeout of a leader's message.
+    """
     heartbeat_ms: float = 150
     retry_ms: float = 500
-    """What was sent and not acknowledged for so long is sent again."""
+    """Appends that are not acknowledged within this time are sent again."""
     suspect_timeouts: float = 3
     """A suspect replica neither votes nor campaigns until it has had no leader for this many election timeouts."""
     max_message_bytes: int = 1 << 20
-    """Of the payloads in one append; a single larger one travels alone."""
+    """The payload limit of one append. A larger entry is sent in an append of its own."""
     max_inflight_messages: int = 64
-    """Per follower; likewise the bytes."""
+    """The in-flight limits apply per follower."""
     max_inflight_bytes: int = 8 << 20
     max_uncommitted_bytes: int = 64 << 20
-    """Proposals above it are refused."""
+    """Proposals that would exceed this limit are refused."""
     max_pending_barriers: int = 100_000
     promote_lag: int = 1000
-    """By how many entries a learner may be behind when it becomes a voter."""
+    """The maximum number of entries that a learner may lag when it is promoted."""
 
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_ms < self.election_timeout_ms:
-            raise ValueError("heartbeats must come within the election timeout")
+            raise ValueError("heartbeat_ms must be positive and less than election_timeout_ms")
         if min(self.max_message_bytes, self.max_inflight_messages, self.max_inflight_bytes) < 1:
-            raise ValueError("limits are positive")
+            raise ValueError("the message size and in-flight limits must be positive")

@@ -1,4 +1,4 @@
-"""Log entries, and what a node must remember about its term."""
+"""Log entries and the hard state."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from typing import Final, NamedTuple
 class Kind(IntEnum):
     NORMAL = 0
     NOOP = 1
-    """A leader's first entry: what earlier terms left becomes committed with it (raft paper, section 8)."""
+    """A leader's first entry. Committing it commits the entries of earlier terms (Raft paper, section 8)."""
     MEMBERSHIP = 2
-    """`membership.encode` of the group's members from here on."""
+    """A new configuration, encoded by `membership.encode`."""
 
 
 KINDS: Final = {kind.value: kind for kind in Kind}
-"""A look-up costs a tenth of `Kind(value)`, and is done for every entry that comes."""
+"""A lookup is ten times faster than `Kind(value)`, and runs for every received entry."""
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One entry; (term, index) names its content for good."""
+    """One log entry. The pair (term, index) uniquely identifies its content."""
 
     term: int
     index: int
@@ -30,7 +30,7 @@ class Entry:
 
 
 class HardState(NamedTuple):
-    """What must be durable before anything is said in its term."""
+    """The state that must be durable before the node votes or acknowledges anything in its term."""
 
     term: int
     vote: int | None

@@ -1,7 +1,10 @@
-"""What a node does with what its term's leader sends.
+"""The follower's side of replication: handles appends, heartbeats, barriers and snapshot requests.
 
-Guarantees: nothing committed is ever truncated; an acknowledgement never goes beyond what is durable, nor beyond what
-was compared with the leader's log in this term; while a snapshot is fetched the log takes nothing.
+Invariants:
+
+- A committed entry is never truncated.
+- An acknowledgement covers only entries that are durable and were matched against the leader's log in this term.
+- The log accepts no entries while a snapshot is being fetched.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ class Following:
         self._raft = raft
         self._log = raft.log
         self._verified_index = 0
-        """The log equals that of the term's leader up to here."""
+        """The log is known to match the current leader's up to this index."""
         self._acked_index = 0
         self._ack_due = False
         self._barrier: BarrierRequest | None = None
@@ -51,7 +54,7 @@ class Following:
         raft, log, prev_index = self._raft, self._log, message.prev_index
         entries = message.entries
         if prev_index < raft.commit:
-            # What is committed here is the leader's as well: go on after it.
+            # Committed entries match the leader's, so skip them.
             entries = entries[raft.commit - prev_index :]
             prev_index = raft.commit
         elif log.term_at(prev_index) != message.prev_term:
@@ -88,8 +91,9 @@ class Following:
 
     def on_heartbeat(self, message: Heartbeat) -> None:
         raft = self._raft
-        # The leader names no more than this node acknowledged to it in this term, be it before a restart: that is the
-        # leader's, and durable here. Nothing else would tell a node that has restarted, where nothing new is proposed.
+        # The leader sends a commit index no higher than this node acknowledged in this term, possibly before a
+        # restart, so those entries match and are durable. In an idle group, this is how a restarted node learns the
+        # commit index.
         raft.commit_to(min(message.commit, self._durable_index()))
         if message.round != NO_ROUND:
             raft.say(HeartbeatResponse(raft.node_id, message.source, raft.term, message.round))
@@ -109,7 +113,7 @@ class Following:
         if written >= request.index:
             self._barrier = None
 
-    # Acknowledging.
+    # Acknowledgements.
 
     def _verify(self, index: int) -> None:
         self._verified_index = max(self._verified_index, index)
@@ -119,7 +123,7 @@ class Following:
         return self._log.durable_index
 
     def acknowledge(self) -> None:
-        """If an answer is due and something new can be said: how far this log is durable."""
+        """Tell the leader how far this log is durable, if a response is due and that index has advanced."""
         raft = self._raft
         if not self._ack_due or raft.leader in (None, raft.node_id) or not raft.outbox.hard_state_is_durable:
             return
@@ -151,15 +155,17 @@ class Following:
     def installed(self, known_members: Iterable[tuple[int, Membership]] | None) -> None:
         request, self.restoring = self.restoring, None
         if request is None:
-            raise AssertionError("no snapshot was asked for")
+            raise AssertionError("no snapshot was requested")
         raft = self._raft
         self._log.restart()
         index = self._log.last_index
         if index < request.index:
-            raise AssertionError(f"the log ends at {index}, {request.index} was asked for")
+            raise AssertionError(
+                f"the restored log ends at {index}, before the snapshot index {request.index}"
+            )
         raft.memberships = Memberships(known_members or [(request.index, request.membership)])
         raft.memberships.forget_before(index)
         raft.commit = index
         if raft.leader is not None:
-            # What is committed is in every later leader's log.
+            # Committed entries are in the log of every later leader.
             self._verify(index)

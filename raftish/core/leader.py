@@ -1,8 +1,10 @@
-"""What a leader does, for as long as it is one: it replicates, commits, confirms itself and hands over.
+"""The leader's side of Raft: replication, commitment, barriers and leadership transfer.
 
-Guarantees: an entry counts as committed when a majority of the voters has it durably, this node among them only if
-its own flush is done, and only if it is of this term (raft paper, 5.4.2). Nothing here depends on a clock for
-safety: timers only trigger heartbeats, retransmissions and step-downs.
+Invariants:
+
+- The commit index advances only to an entry of the leader's term that is durable on a majority of the voters (Raft
+  paper, 5.4.2). The leader counts towards that majority only after its own flush.
+- Safety does not depend on a clock. Timers only trigger heartbeats, retransmissions and step-downs.
 """
 
 from __future__ import annotations
@@ -35,11 +37,11 @@ NEVER = float("-inf")
 
 
 class NotNow(Exception):
-    """The leader cannot take this now: too much is uncommitted, or it is handing over. Nothing was done."""
+    """The leader is at a limit or is transferring its leadership. The request had no effect and may be retried."""
 
 
 class Leadership:
-    """Of one term. `raft` is the node that it belongs to."""
+    """The state of a leader during one term."""
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
@@ -67,11 +69,11 @@ class Leadership:
 
     @property
     def is_nearly_full(self) -> bool:
-        """Whether so much waits to be committed that the next proposal may be refused: 15 parts of 16."""
+        """Whether the uncommitted bytes exceed 15/16 of their limit, so that the next proposal may be refused."""
         return self._uncommitted_bytes * 16 > self._config.max_uncommitted_bytes * 15
 
     def append(self, contents: Sequence[tuple[Kind, bytes]], *, flush: bool = True) -> tuple[int, int]:
-        """(first, last) index; raises `NotNow`."""
+        """Append entries and return their first and last index. Raises `NotNow` if too much is uncommitted."""
         size = sum(len(payload) for _, payload in contents)
         if self._uncommitted and self._uncommitted_bytes + size > self._config.max_uncommitted_bytes:
             raise NotNow(f"{self._uncommitted_bytes} bytes wait to be committed")
@@ -96,13 +98,13 @@ class Leadership:
 
     def propose(self, payloads: Sequence[bytes], *, flush: bool = True) -> tuple[int, int]:
         if self.transfer_target is not None:
-            raise NotNow(f"leadership is being handed to node {self.transfer_target}")
+            raise NotNow(f"leadership is being transferred to node {self.transfer_target}")
         return self.append([(Kind.NORMAL, payload) for payload in payloads], flush=flush)
 
     def change_members(self, change: Change) -> tuple[int, int]:
         raft = self._raft
         if self.transfer_target is not None:
-            raise NotNow(f"leadership is being handed to node {self.transfer_target}")
+            raise NotNow(f"leadership is being transferred to node {self.transfer_target}")
         if not self._has_committed_in_term():
             raise NotNow("nothing of this term is committed yet")
         if self._change_is_pending():
@@ -114,7 +116,7 @@ class Leadership:
             if lag > self._config.promote_lag:
                 raise ChangeRefused(f"node {change.node} is {lag} entries behind")
             if progress.stage is not Stage.REPLICATE:
-                # In a short log nobody is far behind, not even a node that is not there.
+                # In a short log, even an unreachable node is within `promote_lag`.
                 raise ChangeRefused(f"node {change.node} does not answer")
         first, last = self.append([(Kind.MEMBERSHIP, members.encode(changed))])
         raft.memberships.append(first, changed)
@@ -142,7 +144,7 @@ class Leadership:
         return self._log.durable_index
 
     def advance_commit(self) -> bool:
-        """Whether more is committed than before."""
+        """Advance the commit index if a majority allows it. Returns whether it moved."""
         matches = {node: progress.match for node, progress in self.progress.items()}
         matches[self._id] = self._own_match()
         index = self._raft.membership.majority_of(matches, 0)
@@ -156,7 +158,7 @@ class Leadership:
     def _may_count(self, index: int) -> bool:
         return self._log.term_at(index) == self._raft.term
 
-    # What followers answer.
+    # Responses from followers.
 
     def on_append_response(self, message: AppendResponse) -> None:
         progress = self.progress.get(message.source)
@@ -185,13 +187,13 @@ class Leadership:
             progress.barrier_round = max(progress.barrier_round, message.round)
             progress.written = max(progress.written, message.written)
 
-    # Being sure of oneself.
+    # Check-quorum and barriers.
 
     def has_quorum(self) -> bool:
-        """Whether a majority was heard within the election timeout."""
+        """Whether a majority has responded within the election timeout."""
         now_ms = self._raft.now_ms
         if now_ms < self._quorum_until_ms:
-            # Whoever was heard since can only have made it later.
+            # Responses received since the last computation can only extend this deadline.
             return True
         heard = {node: progress.heard_ms for node, progress in self.progress.items()}
         heard[self._id] = now_ms
@@ -233,13 +235,13 @@ class Leadership:
         rounds[self._id] = self._barrier_round
         return self._raft.membership.majority_of(rounds, 0)
 
-    # Handing over.
+    # Leadership transfer.
 
     def transfer(self, target: int) -> None:
         if target not in self._raft.membership.voters or target == self._id:
             raise ChangeRefused(f"node {target} is not another voter")
         if self.transfer_target is not None:
-            raise NotNow(f"leadership is being handed to node {self.transfer_target}")
+            raise NotNow(f"leadership is being transferred to node {self.transfer_target}")
         self.flush()
         self.transfer_target = target
         self._transfer_deadline_ms = self._raft.now_ms + self._config.election_timeout_ms
@@ -255,20 +257,20 @@ class Leadership:
             self._raft.send(TimeoutNow(self._id, target, self._raft.term))
 
     def leave(self) -> None:
-        """Its own removal is committed: tell the others, and let the one that has most go on."""
+        """Announce that this leader's removal is committed, and make the most up-to-date voter campaign."""
         self.send_all()
         voters = sorted(self._raft.membership.voters)
         best = max(voters, key=lambda voter: self.progress[voter].match)
         self._raft.send(TimeoutNow(self._id, best, self._raft.term))
 
-    # Time, and what goes out.
+    # Timers and outgoing messages.
 
     def tick(self) -> bool:
-        """Whether there is something to send."""
+        """Advance the timers. Returns whether there is something to send."""
         now_ms = self._raft.now_ms
         if self.transfer_target is not None and now_ms >= self._transfer_deadline_ms:
             self.transfer_target = None
-        # By the clock, not by the last round, so that all groups of a node beat in the same tick.
+        # Heartbeats are aligned to the clock, so that all groups of a node send theirs in the same tick.
         beat = now_ms // self._config.heartbeat_ms
         if beat != self._last_beat:
             self._last_beat = beat
@@ -281,7 +283,7 @@ class Leadership:
         return again or self._round_wanted
 
     def send_all(self) -> None:
-        """Once per output: whatever came together in a turn travels together."""
+        """Send all pending messages. Runs once per output, which batches the work of an event-loop iteration."""
         for node, progress in self.progress.items():
             self._send_appends(node, progress)
         if self._round_wanted:
@@ -326,7 +328,7 @@ class Leadership:
                 self._send_append(node, progress, self._flush_index, prev_term, ())
         commit = min(progress.match, raft.commit)
         if commit > progress.sent_commit:
-            # Nothing to send that would tell it; should it be lost, the next round tells it again.
+            # No append carries the new commit index. If this message is lost, the next heartbeat repeats it.
             progress.sent_commit = commit
             raft.send(Heartbeat(self._id, node, raft.term, NO_ROUND, commit))
 

@@ -1,7 +1,7 @@
-"""The log as the core sees it: what the driver keeps, and behind that what is not durable yet.
+"""The core's view of the log: the driver's durable entries, followed by an in-memory tail.
 
-Guarantee: `durable_index` counts an entry only when a write that still stands has been reported durable; a write
-that was truncated meanwhile counts no further than the truncation, even if the same entry came back after it.
+Invariant: `durable_index` covers an entry only when the write that contains it has been reported durable. A write
+that was truncated in the meantime counts only up to the truncation, even if the same entry was appended again.
 """
 
 from __future__ import annotations
@@ -14,36 +14,36 @@ from raftish.core.entries import Entry
 
 
 class LogView(Protocol):
-    """The driver's log. It need not hold what was handed out and not reported durable; the core looks no further."""
+    """The driver's log. The core reads from it only entries that have been reported durable."""
 
     @property
     def first_index(self) -> int:
-        """Of the first entry that is still there; 1 in a new log."""
+        """The index of the oldest entry; 1 in a new log."""
         ...
 
     @property
     def last_index(self) -> int:
-        """`first_index` - 1 where it is empty."""
+        """The index of the newest entry; `first_index - 1` if the log is empty."""
         ...
 
     def term_at(self, index: int) -> int | None:
-        """None for what is not there; index 0 has term 0, and `first_index` - 1 is still known."""
+        """Return an entry's term, or None if it is absent. Index 0 has term 0; `first_index - 1` is known too."""
         ...
 
     def entries(self, first: int, last: int, max_bytes: int) -> Sequence[Entry]:
-        """From `first` to at most `last`: one, and as many more as their payloads fit into `max_bytes`."""
+        """Return entries from `first` to at most `last`, limited to `max_bytes` of payload but at least one."""
         ...
 
 
 class RaftLog:
     def __init__(self, view: LogView) -> None:
-        """All that `view` has is durable."""
+        """Wrap `view`, all of whose entries must be durable."""
         self._view = view
         self._tail: list[Entry] = []
         self._tail_first = view.last_index + 1
         self._handed_index = self.durable_index = view.last_index
         self._writes: deque[list[int]] = deque()
-        """[seq, last index] of what was handed out and is not durable, oldest first."""
+        """[seq, last index] of each write that the driver has not yet reported durable, oldest first."""
         self._truncate_from: int | None = None
         self.last_index = view.last_index
         self.last_term = view.term_at(view.last_index) or 0
@@ -58,7 +58,7 @@ class RaftLog:
         return self._view.term_at(index)
 
     def entries(self, first: int, last: int, max_bytes: int) -> tuple[Entry, ...]:
-        """As `LogView.entries`, over the whole log; may end early at the seam between the two parts."""
+        """Like `LogView.entries`, but includes the tail. The result may stop where the tail begins."""
         if first < self._tail_first:
             return tuple(self._view.entries(first, min(last, self._tail_first - 1), max_bytes))
         found: list[Entry] = []
@@ -71,11 +71,11 @@ class RaftLog:
         return tuple(found)
 
     def is_up_to_date(self, last_index: int, last_term: int) -> bool:
-        """Whether a log that ends so has all that this one has (raft paper, 5.4.1)."""
+        """Whether a log with this last entry is at least as up to date as this one (Raft paper, 5.4.1)."""
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     def last_index_within(self, index: int, term: int) -> int:
-        """The last index up to `index` whose term is not above `term`; terms never fall along a log."""
+        """Return the highest index up to `index` whose term is at most `term`. Terms never decrease in a log."""
         low, high = self.first_index - 1, min(index, self.last_index)
         while low < high:
             middle = (low + high + 1) // 2
@@ -95,7 +95,7 @@ class RaftLog:
             self.last_term = entry.term
 
     def truncate(self, first: int) -> None:
-        """Take away everything from `first` on."""
+        """Remove the entries from index `first` on."""
         if first >= self._tail_first:
             del self._tail[first - self._tail_first :]
         else:
@@ -112,7 +112,7 @@ class RaftLog:
         self.last_term = self.term_at(last) or 0
 
     def restart(self) -> None:
-        """The driver's log was replaced, durably, by another one."""
+        """Reset the tail after the driver has durably replaced its log."""
         index = self._view.last_index
         self._tail.clear()
         self._tail_first = index + 1
@@ -121,14 +121,14 @@ class RaftLog:
         self.last_index = self._handed_index = self.durable_index = index
         self.last_term = self._view.term_at(index) or 0
 
-    # Handing out what is to be written.
+    # Writes.
 
     @property
     def has_unwritten(self) -> bool:
         return self._truncate_from is not None or self._handed_index < self.last_index
 
     def hand_out(self, seq: int) -> tuple[int | None, tuple[Entry, ...]]:
-        """(truncate from, entries to append after that), to be written as number `seq`."""
+        """Return (truncate from, entries to append) for the driver to write as output `seq`."""
         truncate_from, self._truncate_from = self._truncate_from, None
         entries = tuple(self._tail[self._handed_index + 1 - self._tail_first :])
         self._handed_index = self.last_index
@@ -136,7 +136,7 @@ class RaftLog:
         return truncate_from, entries
 
     def persisted(self, seq: int) -> None:
-        """Everything handed out up to `seq` is durable, and the driver's log has it."""
+        """Record that all writes up to `seq` are durable and readable from the driver's log."""
         while self._writes and self._writes[0][0] <= seq:
             self.durable_index = max(self.durable_index, self._writes.popleft()[1])
         done = self.durable_index + 1 - self._tail_first

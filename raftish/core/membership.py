@@ -1,7 +1,7 @@
-"""Who belongs to a group: voters, and learners that get the log and have no vote.
+"""The configuration of a Raft group: voters, and learners that replicate the log without voting.
 
-Guarantee: `changed` alters one node at a time, so that any majority of the old and any of the new voters share
-a node (dissertation, 4.1). A membership holds from the moment its entry is in the log, committed or not.
+`Membership.changed` alters one node at a time, so every majority of the old voters overlaps every majority of the
+new ones (dissertation, 4.1). A configuration takes effect when its entry is appended, not when it is committed.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Change(NamedTuple):
 
 
 class ChangeRefused(ValueError):
-    """The change makes no sense for this membership, or not now; the message says why."""
+    """The membership change is invalid or premature. The message gives the reason."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +52,7 @@ class Membership:
         return len(self.voters.intersection(nodes)) > len(self.voters) // 2
 
     def changed(self, change: Change) -> Membership:
-        """Raises `ChangeRefused`."""
+        """Return the configuration after `change`. Raises `ChangeRefused` if the change is invalid."""
         step, node = change
         voters, learners = self.voters, self.learners
         if step is Step.ADD_LEARNER:
@@ -73,14 +73,14 @@ class Membership:
 
 
 def encode(membership: Membership) -> bytes:
-    """Counts of voters and learners (a byte each), then the sorted ids, four bytes each."""
+    """Encode the numbers of voters and learners (one byte each), then their sorted ids (four bytes each)."""
     voters, learners = sorted(membership.voters), sorted(membership.learners)
     ids = voters + learners
     return _COUNTS.pack(len(voters), len(learners)) + struct.pack(f">{len(ids)}I", *ids)
 
 
 def decode(payload: bytes) -> Membership:
-    """Raises ValueError for anything that `encode` would not have written."""
+    """Decode a configuration. Raises ValueError unless `payload` is exactly what `encode` writes."""
     if len(payload) < _COUNTS.size:
         raise ValueError("a membership of fewer than two bytes")
     voters, learners = _COUNTS.unpack_from(payload)
@@ -97,10 +97,10 @@ class Memberships:
     """The last committed membership and those after it in the log."""
 
     def __init__(self, known: Iterable[tuple[int, Membership]]) -> None:
-        """`known`: (index, membership) in ascending order; index 0 is what the group began with."""
+        """`known` lists (index, membership) in ascending order. Index 0 is the initial configuration."""
         self._known = list(known)
         if not self._known:
-            raise ValueError("a group without a first membership")
+            raise ValueError("a Raft group needs an initial membership")
 
     @property
     def current(self) -> Membership:
@@ -108,7 +108,7 @@ class Memberships:
 
     @property
     def index(self) -> int:
-        """Of the entry that holds the current one."""
+        """The index of the entry that holds the current configuration."""
         return self._known[-1][0]
 
     def committed(self, commit: int) -> Membership:
@@ -118,7 +118,7 @@ class Memberships:
         self._known.append((index, membership))
 
     def truncate(self, first: int) -> bool:
-        """Forget those of entries from `first` on; whether the current one changed."""
+        """Drop the configurations from index `first` on. Returns whether the current one changed."""
         count = len(self._known)
         self._known = [known for known in self._known if known[0] < first]
         return len(self._known) != count

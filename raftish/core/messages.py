@@ -1,6 +1,7 @@
-"""What the nodes of one group say to each other. Node ids are non-negative; times are not in here at all.
+"""The messages between the members of a Raft group.
 
-`term` is the sender's, but in a pre-vote, where it is the term that would be begun.
+Node ids are non-negative, and no message contains a time. `term` is the sender's term, except in a pre-vote, where
+it is the term that the candidate would start.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ NO_ROUND: Final = 0
 
 @dataclass(frozen=True, slots=True)
 class PreVoteRequest:
-    """Would you vote for me? Changes nothing at the receiver (dissertation, 9.6)."""
+    """Asks whether the receiver would grant its vote, without changing its term or vote (dissertation, 9.6)."""
 
     source: int
     target: int
@@ -32,7 +33,7 @@ class PreVoteResponse:
     source: int
     target: int
     term: int
-    """Granted: the term asked for. Refused: the receiver's own."""
+    """The requested term if granted, otherwise the voter's own term."""
     granted: bool
 
 
@@ -44,7 +45,7 @@ class VoteRequest:
     last_index: int
     last_term: int
     transfer: bool
-    """The leader asked for it: do not refuse for its sake (dissertation, 4.2.3)."""
+    """The election is part of a leadership transfer, so leader stickiness does not apply (dissertation, 4.2.3)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,16 +82,18 @@ class AppendResponse:
     term: int
     success: bool
     index: int
-    """Success: everything up to it equals the leader's log and is durable here. Else: the prev_index refused."""
+    """On success, the log matches the leader's and is durable up to this index. Otherwise the rejected
+    `prev_index`.
+    """
     hint_index: int
-    """Refused: the last index at which this log may equal the leader's."""
+    """On rejection, the last index at which the follower's log may match the leader's."""
     hint_term: int
-    """Refused: this log's term there."""
+    """On rejection, the follower's term at `hint_index`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """Apart from appends, so that those of all groups between two nodes share one datagram."""
+    """Separate from appends, so that the heartbeats of all groups between two nodes share one datagram."""
 
     source: int
     target: int
@@ -98,7 +101,7 @@ class Heartbeat:
     round: int
     """Counts up within a term. A heartbeat with `NO_ROUND` only carries the commit index and is not answered."""
     commit: int
-    """No further than the target has acknowledged."""
+    """The leader's commit index, capped at what the target has acknowledged."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +114,7 @@ class HeartbeatResponse:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotRequest:
-    """The log before `index` is gone: take the state as of it. Files travel outside."""
+    """Tells a follower to fetch a snapshot as of `index`. The files are transferred outside Raft."""
 
     source: int
     target: int
@@ -167,7 +170,7 @@ class CatchUpResponse:
 
 @dataclass(frozen=True, slots=True)
 class TimeoutNow:
-    """Stand for election at once (dissertation, 3.10)."""
+    """Tells the receiver to campaign immediately (dissertation, 3.10)."""
 
     source: int
     target: int
@@ -176,7 +179,7 @@ class TimeoutNow:
 
 @dataclass(frozen=True, slots=True)
 class PeerPayload:
-    """Of the program above, to its like on another node: no group hears of it. May be lost."""
+    """An application message between nodes. It is not delivered to any Raft group, and may be lost."""
 
     source: int
     target: int

@@ -1,6 +1,7 @@
-"""What the core hands out, and what it holds back until something is durable.
+"""The core's output, and the messages that are held back until the hard state is durable.
 
-Guarantee: a message given to `say` leaves only when this node's term and vote, as they were then, are durable.
+Invariant: a message passed to `send_when_durable` leaves only when the hard state at the time of the call is
+durable.
 """
 
 from __future__ import annotations
@@ -16,23 +17,24 @@ from raftish.core.messages import Message, SnapshotRequest
 
 @dataclass(slots=True)
 class Output:
+    """The work that the driver must do. See docs/raft.md, "Driver contract"."""
+
     seq: int = 0
-    """Names what is to be persisted below, for `Raft.persisted`; 0 where there is nothing."""
+    """Identifies this write for `Raft.persisted`; 0 if there is nothing to write."""
     hard_state: HardState | None = None
     truncate_from: int | None = None
-    """First take away every entry from this index on,"""
+    """Remove the entries from this index on, before appending `entries`."""
     entries: tuple[Entry, ...] = ()
-    """then append these."""
     flush: bool = False
     """Flush this output and all earlier ones now. Otherwise a later output asks for it."""
     messages: list[Message] = field(default_factory=list)
     """Send these after the entries above are written. They need not be flushed."""
     commit: int = 0
-    """Everything up to here is committed."""
+    """The commit index."""
     barriers: list[BarrierResult] = field(default_factory=list)
     """Report these after the entries above are written."""
     restore: SnapshotRequest | None = None
-    """Fetch this state; then `Raft.snapshot_installed`, or `snapshot_failed`."""
+    """Fetch this snapshot, then call `Raft.snapshot_installed` or `Raft.snapshot_failed`."""
 
 
 class Outbox:
@@ -41,7 +43,7 @@ class Outbox:
         self.output = Output()
         self._changed = False
         self._hard_state_seq = 0
-        """The output that this hard state is in, or will be."""
+        """The `seq` of the output that carries, or will carry, the current hard state."""
         self._next_seq = 1
         self._persisted_seq = 0
         self._held: deque[tuple[int, Message]] = deque()
@@ -66,7 +68,7 @@ class Outbox:
             self._held.append((self._hard_state_seq, message))
 
     def persisted(self, seq: int) -> bool:
-        """Whether that is news."""
+        """Release the messages that waited for outputs up to `seq`. Returns False if `seq` was reported before."""
         if seq >= self._next_seq:
             raise AssertionError(f"output {seq} was never given")
         if seq <= self._persisted_seq:

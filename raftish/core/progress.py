@@ -1,8 +1,8 @@
-"""What a leader knows of one follower, and how much it may send to it.
+"""The leader's replication state and flow control for one follower. See docs/raft.md, "Log replication".
 
-PROBE      where the logs part is not known: one append at a time
-REPLICATE  appends go out without waiting, within the limits on what is in flight
-SNAPSHOT   what it needs next is gone from the log; it is to fetch files
+PROBE      the point where the logs diverge is unknown, so appends are sent one at a time
+REPLICATE  appends are pipelined, within the in-flight limits
+SNAPSHOT   the leader no longer has the next entry, so the follower must fetch a snapshot
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class Progress:
         self._config = config
         self.stage = Stage.PROBE
         self.match = 0
-        """Durable at the follower up to here."""
+        """The follower's log matches and is durable up to this index."""
         self.next = next_index
         self.heard_ms = now_ms
         self.barrier_round = 0
@@ -35,7 +35,7 @@ class Progress:
         """The follower was asked to flush the log up to here."""
         self.sent_commit = 0
         self.waits = False
-        """In PROBE: for an answer."""
+        """In PROBE: a probe is outstanding."""
         self._moved_ms = now_ms
         self._probe: tuple[int, int] | None = None
         self._inflight: deque[tuple[int, int]] = deque()
@@ -56,7 +56,7 @@ class Progress:
         return self.stage is Stage.PROBE and not self.waits
 
     def sent(self, last_index: int, size_bytes: int, now_ms: float) -> None:
-        """Entries up to `last_index` went out."""
+        """Record that the entries up to `last_index` were sent."""
         if self.stage is Stage.PROBE:
             self.waits = True
             self._probe = (last_index, size_bytes)
@@ -69,7 +69,7 @@ class Progress:
         self.inflight_bytes += size_bytes
 
     def acknowledged(self, index: int, now_ms: float) -> bool:
-        """It has everything up to `index`; whether that is new."""
+        """Record that the follower has the entries up to `index`. Returns whether `match` advanced."""
         while self._inflight and self._inflight[0][0] <= index:
             self.inflight_bytes -= self._inflight.popleft()[1]
             self._moved_ms = now_ms
@@ -78,7 +78,7 @@ class Progress:
             self.match = index
             self._moved_ms = now_ms
         if self.stage is Stage.PROBE or (self.stage is Stage.SNAPSHOT and advanced):
-            # What the probe carried is on its way to the device there, if what it followed was confirmed.
+            # If the entry before the probe matched, the follower is flushing the probe's entries: do not resend.
             probe = self._probe if index >= self.next - 1 else None
             self._enter(Stage.REPLICATE, self.match + 1, now_ms)
             if probe is not None and probe[0] > self.match:
@@ -87,7 +87,7 @@ class Progress:
         return advanced
 
     def refused(self, prev_index: int, next_index: int, now_ms: float) -> bool:
-        """It does not have the entry at `prev_index`; whether this is an answer to what was asked last."""
+        """Handle a rejection of `prev_index`. Returns False if the rejection is stale."""
         if self.stage is Stage.SNAPSHOT or prev_index <= self.match:
             return False
         if self.stage is Stage.PROBE and prev_index != self.next - 1:
@@ -99,13 +99,13 @@ class Progress:
         self._enter(Stage.SNAPSHOT, self.next, now_ms)
 
     def tick(self, now_ms: float) -> bool:
-        """Begin anew where nothing moved for too long, as messages may have been lost; whether that is so."""
+        """Return to PROBE after `retry_ms` without progress, as messages may be lost. Returns whether it did."""
         if now_ms - self._moved_ms < self._config.retry_ms:
             return False
         if self._inflight:
             self._enter(Stage.PROBE, self.match + 1, now_ms)
         elif self.waits or self.stage is Stage.SNAPSHOT:
-            # Not from the last match: in a new term that is none yet, and silence says nothing about the log.
+            # Keep `next`: `match` is 0 in a new term, and a timeout says nothing about the follower's log.
             self._enter(Stage.PROBE, self.next, now_ms)
         else:
             return False

@@ -1,7 +1,7 @@
-"""The consensus core of one group on one node: inputs in, `Output` out; docs/raft.md is its contract.
+"""The Raft state machine of one group on one node. See docs/raft.md, "Driver contract".
 
-Guarantees: whatever is in `Output.messages` may be sent at once. What would promise something that is not durable
-stays inside until `persisted` says that it is. After every input, take the output.
+The driver feeds in messages, ticks and proposals, then calls `take_output`. Messages that depend on durable state
+are held back until the driver calls `persisted`, so those in `Output.messages` need not wait for a flush.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ NEVER_HEARD: Final = float("-inf")
 
 
 class NotLeader(Exception):
-    """Nothing was done; `leader` is who may be it, if known."""
+    """This node is not the leader, and the request had no effect. `leader` is the presumed leader, if known."""
 
     def __init__(self, leader: int | None) -> None:
         super().__init__(f"the leader is node {leader}" if leader is not None else "no leader is known")
@@ -67,7 +67,7 @@ class NotLeader(Exception):
 
 
 class Proposed(NamedTuple):
-    """Where the proposals stand. They are committed when `last` is, if its entry then still has this term."""
+    """The log position of a proposal. It is committed once `last` is, provided that entry still has `term`."""
 
     term: int
     first: int
@@ -75,11 +75,7 @@ class Proposed(NamedTuple):
 
 
 class Raft:
-    """Times are milliseconds of the node's monotonic clock. `jitter` gives a random part of 1 for each timeout.
-
-    `log` holds what is durable, `hard_state` likewise, `known_members` what `Memberships` takes: the first or the
-    snapshot's members, and those of every membership entry in the log since.
-    """
+    """One replica of a Raft group. All times are milliseconds of the node's monotonic clock."""
 
     def __init__(
         self,
@@ -95,25 +91,32 @@ class Raft:
         is_new: bool = False,
         may_stand: bool = True,
     ) -> None:
-        """`commit`: what the driver knows to have been committed in an earlier life; it is in `log`. `is_new`: this
-        node never left the term in which the group begins and nobody leads (0, or that of the driver's choice), so it
-        has not heard of a leader yet, and need not wait before it votes. `may_stand`: whether it stands for election
-        where it is a voter by its log; the driver may change that."""
+        """Restore a replica from its durable state.
+
+        Args:
+            log: The durable log.
+            hard_state: The durable hard state.
+            known_members: (index, membership) of the initial or snapshot configuration and of every later one.
+            jitter: Returns a random fraction between 0 and 1 for each election timeout.
+            commit: An index in `log` that the driver knows to have been committed before the restart.
+            is_new: The replica is still in the group's initial, leaderless term, so it may vote without waiting.
+            may_campaign: Whether the replica may campaign when its log lists it as a voter.
+        """
         assert not (is_new and hard_state.vote is not None), "a node that has voted is not new"
         self.node_id = node_id
         self.config = config
         self.log = RaftLog(log)
         self.memberships = Memberships(known_members)
         self.may_stand = may_stand
-        """A node that comes back to a group with an empty log passes by memberships of its former stay."""
+        """Set by the driver. A re-added replica replays old configurations that list it as a voter."""
         self.now_ms = now_ms
         self.role = Role.FOLLOWER
         self.leader: int | None = None
         self.leadership: Leadership | None = None
         self.commit = max(self.log.first_index - 1, commit)
         self._jitter = jitter
-        # What it had promised to a leader before it went down is not known any more: assume the most. In the
-        # first term there was no leader yet, and whoever hears of one leaves it before it answers.
+        # A restarted node may have answered a leader just before it stopped, so stickiness applies. A new replica
+        # cannot have: it leaves the initial term before it answers any leader.
         self._heard_leader_ms = NEVER_HEARD if is_new else now_ms
         self._timeout_at_ms = NEVER
         self._granted: set[int] = set()
@@ -124,13 +127,13 @@ class Raft:
         self._votes: dict[int, VoteResponse] = {}
         """The votes that other nodes granted in the current election."""
         self._known_suspects: set[int] = set()
-        """The voters that have said so since this node last heard from a leader."""
+        """The voters that have reported being suspect since this node last heard from a leader."""
         self._durable_loss_term = hard_state.loss_term
         self._deferred: Message | None = None
         """A leader's message that waits until its loss term is durable here."""
         self._arm_timeout()
         if self._is_able() and self.membership.voters == {node_id} and not self.memberships.index:
-            # Nobody else ever had a say here.
+            # This node has always been the only voter, so there is no other leader to wait for.
             self._campaign(transfer=False)
 
     @property
@@ -153,7 +156,7 @@ class Raft:
     # Inputs.
 
     def tick(self, now_ms: float) -> bool:
-        """Whether it led to anything: if not, there is no output to take. Cheap then, as most groups are idle."""
+        """Advance the timers. Returns False if there is no output to take, which keeps idle groups cheap."""
         if now_ms > self.now_ms:
             self.now_ms = now_ms
         if self.leadership is not None:
@@ -174,7 +177,7 @@ class Raft:
         return True
 
     def step(self, message: Message, now_ms: float) -> None:
-        """A message came; twice, late or out of order is fine."""
+        """Process a message. Duplicated, delayed and reordered messages are safe."""
         self._at(now_ms)
         if isinstance(message, PreVoteRequest):
             self._on_pre_vote_request(message)
@@ -183,14 +186,15 @@ class Raft:
             self._on_pre_vote_response(message)
             return
         if isinstance(message, VoteRequest) and not message.transfer and self._leader_is_fresh():
-            # Whatever its term, so that a removed node cannot disrupt the group (dissertation, 4.2.3).
+            # Ignore it regardless of its term, so that a removed node cannot disrupt the group (dissertation,
+            # 4.2.3).
             return
         if message.term > self.term:
             from_leader = isinstance(message, _FROM_LEADER)
             self._become_follower(message.term, message.source if from_leader else None)
         handler = self._HANDLERS.get(type(message))
         if handler is None:
-            raise TypeError(f"no message: {message!r}")
+            raise TypeError(f"not a Raft message: {message!r}")
         if message.term < self.term:
             self._on_old_term(message)
         else:
@@ -207,7 +211,7 @@ class Raft:
         return Proposed(self.term, *self._leading().propose(payloads, flush=flush))
 
     def change_members(self, change: Change, now_ms: float) -> Proposed:
-        """Raises `NotLeader`, `NotNow`, `ChangeRefused`."""
+        """Append a membership change. Raises `NotLeader`, `NotNow` or `ChangeRefused`."""
         self._at(now_ms)
         return Proposed(self.term, *self._leading().change_members(change))
 
@@ -230,13 +234,13 @@ class Raft:
         self._leading().barrier(context)
 
     def stand(self, now_ms: float) -> None:
-        """Ask for votes now and not at the timeout, where no leader is known. They are given as at any other time."""
+        """Start a pre-vote without waiting for the election timeout, unless a leader is known."""
         self._at(now_ms)
         if self.leader is None and self.role in (Role.FOLLOWER, Role.PRE_CANDIDATE) and self._is_able():
             self._pre_campaign()
 
     def persisted(self, seq: int, now_ms: float) -> None:
-        """Everything in outputs up to `seq` is durable, and the log has it."""
+        """Report that all outputs up to `seq` are durable and readable from the driver's log."""
         self._at(now_ms)
         waited = not self.outbox.hard_state_is_durable
         if not self.outbox.persisted(seq):
@@ -255,8 +259,11 @@ class Raft:
     def snapshot_installed(
         self, now_ms: float, known_members: Iterable[tuple[int, Membership]] | None = None
     ) -> None:
-        """The driver's log was replaced, durably, by what `Output.restore` asked for, or by more: all that it has now
-        is committed. `known_members`: of the new log, as at a start, where it has more than what was asked for."""
+        """Report that the driver has durably replaced its log, as `Output.restore` requested.
+
+        The new log may extend beyond the requested index, but must contain only committed entries. In that case,
+        pass its configurations as `known_members`.
+        """
         self._at(now_ms)
         self.following.installed(known_members)
 
@@ -265,7 +272,7 @@ class Raft:
         self.following.restoring = None
 
     def take_output(self) -> Output:
-        """What is to be done now. Persist in the order of seq; send at once."""
+        """Return the work that has accumulated since the last call."""
         if self.leadership is not None:
             self.leadership.send_all()
         else:
@@ -275,7 +282,7 @@ class Raft:
         output.commit = self.commit
         return output
 
-    # What the parts use.
+    # Used by `Leadership`, `Following` and `Suspicion`.
 
     def send(self, message: Message) -> None:
         self.outbox.send(message)
@@ -292,7 +299,7 @@ class Raft:
         self.commit = index
         self.memberships.forget_before(index)
         if self.leadership is not None and self._is_removed_for_good():
-            # It led until its own removal was committed (dissertation, 4.2.2).
+            # A removed leader leads until its removal is committed (dissertation, 4.2.2).
             self.leadership.leave()
             self._become_follower(self.term, None)
 
@@ -412,7 +419,7 @@ class Raft:
         self.leadership = Leadership(self)
 
     def _leader_is_fresh(self) -> bool:
-        """Whether this node promised, by answering a leader, to elect nobody yet."""
+        """Whether leader stickiness forbids a vote: this node leads, or has recently heard from a leader."""
         return self.is_leader or self.now_ms - self._heard_leader_ms < self.config.election_timeout_ms
 
     # Elections.
@@ -466,7 +473,7 @@ class Raft:
     # Following.
 
     def _on_old_term(self, message: Message) -> None:
-        """Its sender must hear of the newer term, or a cluster with pre-votes might never get past it."""
+        """Tell a stale sender the current term. With pre-vote, it might otherwise never learn it."""
         if isinstance(message, _FROM_LEADER):
             self.say(HeartbeatResponse(self.node_id, message.source, self.term, 0))
         elif isinstance(message, VoteRequest):
@@ -516,7 +523,7 @@ class Raft:
     def _on_catch_up_response(self, message: CatchUpResponse) -> None:
         self.suspicion.on_catch_up_response(message)
 
-    # What a leader hears.
+    # Leading.
 
     def _on_append_response(self, message: AppendResponse) -> None:
         if self.leadership is not None:

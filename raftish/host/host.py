@@ -1,10 +1,8 @@
-"""Drives the groups of one node: time, persistence and messages of all of them, once per turn of the loop.
+"""Drives all Raft groups of one node: their timers, writes and messages.
 
-Guarantees: everything that came in one turn is handed out together, so proposals share appends, appends share flushes,
-and the hard states of all groups share one; `Raft.persisted` is called in order, after both the hard state and the log
-of an output are durable; a proposal is reported once: committed, lost for certain, or in doubt. A failed read, write or
-flush is final: that group takes part no more, and the others go on. Clock, storage, network and randomness are handed
-in.
+The host collects each group's output once per event-loop iteration. Proposals therefore share appends, appends
+share flushes, and the hard states of all groups share one flush. The clock, storage, network and randomness are
+passed in.
 """
 
 from __future__ import annotations
@@ -26,13 +24,13 @@ from raftish.net.datagram import Beat
 Done = Callable[[Exception | None], None]
 
 LINGER_MS = 100
-"""So long what nobody waits for waits for company."""
+"""The longest time that a lazy proposal waits to be batched with others."""
 MAX_LINGERING_BYTES = 256 << 10
-"""Far below what `Leadership.is_nearly_full` leaves free, so that what was given an index is never refused."""
+"""Far below the headroom of `Leadership.is_nearly_full`, so that a proposal with an index is never refused."""
 
 
 class Scheduler(Protocol):
-    """An event loop's deferred calls; `storage.io.clock.Scheduler` is one."""
+    """The clock and deferred calls of an event loop. `storage.io.clock.Scheduler` implements it."""
 
     def monotonic_ms(self) -> int: ...
 
@@ -42,20 +40,19 @@ class Scheduler(Protocol):
 
 
 class GroupLog(LogView, Protocol):
-    """A group's log. Callbacks never come from within the call that handed them in. `entries` raises OSError, also
-    for what is damaged."""
+    """A group's log. Callbacks never run synchronously. `entries` raises OSError if a read fails or finds damage."""
 
     def write(self, truncate_from: int | None, entries: Sequence[Entry]) -> None:
-        """Cut off the end, then append. Raises OSError."""
+        """Truncate the log if requested, then append. Raises OSError."""
         ...
 
     def when_all_durable(self, callback: Done) -> None:
-        """When the device has everything written so far."""
+        """Call `callback` when everything written so far is flushed."""
         ...
 
 
 class HardStates(Protocol):
-    """Of all groups of a node, in one place."""
+    """The store for the hard states of all groups of a node."""
 
     def write(self, group: int, hard_state: HardState) -> None:
         """Write the state to the page cache. A failure is reported by `when_all_durable`."""
@@ -65,7 +62,7 @@ class HardStates(Protocol):
 
 
 class Network(Protocol):
-    """Sends or drops, and never waits."""
+    """The transport to other nodes. It never blocks, and may drop messages."""
 
     def send(self, peer: int, messages: Sequence[tuple[int, Message]]) -> None: ...
 
@@ -73,36 +70,36 @@ class Network(Protocol):
 
 
 class Machine(Protocol):
-    """What a group is for. Called from the host's turns; must not raise."""
+    """The application's state machine. The host calls these methods, which must not raise."""
 
     def committed(self, entries: Sequence[Entry]) -> None:
-        """The next entries, in order, once each in a life of the process."""
+        """Apply the next committed entries. Each is delivered once per process lifetime, in order."""
         ...
 
     def led_by(self, leader: int | None, term: int) -> None:
-        """Who leads, as of now; all entries that the log has are written."""
+        """Report a change of leader or term. All entries of the log have been written at this point."""
         ...
 
     def restore(self, request: SnapshotRequest, done: Done) -> None:
-        """Replace the log and the state by those as of `request.index`, durably."""
+        """Durably replace the log and the state with a snapshot as of `request.index`."""
         ...
 
 
 class LogMachine(Protocol):
-    """A machine whose state is its log: it needs no entry handed back that it has written. As `Machine` otherwise."""
+    """Like `Machine`, for an application whose state is the log itself, so that entries need not be read back."""
 
     def committed_to(self, index: int) -> None:
-        """Everything up to `index` is committed."""
+        """Report that all entries up to `index` are committed."""
         ...
 
     def led_by(self, leader: int | None, term: int) -> None: ...
 
     def restore(self, request: SnapshotRequest, done: Done) -> None:
-        """Replace the log by one of committed entries that goes up to `request.index` or farther, durably."""
+        """Durably replace the log with committed entries that reach at least `request.index`."""
         ...
 
     def known_members(self) -> Iterable[tuple[int, Membership]]:
-        """Of the log that was restored, as `Host.add` takes it."""
+        """Return the configurations in the restored log, in the form that `Host.add` takes."""
         ...
 
 
@@ -111,15 +108,15 @@ class Lost(Exception):
 
 
 class InDoubt(Exception):
-    """The proposal may have been committed: this node took a newer state, in which it cannot be told."""
+    """The outcome of the proposal is unknown, because this node replaced its log with a snapshot."""
 
 
 class GroupFailed(Exception):
-    """The group's storage failed; this node takes no part in it any more."""
+    """The replica has failed or was removed, and no longer takes part in its group."""
 
 
 class Group:
-    """One group on this node; `Host.add` makes it."""
+    """This node's replica of one Raft group. Create it with `Host.add`."""
 
     def __init__(
         self, host: Host, number: int, raft: Raft, log: GroupLog, machine: Machine | LogMachine
@@ -148,17 +145,24 @@ class Group:
         self._told: tuple[int | None, int] = (None, -1)
         self._applying_bytes = raft.config.max_message_bytes
 
-    # Users.
+    # Application interface.
 
     @property
     def leader(self) -> int | None:
         return self.raft.leader
 
     def propose(self, payloads: Sequence[bytes], done: Done) -> Proposed:
-        """`done(None)` when all of them are committed and applied here; `done(Lost())` when they cannot be any more.
+        """Append entries to the log.
 
-        Whether they will be may stay open for as long as no leader is elected: who waits sets itself a limit.
-        Raises `NotLeader`, `NotNow`, `GroupFailed`.
+        Args:
+            done: Gets None once all entries are committed and applied on this node; otherwise `Lost`, `InDoubt` or
+                `GroupFailed`. The outcome stays open while the group has no leader, so callers need their own
+                timeout.
+
+        Raises:
+            NotLeader: This node is not the leader.
+            NotNow: Too much is uncommitted, or a leadership transfer is in progress.
+            GroupFailed: The replica has failed.
         """
         self._check()
         self.hurry()
@@ -169,12 +173,15 @@ class Group:
 
     @property
     def next_index(self) -> int:
-        """Of what this leader proposes next."""
+        """The index that this leader's next proposal will get."""
         return self.raft.log.last_index + len(self._lingering) + 1
 
     def propose_lazily(self, payload: bytes, done: Done) -> int:
-        """The index that it will have. It is proposed with what comes next, by `hurry`, or after `LINGER_MS`. `done`
-        and errors as for `propose`; to be called where `propose` would be taken."""
+        """Queue an entry and return the index that it will get.
+
+        The entry is proposed with the next proposal or barrier, on `hurry`, or after `LINGER_MS`. Call this only
+        when `propose` would be accepted. `done` is as for `propose`.
+        """
         self._check()
         raft = self.raft
         if raft.leadership is None:
@@ -214,7 +221,7 @@ class Group:
         self._host.wake(self)
 
     def _drop_stale(self) -> None:
-        """What lingers is of one leadership, and lost with it."""
+        """Fail the lazy proposals if the leadership that accepted them has ended."""
         if self._lingering and (self.raft.leadership is None or self.raft.term != self._lingering_term):
             self._lose_lingering()
 
@@ -224,7 +231,7 @@ class Group:
         self._lingering, self._lingering_bytes = [], 0
 
     def change_members(self, change: Change, done: Done) -> Proposed:
-        """As `propose`; raises `ChangeRefused` as well."""
+        """Propose a membership change. Like `propose`, but may also raise `ChangeRefused`."""
         self._check()
         self.hurry()
         proposed = self.raft.change_members(change, self._host.now_ms())
@@ -257,7 +264,7 @@ class Group:
         self._host.wake(self)
 
     def stand(self) -> None:
-        """Stand for election now, where no leader is known."""
+        """Start a pre-vote now, unless a leader is known."""
         self._check()
         self.raft.stand(self._host.now_ms())
         self._host.wake(self)
@@ -266,13 +273,13 @@ class Group:
         if self.failure is not None:
             raise GroupFailed(str(self.failure)) from self.failure
 
-    # The host.
+    # Called by the host.
 
     def step(self, message: Message, now_ms: float) -> None:
         self.raft.step(message, now_ms)
 
     def turn(self) -> Output | None:
-        """Hand out, write, apply; the messages are the host's to send."""
+        """Take the core's output, write it and apply committed entries. The host sends the returned messages."""
         if self.failure is not None:
             return None
         output = self.raft.outbox.output
@@ -286,7 +293,8 @@ class Group:
                 self._machine.restore(output.restore, self._restored)
             self._apply(output.commit)
         except OSError as error:
-            # Nothing more of it happens: what is committed may be what could not be written. Its barriers fail.
+            # Apply and send nothing: the commit index may cover the entries that could not be written. The output
+            # is put back so that `fail` reports its barriers.
             self.raft.outbox.output = output
             self.fail(error)
             return None
@@ -378,7 +386,7 @@ class Group:
         return known() if known is not None else None
 
     def fail(self, error: Exception) -> None:
-        """This node takes no part in it any more; the first reason stands."""
+        """Stop taking part in the group, and fail all proposals and barriers. Only the first error is kept."""
         if self.failure is not None:
             return
         self.failure = error
@@ -398,7 +406,7 @@ class Group:
 
 
 class Host:
-    """`jitter` as `Raft` takes it; `tick_ms` a small part of the election timeout."""
+    """The Raft groups of one node. `jitter` is as for `Raft`; `tick_ms` must be well below the election timeout."""
 
     def __init__(
         self,
@@ -439,10 +447,12 @@ class Host:
         is_new: bool = False,
         may_stand: bool = True,
     ) -> Group:
-        """`log` and `hard_state` are as a start found them, and flushed; `commit` is known to have been committed, and
-        applied; `is_new` and `may_stand` as `Raft` takes them."""
+        """Start a replica from its flushed `log` and `hard_state`.
+
+        Entries up to `commit` must be committed and already applied. See `Raft` for the other arguments.
+        """
         if number in self.groups:
-            raise ValueError(f"group {number} is here already")
+            raise ValueError(f"Raft group {number} already exists on this node")
         raft = Raft(
             self.node,
             self._config,
@@ -468,11 +478,11 @@ class Host:
         self._timer.cancel()
 
     def suspects(self, peer: int) -> bool:
-        """Whether no heartbeat of this node, for any group, came for unusually long."""
+        """Whether `peer` has sent no heartbeat, for any group, for an unusually long time."""
         detector = self._detectors.get(peer)
         return detector is None or detector.suspects(self.now_ms())
 
-    # What comes in.
+    # Incoming messages.
 
     def received(self, number: int, message: Message) -> None:
         group = self.groups.get(number)
@@ -488,7 +498,7 @@ class Host:
         for number, beat in beats:
             self.received(number, beat)
 
-    # Turns.
+    # Scheduling.
 
     def wake(self, group: Group) -> None:
         if not self._woken:
