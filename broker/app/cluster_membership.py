@@ -15,7 +15,7 @@ from broker.peers.ranges import AllLeaders
 from broker.replicas.raft.metadata_group import MetadataGroup
 from broker.replicas.raft.peer_directory import ADVERTISE_MS, Address, Links, PeerDirectory
 from broker.replicas.view import RangesView
-from raftish.host.host import Group
+from raftish.host.group import Group
 from raftish.net.envelope import PeerMessage
 from raftish.net.rpc import RpcEndpoint
 from storage.io.clock import Scheduler

@@ -514,7 +514,7 @@ class ClusterNode:
         self.membership.is_stopping = True
         self.membership.directory.tick()
         for group in self.host.groups.values():
-            group.raft.may_stand = False
+            group.raft.may_campaign = False
         self._tasks.spawn(self._transfer_all_leaderships(done))
 
     async def _transfer_all_leaderships(self, done: Callable[[], None]) -> None:

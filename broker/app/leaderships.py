@@ -14,7 +14,7 @@ from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
 from broker.replicas.view import RangesView
 from raftish.core.raft import Role
-from raftish.host.host import Group
+from raftish.host.group import Group
 from raftish.net.rpc import RpcEndpoint
 from raftish.tasks import TimedOut, completion, gather, sleep, timeout
 from storage.io.clock import Paced, Scheduler

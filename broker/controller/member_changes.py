@@ -29,7 +29,8 @@ from broker.peers.membership import JoinOffer, NodeRemoved
 from broker.replicas.raft.peer_directory import PeerDirectory
 from raftish.core.membership import Change, ChangeRefused, Membership, Step
 from raftish.core.raft import NotLeader, NotNow
-from raftish.host.host import Done, Group, GroupFailed
+from raftish.host.group import Group, GroupFailed
+from raftish.host.interfaces import Done
 from raftish.net.rpc import RpcEndpoint
 from storage.io.clock import Periodic, Scheduler
 from txn import keys

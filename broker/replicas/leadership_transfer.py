@@ -11,7 +11,7 @@ from typing import Final
 
 from raftish.core.membership import ChangeRefused
 from raftish.core.raft import NotLeader, NotNow
-from raftish.host.host import Group, GroupFailed
+from raftish.host.group import Group, GroupFailed
 from storage.io.clock import Scheduler
 
 log = logging.getLogger("sealog")

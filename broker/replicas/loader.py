@@ -16,7 +16,8 @@ from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.range_group import RangeGroup
 from broker.replicas.snapshot_installs import Restorable, Restores
 from raftish.core.messages import SnapshotRequest
-from raftish.host.host import Done, Host
+from raftish.host.host import Host
+from raftish.host.interfaces import Done
 from raftish.net.rpc import RpcEndpoint
 from storage.cleanup.replica_compaction import ReplicaCompaction
 from storage.io.clock import Scheduler
@@ -280,7 +281,7 @@ class ReplicaLoader:
             group,
             self._hard_states.state(group),
             is_new=is_new,
-            may_stand=hosted.may_campaign(self._node_id),
+            may_campaign=hosted.may_campaign(self._node_id),
         )
         self._events.on_open(group)
         self._child_bootstrap.check_soon()
@@ -331,7 +332,7 @@ class ReplicaLoader:
     def _campaign(self, hosted: HostedReplica) -> None:
         group = hosted.range.group if hosted.range is not None else None
         if hosted.stage is Stage.HERE and group is not None and group.failure is None:
-            group.stand()
+            group.campaign()
 
     def _hooks(self, hosted: HostedReplica) -> RangeHooks:
         def allocate_segment_id() -> int:

@@ -153,7 +153,7 @@ class ReplicaManager:
         if self._node_id not in record.holders:
             self._loader.cancel_bootstrap(hosted)
         if hosted.range is not None and hosted.range.group is not None:
-            hosted.range.group.raft.may_stand = hosted.may_campaign(self._node_id)
+            hosted.range.group.raft.may_campaign = hosted.may_campaign(self._node_id)
 
     def record(self, group: int) -> RangeRecord | None:
         """Return the latest committed record of a range."""

@@ -22,7 +22,7 @@ from broker.replicas.hosted import HostedReplica, Stage
 from broker.replicas.manager import ReplicaManager
 from raftish.core.membership import Change, ChangeRefused, Step
 from raftish.core.raft import NotLeader, NotNow
-from raftish.host.host import GroupFailed
+from raftish.host.group import GroupFailed
 from raftish.net.rpc import RpcEndpoint
 from storage.io.clock import Periodic, Scheduler
 

@@ -12,7 +12,7 @@ from broker.replicas.raft.range_fetch import SegmentSource
 from broker.replicas.raft.range_group import RangeGroup
 from broker.replicas.raft.range_restore import RangeRestore
 from raftish.core.messages import SnapshotRequest
-from raftish.host.host import Done
+from raftish.host.interfaces import Done
 from raftish.net.rpc import RpcEndpoint
 from raftish.tasks import TaskScope
 from storage.io.clock import Scheduler

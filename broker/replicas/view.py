@@ -26,7 +26,7 @@ from broker.replicas.hosted import HostedReplica, Stage
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.min_insync import ReplicaWaiters, required_above_majority, too_few
 from broker.replicas.topics import RangeTopics
-from raftish.host.host import Group
+from raftish.host.group import Group
 from storage.io.clock import Scheduler
 from txn import keys
 from txn.participant.partition import Partition

@@ -60,7 +60,7 @@ class Following:
         elif log.term_at(prev_index) != message.prev_term:
             hint = log.last_index_within(prev_index, message.prev_term)
             term_there = log.term_at(hint) or 0
-            raft.say(
+            raft.send_when_durable(
                 AppendResponse(raft.node_id, message.source, raft.term, False, prev_index, hint, term_there)
             )
             return
@@ -96,7 +96,7 @@ class Following:
         # commit index.
         raft.commit_to(min(message.commit, self._durable_index()))
         if message.round != NO_ROUND:
-            raft.say(HeartbeatResponse(raft.node_id, message.source, raft.term, message.round))
+            raft.send_when_durable(HeartbeatResponse(raft.node_id, message.source, raft.term, message.round))
 
     def on_barrier_request(self, message: BarrierRequest) -> None:
         if self._barrier is None or message.round >= self._barrier.round:

@@ -171,7 +171,7 @@ class Leadership:
                 raise AssertionError(f"node {message.source} has {message.index}, which was never sent")
             if progress.acknowledged(message.index, now_ms):
                 self.advance_commit()
-                self._hand_over_if_ready()
+                self._transfer_if_ready()
         else:
             common = self._log.last_index_within(message.hint_index, message.hint_term)
             progress.refused(message.index, common + 1, now_ms)
@@ -245,9 +245,9 @@ class Leadership:
         self.flush()
         self.transfer_target = target
         self._transfer_deadline_ms = self._raft.now_ms + self._config.election_timeout_ms
-        self._hand_over_if_ready()
+        self._transfer_if_ready()
 
-    def _hand_over_if_ready(self) -> None:
+    def _transfer_if_ready(self) -> None:
         target = self.transfer_target
         if (
             target is not None

@@ -41,7 +41,7 @@ class RaftLog:
         self._view = view
         self._tail: list[Entry] = []
         self._tail_first = view.last_index + 1
-        self._handed_index = self.durable_index = view.last_index
+        self._submitted_index = self.durable_index = view.last_index
         self._writes: deque[list[int]] = deque()
         """[seq, last index] of each write that the driver has not yet reported durable, oldest first."""
         self._truncate_from: int | None = None
@@ -102,8 +102,8 @@ class RaftLog:
             self._tail.clear()
             self._tail_first = first
         last = first - 1
-        if self._handed_index > last:
-            self._handed_index = last
+        if self._submitted_index > last:
+            self._submitted_index = last
             self._truncate_from = first if self._truncate_from is None else min(first, self._truncate_from)
         for write in self._writes:
             write[1] = min(write[1], last)
@@ -118,20 +118,20 @@ class RaftLog:
         self._tail_first = index + 1
         self._writes.clear()
         self._truncate_from = None
-        self.last_index = self._handed_index = self.durable_index = index
+        self.last_index = self._submitted_index = self.durable_index = index
         self.last_term = self._view.term_at(index) or 0
 
     # Writes.
 
     @property
     def has_unwritten(self) -> bool:
-        return self._truncate_from is not None or self._handed_index < self.last_index
+        return self._truncate_from is not None or self._submitted_index < self.last_index
 
-    def hand_out(self, seq: int) -> tuple[int | None, tuple[Entry, ...]]:
+    def take_unwritten(self, seq: int) -> tuple[int | None, tuple[Entry, ...]]:
         """Return (truncate from, entries to append) for the driver to write as output `seq`."""
         truncate_from, self._truncate_from = self._truncate_from, None
-        entries = tuple(self._tail[self._handed_index + 1 - self._tail_first :])
-        self._handed_index = self.last_index
+        entries = tuple(self._tail[self._submitted_index + 1 - self._tail_first :])
+        self._submitted_index = self.last_index
         self._writes.append([seq, self.last_index])
         return truncate_from, entries
 

@@ -61,7 +61,7 @@ class Outbox:
     def send(self, message: Message) -> None:
         self.output.messages.append(message)
 
-    def say(self, message: Message) -> None:
+    def send_when_durable(self, message: Message) -> None:
         if self.hard_state_is_durable:
             self.send(message)
         else:
@@ -87,5 +87,5 @@ class Outbox:
                 self._changed = False
                 output.hard_state = self.hard_state
                 output.flush = True
-            output.truncate_from, output.entries = log.hand_out(output.seq)
+            output.truncate_from, output.entries = log.take_unwritten(output.seq)
         return output

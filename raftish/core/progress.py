@@ -34,7 +34,7 @@ class Progress:
         self.flush_requested = 0
         """The follower was asked to flush the log up to here."""
         self.sent_commit = 0
-        self.waits = False
+        self.probe_pending = False
         """In PROBE: a probe is outstanding."""
         self._moved_ms = now_ms
         self._probe: tuple[int, int] | None = None
@@ -53,12 +53,12 @@ class Progress:
                 len(self._inflight) < self._config.max_inflight_messages
                 and self.inflight_bytes < self._config.max_inflight_bytes
             )
-        return self.stage is Stage.PROBE and not self.waits
+        return self.stage is Stage.PROBE and not self.probe_pending
 
     def sent(self, last_index: int, size_bytes: int, now_ms: float) -> None:
         """Record that the entries up to `last_index` were sent."""
         if self.stage is Stage.PROBE:
-            self.waits = True
+            self.probe_pending = True
             self._probe = (last_index, size_bytes)
             self._moved_ms = now_ms
             return
@@ -104,7 +104,7 @@ class Progress:
             return False
         if self._inflight:
             self._enter(Stage.PROBE, self.match + 1, now_ms)
-        elif self.waits or self.stage is Stage.SNAPSHOT:
+        elif self.probe_pending or self.stage is Stage.SNAPSHOT:
             # Keep `next`: `match` is 0 in a new term, and a timeout says nothing about the follower's log.
             self._enter(Stage.PROBE, self.next, now_ms)
         else:
@@ -114,7 +114,7 @@ class Progress:
     def _enter(self, stage: Stage, next_index: int, now_ms: float) -> None:
         self.stage = stage
         self.next = next_index
-        self.waits = False
+        self.probe_pending = False
         self._probe = None
         self._moved_ms = now_ms
         self._inflight.clear()

@@ -89,7 +89,7 @@ class Raft:
         *,
         commit: int = 0,
         is_new: bool = False,
-        may_stand: bool = True,
+        may_campaign: bool = True,
     ) -> None:
         """Restore a replica from its durable state.
 
@@ -107,7 +107,7 @@ class Raft:
         self.config = config
         self.log = RaftLog(log)
         self.memberships = Memberships(known_members)
-        self.may_stand = may_stand
+        self.may_campaign = may_campaign
         """Set by the driver. A re-added replica replays old configurations that list it as a voter."""
         self.now_ms = now_ms
         self.role = Role.FOLLOWER
@@ -132,9 +132,9 @@ class Raft:
         self._deferred: Message | None = None
         """A leader's message that waits until its loss term is durable here."""
         self._arm_timeout()
-        if self._is_able() and self.membership.voters == {node_id} and not self.memberships.index:
+        if self._is_electable() and self.membership.voters == {node_id} and not self.memberships.index:
             # This node has always been the only voter, so there is no other leader to wait for.
-            self._campaign(transfer=False)
+            self._start_election(transfer=False)
 
     @property
     def term(self) -> int:
@@ -171,14 +171,14 @@ class Raft:
             # This only tells the others that the node is suspect. As a follower it ignores their answers.
             self._request_pre_votes()
             return True
-        if not self._is_able():
+        if not self._is_electable():
             return False
-        self._pre_campaign()
+        self._start_pre_vote()
         return True
 
     def step(self, message: Message, now_ms: float) -> None:
         """Process a message. Duplicated, delayed and reordered messages are safe."""
-        self._at(now_ms)
+        self._advance_clock(now_ms)
         if isinstance(message, PreVoteRequest):
             self._on_pre_vote_request(message)
             return
@@ -207,12 +207,12 @@ class Raft:
             NotLeader: This node is not the leader.
             NotNow: Too much is uncommitted, or a leadership transfer is in progress.
         """
-        self._at(now_ms)
+        self._advance_clock(now_ms)
         return Proposed(self.term, *self._leading().propose(payloads, flush=flush))
 
     def change_members(self, change: Change, now_ms: float) -> Proposed:
         """Append a membership change. Raises `NotLeader`, `NotNow` or `ChangeRefused`."""
-        self._at(now_ms)
+        self._advance_clock(now_ms)
         return Proposed(self.term, *self._leading().change_members(change))
 
     def transfer(self, target: int, now_ms: float) -> None:
@@ -220,7 +220,7 @@ class Raft:
 
         The transfer is abandoned after an election timeout. A TimeoutNow that arrives later only causes an election.
         """
-        self._at(now_ms)
+        self._advance_clock(now_ms)
         self._leading().transfer(target)
 
     def barrier(self, context: Any, now_ms: float) -> None:
@@ -230,18 +230,18 @@ class Raft:
             NotLeader: This node is not the leader.
             NotNow: Too many barriers are pending.
         """
-        self._at(now_ms)
+        self._advance_clock(now_ms)
         self._leading().barrier(context)
 
-    def stand(self, now_ms: float) -> None:
+    def campaign(self, now_ms: float) -> None:
         """Start a pre-vote without waiting for the election timeout, unless a leader is known."""
-        self._at(now_ms)
-        if self.leader is None and self.role in (Role.FOLLOWER, Role.PRE_CANDIDATE) and self._is_able():
-            self._pre_campaign()
+        self._advance_clock(now_ms)
+        if self.leader is None and self.role in (Role.FOLLOWER, Role.PRE_CANDIDATE) and self._is_electable():
+            self._start_pre_vote()
 
     def persisted(self, seq: int, now_ms: float) -> None:
         """Report that all outputs up to `seq` are durable and readable from the driver's log."""
-        self._at(now_ms)
+        self._advance_clock(now_ms)
         waited = not self.outbox.hard_state_is_durable
         if not self.outbox.persisted(seq):
             return
@@ -252,7 +252,7 @@ class Raft:
             if deferred is not None:
                 self.step(deferred, now_ms)
         if self.role is Role.CANDIDATE and waited and self.outbox.hard_state_is_durable:
-            self._take_vote(self.node_id, True)
+            self._count_vote(self.node_id, True)
         elif self.leadership is not None:
             self.leadership.advance_commit()
 
@@ -264,11 +264,11 @@ class Raft:
         The new log may extend beyond the requested index, but must contain only committed entries. In that case,
         pass its configurations as `known_members`.
         """
-        self._at(now_ms)
+        self._advance_clock(now_ms)
         self.following.installed(known_members)
 
     def snapshot_failed(self, now_ms: float) -> None:
-        self._at(now_ms)
+        self._advance_clock(now_ms)
         self.following.restoring = None
 
     def take_output(self) -> Output:
@@ -287,9 +287,9 @@ class Raft:
     def send(self, message: Message) -> None:
         self.outbox.send(message)
 
-    def say(self, message: Message) -> None:
+    def send_when_durable(self, message: Message) -> None:
         """Send when this node's term and vote are durable."""
-        self.outbox.say(message)
+        self.outbox.send_when_durable(message)
 
     def commit_to(self, index: int) -> None:
         if index <= self.commit:
@@ -298,17 +298,17 @@ class Raft:
             raise AssertionError(f"commit {index} is beyond the log's end {self.log.last_index}")
         self.commit = index
         self.memberships.forget_before(index)
-        if self.leadership is not None and self._is_removed_for_good():
+        if self.leadership is not None and self._removal_is_committed():
             # A removed leader leads until its removal is committed (dissertation, 4.2.2).
             self.leadership.leave()
             self._become_follower(self.term, None)
 
-    def _is_removed_for_good(self) -> bool:
+    def _removal_is_committed(self) -> bool:
         return self.node_id not in self.membership.voters and self.memberships.index <= self.commit
 
     # Roles.
 
-    def _at(self, now_ms: float) -> None:
+    def _advance_clock(self, now_ms: float) -> None:
         self.now_ms = max(self.now_ms, now_ms)
 
     def _leading(self) -> Leadership:
@@ -343,9 +343,9 @@ class Raft:
         self._move(Role.FOLLOWER)
         self.leader = leader
 
-    def _is_able(self) -> bool:
+    def _is_electable(self) -> bool:
         """Whether this node may be elected."""
-        is_voter = self.may_stand and self.node_id in self.membership.voters
+        is_voter = self.may_campaign and self.node_id in self.membership.voters
         return is_voter and self.following.restoring is None and not self._abstains()
 
     def _abstains(self) -> bool:
@@ -356,12 +356,12 @@ class Raft:
         wait_ms = self.config.suspect_timeouts * self.config.election_timeout_ms
         return self.membership.is_majority(others) and self.now_ms - self._heard_leader_ms < wait_ms
 
-    def _pre_campaign(self) -> None:
+    def _start_pre_vote(self) -> None:
         self._move(Role.PRE_CANDIDATE)
         self.leader = None
         self._granted.add(self.node_id)
         if self.membership.is_majority(self._granted):
-            self._campaign(transfer=False)
+            self._start_election(transfer=False)
         else:
             self._request_pre_votes()
 
@@ -372,19 +372,21 @@ class Raft:
                 PreVoteRequest(self.node_id, node, self.term + 1, log.last_index, log.last_term, suspect)
             )
 
-    def _campaign(self, *, transfer: bool) -> None:
+    def _start_election(self, *, transfer: bool) -> None:
         self._move(Role.CANDIDATE)
         self.leader = None
         self._begin_term(self.term + 1, self.node_id)
         self._arm_timeout()
         log = self.log
         for node in self._other_voters():
-            self.say(VoteRequest(self.node_id, node, self.term, log.last_index, log.last_term, transfer))
+            self.send_when_durable(
+                VoteRequest(self.node_id, node, self.term, log.last_index, log.last_term, transfer)
+            )
 
     def _other_voters(self) -> list[int]:
         return [node for node in sorted(self.membership.voters) if node != self.node_id]
 
-    def _take_vote(self, node: int, granted: bool) -> None:
+    def _count_vote(self, node: int, granted: bool) -> None:
         (self._granted if granted else self._refused).add(node)
         if self.membership.is_majority(self._granted):
             self._win()
@@ -442,7 +444,7 @@ class Raft:
         elif self.role is Role.PRE_CANDIDATE and (not message.granted or message.term == self.term + 1):
             (self._granted if message.granted else self._refused).add(message.source)
             if self.membership.is_majority(self._granted):
-                self._campaign(transfer=False)
+                self._start_election(transfer=False)
             elif self.membership.is_majority(self._refused):
                 self._become_follower(self.term, None)
 
@@ -456,7 +458,7 @@ class Raft:
         if granted:
             self.outbox.set_hard_state(state._replace(vote=message.source))
             self._arm_timeout()
-        self.say(
+        self.send_when_durable(
             VoteResponse(self.node_id, message.source, self.term, granted, state.suspect, state.loss_term)
         )
 
@@ -464,20 +466,20 @@ class Raft:
         if self.role is Role.CANDIDATE:
             if message.granted:
                 self._votes[message.source] = message
-            self._take_vote(message.source, message.granted)
+            self._count_vote(message.source, message.granted)
 
     def _on_timeout_now(self, message: TimeoutNow) -> None:
-        if self.leadership is None and self._is_able():
-            self._campaign(transfer=True)
+        if self.leadership is None and self._is_electable():
+            self._start_election(transfer=True)
 
     # Following.
 
     def _on_old_term(self, message: Message) -> None:
         """Tell a stale sender the current term. With pre-vote, it might otherwise never learn it."""
         if isinstance(message, _FROM_LEADER):
-            self.say(HeartbeatResponse(self.node_id, message.source, self.term, 0))
+            self.send_when_durable(HeartbeatResponse(self.node_id, message.source, self.term, 0))
         elif isinstance(message, VoteRequest):
-            self.say(VoteResponse(self.node_id, message.source, self.term, False))
+            self.send_when_durable(VoteResponse(self.node_id, message.source, self.term, False))
 
     def _follow(self, leader: int) -> None:
         if self.is_leader:

@@ -63,7 +63,7 @@ class Journal:
 
 
 class FileLog:
-    """A `raftish.host.host.GroupLog`; its entries are in memory, too."""
+    """A `raftish.host.interfaces.GroupLog`; its entries are in memory, too."""
 
     first_index = 1
 
@@ -110,7 +110,7 @@ class FileLog:
 
 
 class FileHardStates:
-    """A `raftish.host.host.HardStates`: the groups of a node share the flush."""
+    """A `raftish.host.interfaces.HardStates`: the groups of a node share the flush."""
 
     def __init__(self, disk, scheduler, path):
         self._journal = Journal(disk, scheduler, path)

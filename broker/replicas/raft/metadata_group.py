@@ -27,7 +27,9 @@ from raftish.core.entries import Entry, HardState, Kind
 from raftish.core.membership import Membership
 from raftish.core.messages import SnapshotRequest
 from raftish.core.raft import NotLeader, NotNow
-from raftish.host.host import Done, Group, GroupFailed, Host, Lost
+from raftish.host.group import Group, GroupFailed, Lost
+from raftish.host.host import Host
+from raftish.host.interfaces import Done
 from raftish.net.rpc import RpcEndpoint
 from raftish.tasks import Task, TaskScope, completion
 from storage.io.clock import Scheduler

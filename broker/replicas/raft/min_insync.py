@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import NamedTuple
 
-from raftish.host.host import Group
+from raftish.host.group import Group
 from wire.errors import ErrorCode, KafkaError
 
 Done = Callable[[KafkaError | None], None]

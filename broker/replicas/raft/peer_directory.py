@@ -17,7 +17,7 @@ from broker.metadata.cluster_view import Broker
 from broker.peers.membership import NodeHeartbeat, NodeStopping
 from broker.peers.protocol import CODEC
 from raftish.core.messages import PeerPayload
-from raftish.host.host import Network
+from raftish.host.interfaces import Network
 from raftish.net.envelope import PeerMessage
 from raftish.net.rpc import RpcEndpoint
 from storage.io.clock import Periodic, Scheduler

@@ -14,7 +14,9 @@ from raftish.core.entries import Entry, HardState, Kind
 from raftish.core.membership import Membership
 from raftish.core.messages import SnapshotRequest
 from raftish.core.raft import NotLeader, NotNow
-from raftish.host.host import Done, Group, GroupFailed, Host
+from raftish.host.group import Group, GroupFailed
+from raftish.host.host import Host
+from raftish.host.interfaces import Done
 from storage.log.replicated.replica import NotTaken, RangeReplica
 from storage.segment.format import CorruptLog
 
@@ -43,7 +45,13 @@ class RangeGroup:
         self._told_term = 0
 
     def join(
-        self, host: Host, number: int, hard_state: HardState, *, is_new: bool = False, may_stand: bool = True
+        self,
+        host: Host,
+        number: int,
+        hard_state: HardState,
+        *,
+        is_new: bool = False,
+        may_campaign: bool = True,
     ) -> Group:
         """Add the group to `host`. `hard_state` and the replica must be durable. The other arguments are those of
         `Raft`."""
@@ -55,7 +63,7 @@ class RangeGroup:
             self,
             commit=self.replica.commit_index,
             is_new=is_new,
-            may_stand=may_stand,
+            may_campaign=may_campaign,
         )
         return self.group
 

@@ -340,7 +340,7 @@ def test_a_node_stands_for_election_when_it_is_a_voter_by_its_record():
             found = cluster.members[3].host.groups.get(group)
             if found is not None:
                 is_voter = 3 in hosted.record.replicas
-                assert found.raft.may_stand == is_voter
+                assert found.raft.may_campaign == is_voter
                 seen.add(is_voter)
         return seen == {False, True}
 
@@ -371,15 +371,15 @@ def test_a_node_that_may_not_stand_does_not_lead_alone():
         [(0, members({2})), (3, alone)],
         lambda: 0.5,
         0,
-        may_stand=False,
+        may_campaign=False,
     )
     for now_ms in range(0, 20_000, 100):
         raft.tick(now_ms)
         raft.take_output()
-    raft.stand(20_000)
+    raft.campaign(20_000)
     raft.step(TimeoutNow(2, 1, 4), 20_000)
     assert raft.role is Role.FOLLOWER
-    raft.may_stand = True
+    raft.may_campaign = True
     for now_ms in range(20_000, 40_000, 100):
         raft.tick(now_ms)
     assert raft.role is Role.CANDIDATE

@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest.mock import patch
 
 from broker.replicas.raft.metadata_group import MetadataGroup, Role
-from raftish.host.host import Group
+from raftish.host.group import Group
 from txn.store import leading
 from txn.store.errors import BatchLost
 from txn.store.indexes import SecondaryIndex

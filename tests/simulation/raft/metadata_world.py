@@ -12,7 +12,8 @@ from broker.replicas.raft.raft_log import LogLimits
 from raftish.core.config import Config
 from raftish.core.membership import Change, ChangeRefused, Membership, Step
 from raftish.core.raft import NotLeader, NotNow
-from raftish.host.host import GroupFailed, Host
+from raftish.host.group import GroupFailed
+from raftish.host.host import Host
 from tests.simulation.raft.metadata_checker import Checker, Watcher, index_key, require
 from tests.support.peer_messages import endpoint
 from tests.support.sim_disk import SimDisk

@@ -31,7 +31,7 @@ def vote_not_persisted():
 
 
 def speaks_before_its_term_is_durable():
-    return patch.object(Outbox, "say", lambda self, message: self.send(message))
+    return patch.object(Outbox, "send_when_durable", lambda self, message: self.send(message))
 
 
 def votes_twice():

@@ -18,7 +18,8 @@ from raftish.core.entries import Entry, HardState
 from raftish.core.membership import Change, ChangeRefused, Membership, Step
 from raftish.core.messages import AppendRequest
 from raftish.core.raft import NotLeader, NotNow
-from raftish.host.host import GroupFailed, Host
+from raftish.host.group import GroupFailed
+from raftish.host.host import Host
 from storage.recovery.check import check_directory
 from storage.recovery.replica_recovery import ANY_TERM, ReplicaRecovery, create_replica, open_replica
 from storage.segment.cache import SegmentCache

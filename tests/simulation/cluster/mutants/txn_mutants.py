@@ -12,7 +12,7 @@ from broker.replicas.transactions.outcomes import Outcomes
 from broker.replicas.transactions.participants import Participants
 from broker.replicas.transactions.resolution import ClusterResolution, Reports
 from broker.replicas.transactions.verification import WriteVerifier
-from raftish.host.host import Group
+from raftish.host.group import Group
 from storage.log.replicated.replica import RangeReplica
 from txn.coordinator import load
 from txn.core import commit_protocol

@@ -503,7 +503,7 @@ def test_a_log_that_was_replaced_by_more_than_was_asked_for_is_committed_to_its_
 def test_a_log_that_was_replaced_by_less_than_was_asked_for_is_refused():
     rig = Rig(terms=(1, 1), term=1)
     snapshot(rig)
-    with pytest.raises(AssertionError, match="5 was asked for"):
+    with pytest.raises(AssertionError, match="before the snapshot index 5"):
         rig.raft.snapshot_installed(rig.now)
 
 

@@ -11,7 +11,8 @@ from raftish.core.entries import HardState, Kind
 from raftish.core.membership import Change, Membership, Step
 from raftish.core.messages import Heartbeat, HeartbeatResponse
 from raftish.core.raft import NotLeader
-from raftish.host.host import LINGER_MS, MAX_LINGERING_BYTES, GroupFailed, Host, InDoubt, Lost
+from raftish.host.group import LINGER_MS, MAX_LINGERING_BYTES, GroupFailed, InDoubt, Lost
+from raftish.host.host import Host
 from raftish.net.codec import decode, encode
 from raftish.net.datagram import Gate, Sender
 from tests.support.file_log import FileHardStates, FileLog

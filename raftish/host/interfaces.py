@@ -1,0 +1,88 @@
+"""The interfaces that an application implements for the Raft host."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Protocol
+
+from raftish.core.entries import Entry, HardState
+from raftish.core.log import LogView
+from raftish.core.membership import Membership
+from raftish.core.messages import Message, SnapshotRequest
+from raftish.net.datagram import Beat
+
+Done = Callable[[Exception | None], None]
+
+
+class Scheduler(Protocol):
+    """The clock and deferred calls of an event loop. `storage.io.clock.Scheduler` implements it."""
+
+    def monotonic_ms(self) -> int: ...
+
+    def call_soon(self, callback: Callable[..., Any], *args: Any) -> None: ...
+
+    def call_later(self, delay_ms: float, callback: Callable[..., Any], *args: Any) -> Any: ...
+
+
+class GroupLog(LogView, Protocol):
+    """A group's log. Callbacks never run synchronously. `entries` raises OSError if a read fails or finds damage."""
+
+    def write(self, truncate_from: int | None, entries: Sequence[Entry]) -> None:
+        """Truncate the log if requested, then append. Raises OSError."""
+        ...
+
+    def when_all_durable(self, callback: Done) -> None:
+        """Call `callback` when everything written so far is flushed."""
+        ...
+
+
+class HardStates(Protocol):
+    """The store for the hard states of all groups of a node."""
+
+    def write(self, group: int, hard_state: HardState) -> None:
+        """Write the state to the page cache. A failure is reported by `when_all_durable`."""
+        ...
+
+    def when_all_durable(self, callback: Done) -> None: ...
+
+
+class Network(Protocol):
+    """The transport to other nodes. It never blocks, and may drop messages."""
+
+    def send(self, peer: int, messages: Sequence[tuple[int, Message]]) -> None: ...
+
+    def send_beats(self, peer: int, beats: Sequence[Beat]) -> None: ...
+
+
+class Machine(Protocol):
+    """The application's state machine. The host calls these methods, which must not raise."""
+
+    def committed(self, entries: Sequence[Entry]) -> None:
+        """Apply the next committed entries. Each is delivered once per process lifetime, in order."""
+        ...
+
+    def led_by(self, leader: int | None, term: int) -> None:
+        """Report a change of leader or term. All entries of the log have been written at this point."""
+        ...
+
+    def restore(self, request: SnapshotRequest, done: Done) -> None:
+        """Durably replace the log and the state with a snapshot as of `request.index`."""
+        ...
+
+
+class LogMachine(Protocol):
+    """Like `Machine`, for an application whose state is the log itself, so that entries need not be read back."""
+
+    def committed_to(self, index: int) -> None:
+        """Report that all entries up to `index` are committed."""
+        ...
+
+    def led_by(self, leader: int | None, term: int) -> None: ...
+
+    def restore(self, request: SnapshotRequest, done: Done) -> None:
+        """Durably replace the log with committed entries that reach at least `request.index`."""
+        ...
+
+    def known_members(self) -> Iterable[tuple[int, Membership]]:
+        """Return the configurations in the restored log, in the form that `Host.add` takes."""
+        ...
