@@ -38,6 +38,9 @@ from raftish.core.suspicion import Suspicion
 
 __all__ = ["NotLeader", "NotNow", "Output", "Proposed", "Raft", "Role"]
 
+MAX_SUSPECT_EXTENSIONS = 2
+"""How many failed elections of the other voters extend the time for which a suspect replica abstains."""
+
 
 class Role(Enum):
     FOLLOWER = "follower"
@@ -128,6 +131,8 @@ class Raft:
         """The votes that other nodes granted in the current election."""
         self._known_suspects: set[int] = set()
         """The voters that have reported being suspect since this node last heard from a leader."""
+        self._terms_abstained: set[int] = set()
+        """The terms in which others campaigned while this node abstained, since it last heard from a leader."""
         self._durable_loss_term = hard_state.loss_term
         self._deferred: Message | None = None
         """A leader's message that waits until its loss term is durable here."""
@@ -353,7 +358,10 @@ class Raft:
         if not self.outbox.hard_state.suspect:
             return False
         others = self.membership.voters - self._known_suspects - {self.node_id}
-        wait_ms = self.config.suspect_timeouts * self.config.election_timeout_ms
+        # A candidate has passed a pre-vote without this node, so the others can elect a leader and deserve time to
+        # retry after a split vote. The limit is for a voter that grants pre-votes but cannot flush its vote.
+        waits = 1 + min(len(self._terms_abstained), MAX_SUSPECT_EXTENSIONS)
+        wait_ms = waits * self.config.suspect_timeouts * self.config.election_timeout_ms
         return self.membership.is_majority(others) and self.now_ms - self._heard_leader_ms < wait_ms
 
     def _start_pre_vote(self) -> None:
@@ -450,6 +458,8 @@ class Raft:
 
     def _on_vote_request(self, message: VoteRequest) -> None:
         state = self.outbox.hard_state
+        if self._abstains():
+            self._terms_abstained.add(message.term)
         granted = (
             state.vote in (None, message.source)
             and self.log.is_up_to_date(message.last_index, message.last_term)
@@ -489,6 +499,7 @@ class Raft:
         self.leader = leader
         self._heard_leader_ms = self.now_ms
         self._known_suspects.clear()
+        self._terms_abstained.clear()
         self._arm_timeout()
 
     def _on_append_request(self, message: AppendRequest) -> None:

@@ -11,6 +11,7 @@ import pytest
 
 from tests.simulation.__main__ import command
 from tests.simulation.cluster.mutants import txn_mutants
+from tests.simulation.detection import must_be_found
 from tests.simulation.engine.cluster_plan import CLUSTER_FAULT_KINDS, draw_for
 from tests.simulation.engine.plan import Plan
 from tests.simulation.engine.simulation import simulate
@@ -29,15 +30,19 @@ HAPPENS = (
 )
 
 
+def run_seed(seed: int, nodes: int) -> Counter[str]:
+    result = simulate(draw_for(seed, nodes))
+    assert not result.failed, "\n".join([command(seed, nodes, None), *result.violations[:10]])
+    return result.stats
+
+
 @pytest.mark.parametrize(
     ("nodes", "first"), [(3, 0), pytest.param(3, 50, marks=SOAK), pytest.param(3, 100, marks=SOAK), (5, 150)]
 )
 def test_no_seed_finds_anything(nodes: int, first: int) -> None:
     total: Counter[str] = Counter()
     for seed in range(first, first + AT_ONCE):
-        result = simulate(draw_for(seed, nodes))
-        assert not result.failed, "\n".join([command(seed, nodes, None), *result.violations[:10]])
-        total.update(result.stats)
+        total.update(run_seed(seed, nodes))
     assert not [what for what in HAPPENS if not total[what]]
 
 
@@ -52,8 +57,7 @@ def test_no_seed_finds_anything(nodes: int, first: int) -> None:
 )
 def test_a_planted_fault_is_found(mutant) -> None:
     """In seeds that find nothing without it."""
-    with mutant():
-        assert any(simulate(draw_for(seed, 3)).failed for seed in range(3 * AT_ONCE))
+    must_be_found(lambda seed: run_seed(seed, 3), mutant, 0, 150)
 
 
 def test_one_seed_is_one_run_also_from_its_file() -> None:

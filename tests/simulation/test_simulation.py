@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.simulation.actors.actor import decode
+from tests.simulation.detection import must_be_found
 from tests.simulation.engine.mutants import MUTANTS, planted
 from tests.simulation.engine.plan import FAULT_KINDS, Plan, draw_plan
 from tests.simulation.engine.shrink import shrink
@@ -99,11 +100,9 @@ def test_the_seeds_do_what_they_are_for() -> None:
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_planted_fault_is_found(name: str) -> None:
     mutant = MUTANTS[name]
-    with planted(name):
-        for seed in range(mutant.first, mutant.first + mutant.seeds):
-            if simulate(draw_plan(seed)).failed:
-                return
-    pytest.fail(f"{name} was not found within {mutant.seeds} seeds")
+    must_be_found(
+        lambda seed: run_seeds(range(seed, seed + 1)), lambda: planted(name), mutant.first, mutant.seeds
+    )
 
 
 def test_the_documentation_names_them_all() -> None:

@@ -23,7 +23,7 @@ from tests.simulation.cluster.harness.sim_compaction import (
 )
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.simulation.cluster.mutants.compaction_mutants import PLANTED, WITHIN
-from tests.simulation.cluster.mutants.planted import must_be_found
+from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
 from tests.support.sim_node import SimNode
 from tests.support.sim_producer import create_topic, produce_fields

@@ -33,7 +33,7 @@ from tests.simulation.cluster.mutants.compaction_mutants import (
     keeps_what_came_before,
     one_id_for_all,
 )
-from tests.simulation.cluster.mutants.planted import must_be_found
+from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
 from wire.errors import ErrorCode
 

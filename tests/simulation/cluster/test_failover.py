@@ -24,7 +24,7 @@ from tests.simulation.cluster.harness.sim_transactors import (
     live_through_single_failures,
 )
 from tests.simulation.cluster.mutants import txn_mutants
-from tests.simulation.cluster.mutants.planted import must_be_found
+from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
 from txn import keys
 from wire.apis import ApiKey

@@ -20,7 +20,7 @@ from broker.metadata.records import RangeRecord
 from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer, write_more
 from tests.simulation.cluster.harness.sim_reshapes import Reshaper, check_epochs, layout, spans
 from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, add_up, live_through_faults
-from tests.simulation.cluster.mutants.planted import must_be_found
+from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
 from txn import keys
 from wire.errors import ErrorCode

@@ -28,7 +28,7 @@ from raftish.core.raft import Raft, Role
 from tests.simulation.cluster.harness.sim_moves import at_rest, judge, run
 from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, Writer
 from tests.simulation.cluster.mutants.move_mutants import PLANTED, WITHIN
-from tests.simulation.cluster.mutants.planted import must_be_found
+from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
 from tests.support.sim_disk import SimDisk
 from tests.support.sim_loop import SimScheduler

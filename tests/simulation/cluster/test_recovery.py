@@ -36,9 +36,9 @@ from tests.simulation.cluster.harness.sim_transactors import (
     headers,
     read_committed,
 )
-from tests.simulation.cluster.mutants.planted import must_be_found
 from tests.simulation.cluster.mutants.recovery_mutants import PLANTED, WITHIN, others_are_heard
 from tests.simulation.cluster.test_moves import written
+from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
 from tests.support.sim_disk import PowerCut, SimDisk
 from txn import keys

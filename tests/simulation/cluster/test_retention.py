@@ -313,7 +313,7 @@ def test_who_deletes_records_while_nobody_leads_the_metadata_hears_that_it_took_
     member = cluster.members[leader]
     topic = member.topics.get("t")
     told = []
-    member.log_starts._ask = lambda *wish: None
+    member.log_starts._send = lambda message: None
     member.log_starts.move_log_starts(topic, {partition: 2}, told.append)
     cluster.advance(11_000)
     assert [error.code for error in told] == [ErrorCode.request_timed_out]

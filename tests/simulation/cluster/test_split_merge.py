@@ -19,9 +19,9 @@ from tests.simulation.cluster.harness.sim_transactors import (
     live_through_faults,
 )
 from tests.simulation.cluster.harness.sim_transactors import check as check_transactions
-from tests.simulation.cluster.mutants.planted import must_be_found
 from tests.simulation.cluster.mutants.reshape_mutants import MUTANTS
 from tests.simulation.cluster.test_retention import live_with_retention
+from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
 from tests.support.sim_node import batch
 from wire.apis import ApiKey

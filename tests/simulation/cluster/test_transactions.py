@@ -22,12 +22,12 @@ from tests.simulation.cluster.harness.sim_transactors import (
     judge,
     live_through_faults,
 )
-from tests.simulation.cluster.mutants.planted import must_be_found
 from tests.simulation.cluster.mutants.txn_mutants import (
     MUTANTS,
     a_new_coordinator_aborts_what_is_preparing,
     gives_up_where_the_store_takes_nothing_now,
 )
+from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
 from tests.support.peer_messages import peer_message
 from txn import keys

@@ -26,7 +26,6 @@ from tests.simulation.cluster.harness.sim_transactors import (
     led_elsewhere,
 )
 from tests.simulation.cluster.harness.sim_two_phase import NOTHING, TwoPhaseTransactor, live_with_two_phases
-from tests.simulation.cluster.mutants.planted import must_be_found
 from tests.simulation.cluster.mutants.two_phase_mutants import (
     MUTANTS,
     acknowledges_writes_before_their_flush,
@@ -34,6 +33,7 @@ from tests.simulation.cluster.mutants.two_phase_mutants import (
     says_what_is_not_committed_yet,
     verifies_writes_before_the_record_is_flushed,
 )
+from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
 from wire.apis import ApiKey
 from wire.errors import ErrorCode

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.simulation.detection import describe_detection
 from tests.simulation.model.explore import explore
 from tests.simulation.model.planted import PLANTED, Planted
 from tests.simulation.model.scenarios import SCENARIOS
@@ -59,3 +60,4 @@ def test_planted_faults_are_found(planted: Planted) -> None:
             breadth_first=planted.scenario == "retired-parent",
         )
     assert explored.found is not None, f"not found in {explored.states} states"
+    print(describe_detection(explored.found.error))

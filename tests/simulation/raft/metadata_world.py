@@ -423,7 +423,8 @@ class World:
 
     def _is_whole(self):
         leaders = self.leaders()
-        if len(leaders) != 1:
+        # A hazard may cut a node's power just after the faults have ended.
+        if len(leaders) != 1 or len(self.nodes) < len(self.names):
             return False
         group = leaders[0].meta.group
         members = [self.nodes[name].meta for name in group.raft.membership]

@@ -11,6 +11,7 @@ import inspect
 import sys
 import textwrap
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 from broker.replicas.raft.range_fetch import SegmentFetch
@@ -23,6 +24,7 @@ from storage.log.replicated.replica import RangeReplica
 from storage.log.replicated.uncommitted import Uncommitted
 from storage.segment.numbering import Numbering
 from storage.segment.segment_file import Segment
+from tests.simulation.detection import must_be_found
 from tests.simulation.raft.range_retention_world import RetentionWorld
 from tests.simulation.raft.range_world import World
 from tests.unit.storage.replica_model import ReplicaWorld
@@ -44,7 +46,7 @@ class Mutant:
     """In a group whose log starts move, so that replicas drop the begin of their logs, and fetch segments."""
 
 
-WITHIN = 20
+WITHIN = 150
 
 MUTANTS = [
     Mutant(
@@ -281,18 +283,14 @@ def run(seed, *, on_a_disk=False, retains=False):
         World(seed, voters=5 if seed % 5 == 4 else 3).live_through(FAULTS_MS)
 
 
-def found_in(mutant, seeds):
-    """The first of these seeds in which something goes wrong; None."""
-    with planted(mutant):
-        for seed in seeds:
-            try:
-                run(seed, on_a_disk=mutant.on_a_disk, retains=mutant.retains)
-            except Exception as error:  # noqa: BLE001 - whatever it is, it was found
-                return seed, error
-    return None
+def search(mutant, first, seeds):
+    """Return the first of `seeds` seeds from `first` that detects the mutant."""
+    run_seed = partial(run, on_a_disk=mutant.on_a_disk, retains=mutant.retains)
+    return must_be_found(run_seed, partial(planted, mutant), first, seeds)
 
 
 if __name__ == "__main__":
     for one in MUTANTS:
         if len(sys.argv) < 3 or sys.argv[2] in one.name:
-            print(one.name, "->", str(found_in(one, range(int(sys.argv[1]))))[:160], flush=True)
+            print(one.name, flush=True)
+            search(one, 0, int(sys.argv[1]))

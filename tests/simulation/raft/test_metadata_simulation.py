@@ -6,6 +6,7 @@ from collections import Counter
 
 import pytest
 
+from tests.simulation.detection import must_be_found
 from tests.simulation.raft.metadata_mutants import MUTANTS
 from tests.simulation.raft.metadata_world import World
 from tests.support.campaigns import campaign_size
@@ -53,16 +54,11 @@ def test_five_nodes_and_a_spare_live_through_faults(first):
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)
 def test_a_wrong_group_is_found(mutant):
-    with mutant():
-        for seed in range(MUTANTS[mutant]):
-            try:
-                live_through_faults(seed, 3 if seed % 2 else 5)
-            except Exception as found:  # noqa: BLE001 - what a wrong group runs into
-                print(f"seed {seed}: {type(found).__name__} {found}")
-                break
-        else:
-            pytest.fail(f"{MUTANTS[mutant]} seeds did not find it")
-    live_through_faults(seed, 3 if seed % 2 else 5)  # or what was found is not the mutant's doing
+    def run(seed):
+        live_through_faults(seed, 3 if seed % 2 else 5)
+
+    seed = must_be_found(run, mutant, 0, MUTANTS[mutant])
+    run(seed)  # The same seed passes without the fault.
 
 
 def test_the_same_seed_is_the_same_run():

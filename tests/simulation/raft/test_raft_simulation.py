@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.simulation.raft.checker import Violation
-from tests.simulation.raft.mutants import FAULTS, MUTANTS, POWER
+from tests.simulation.detection import must_be_found
+from tests.simulation.raft.mutants import FAULTS, MUTANTS, POWER, STALE
 from tests.simulation.raft.world import CONFIG, World
 from tests.support.campaigns import campaign_size
 from tests.support.coverage import untraced
@@ -85,14 +85,14 @@ def test_power_cut_of_one_node_at_a_time_is_no_loss(voters):
     for seed in range(10):
         world = World(seed, voters, spare=0)
         for _ in range(6):
-            world.run(800)
+            world.run(1200)
             (leader,) = world.leaders()
             world.propose(leader)
             world.run(world.rng.random() * 5)
             name = leader.name if world.rng.random() < 0.5 else world.rng.choice(list(world.nodes))
             world.crash(name, power_cut=True)
             world.start(name)
-        world.run(800)
+        world.run(1200)
         assert {node.raft.loss_term for node in world.nodes.values()} == {0}, seed
         assert not any(disk.hard_state.suspect for disk in world.disks.values()), seed
 
@@ -100,19 +100,12 @@ def test_power_cut_of_one_node_at_a_time_is_no_loss(voters):
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)
 def test_a_wrong_core_is_found(mutant):
     kind, seeds = MUTANTS[mutant]
-    with mutant():
-        for seed in range(seeds):
-            try:
-                if kind == FAULTS:
-                    live_through_faults(seed, 3 if seed % 2 else 5)
-                elif kind == POWER:
-                    live_with_power_cuts(seed)
-                else:
-                    live_with_stale_leaders(seed)
-            except (Violation, AssertionError) as found:
-                print(f"seed {seed}: {found}")
-                return
-    pytest.fail(f"{seeds} seeds did not find it")
+    runs = {
+        FAULTS: lambda seed: live_through_faults(seed, 3 if seed % 2 else 5),
+        POWER: live_with_power_cuts,
+        STALE: live_with_stale_leaders,
+    }
+    must_be_found(runs[kind], mutant, 0, seeds)
 
 
 def test_the_same_seed_is_the_same_run():

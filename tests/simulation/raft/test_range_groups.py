@@ -9,7 +9,7 @@ import pytest
 
 from raftish.core.raft import NotLeader
 from tests.simulation.raft.checker import Violation
-from tests.simulation.raft.range_mutants import MUTANTS, WITHIN, found_in, run
+from tests.simulation.raft.range_mutants import MUTANTS, WITHIN, run, search
 from tests.simulation.raft.range_retention_world import RetentionWorld
 from tests.simulation.raft.range_world import World
 from tests.support.campaigns import campaign_size
@@ -60,8 +60,7 @@ def test_replicas_that_drop_their_begin_and_were_away_are_one_with_the_others() 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_a_replica_that_is_wrong_is_found(mutant) -> None:
-    found = found_in(mutant, range(mutant.first_seed, mutant.first_seed + WITHIN))
-    assert found is not None, f"{mutant.name}: not found in {WITHIN} seeds from {mutant.first_seed} on"
+    search(mutant, mutant.first_seed, WITHIN)
 
 
 def test_the_same_seeds_are_whole_without_a_mutant() -> None:

@@ -17,7 +17,7 @@ from storage.log.replicated.install_snapshot import ChainAside
 from storage.log.replicated.numbered_chain import NumberedChain
 from storage.segment.format import HeaderBlock
 from tests.simulation.cluster.harness.sim_compaction import run, run_with_reshapes
-from tests.simulation.cluster.mutants.planted import Planted, survey
+from tests.simulation.detection import Planted, survey
 from txn.participant.partition import Partition
 
 

@@ -16,7 +16,7 @@ from broker.metadata.records import RangeRecord
 from broker.replicas import view
 from broker.replicas.reassignment import ReplicaReassigner
 from tests.simulation.cluster.harness.sim_moves import run
-from tests.simulation.cluster.mutants.planted import Planted, survey
+from tests.simulation.detection import Planted, survey
 
 
 @contextlib.contextmanager

@@ -12,7 +12,7 @@ from broker.cli.offline import unsafe_recovery
 from broker.cli.offline.recovery_plan import Planner
 from broker.replicas.raft.hard_states import HardStateTable
 from tests.simulation.cluster.harness.sim_recovery import run
-from tests.simulation.cluster.mutants.planted import Planted, survey
+from tests.simulation.detection import Planted, survey
 from txn import keys
 
 WITHIN = 12

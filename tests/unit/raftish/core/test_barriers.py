@@ -110,7 +110,7 @@ def test_suspect_replica_abstains_and_then_votes_as_suspect():
     assert all(isinstance(message, PreVoteRequest) and message.suspect for message in rig.wait(290))
     rig.step(VoteRequest, 2, 2, 0, 0, False)
     assert not only(rig.flush(), VoteResponse).granted
-    rig.now += 10
+    rig.now += 310  # The election that it saw has doubled the wait.
     rig.step(VoteRequest, 2, 3, 0, 0, False)
     vote = only(rig.flush(), VoteResponse)
     assert (vote.granted, vote.suspect) == (True, True)
