@@ -1,7 +1,7 @@
-"""Checkpoints of an active segment: its index and its producers, so that a restart scans only the tail.
+"""Checkpoints of an active segment's index and producer state, which let a restart scan only the tail.
 
-Guarantees: a checkpoint speaks only of entries that were durable before it was written; a damaged, foreign or
-missing one costs a longer scan and nothing else; it replaces its predecessor atomically.
+A checkpoint describes only entries that were durable before it was written, and replaces its predecessor
+atomically. A damaged, mismatched or missing checkpoint only causes a longer scan.
 """
 
 from __future__ import annotations
@@ -30,24 +30,23 @@ TRANSITIONS: Final[Mapping[State, frozenset[State]]] = {
 
 
 class Checkpoint(NamedTuple):
-    """Of one segment: everything below `position` is durable and described by `indexes` and `producers`."""
+    """A segment's checkpoint. Everything before `position` is durable and described by the other fields."""
 
     position: int
     indexes: list[PartitionIndex]
     producers: list[Any]
     """[partition, states] pairs, as `ProducerStates.restore` takes them."""
     numbering: Numbering | None = None
-    """Of a replicated range's segment; all of it was committed."""
+    """Set for a replicated range. All checkpointed entries were committed."""
 
 
 def producers_snapshot(partitions: Iterable[PartitionLog]) -> list[Any]:
-    """Plain data of every partition that has producers."""
+    """Return [partition, producer states] for every partition that has producers."""
     return [[log.partition, log.producers.snapshot()] for log in partitions if len(log.producers)]
 
 
 def capture(segment: Segment, partitions: Iterable[PartitionLog]) -> bytes:
-    """Pack a checkpoint of everything written. Nothing may be queued: the producers' states would run
-    ahead."""
+    """Encode a checkpoint of all written entries. No batch may be queued, or the producer state would be ahead."""
     indexes = [[index.summary(), index.encode_blob()] for index in segment.indexes.values()]
     body = [segment.end, indexes, producers_snapshot(partitions)]
     if segment.numbering is not None:
@@ -57,7 +56,7 @@ def capture(segment: Segment, partitions: Iterable[PartitionLog]) -> bytes:
 
 
 def load(disk: Disk, directory: str, segment: Segment) -> Checkpoint | None:
-    """The segment's checkpoint; None without a usable one."""
+    """Return the segment's checkpoint, or None if it has no usable one."""
     try:
         file = disk.open_readonly(f"{directory}/{checkpoint_name(segment.segment_id)}")
     except FileNotFoundError:
@@ -85,7 +84,7 @@ def load(disk: Disk, directory: str, segment: Segment) -> Checkpoint | None:
 
 
 def write_now(disk: Disk, directory: str, segment: Segment, packed: bytes) -> None:
-    """Write a checkpoint without waiting for the device: should it be lost, the next start scans more."""
+    """Write a checkpoint without flushing it. If it is lost, the next startup only scans more."""
     path = f"{directory}/{checkpoint_name(segment.segment_id)}"
     _write_temporary(disk, path, packed).close()
     disk.rename(path + TEMPORARY_SUFFIX, path)
@@ -105,8 +104,7 @@ def _write_temporary(disk: Disk, path: str, packed: bytes) -> File:
 
 
 class Checkpointer:
-    """Writes checkpoints in the background, one at a time: captured when a flush begins, written when it
-    ended."""
+    """Writes checkpoints in the background, one at a time. Each is captured before a flush and written after it."""
 
     def __init__(self, disk: Disk, directory: str) -> None:
         self._disk = disk
@@ -116,9 +114,9 @@ class Checkpointer:
         self._segment: Segment | None = None
         self._file: File | None = None
         self.position = 0
-        """How far the last checkpoint of the active segment reaches, or the last attempt at one."""
+        """The position of the active segment's last checkpoint, or of the last attempt."""
         self.entries = 0
-        """How many of the segment's `entries` lie before it."""
+        """The value of `Segment.entries` at that position."""
 
     @property
     def state(self) -> State:
@@ -130,25 +128,28 @@ class Checkpointer:
         self._state = state
 
     def follow(self, segment: Segment) -> None:
-        """It is the active one now. What a start had to scan of it counts: else a broker that is killed again and again
-        before so much was written in one life would never have a checkpoint, and scan more each time."""
+        """Start tracking a new active segment.
+
+        Bytes scanned at startup count towards the next checkpoint. Otherwise a broker that keeps crashing before it
+        reaches the threshold would never checkpoint, and each restart would scan more.
+        """
         self.position, self.entries = segment.scanned_from, 0
 
     def capture(self, segment: Segment, partitions: Iterable[PartitionLog]) -> None:
-        """Everything written so far is about to be flushed: remember what a checkpoint of it says."""
+        """Capture a checkpoint of all written entries, which are about to be flushed."""
         self._change_state("CAPTURED")
         self._segment = segment
         self._packed = capture(segment, partitions)
         self.position, self.entries = segment.end, segment.entries
 
     def discard(self, position: int) -> None:
-        """The segment that takes entries ends at `position` again: what was captured of more than that is void."""
+        """Discard any unwritten capture, because the active segment was truncated to `position`."""
         if self._state == "CAPTURED":
             self._end()
         self.position = min(self.position, position)
 
     def flushed(self) -> None:
-        """The flush that covers the capture is complete: write it."""
+        """Write the captured checkpoint, now that the flush that covers it has completed."""
         if self._state != "CAPTURED":
             return
         assert self._segment is not None
@@ -157,7 +158,7 @@ class Checkpointer:
         try:
             self._file = _write_temporary(self._disk, path, self._packed)
         except OSError:
-            # A checkpoint saves time, no more. The next one is due after as many bytes again.
+            # A checkpoint is only an optimization. Try again when the next one is due.
             self._end()
             return
         self._disk.start_flush(self._file, self._then(self._rename))

@@ -1,7 +1,7 @@
-"""Batches waiting to be written, and how they become entries of a segment.
+"""Turns queued batches into segment entries.
 
-Guarantees: the order inside a partition is the order of appending; the entries of one partition lie side by
-side, so that its runs are long; an entry is framed once, when its position is known.
+Batches of one partition keep their append order and are written next to each other, which makes index runs long. An
+entry's header is built once, when its file position is known.
 """
 
 from __future__ import annotations
@@ -17,14 +17,13 @@ from storage.segment.format import ENTRY_HEADER_BYTES, ENTRY_MAGIC, pack_crc, pa
 from storage.segment.segment_file import Segment
 
 JOIN_BELOW_BYTES: Final = 4096
-"""Where the buffers of a write are smaller than this on average, copying them is cheaper than a long
-vector."""
+"""If a write's buffers are smaller than this on average, joining them is cheaper than a long I/O vector."""
 
 ASSIGNED_BYTES: Final = 16
-"""Of a batch: what is set when it gets its offset."""
+"""The size of the batch prefix that is rewritten when offsets are assigned."""
 
 Queued = tuple[bytes, memoryview, int, int, int, int, int]
-"""These bytes and rest of a batch, its size, base offset, end offset, txn_seq, max timestamp."""
+"""(rewritten prefix, rest of the batch, size, base offset, end offset, txn_seq, max timestamp)"""
 
 
 class Framed(Struct, frozen=True):
@@ -32,13 +31,13 @@ class Framed(Struct, frozen=True):
 
     buffers: list[Buffer]
     end: int
-    """The segment's end once they are written."""
+    """The segment's end position after the write."""
     ends: dict[PartitionLog, int]
-    """The offset after the last one, per partition."""
+    """Each partition's end offset after the write."""
 
 
 def frame(segment: Segment, queue: dict[PartitionLog, list[Queued]], term: int, run_bytes: int) -> Framed:
-    """Frame everything queued for the end of the segment, and enter it into the indexes."""
+    """Build the entries for all queued batches at the end of the segment, and add them to its indexes."""
     salt = segment.salt
     split = segment.guarded_bytes - ENTRY_HEADER_BYTES - ASSIGNED_BYTES
     claim = segment.durable_end

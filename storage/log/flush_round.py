@@ -1,8 +1,9 @@
-"""One flush of everything a range has written: all its files side by side.
+"""One flush round of a range, which flushes all of its dirty files in parallel.
 
-Guarantee: no high watermark moves before every file of the round is durable. So nothing in a child segment
-counts before its parent does, and an entry's claim to durability speaks of all that precedes it. A file is flushed
-by one log only, as a device tells of a failed flush once: where the parent is another range's, its log is waited for.
+High watermarks move only when every file of the round is durable. Data in a child segment therefore never counts
+before its parent's, and an entry's durable watermark covers everything before it. Each file is flushed by only one
+log, because the kernel reports a failed flush only once. If the parent belongs to another range, the round waits
+for that range's log.
 """
 
 from __future__ import annotations
@@ -14,12 +15,11 @@ from storage.log.partition import PartitionLog
 from storage.segment.segment_file import Segment
 
 Predecessor = Callable[[Callable[[Exception | None], None]], None]
-"""Tells the callback, never from within the call, when everything of a log that this one continues is durable."""
+"""Calls back, never synchronously, when a log that this one continues is completely durable."""
 
 
 class FlushRound:
-    """Flushes the segments that have unflushed bytes; `ends` are the partitions' ends that become durable by
-    it."""
+    """Flushes the segments with unflushed bytes. `ends` are the partition end offsets that this makes durable."""
 
     def __init__(self, segments: list[Segment], ends: dict[PartitionLog, int], done: FlushDone) -> None:
         self.ends = ends
@@ -33,8 +33,11 @@ class FlushRound:
         return bool(self._marks)
 
     def start(self, disk: Disk, predecessors: Iterable[Predecessor] = (), folder: str | None = None) -> None:
-        """`done` is called once: with None when all is durable and counts, with the first error otherwise. There is
-        something to flush. `folder`: flushed as well, since a file in it is new."""
+        """Start the flushes, of which there must be at least one. `done` is called once, with None or the first
+        error.
+
+        `folder`, if given, is a directory to flush as well because it has a new file.
+        """
         if folder is not None:
             self._awaited += 1
             disk.start_flush_dir(folder, self._flushed)
@@ -61,7 +64,7 @@ class FlushRound:
         self._done(None)
 
     def cut(self, segment: Segment, end: int) -> None:
-        """The file was cut there meanwhile, durably; what is written behind that is another round's. 0: it is gone."""
+        """Limit the round after `segment` was durably truncated to `end`. An `end` of 0 means that it was removed."""
         self._marks = [
             (one, min(mark, end) if one is segment else mark)
             for one, mark in self._marks
@@ -69,5 +72,5 @@ class FlushRound:
         ]
 
     def abandon(self) -> None:
-        """The range is closed or failed: whatever still comes back is not listened to."""
+        """Ignore the remaining flush results, because the range is closed or has failed."""
         self._awaited = 0

@@ -1,7 +1,7 @@
-"""One partition's log: its offsets, what is durable of it, and the chain of segments that hold it.
+"""One partition's offsets and the chain of segments that hold its data.
 
-Guarantees: log start <= high watermark <= end offset; none of the three ever moves back in the life of a
-range log, but for the end offset of a replicated one, where what is not committed can be truncated.
+Invariant: log start <= high watermark <= end offset. None of them decreases, except that a replicated range lowers
+the end offset when it truncates uncommitted entries.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ class PartitionLog:
         self.end_offset = start_offset
         """The next offset to be assigned."""
         self.high_watermark = start_offset
-        """The end of what is durable (design, D3)."""
+        """The end offset of the durable data (D3)."""
         self.producers = producers
         self.starts: list[int] = []
         self.indexes: list[PartitionIndex] = []
-        """The segments that hold entries of the partition, in order; `starts` are their first offsets."""
+        """The partition's index in each segment that holds its entries, in order. `starts` has their first offsets."""
 
     @property
     def epochs(self) -> list[tuple[int, int]]:
@@ -56,11 +56,11 @@ class PartitionLog:
 
     @property
     def size_bytes(self) -> int:
-        """Of its entries in all segments, those below the log start included as long as their segment lives."""
+        """The size of the partition's entries in all retained segments, including entries below the log start."""
         return sum(index.size_bytes for index in self.indexes)
 
     def advance_log_start(self, offset: int) -> None:
-        """Hide everything below `offset`; lower than now changes nothing. The owner has made it durable.
+        """Advance the log start to `offset`, which the owner has made durable. A lower offset has no effect.
 
         Raises KafkaError(OFFSET_OUT_OF_RANGE) above the high watermark.
         """
@@ -72,12 +72,12 @@ class PartitionLog:
         self.log_start_offset = max(self.log_start_offset, offset)
 
     def add_index(self, index: PartitionIndex) -> None:
-        """A segment that continues this log."""
+        """Append the partition's index in the next segment."""
         self.starts.append(index.start_offset)
         self.indexes.append(index)
 
     def take_back_index(self) -> None:
-        """The last segment has nothing of this log any more."""
+        """Remove the last segment's index after truncation has emptied it."""
         self.starts.pop()
         self.indexes.pop()
 
@@ -90,11 +90,11 @@ class PartitionLog:
             self.starts[:] = [index.start_offset for index in self.indexes]
 
     def drop_segment(self, segment: Segment) -> None:
-        """Nothing at or above the log start lies there."""
+        """Remove a segment that has no records at or above the log start."""
         kept = [index for index in self.indexes if index.segment is not segment]
         self.indexes[:] = kept
         self.starts[:] = [index.start_offset for index in kept]
 
     def chain_position(self, offset: int) -> int:
-        """The number, in `indexes`, of the segment in which `offset` lies or would lie."""
+        """Return the position in `indexes` of the segment that contains, or would contain, `offset`."""
         return max(0, bisect_right(self.starts, offset) - 1)

@@ -1,11 +1,11 @@
-"""The files of a range: its chain of segments, their flushing and sealing, and its life from OPEN to the end.
+"""The segment chain of a range: flushing, sealing and the range's lifecycle.
 
-Guarantees: one round of flushes at a time, which counts only when every file of it is durable; a failed write or flush
-is final (T4): the log takes no more and reads go on below the high watermarks. Everything runs on one thread; callbacks
-are called from the event loop's turns, never from inside the call that handed them in, and must not raise.
+One flush round runs at a time and completes only when all of its files are durable. A failed write or flush is
+final (T4): the log rejects appends, but reads below the high watermarks still work. Everything runs on one thread.
+Callbacks are never run synchronously by the call that registers them, and must not raise.
 
-What is written, and when a high watermark moves, is the business of what is built on it: `storage.log.range_log` of a
-broker on its own, `storage.log.replicated.replica` where a group replicates the range.
+Subclasses decide what is written and when high watermarks move: `storage.log.range_log` for a single broker and
+`storage.log.replicated.replica` for a Raft replica.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from storage.segment.segment_file import Segment
 from wire.errors import ErrorCode, KafkaError
 
 State = Literal["OPEN", "RETIRED", "FAILED", "CLOSED", "DELETED"]
-"""RETIRED: other ranges took its partitions over; it takes no appends, and flushes and seals what it has."""
+"""RETIRED: other ranges have taken over the partitions. The log rejects appends but finishes flushing and sealing."""
 
 TRANSITIONS: Final[Mapping[State, frozenset[State]]] = {
     "OPEN": frozenset({"RETIRED", "FAILED", "CLOSED", "DELETED"}),
@@ -44,15 +44,20 @@ TRANSITIONS: Final[Mapping[State, frozenset[State]]] = {
 }
 
 LINGERING_BYTES: Final = 192 << 10
-"""A large transaction is flushed in such pieces while it is written, so that little is left for its commit."""
+"""A large transaction is flushed in pieces of this size while it is written, so its commit has little left to
+flush.
+"""
 QUICK_FLUSH_MS: Final = 2
 SLOW_FLUSHES: Final = 8
-"""After so many in a row that were not quick nothing is flushed early: a commit would wait out that flush before its
-own, and on a slow device this costs more than the bytes do."""
+"""Early flushing stops after this many consecutive slow flushes.
+
+A commit must wait for an early flush in flight before it starts its own, which on a slow device costs more than it
+saves.
+"""
 
 
 class RangeChain(RangeReader):
-    """The chain of segments of one range. Offsets are records, sizes bytes."""
+    """The base class of range logs, which owns the chain of segments."""
 
     def __init__(
         self,
@@ -81,14 +86,16 @@ class RangeChain(RangeReader):
             segment for segment in segments if segment.state != "SEALED" and segment not in theirs
         ]
         self.flush_ms = 0.0
-        """How long a flush takes, smoothed over the last ones."""
+        """The exponentially smoothed flush duration."""
         self._flush_began_ms = 0.0
         self._slow_flushes = 0
         self._state: State = "OPEN"
         self._failure: KafkaError | None = None
         self._on_written: list[Outcome] = []
         self._written_ends: dict[PartitionLog, int] = {}
-        """Per partition, the end that the next flush makes durable, where that is what moves the high watermark."""
+        """For each partition, the end offset that becomes the high watermark after the next flush (single broker
+        only).
+        """
         self._round: FlushRound | None = None
         self._flusher = GroupFlusher(scheduler, self, config.flush_linger_ms)
         self._flusher.lingering_bytes = LINGERING_BYTES
@@ -101,16 +108,18 @@ class RangeChain(RangeReader):
 
     @property
     def unsealed(self) -> Sequence[Segment]:
-        """Those that this log flushes: the active one, and what is being sealed."""
+        """The segments that this log flushes: the active one and those being sealed."""
         return self._unsealed
 
     def _flushed_before(self) -> Iterator[Segment]:
-        """What predecessors flush, and theirs: where one change quickly follows another, none of it may be durable."""
+        """Yield the segments that predecessors flush. Recurses, because splits and merges can follow each other
+        quickly.
+        """
         for log in self._predecessors:
             yield from log._unsealed
             yield from log._flushed_before()
 
-    # What there is.
+    # Properties.
 
     @property
     def state(self) -> State:
@@ -126,7 +135,7 @@ class RangeChain(RangeReader):
 
     @property
     def failure(self) -> KafkaError | None:
-        """Why the log is FAILED."""
+        """The error that failed the log, or None."""
         return self._failure
 
     @property
@@ -135,22 +144,22 @@ class RangeChain(RangeReader):
 
     @property
     def segments(self) -> tuple[Segment, ...]:
-        """In chain order, the active one last."""
+        """The segments in log order, ending with the active one."""
         return tuple(self._segments)
 
-    # Of those who build on it.
+    # Implemented by subclasses.
 
     @property
     def has_queued(self) -> bool:
-        """Whether something was appended that is not written yet."""
+        """Whether any appended batch has not been written yet."""
         raise NotImplementedError
 
     def write_queued(self) -> None:
-        """Write what this turn has appended so far. Where that fails the log is FAILED."""
+        """Write the queued batches now. An error fails the log."""
         raise NotImplementedError
 
     def when_all_durable(self, callback: Outcome) -> None:
-        """Call back when all that was written so far is on the device, or can never be known to be."""
+        """Call back when everything written so far is durable, or with the error that prevents it."""
         raise NotImplementedError
 
     def create_child(self) -> Segment:
@@ -166,13 +175,13 @@ class RangeChain(RangeReader):
         raise NotImplementedError
 
     def _drop_queued(self, error: KafkaError) -> None:
-        """The log ends: nothing that is queued will be written."""
+        """Discard the queued batches, because the log is stopping."""
         raise NotImplementedError
 
     # Flushing.
 
     def start_round(self) -> None:
-        """For the flusher: flush every file with unflushed bytes, a parent beside its child."""
+        """Flush all files with unflushed bytes in parallel. Called by the `GroupFlusher`."""
         if self._checkpoint_is_due() and not self.has_queued:
             self._checkpointer.capture(self._active, self._partitions)
         ends, self._written_ends = self._written_ends, {}
@@ -204,7 +213,7 @@ class RangeChain(RangeReader):
         self._roller.proceed()
         self._flusher.proceed()
         try:
-            self._tell_progress(round_.ends)
+            self._notify_progress(round_.ends)
         finally:
             tell_all(self._scheduler, callbacks, None)
 
@@ -214,30 +223,30 @@ class RangeChain(RangeReader):
         self._flusher.lingering_bytes = LINGERING_BYTES if self._slow_flushes < SLOW_FLUSHES else math.inf
 
     def _write_checkpoint(self) -> None:
-        """The flush that covers what was captured is done."""
+        """Write the captured checkpoint, if any, after a flush."""
         self._checkpointer.flushed()
 
     def _may_checkpoint(self) -> bool:
-        """Whether all that was written can stay."""
+        """Return whether a checkpoint is allowed, meaning that no written entry can still be truncated."""
         return True
 
-    def _tell_progress(self, ends: dict[PartitionLog, int]) -> None:
+    def _notify_progress(self, ends: dict[PartitionLog, int]) -> None:
         if ends and self._hooks.on_progress is not None:
             self._hooks.on_progress([log.partition for log in ends])
 
     def reconfigure(self, config: LogConfig) -> None:
-        """Go on under other limits: the next append meets them, and so does the next roll."""
+        """Apply new limits to subsequent appends and rolls."""
         self.config = config
         self._roll_at = HEADER_BLOCK_BYTES + config.segment_bytes
 
     # Sealing.
 
-    def _fill_up(self) -> bytes:
-        """Nothing more is appended to the active segment. The producers' packed snapshot of this moment."""
+    def _mark_full(self) -> bytes:
+        """Mark the active segment as FULL and return an encoded snapshot of the producer states."""
         parent = self._active
         parent.change_state("FULL")
         for log in self._partitions:
-            # A footer names every partition's end, also of those that wrote nothing here.
+            # The footer records every partition's end offset, even if it wrote nothing to this segment.
             if log.end_offset:
                 parent.index_of(log.partition, log.end_offset)
         self.expire_producers()
@@ -252,7 +261,7 @@ class RangeChain(RangeReader):
     # Compaction and retention.
 
     def replace_segments(self, olds: Sequence[Segment], new: Segment) -> None:
-        """Switch from consecutive sealed segments to the file that was made of them. The caller closes the old ones."""
+        """Replace consecutive sealed segments with their compacted file. The caller closes the old ones."""
         self._segments[self._segments.index(olds[-1])] = new
         for old in olds[:-1]:
             self._segments.remove(old)
@@ -260,25 +269,24 @@ class RangeChain(RangeReader):
             log.replace_segments(olds, new)
 
     def drop_segment(self, segment: Segment) -> None:
-        """A sealed segment is no part of the log any more. The caller has moved the log starts past it, and closes
-        it."""
+        """Remove a sealed segment that lies below the log starts. The caller closes it."""
         self._segments.remove(segment)
         for log in self._partitions:
             log.drop_segment(segment)
 
     def expire_producers(self) -> int:
-        """Forget producers that wrote nothing for `producer_ttl_ms`; how many. Done at every roll as well."""
+        """Remove producers idle for `producer_ttl_ms` and return their number. Also runs at every roll."""
         now_ms = self._scheduler.now_ms()
         return sum(log.producers.expire(now_ms, self.config.producer_ttl_ms) for log in self._partitions)
 
-    # The end.
+    # Failure and shutdown.
 
     def _change_state(self, state: State) -> None:
         if state not in TRANSITIONS[self._state]:
             raise ValueError(f"a range log that is {self._state} cannot become {state}")
         self._state = state
 
-    def _is_living(self) -> bool:
+    def _is_running(self) -> bool:
         return self._state == "OPEN" or self._state == "RETIRED"
 
     def check_readable(self) -> None:
@@ -302,9 +310,11 @@ class RangeChain(RangeReader):
         return callbacks + self._flusher.stop(failure)
 
     def fail(self, error: OSError) -> None:
-        """A write or flush failed. Final: what it covered may be lost, and asking again could be told a
-        lie."""
-        if not self._is_living():
+        """Fail the log permanently after a write or flush error.
+
+        The data may be lost, and a repeated flush could falsely report success.
+        """
+        if not self._is_running():
             return
         self._failure = KafkaError(
             ErrorCode.kafka_storage_error, f"the log in {self.directory} failed: {error}"
@@ -321,22 +331,23 @@ class RangeChain(RangeReader):
         tell_all(self._scheduler, callbacks, self._failure)
 
     def close(self) -> None:
-        """Write and flush everything, waiting for the device, answer who waits, and close the files.
+        """Write and flush synchronously, notify the waiters and close the files.
 
-        Raises the OSError of a write or flush that failed; the log is FAILED and its files are closed then.
+        Raises:
+            OSError: A write or flush failed. The files are closed regardless.
         """
         if self._state == "CLOSED" or self._state == "DELETED":
             return
         failure: OSError | None = None
-        if self._is_living():
+        if self._is_running():
             try:
                 self.write_queued()
-                if self._is_living():
+                if self._is_running():
                     self._flush_now()
             except OSError as error:
                 self.fail(error)
                 failure = error
-        if self._is_living():
+        if self._is_running():
             self._close_cleanly()
         else:
             self._change_state("CLOSED")
@@ -367,13 +378,13 @@ class RangeChain(RangeReader):
         self._change_state("CLOSED")
         closed = KafkaError(ErrorCode.kafka_storage_error, f"the log in {self.directory} is closed")
         callbacks = self._stop(closed)
-        self._tell_progress(ends)
+        self._notify_progress(ends)
         tell_all(self._scheduler, callbacks, None)
 
     def delete(self) -> None:
-        """Remove the folder with the files of all ranges (the topic is deleted).
+        """Remove the range's directory, including the files of other ranges in it, because the topic is deleted.
 
-        Whoever waits gets UNKNOWN_TOPIC_OR_PARTITION. Raises OSError where a file cannot be removed.
+        Waiters get UNKNOWN_TOPIC_OR_PARTITION. Raises OSError if a file cannot be removed.
         """
         if self._state == "DELETED":
             return

@@ -1,12 +1,14 @@
-"""The log of one range of a broker on its own: its flush is its commit.
+"""The log of one range on a single broker, where data is committed as soon as it is flushed.
 
-Guarantees (design, section 2): offsets of a partition run on without a gap, across segments; a high watermark
-moves only over completed flushes that cover everything before it in the range's append order; whoever waits
-for durability is answered after that; a failed write or flush is final (T4): the log takes no more and reads
-go on below the high watermarks. Everything runs on one thread; callbacks are called from the event loop's
-turns, never from inside the call that handed them in, and must not raise.
+Invariants (docs/design.md, "Durability and visibility"):
 
-`storage.log.sequencing` assigns the offsets, `storage.log.range_chain` has the files.
+- A partition's offsets have no gaps, even across segments.
+- A high watermark advances only when completed flushes cover everything before it in the range's append order.
+  Durability waiters are notified after that.
+- A failed write or flush is final (T4).
+
+`storage.log.sequencing` assigns the offsets. `storage.log.range_chain` manages the files and states the rules for
+callbacks.
 """
 
 from __future__ import annotations
@@ -29,10 +31,9 @@ from wire.errors import KafkaError
 
 
 class RangeLog(SequencedRange):
-    """The chain of segments of one range; opened by `storage.recovery.range_recovery`, or by a split or merge
-    (`storage.log.reshape`).
+    """An unreplicated range log, created by `storage.recovery.range_recovery` or `storage.log.reshape`.
 
-    Offsets are records, sizes bytes. `predecessors` are the logs of the ranges whose partitions this one takes over.
+    `predecessors` are the logs whose partitions this one takes over after a split or merge.
     """
 
     def __init__(
@@ -52,7 +53,8 @@ class RangeLog(SequencedRange):
         self._on_rolled: list[Outcome] = []
         self._on_retired: Callable[[], None] | None = None
         if self._predecessors:
-            # The hand-over is a position of its own: who repeats a batch of before waits for the predecessors.
+            # Give the switch its own position, so that a retry of an earlier batch waits for the predecessors'
+            # flush.
             self._appended_lsn = 1
             self._flusher.wrote(1)
 
@@ -63,7 +65,7 @@ class RangeLog(SequencedRange):
     # Writing.
 
     def _write_out(self) -> None:
-        """Write everything queued with one call."""
+        """Write all queued batches with one system call."""
         queue = self._queue
         if not queue or self._state != "OPEN":
             return
@@ -88,7 +90,7 @@ class RangeLog(SequencedRange):
             self._roller.start()
 
     def when_written(self, callback: Outcome) -> None:
-        """Call back when a write() covers all appended so far: a killed process then loses nothing (D2)."""
+        """Call back when all appends so far are in the page cache and would survive a process crash (D2)."""
         if self._queue and self._state == "OPEN":
             self._on_written.append(callback)
         else:
@@ -100,22 +102,22 @@ class RangeLog(SequencedRange):
     # Flushing.
 
     def when_durable(self, lsn: int, callback: Outcome) -> None:
-        """Call back when everything up to `lsn` is on the device, or can never be known to be."""
+        """Call back when everything up to `lsn` is durable, or with the error that prevents it."""
         self._flusher.when_durable(lsn, callback)
 
     def when_all_durable(self, callback: Outcome) -> None:
-        """As `when_durable`, of all that was appended."""
+        """Like `when_durable`, for all appends so far."""
         self._flusher.when_durable(self._appended_lsn, callback)
 
     def request_flush(self) -> None:
-        """Flush what is appended so far without waiting for the linger, though nobody waits for it."""
-        if self._is_living():
+        """Flush all appends so far without waiting for the linger time."""
+        if self._is_running():
             self._flusher.request(self._appended_lsn)
 
-    # Rolling; the first part is the roller's.
+    # Rolling. `Roller` calls most of these methods.
 
     def roll(self, done: Outcome) -> None:
-        """Let a new segment take over from the one that is active now; `done` when it takes the appends."""
+        """Roll the active segment and call `done` once the new segment receives the appends."""
         if self._state != "OPEN":
             self._scheduler.call_soon(done, self._refusal())
             return
@@ -137,38 +139,38 @@ class RangeLog(SequencedRange):
         self._write_out()
         if self._state != "OPEN":
             return b""
-        packed = self._fill_up()
+        packed = self._mark_full()
         self._segments.append(child)
         self._unsealed.append(child)
         self._active = child
         self._roll_at = HEADER_BLOCK_BYTES + self.config.segment_bytes
         self._checkpointer.follow(child)
         self._flush_filled(self._segments[-2])
-        self._tell_rolled(None)
+        self._notify_rolled(None)
         return packed
 
     def _flush_filled(self, segment: Segment) -> None:
-        """Its footer waits for that, whether or not somebody else does."""
+        """Request a flush of a full segment, because its footer can be written only afterwards."""
         if segment.durable_end == segment.end:
             return
         if self._flusher.durable_lsn == self._appended_lsn:
-            # Not an entry, only its header block: a position of its own, so that there is something to flush.
+            # Only the header block is unflushed. Advance the position so that the flusher has work.
             self._appended_lsn += 1
             self._flusher.wrote(self._appended_lsn)
         self._flusher.request(self._appended_lsn)
 
-    def _tell_rolled(self, error: Exception | None) -> None:
+    def _notify_rolled(self, error: Exception | None) -> None:
         waiting, self._on_rolled = self._on_rolled, []
         for done in waiting:
             self._scheduler.call_soon(done, error)
 
     def retry_roll_later(self) -> None:
         self._roll_at = self._active.end + max(1, self.config.segment_bytes // RETRY_FRACTION)
-        self._tell_rolled(OSError(errno.ENOSPC, f"no file for another segment in {self.directory}"))
+        self._notify_rolled(OSError(errno.ENOSPC, f"cannot create another segment file in {self.directory}"))
 
     def roll_ended(self) -> None:
         if self._state == "RETIRED":
-            # Not from within a round's end, which goes on with the flusher that stops here.
+            # Defer this: the flush round that is calling us still uses the flusher, which retirement stops.
             self._scheduler.call_soon(self._end_retirement)
         elif self._on_roll_end:
             waiting, self._on_roll_end = self._on_roll_end, []
@@ -181,12 +183,12 @@ class RangeLog(SequencedRange):
         if self._active.end >= self._roll_at or self._on_rolled:
             self._roller.start()
 
-    # Being split or merged.
+    # Splits and merges.
 
     def hold_rolls(self, held: Outcome) -> None:
-        """Call back in a later turn when no roll is under way; none begins until `release_rolls`.
+        """Call back asynchronously once no roll is in progress, and block new rolls until `release_rolls`.
 
-        The error there says that the log takes no appends.
+        The callback gets an error if the log no longer accepts appends.
         """
         if self._state != "OPEN":
             self._scheduler.call_soon(held, self._refusal())
@@ -200,17 +202,17 @@ class RangeLog(SequencedRange):
         self._roll_if_due()
 
     def retire(self, on_retired: Callable[[], None]) -> list[PartitionLog]:
-        """Take no more appends: others take the partitions over in this very turn. Rolls are held, nothing is queued.
+        """Stop accepting appends and return the partitions, which successors must take over in this iteration.
 
-        Goes on flushing and answering until all is durable and the last segment has its footer; then `on_retired` is
-        called.
+        Rolls must be held and no batch may be queued. The log keeps flushing and notifying waiters until its last
+        segment is sealed, then calls `on_retired`.
         """
         assert not self._queue
         self._change_state("RETIRED")
         self._on_retired = on_retired
-        packed = self._fill_up()
+        packed = self._mark_full()
         self._flush_filled(self._active)
-        # In a later turn: those who take over must be known to this log before it can come to its end.
+        # Defer sealing, so that the successors register with this log before it can close.
         self._scheduler.call_soon(self._roller_adopts, packed)
         return self._partitions
 
@@ -219,7 +221,7 @@ class RangeLog(SequencedRange):
             self._roller.adopt(self._active, packed)
 
     def _end_retirement(self) -> None:
-        """All is durable; the files live on in the chains of the successors."""
+        """Close a retired log whose data is all durable. Its files remain in the successors' chains."""
         if self._state != "RETIRED":
             return
         self._change_state("CLOSED")
@@ -234,4 +236,4 @@ class RangeLog(SequencedRange):
         waiting, self._on_roll_end = self._on_roll_end, []
         for held in waiting:
             self._scheduler.call_soon(held, error)
-        self._tell_rolled(error)
+        self._notify_rolled(error)

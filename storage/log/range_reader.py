@@ -1,7 +1,6 @@
-"""Reading the partitions of a range: look-ups by offset, by timestamp, and of transactional batches.
+"""Reads a range's partitions by offset, by timestamp and by transaction.
 
-Guarantee: nothing at or above a high watermark is ever returned; whatever the disk does, the caller sees a
-KafkaError.
+Nothing at or above a high watermark is returned, and all disk errors are reported as KafkaError.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from wire.errors import ErrorCode, KafkaError
 
 
 class RangeReader:
-    """The partitions `first`..`last` and how they are read. Offsets are records, sizes bytes."""
+    """The read interface of partitions `first` to `last`."""
 
     def __init__(self, first: int, last: int, config: LogConfig, partitions: list[PartitionLog]) -> None:
         self.first = first
@@ -28,7 +27,7 @@ class RangeReader:
         self._partitions = partitions
 
     def partition(self, partition: int) -> PartitionLog:
-        """Raises KafkaError(UNKNOWN_TOPIC_OR_PARTITION) outside the range."""
+        """Return a partition's log. Raises KafkaError(UNKNOWN_TOPIC_OR_PARTITION) if it is outside the range."""
         if not self.first <= partition <= self.last:
             raise KafkaError(
                 ErrorCode.unknown_topic_or_partition,
@@ -37,11 +36,11 @@ class RangeReader:
         return self._partitions[partition - self.first]
 
     def end_offsets(self) -> dict[int, int]:
-        """Of every partition, the next offset to be assigned."""
+        """Return the next offset to be assigned in each partition."""
         return {log.partition: log.end_offset for log in self._partitions}
 
     def check_readable(self) -> None:
-        """Raises KafkaError(KAFKA_STORAGE_ERROR) once the files are closed or gone."""
+        """Raise KafkaError(KAFKA_STORAGE_ERROR) if the log is closed or deleted."""
 
     def read(
         self,
@@ -53,14 +52,18 @@ class RangeReader:
         at_least_one: bool = True,
         skip: Skip | None = None,
     ) -> ReadResult:
-        """Whole batches from the one that contains `offset` on, all with last offset < `limit_offset`, at
-        most `max_bytes` (but one batch at least, if wanted and there is one). `limit_offset` is at most the
-        high watermark. `skip(producer id, base offset)` is asked for transactional batches only; after
-        skipping about `skip_scan_bytes` the read ends with `last_skipped` set. The batches are views, not
-        copies.
+        """Read whole batches, starting with the one that contains `offset`. The batches are views, not copies.
 
-        Raises KafkaError: OFFSET_OUT_OF_RANGE below the log start or above the end, KAFKA_STORAGE_ERROR
-        (damage, named by file and position; an unreadable file), UNKNOWN_TOPIC_OR_PARTITION.
+        Args:
+            limit_offset: Only batches that end below this offset are returned. At most the high watermark.
+            max_bytes: The size limit of the result.
+            at_least_one: Whether to return the first batch even if it exceeds `max_bytes`.
+            skip: Called with (producer id, base offset) of each transactional batch; True omits it. After omitting
+                about `skip_scan_bytes`, the read ends with `last_skipped` set.
+
+        Raises:
+            KafkaError: OFFSET_OUT_OF_RANGE, UNKNOWN_TOPIC_OR_PARTITION, or KAFKA_STORAGE_ERROR for a damaged or
+                unreadable file.
         """
         log = self.partition(partition)
         self.check_readable()
@@ -84,8 +87,7 @@ class RangeReader:
             raise KafkaError(ErrorCode.kafka_storage_error, str(error)) from error
 
     def expect(self, partition: int, offset: int, *, limit_offset: int, size_bytes: int) -> None:
-        """Tell the device that `read` will be asked for this much from `offset` on. Raises as `read`, but never for
-        an offset."""
+        """Start read-ahead of `size_bytes` from `offset`. Raises like `read`, except for OFFSET_OUT_OF_RANGE."""
         log = self.partition(partition)
         self.check_readable()
         try:
@@ -94,10 +96,9 @@ class RangeReader:
             raise KafkaError(ErrorCode.kafka_storage_error, str(error)) from error
 
     def transactional_batches(self, partition: int, from_offset: int) -> Iterator[StoredBatchMeta]:
-        """The transactional batches from the one that contains `from_offset` up to the high watermark, in
-        order.
+        """Yield the transactional batches from `from_offset` to the high watermark, in order.
 
-        Raises as `read`, but OFFSET_OUT_OF_RANGE: below the log start it begins there.
+        An offset below the log start is treated as the log start. Otherwise raises like `read`.
         """
         self.check_readable()
         try:
@@ -106,8 +107,7 @@ class RangeReader:
             raise KafkaError(ErrorCode.kafka_storage_error, str(error)) from error
 
     def batch_at(self, partition: int, offset: int) -> StoredBatchMeta | None:
-        """The batch that contains `offset`; None where there is none below the high watermark. Raises as
-        `read`."""
+        """Return the batch below the high watermark that contains `offset`, or None. Raises like `read`."""
         self.check_readable()
         try:
             return reader.batch_at(self.partition(partition), offset)

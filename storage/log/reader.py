@@ -1,9 +1,9 @@
-"""Reading one partition's log: whole batches, without copying what goes to clients.
+"""Reads whole batches from one partition's log without copying them.
 
-Guarantees: the first batch returned is the one that contains the offset asked for (or the next one, across a
-gap), never a batch wholly below it; nothing at or above the limit; every entry's CRC is checked, so no bytes
-of another partition or of a damaged header go out. A replica also checks the batch's own CRC when it serves
-data that this process has not written or scanned, because it can repair damage. Otherwise that is left to the client.
+A read starts with the batch that contains the requested offset, or with the next batch if the offset is in a gap,
+and returns nothing at or above the limit. Every entry's CRC is checked, so a damaged header or another partition's
+bytes are never served. A replica also checks the batch's own CRC when it serves data that this process has not
+written or scanned, because it can repair damage. Otherwise that check is left to the client.
 """
 
 from __future__ import annotations
@@ -23,25 +23,24 @@ from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import BATCH_HEADER_SIZE, TRANSACTIONAL_BIT
 
 Skip = Callable[[int, int], bool]
-"""(producer id, base offset) of a transactional batch -> whether readers must not see it."""
+"""(producer id, base offset) of a transactional batch -> whether to hide it from the reader."""
 
 EXTENT_BYTES: Final = 1 << 20
 SMALLEST_EXTENT_BYTES: Final = 32 << 10
 MAX_READ_BATCHES: Final = 5_000
 """One read visits no more batches than this, skipped ones included: small batches cost by number, not by size."""
 NEAR_BYTES: Final = 16 << 10
-"""Runs with less than that between them are asked for as one: a device reads what is between them sooner than it
-begins anew."""
+"""Read-ahead merges runs that are at most this far apart, because reading the gap is cheaper than another request."""
 _CRC_END: Final = 21
 """The position after the CRC in a record batch. The CRC covers everything from there on."""
 _HEAD_BYTES: Final = ENTRY_AND_BATCH.size
 _unpack_head: Final = ENTRY_AND_BATCH.unpack_from
 _unpack_step: Final = struct.Struct(">8xI20xq15xi").unpack_from
-"""Batch size, base offset, last offset delta of the entry."""
+"""Unpacks an entry's batch size, base offset and last offset delta."""
 
 
 class StoredBatchMeta(NamedTuple):
-    """What is known of a stored batch without its records. `size` in bytes as clients get it."""
+    """The metadata of a stored batch. `size` is the batch's size in bytes as sent to clients."""
 
     base_offset: int
     last_offset: int
@@ -59,7 +58,7 @@ class StoredBatchMeta(NamedTuple):
 
 
 class StoredBatch(Struct, frozen=True):
-    """A stored batch; `data` is the whole record batch as it goes to clients, a view into what was read."""
+    """A stored batch. `data` is a view of the complete record batch as sent to clients."""
 
     base_offset: int
     last_offset: int
@@ -82,10 +81,10 @@ class StoredBatch(Struct, frozen=True):
 
 
 class ReadResult(Struct, frozen=True):
-    """Batches in offset order, `bytes` in all.
+    """The batches of a read in offset order, with their total size in `bytes`.
 
-    `last_skipped` is set only when the result ends on skipped batches: nothing visible follows them below the
-    limit, or the read gave up skipping there. `reached_limit`: there is nothing more below the limit.
+    `last_skipped` is set only if the read ended on skipped batches, because it reached the limit or the skip
+    budget. `reached_limit` means that nothing more lies below the limit.
     """
 
     batches: list[StoredBatch]
@@ -105,7 +104,7 @@ def read(
     skip_scan_bytes: int,
 ) -> ReadResult:
     """See `RangeLog.read`."""
-    # Bytes at or above the high watermark may be queued in memory still, and a crash could take them back.
+    # Data at or above the high watermark may still be queued in memory and could be lost in a crash.
     assert limit_offset <= log.high_watermark, "a read may not pass the high watermark"
     if not log.log_start_offset <= offset <= log.end_offset:
         raise KafkaError(
@@ -135,7 +134,7 @@ def read(
         batches.append(batch)
         total += size
         if total >= max_bytes or visited >= MAX_READ_BATCHES:
-            # Nothing more fits; what follows is the next read's question.
+            # The result is full. The next read handles whatever follows.
             return ReadResult(batches, None, total, batch.last_offset + 1 >= limit_offset)
     return ReadResult(batches, last_skipped.meta if last_skipped is not None else None, total, True)
 
@@ -163,11 +162,15 @@ def expect(log: PartitionLog, offset: int, *, limit_offset: int, size_bytes: int
 def walk(
     log: PartitionLog, offset: int, limit_offset: int, hint_bytes: int, *, verify_old: bool = False
 ) -> Iterator[StoredBatch]:
-    """The batches from the one that contains `offset`, whole below `limit_offset`, in order; about
-    `hint_bytes` of them will be asked for, and more than that is not read at once. With `verify_old`, the CRCs of a
-    replica's old batches are checked too.
+    """Yield the batches from the one that contains `offset` up to the last that ends below `limit_offset`.
 
-    Raises KafkaError(KAFKA_STORAGE_ERROR) naming file and position where an entry is damaged, OSError.
+    Args:
+        hint_bytes: About how much the caller will consume. It sizes the disk reads.
+        verify_old: Whether to also check the batch CRCs of a replica's old data.
+
+    Raises:
+        KafkaError: KAFKA_STORAGE_ERROR with the file and position of a damaged entry.
+        OSError: Reading failed.
     """
     partition = log.partition
     for number in range(log.chain_position(offset), len(log.indexes)):
@@ -183,7 +186,7 @@ def walk(
         bases, positions, sizes = index.bases, index.positions, index.sizes
         run = max(0, bisect_right(bases, offset) - 1)
         while run < len(bases) and bases[run] < limit_offset:
-            # One read for as many adjacent runs as will be asked for.
+            # Read as many adjacent runs at once as the caller is expected to consume.
             run_number = run
             position, size = positions[run], sizes[run]
             run += 1
@@ -201,8 +204,7 @@ def walk(
             available = len(data)
             at = 0
             if bases[run_number] < offset:
-                # The walk to the one that holds the offset: lengths only, and no CRC, as nothing of it goes
-                # out.
+                # Skip to the requested batch by length alone. Skipped entries are not served, so no CRC is needed.
                 while available - at >= _HEAD_BYTES:
                     length, base_offset, last_offset_delta = _unpack_step(data, at)
                     if base_offset + last_offset_delta >= offset:
@@ -247,7 +249,7 @@ def walk(
                     data[start:end],
                 )
                 if last_offset + 1 == limit_offset:
-                    # What follows in the run may not even be written: a failed log ends in the middle of one.
+                    # Stop here: a failed log can end in the middle of a run, with the rest unwritten.
                     return
 
 

@@ -1,15 +1,20 @@
-"""Splitting and merging ranges while appends go on: neighbouring ranges hand over to others of the same partitions.
+"""Splits and merges adjacent ranges of a single broker without pausing appends.
 
-Guarantees: the children's files and names are durable before a layout is asked to name them; nothing is written to a
-child before the layout durably does; all parents stop taking appends in the turn in which the children begin, so that
-no append waits or is refused, and the order of each partition is kept; no child counts as durable before its parents
-are. A crash between any two steps leaves the parents alone (and orphan files), or parents and children, the parents
-with or without footers: both open.
-
-    HOLDING -> CREATING    no roll of a parent is under way; the children's files are made, their flushes run
+    HOLDING -> CREATING    no parent is rolling; the children's files are created and flushed
             -> PUBLISHING  the owner makes the new layout durable
-            -> DONE        the parents are retired, the children take the appends
-            -> ABANDONED   nothing has changed: the layout was another, a disk was full, a parent ended
+            -> DONE        the parents are retired and the children receive the appends
+            -> ABANDONED   the layout had changed, the disk was full, or a parent stopped
+
+Invariants:
+
+- The children's files are durable before the layout refers to them, and stay empty until the layout is durable.
+- The parents stop and the children start in one event-loop iteration, so no append waits or fails, and each
+  partition keeps its order.
+- A child's data does not count as durable before its parents' data.
+- A crash leaves either the parents (and orphan files) or the parents and children. Recovery handles both, with or
+  without the parents' footers.
+
+See docs/design.md, "Splits and merges".
 """
 
 from __future__ import annotations
@@ -38,28 +43,31 @@ TRANSITIONS: Final[dict[State, frozenset[State]]] = {
 
 
 class ReshapeOwner(Protocol):
-    """Who keeps the layout and the ranges of the topic."""
+    """The owner of the topic's layout and ranges."""
 
     def publish(self, event: ReshapeEvent, done: Callable[[Exception | None], None]) -> None:
-        """Make a layout with these children durable, then call back: with LayoutChanged where nothing was written; any
-        other error leaves open what the layout is, and is the end of the parents."""
+        """Durably add the children to the layout, then call `done`.
+
+        The error LayoutChanged means that nothing was written. Any other error leaves the layout unknown and fails
+        the parents.
+        """
         ...
 
     def switched(self, children: list[RangeLog]) -> None:
-        """The children take the appends from this turn on; the parents are RETIRED."""
+        """Called when the children start receiving appends. The parents are now RETIRED."""
         ...
 
     def retired(self, parent: RangeLog) -> None:
-        """The last bytes of this parent are durable and sealed; its log is CLOSED."""
+        """Called when a parent is durable, sealed and CLOSED."""
         ...
 
     def abandoned(self, error: Exception) -> None:
-        """Nothing has changed: LayoutChanged, an OSError, or the KafkaError of a parent that ended."""
+        """Called when the operation fails, with LayoutChanged, an OSError or a parent's KafkaError."""
         ...
 
 
 class Reshape:
-    """One change of ranges. `parents` are neighbours, by first partition; `spans` the children's partitions."""
+    """One split or merge. `parents` are adjacent and in partition order; `spans` are the children's partitions."""
 
     def __init__(
         self,
@@ -99,17 +107,17 @@ class Reshape:
 
     def _change_state(self, state: State) -> None:
         if state not in TRANSITIONS[self._state]:
-            raise ValueError(f"a change of ranges that is {self._state} cannot become {state}")
+            raise ValueError(f"a split or merge that is {self._state} cannot become {state}")
         self._state = state
 
     def start(self) -> None:
-        """Begin. The owner hears of the end, never from within this call."""
+        """Start the operation. The owner is notified of the result asynchronously."""
         self._awaited = len(self._parents)
         for parent in self._parents:
             parent.hold_rolls(self._held)
 
     def stop(self) -> None:
-        """The node stops: leave everything as it is, a start knows what to do with it."""
+        """Stop at shutdown and leave the files as they are. Recovery handles them."""
         if self._state in ("HOLDING", "CREATING", "PUBLISHING"):
             self._change_state("ABANDONED")
             for segment in self._segments:
@@ -118,7 +126,7 @@ class Reshape:
     # Steps.
 
     def _arrived(self, error: Exception | None) -> bool:
-        """Whether all that a step waits for is there."""
+        """Count one completion and return whether it was the last of the current step."""
         self._error = self._error or error
         self._awaited -= 1
         return not self._awaited
@@ -195,7 +203,8 @@ class Reshape:
         if error is None and ended is None:
             self._switch()
             return
-        # The layout names the children, or may: none of the parents may take a byte more. A restart goes on from here.
+        # The layout may include the children, so the parents must accept no more data. A restart recovers from
+        # here.
         failure = error or ended
         assert failure is not None
         self._change_state("ABANDONED")
@@ -234,12 +243,12 @@ class Reshape:
         return lambda: self._owner.retired(parent)
 
     def _abandon(self, error: Exception) -> None:
-        """Nobody has been told of the children: remove them."""
+        """Remove the children's files, to which no layout refers, and let the parents continue."""
         self._change_state("ABANDONED")
         for segment in self._segments:
             segment.close()
             with contextlib.suppress(OSError):
-                # What cannot be removed now a start removes.
+                # Startup removes any file that remains.
                 self._disk.remove(segment.path)
         for parent in self._parents:
             parent.release_rolls()

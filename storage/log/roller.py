@@ -1,20 +1,20 @@
-"""Handing a range over from a full segment to its child, while appends go on.
+"""Rolls a range from a full segment (the parent) to a new one (the child) without pausing appends.
 
-Guarantees: the child's file and its name are durable before the layout is asked to name it; nothing is
-written to the child before the layout durably does; the parent gets its footer only when all its entries are
-durable, and its trailer only when the rest of the footer is. A crash between any two steps leaves a layout
-that opens: the parent alone (and an orphan file), or parent and child, the parent with or without a footer.
-
-    IDLE -> HELD        the range is about to be split or merged: no roll begins, and the end is `adopt` or `release`
-    IDLE -> CREATING    child file made, its flush and the folder's running
+    IDLE -> HELD        a split or merge is starting; no roll begins until `adopt` or `release`
+    IDLE -> CREATING    the child's file and directory are being flushed
          -> PUBLISHING  the owner makes the new layout durable
-         -> DRAINING    appends go to the child; the parent's last entries are being flushed
+         -> DRAINING    appends go to the child while the parent's last entries are flushed
          -> ENDING      the parent's end mark is being flushed
-         -> WRITING     its footer is written, a bounded piece per turn
-         -> SEALING     footer, then trailer are being flushed
+         -> WRITING     its footer is written, one piece per event-loop iteration
+         -> SEALING     the footer and then the trailer are flushed
          -> IDLE
 
-A replicated range rolls by an entry of its group, and comes here with `adopt` when that is committed: IDLE -> DRAINING.
+The child's file is durable before the layout refers to it, and stays empty until the layout is durable. The parent
+gets its footer only when all its entries are durable, and its trailer only when the footer is. A crash therefore
+leaves either the parent and an orphan file, or the parent, with or without a footer, and its child. Recovery
+handles both.
+
+A replicated range rolls through a Raft entry and calls `adopt` when that entry commits: IDLE -> DRAINING.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ TRANSITIONS: Final[Mapping[State, frozenset[State]]] = {
 }
 
 RETRY_FRACTION: Final = 8
-"""A roll that found no space is tried again after this fraction of a segment has been appended."""
+"""A roll that could not create its file is retried after another 1/RETRY_FRACTION of a segment is appended."""
 
 
 class Rolled(Protocol):
-    """What the roller needs of its range log."""
+    """The range log as the roller uses it."""
 
     config: LogConfig
 
@@ -61,13 +61,13 @@ class Rolled(Protocol):
     def active(self) -> Segment: ...
 
     def create_child(self) -> Segment:
-        """Make the file of the next segment. Raises OSError."""
+        """Create the next segment's file. Raises OSError."""
         ...
 
     def end_offsets(self) -> dict[int, int]: ...
 
     def switch_to(self, child: Segment) -> bytes:
-        """Write out, then append to the child from now on. The producers' packed snapshot of that moment."""
+        """Write the queued batches, make `child` the active segment and return the encoded producer snapshot."""
         ...
 
     def retry_roll_later(self) -> None: ...
@@ -75,14 +75,14 @@ class Rolled(Protocol):
     def segment_sealed(self, segment: Segment) -> None: ...
 
     def roll_ended(self) -> None:
-        """Whatever became of it, no roll is under way any more."""
+        """Called when a roll has ended, successfully or not."""
         ...
 
     def fail(self, error: OSError) -> None: ...
 
 
 class Roller:
-    """One roll at a time."""
+    """Runs one roll at a time."""
 
     def __init__(self, disk: Disk, scheduler: Scheduler, log: Rolled, publish: Publish) -> None:
         self._disk = disk
@@ -107,15 +107,15 @@ class Roller:
         self._state = state
 
     def stop(self) -> None:
-        """The range failed or is closed: leave everything as it is, recovery knows what to do with it."""
+        """Stop because the range is closed or has failed, and leave the files as they are for recovery."""
         self._change_state("STOPPED")
         if self._child is not None and self._child is not self._log.active:
             self._child.close()
 
-    # Handing over to other ranges.
+    # Splits and merges.
 
     def hold(self) -> bool:
-        """Let no roll begin. False where one is under way: ask again when it has ended."""
+        """Block new rolls. Returns False if one is in progress; call again when it has ended."""
         if self._state == "IDLE":
             self._change_state("HELD")
         return self._state == "HELD"
@@ -125,7 +125,7 @@ class Roller:
             self._change_state("IDLE")
 
     def adopt(self, parent: Segment, producers: bytes) -> None:
-        """The range was taken over by others: seal its last segment as a roll would, `producers` as it left them."""
+        """Seal a segment that the log has already stopped appending to. `producers` is the snapshot for its footer."""
         self._change_state("DRAINING")
         self._parent, self._producers = parent, producers
         self.proceed()
@@ -133,13 +133,13 @@ class Roller:
     # Creating the child.
 
     def start(self) -> None:
-        """Begin a roll, unless one is under way."""
+        """Start a roll unless one is in progress or rolls are held."""
         if self._state != "IDLE":
             return
         try:
             child = self._log.create_child()
         except OSError:
-            # A full disk: the parent goes on. Nothing is lost, the roll is tried again.
+            # Probably a full disk. Keep appending to the parent and retry later.
             self._log.retry_roll_later()
             return
         self._change_state("CREATING")
@@ -158,7 +158,7 @@ class Roller:
         if self._awaited:
             return
         if self._failed is not None:
-            # That file is lost for good, and nobody has been told of it. The next roll makes another.
+            # Discard the file, to which no layout refers. The next roll creates another.
             child, self._child, self._parent = self._child, None, None
             child.close()
             with contextlib.suppress(OSError):
@@ -175,7 +175,7 @@ class Roller:
         if self._state != "PUBLISHING":
             return
         if error is not None:
-            # Whether the layout names the child is unknown from here on; a restart finds out.
+            # It is now unknown whether the layout includes the child. Only a restart can find out.
             self._log.fail(error)
             return
         assert self._child is not None
@@ -186,7 +186,7 @@ class Roller:
     # Sealing the parent.
 
     def proceed(self) -> None:
-        """Called after every flush of the range: go on as soon as the parent is durable to its end."""
+        """Start sealing the parent if it is completely durable. Called after every flush of the range."""
         parent = self._parent
         if self._state != "DRAINING" or parent is None or parent.durable_end < parent.end:
             return
@@ -220,7 +220,7 @@ class Roller:
             self._disk.start_flush(self._parent.file(), self._footer_flushed)
             return
         except OSError:
-            # No space for a footer: the segment stays readable without one, and the next start writes it.
+            # No space for the footer. The segment is readable without one, and the next startup writes it.
             self._end()
             return
         self._scheduler.call_soon(self._step)
@@ -249,7 +249,7 @@ class Roller:
             return
         parent.sealed()
         with contextlib.suppress(OSError):
-            # What is left of it a restart removes.
+            # Startup removes the checkpoint if this fails.
             self._disk.remove(f"{self._log.directory}/{checkpoint_name(parent.segment_id)}")
         self._end(sealed=parent)
 

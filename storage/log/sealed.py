@@ -1,10 +1,11 @@
-"""Reading a sealed segment file in any process, in place or copied elsewhere: no broker, no event loop, no lock.
+"""Reads a sealed segment file, in place or as a copy, without a broker, event loop or lock.
 
-A sealed segment never changes, and neither does what is known of it: the footer has its index and the producers as they
-were, its sidecar (`storage.segment.settled`) the topic's name and the outcomes. Guarantees: what comes out had both
-its CRCs checked; `committed` gives what a read_committed consumer would see, or says that it is not known yet.
+A sealed segment is immutable. Its footer holds the index and the producer snapshot, and its sidecar
+(`storage.segment.settled`) the topic name and transaction outcomes. Both the entry CRC and the batch CRC are
+verified. `committed` returns what a read_committed consumer would see, or raises if the outcomes are not available
+yet.
 
-Whoever lists a broker's folder finds segments that go away: one that is open can be read to its end all the same.
+A running broker may delete a segment at any time, but one that is already open stays readable.
 """
 
 from __future__ import annotations
@@ -34,27 +35,30 @@ from wire.records.search import first_at_or_after
 
 
 class NotSealed(Exception):
-    """The file has no footer: it is being written to, or the broker was stopped before it had one."""
+    """The file has no footer: it is still being written, or the broker stopped before sealing it."""
 
 
 class NotSettled(Exception):
-    """Which transactions of the segment were committed is not written down beside it (yet)."""
+    """The segment's transaction outcomes have not been written to its sidecar yet."""
 
 
 class TimePoint(NamedTuple):
-    """The run of batches that begins at `offset` has a later record than all before it: `timestamp_ms`."""
+    """The run of batches starting at `offset` raises the maximum timestamp to `timestamp_ms`."""
 
     timestamp_ms: int
     offset: int
 
 
 class SealedSegment:
-    """One sealed segment. Offsets are records, positions and sizes bytes, times ms. Close it, or use it in a `with`."""
+    """A read-only sealed segment. Close it, or use it as a context manager."""
 
     def __init__(self, disk: Disk, path: str) -> None:
-        """`path` as the disk knows it; see `open_sealed`.
+        """Open the segment at `path`, relative to the disk's root. See also `open_sealed`.
 
-        Raises CorruptLog (UnknownFormat), naming file and position; NotSealed; OSError.
+        Raises:
+            NotSealed: The file has no footer.
+            CorruptLog: The file is damaged or has an unknown format (`UnknownFormat`).
+            OSError: Reading failed.
         """
         self._disk = disk
         self._segment = Segment.open_path(disk, path, SegmentCache())
@@ -62,7 +66,7 @@ class SealedSegment:
         if self._segment.state != "SEALED":
             self._segment.close()
             raise NotSealed(f"{path}: it has no footer, so it is not sealed")
-        # Now, and not when it is asked for: the broker may remove both meanwhile.
+        # Read the sidecar now, because the broker may delete both files later.
         self._read_settled()
 
     def _read_settled(self) -> None:
@@ -82,7 +86,7 @@ class SealedSegment:
     def close(self) -> None:
         self._segment.close()
 
-    # What it is.
+    # Metadata.
 
     @property
     def path(self) -> str:
@@ -90,7 +94,7 @@ class SealedSegment:
 
     @property
     def header(self) -> HeaderBlock:
-        """Topic id, segment id, its partitions, term, when it was made, parents, generation."""
+        """The header block: topic id, segment id, partitions, term, creation time, parents and generation."""
         return self._segment.header
 
     @property
@@ -99,41 +103,43 @@ class SealedSegment:
 
     @property
     def entries_end(self) -> int:
-        """The position after the last entry: the footer's."""
+        """The position after the last entry, where the footer begins."""
         return self._segment.end
 
     @property
     def partitions(self) -> Mapping[int, PartitionIndex]:
-        """Those that had offsets when it was sealed: start and end offset, latest timestamp, leader epochs, size.
+        """The index of each partition that had offsets when the segment was sealed.
 
-        One without `runs` has no entry here."""
+        A partition whose index has no `runs` has no entries in this segment.
+        """
         return self._segment.indexes
 
     @property
     def settled(self) -> Settled | None:
-        """The outcomes; None as long as they are not written down. Raises CorruptLog, OSError."""
+        """The sidecar's contents, or None if it has not been written yet. Raises CorruptLog or OSError."""
         if self._settled is None:
-            self._read_settled()  # it may be there by now
+            self._read_settled()  # it may have been written since
         if isinstance(self._settled, CorruptLog):
             raise self._settled
         return self._settled
 
     @property
     def topic(self) -> str | None:
-        """The topic's name; None as long as the segment is not settled. Its id is in the header."""
+        """The topic's name, or None if there is no sidecar yet. The topic id is always in the header."""
         settled = self.settled
         return settled.owner.topic if settled is not None else None
 
     def producers(self) -> dict[int, list[list[Any]]]:
-        """Per partition, the idempotent producers as they were when it was sealed: [id, epoch, last use, batches] each.
+        """Return each partition's producers at the time of sealing, as [id, epoch, last use in ms, batches].
 
-        Raises CorruptLog, OSError."""
+        Raises CorruptLog or OSError.
+        """
         return dict(self._segment.load_producers())
 
-    # Reading. Everything here raises CorruptLog, naming file and position, and OSError.
+    # Reading. All of these methods may raise CorruptLog or OSError.
 
     def entries(self) -> Iterator[ScannedEntry]:
-        """All entries in the order of the file, with their batches' headers."""
+        """Yield all batch entries in file order."""
         scanner = Scanner(self._segment.file(), self._segment.header, HEADER_BLOCK_BYTES, self._segment.end)
         yield from scanner
         if scanner.position != self._segment.end:
@@ -142,9 +148,10 @@ class SealedSegment:
             )
 
     def batches(self, partition: int, from_offset: int = 0) -> Iterator[StoredBatch]:
-        """A partition's batches, whole, from the one that contains `from_offset` on; committed, aborted, all of them.
+        """Yield a partition's batches, including aborted ones, from the one that contains `from_offset`.
 
-        Raises KeyError for a partition that is not in `partitions`."""
+        Raises KeyError if the partition is not in `partitions`.
+        """
         log = self._log(partition)
         start = min(max(from_offset, log.log_start_offset), log.end_offset)
         try:
@@ -156,9 +163,10 @@ class SealedSegment:
             raise self._corrupt(error, partition, start) from error
 
     def committed(self, partition: int, from_offset: int = 0) -> Iterator[StoredBatch]:
-        """As `batches`, without those of aborted transactions, and from the first offset whose outcome is known.
+        """Like `batches`, but omit aborted batches and offsets whose outcome is unknown.
 
-        Raises NotSettled as well."""
+        Raises NotSettled if no sidecar covers the partition.
+        """
         settled = self.settled
         if settled is None:
             raise NotSettled(
@@ -174,7 +182,7 @@ class SealedSegment:
             yield batch
 
     def time_index(self, partition: int) -> list[TimePoint]:
-        """Where the latest timestamp grows, as exact as the index is: runs of batches, of 16 KiB or one batch each."""
+        """Return the points at which the maximum timestamp grows, at the granularity of index runs."""
         index = self.partitions[partition]
         self._segment.load(index)
         points: list[TimePoint] = []
@@ -186,9 +194,10 @@ class SealedSegment:
     def offset_for_timestamp(
         self, partition: int, timestamp_ms: int, *, committed: bool = True
     ) -> tuple[int, int] | None:
-        """(offset, timestamp) of the first record that is not older; None when there is none. Decodes batches.
+        """Return (offset, timestamp) of the first record at or after `timestamp_ms`, or None.
 
-        Raises NotSettled as well, where only what is committed counts."""
+        With `committed`, aborted records are ignored, and NotSettled is raised if no sidecar covers the partition.
+        """
         log = self._log(partition)
         skip: Skip | None = None
         if committed:
@@ -211,7 +220,7 @@ class SealedSegment:
         return None
 
     def _corrupt(self, error: KafkaError, partition: int, offset: int) -> CorruptLog:
-        """With the position of the damage, or of the run of entries that it is in."""
+        """Convert a read error to CorruptLog, with the position of the damage or of the run that contains it."""
         if isinstance(error.__cause__, CorruptLog):
             return error.__cause__
         index = self.partitions[partition]
@@ -220,7 +229,7 @@ class SealedSegment:
         return CorruptLog(self.path, index.positions[run] if index.positions else 0, reason)
 
     def _log(self, partition: int) -> PartitionLog:
-        """The partition as a log that begins and ends with this segment."""
+        """Return a `PartitionLog` that consists of this segment alone."""
         index = self.partitions[partition]
         log = PartitionLog(partition, index.start_offset, ProducerStates(ProducerBudget(0, 0)))
         log.add_index(index)
@@ -229,7 +238,7 @@ class SealedSegment:
 
 
 def skip_aborted(settled: Settled, partition: int) -> Skip:
-    """(producer id, base offset) of a transactional batch -> whether it was aborted."""
+    """Return a `Skip` function that selects the partition's aborted batches."""
     by_producer: dict[int, tuple[list[int], list[int]]] = {}
     found = settled.partitions.get(partition)
     for producer_id, first, last in sorted(found.aborted) if found is not None else ():
@@ -246,16 +255,16 @@ def skip_aborted(settled: Settled, partition: int) -> Skip:
 
 
 def open_sealed(path: str) -> SealedSegment:
-    """A sealed segment file of the file system, and its sidecar if that lies beside it under the same name.
-
-    Raises as `SealedSegment`."""
+    """Open a sealed segment by file system path, with its sidecar if present. Raises like `SealedSegment`."""
     where = PurePath(path)
     return SealedSegment(RealDisk(str(where.parent), _no_loop, make=False), where.name)
 
 
 def log_starts_in(folder: str) -> LogStarts | None:
-    """Where the partitions of the topic begin whose segments lie in this folder of the file system; None: nothing of it
-    was ever deleted. Raises CorruptLog (UnknownFormat), OSError."""
+    """Return the log start offsets stored in a directory of segments, or None if it has no `log-starts` file.
+
+    Raises CorruptLog or OSError.
+    """
     return read_log_starts(RealDisk(folder, _no_loop, make=False), "")
 
 

@@ -1,8 +1,8 @@
-"""Appending to a range: the one place that assigns offsets, for a broker on its own and for a leader.
+"""Appends to a range. This is the only place that assigns offsets, on a single broker and on a Raft leader.
 
-Guarantee: offsets of a partition run on without a gap, across segments, in the order of appending; a producer's batch
-is taken once (`storage.segment.producers`). What a turn of the loop appends is queued, and goes out together at its
-end.
+A partition's offsets follow the append order without gaps, even across segments, and a producer's retried batch is
+not appended again (`storage.segment.producers`). The appends of one event-loop iteration are queued and written
+together.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from wire.records.batch import BatchHeader, assign
 
 
 class SequencedRange(RangeChain):
-    """A range that takes appends. `_write_out` is called at the end of a turn that appended something."""
+    """A range that accepts appends. `_write_out` runs after each event-loop iteration that appended something."""
 
     def __init__(
         self,
@@ -47,9 +47,9 @@ class SequencedRange(RangeChain):
         self._appended_lsn = 0
         self._queue: dict[PartitionLog, list[Queued]] = {}
         self._queued_bytes = 0
-        """Of what was appended and is not in the segment yet."""
-        self._turn_ms = 0
-        """The wall clock, read once for all that is queued together."""
+        """The size of the entries that were appended but are not in the segment yet."""
+        self._queued_at_ms = 0
+        """The wall-clock time, read once for all batches that are queued together."""
 
     @property
     def term(self) -> int:
@@ -62,7 +62,7 @@ class SequencedRange(RangeChain):
 
     @property
     def durable_lsn(self) -> int:
-        """The position up to which everything counts: durable, and in a replicated range committed."""
+        """The position up to which data is durable or, in a replicated range, committed."""
         raise NotImplementedError
 
     @property
@@ -78,12 +78,16 @@ class SequencedRange(RangeChain):
         txn_seq: int = 0,
         require_known_producer: bool = False,
     ) -> Appended:
-        """Give one checked batch (`wire.records.batch.validate_produced`) its offsets and queue it for writing.
+        """Assign offsets to a validated batch (`wire.records.batch.validate_produced`) and queue it for writing.
 
-        `batch` must stay unchanged until it is written, at the end of the loop's turn. `txn_seq` is stored
-        with it; 0 outside transactions. Raises KafkaError: KAFKA_STORAGE_ERROR (failed or closed log, disk
-        full: nothing was appended), MESSAGE_TOO_LARGE, UNKNOWN_TOPIC_OR_PARTITION, and those of
-        `ProducerStates.check`.
+        Args:
+            batch: Must not be modified until it is written, after the current event-loop iteration.
+            txn_seq: Identifies the batch's transaction; 0 outside transactions.
+            require_known_producer: See `ProducerStates.check`.
+
+        Raises:
+            KafkaError: KAFKA_STORAGE_ERROR if the log is failed or closed or the disk is full, MESSAGE_TOO_LARGE,
+                UNKNOWN_TOPIC_OR_PARTITION, or an error from `ProducerStates.check`. Nothing was appended.
         """
         if self._state != "OPEN":
             raise self._refusal()
@@ -96,8 +100,8 @@ class SequencedRange(RangeChain):
             )
         queue = self._queue
         if not queue:
-            self._turn_ms = self._scheduler.now_ms()
-        now_ms = self._turn_ms
+            self._queued_at_ms = self._scheduler.now_ms()
+        now_ms = self._queued_at_ms
         has_producer = header.producer_id >= 0
         if has_producer:
             duplicate = log.producers.check(header, now_ms, require_known_producer=require_known_producer)
@@ -156,16 +160,16 @@ class SequencedRange(RangeChain):
             guard.grow(self._active.growth(needed, self.config), reserve, replicating=replicating)
 
     def _write_out(self) -> None:
-        """Give away everything queued, at once."""
+        """Write or propose all queued batches together."""
         raise NotImplementedError
 
     def write_queued(self) -> None:
         self._write_out()
 
-    # Who waits.
+    # Waiting for writes.
 
     def when_written(self, callback: Outcome) -> None:
-        """Call back when all appended so far has been handed to the kernel (D2)."""
+        """Call back when all appends so far are in the page cache (D2)."""
         raise NotImplementedError
 
     def was_rolled_back(self, lsn: int) -> bool:
@@ -177,9 +181,9 @@ class SequencedRange(RangeChain):
         raise NotImplementedError
 
     def when_durable(self, lsn: int, callback: Outcome) -> None:
-        """Call back when everything up to `lsn` counts, or can never be known to."""
+        """Call back when `durable_lsn` reaches `lsn`, or with the error that prevents it."""
         raise NotImplementedError
 
     def request_flush(self) -> None:
-        """Flush what is appended so far without waiting for the linger, though nobody waits for it."""
+        """Flush all appends so far without waiting for the linger time."""
         raise NotImplementedError

@@ -79,7 +79,7 @@ class AncestryRecovery(Recovery):
         if segment.state != "SEALED" or segment.header.topic_id != self.topic_id:
             segment.close()
             raise CorruptLog(segment.path, 0, "it is no sealed segment of this topic")
-        ancestry.keep_what_counts(segment, one.spans)
+        ancestry.keep_partitions(segment, one.spans)
         return segment
 
     def _take_ancestor(self, segment: Segment) -> None:

@@ -1,21 +1,23 @@
-"""What came before a replicated range: the sealed segments of the ranges whose partitions it took over.
+"""The ancestors of a replicated range: the sealed segments that it inherited in a split or merge.
 
-A range that a split or a merge began has a log of its own, from entry 1 on, and beside it, in its folder, the segments
-of its parents and of theirs, as other names of the same files. The file `ancestors` lists them: in the order in which
-they are read, each with the partitions of it that count, and where each partition ended in them.
+Such a range starts its own Raft log at entry 1. Its directory also holds hard links to the segments of its parents
+and their ancestors. The `ancestors` file lists those in read order, each with the partitions that apply to this
+range, and records where each partition ended. A directory is created in two steps:
 
-    links, the first file of the own log      durable; a start throws them away
-    listed                                    `ancestors` has its name, durably: the folder is whole
+1. The links and the range's first own segment are made durable. Startup discards a directory in this state.
+2. `ancestors` is durably renamed into place, which completes the directory.
 
-Compaction in the range makes files of the range's own in their place, under higher generations, which hold what counts
-alone; the file `compacted` names them, and `ancestors` stays as it is. Where two parents have a file of one segment
-under the same generation, but not the one that its range wrote, the second gets another one: a generation says which
-file it is in this folder, and no more.
+Compaction replaces ancestors with new files of a higher generation that hold only this range's partitions. The
+`compacted` file lists those; `ancestors` does not change. If two parents have compacted the same segment to the
+same generation, the second file gets another number, because a generation only identifies a file within one
+directory.
 
-Guarantees: a power cut at any place leaves no range or a whole one; what is listed was committed and sealed where it
-comes from; no file of an ancestor is ever written to. A segment that is listed and not there is part of a file that
-compaction made of it and what follows it, or was dropped, as it lies below the log starts: they go in their order, so
-none is missing behind one that is there.
+Invariants:
+
+- A power cut leaves either no range or a complete one.
+- Every ancestor was committed and sealed in its original range, and its file is never modified.
+- A listed segment may be missing only if compaction merged it into a later file or it lies below the log starts.
+  Segments are dropped oldest first, so dropping leaves no gap.
 """
 
 from __future__ import annotations
@@ -53,7 +55,7 @@ from storage.segment.scan import ScannedEntry, Scanner
 from storage.segment.segment_file import Segment
 
 CHECK_STEP_BYTES: Final = 1 << 20
-"""So much of a copy is checked per turn of the loop."""
+"""Bytes of a copy that are verified per event-loop iteration."""
 
 Span = tuple[int, int]
 """(first, last) partition."""
@@ -61,7 +63,11 @@ Done = Callable[[OSError | None], None]
 
 
 class Ancestor(NamedTuple):
-    """One segment. `spans`: its partitions that count. `listed`: its generation in the file `ancestors`."""
+    """One inherited segment.
+
+    `spans` are its partitions that apply to this range. `listed` is its generation in the `ancestors` file, and
+    `generation` that of its current file.
+    """
 
     segment_id: int
     generation: int
@@ -74,7 +80,7 @@ class Ancestor(NamedTuple):
 
     @property
     def file(self) -> tuple[int, int]:
-        """(segment id, generation): which file it is."""
+        """(segment id, generation), which identifies the file."""
         return self.segment_id, self.generation
 
     @property
@@ -84,24 +90,27 @@ class Ancestor(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Ancestry:
-    """`ends`: where each partition of the range ended in them, if it had anything. `lasts`: the segments that ended a
-    parent, whose footers have the producers."""
+    """The inherited segments of a range.
+
+    `ends` has the end offset of each non-empty partition in them. `lasts` has the id of each parent's last segment,
+    whose footer holds the producer state.
+    """
 
     segments: tuple[Ancestor, ...]
     ends: Mapping[int, int]
     lasts: tuple[int, ...]
 
     def packed(self) -> bytes:
-        """As the file `ancestors` of a folder with these files."""
+        """Encode the `ancestors` file, listing the current generations."""
         segments = [[one.segment_id, one.generation, one.spans] for one in self.segments]
         body: bytes = msgpack.packb([segments, dict(self.ends), self.lasts])
         return crc32c(body).to_bytes(4, "big") + body
 
     @classmethod
     def unpacked(cls, data: bytes, path: str) -> Ancestry:
-        """Raises CorruptLog."""
+        """Decode an `ancestors` file. Raises CorruptLog."""
         if len(data) < 5 or crc32c(data[4:]) != int.from_bytes(data[:4], "big"):
-            raise CorruptLog(path, 0, "the list of the segments that came before is damaged")
+            raise CorruptLog(path, 0, "the list of ancestor segments is damaged")
         segments, ends, lasts = msgpack.unpackb(data[4:], strict_map_key=False)
         return cls(
             tuple(
@@ -118,11 +127,11 @@ class Ancestry:
 
     @property
     def by_file(self) -> dict[tuple[int, int], Ancestor]:
-        """By (segment id, generation)."""
+        """The ancestors by (segment id, generation)."""
         return {one.file: one for one in self.segments}
 
     def now(self, names: Names) -> Ancestry:
-        """With the files that count by what compaction has made of them."""
+        """Return the ancestry with each segment's generation updated from the `compacted` file."""
         return self.with_segments(
             one._replace(generation=generation_of(names, *one.slot)) for one in self.segments
         )
@@ -135,8 +144,11 @@ NONE: Final = Ancestry((), {}, ())
 
 
 class Parent(NamedTuple):
-    """A range that has ended: its partitions, its segments in order without the one behind the end, what came before
-    it, the ends of its partitions, and what compaction has made of the segments."""
+    """A retired range, as input for creating its children.
+
+    `segments` are its sealed segments in order, `ends` its partitions' end offsets and `names` its compaction
+    state.
+    """
 
     span: Span
     segments: Sequence[Segment]
@@ -146,8 +158,9 @@ class Parent(NamedTuple):
 
 
 class Before(NamedTuple):
-    """What comes before a range that is to be made: which files, their paths where they are, by (segment id,
-    generation), and what compaction has made of them there."""
+    """The inheritance of a new range: its ancestry, the source paths by (segment id, generation), and compaction
+    state.
+    """
 
     ancestry: Ancestry
     paths: Mapping[tuple[int, int], str]
@@ -155,10 +168,10 @@ class Before(NamedTuple):
 
 
 def of_child(parents: Iterable[Parent], first: int, last: int) -> Before:
-    """What came before partitions `first`..`last`, of neighbours in their order.
+    """Compute what partitions `first` to `last` inherit from adjacent `parents`, given in partition order.
 
-    A segment without anything of them is left out, but for the last one of each parent. Ids grow from a segment to what
-    continues it, in its range or in others, so their order is that of every partition.
+    Segments without data for these partitions are omitted, except each parent's last one. A segment's id is always
+    greater than its parents' ids, so id order is log order for every partition.
     """
     found: dict[tuple[int, int], Ancestor] = {}
     paths: dict[tuple[int, int], str] = {}
@@ -180,10 +193,10 @@ def of_child(parents: Iterable[Parent], first: int, last: int) -> Before:
             made = parent.names.get((segment.segment_id, known.listed if known is not None else 0))
             other = found.get((segment.segment_id, generation))
             if other is not None and generation:
-                # Compaction has made one in each: two files, or one by two names.
+                # Both parents have a compacted file of this generation. The files may differ, so renumber this one.
                 generation = 1 + max(at for number, at in found if number == segment.segment_id)
             elif other is not None:
-                # What several parents share may begin earlier in one of them than in another.
+                # The parents share this file, each for its own partitions.
                 spans = (*other.spans, *spans)
                 made = _of_both(names.pop(other.slot, None), made)
             one = Ancestor(segment.segment_id, generation, spans, generation)
@@ -194,7 +207,7 @@ def of_child(parents: Iterable[Parent], first: int, last: int) -> Before:
 
 
 def _of_both(one: Compacted | None, other: Compacted | None) -> Compacted | None:
-    """What is known of a file that two parents share, each with its own partitions."""
+    """Merge the compaction state of a file that two parents share."""
     if one is None or other is None or one.cleaned_ms is None or other.cleaned_ms is None:
         return None
     return Compacted(
@@ -224,12 +237,12 @@ def counts(spans: Iterable[Span], partition: int) -> bool:
 
 
 def is_whole(disk: Disk, directory: str) -> bool:
-    """Whether a range with ancestors was made here, to its end."""
+    """Return whether the directory holds a completely created range with ancestors."""
     return disk.exists(f"{directory}/{ANCESTORS_NAME}")
 
 
 def read(disk: Disk, directory: str) -> Ancestry:
-    """What came before the range in this folder. Raises CorruptLog, OSError."""
+    """Read a range's ancestry, which is `NONE` without an `ancestors` file. Raises CorruptLog or OSError."""
     path = f"{directory}/{ANCESTORS_NAME}" if directory else ANCESTORS_NAME
     if not disk.exists(path):
         return NONE
@@ -241,14 +254,15 @@ def read(disk: Disk, directory: str) -> Ancestry:
 
 
 def begin(disk: Disk, directory: str) -> None:
-    """An empty folder for a range that is to be made. Raises OSError."""
+    """Create an empty directory for a new range, removing any earlier attempt. Raises OSError."""
     delete_files(disk, directory)
     disk.make_dir(directory)
 
 
 def link_all(disk: Disk, directory: str, before: Before, done: Done) -> None:
-    """The files get names in this folder, and what is known of them is written down there: `done(None)`, or with the
-    error. Raises OSError."""
+    """Hard-link the ancestors into the directory and store their compaction state, then call `done`. Raises
+    OSError.
+    """
     for one in before.ancestry.segments:
         disk.link(before.paths[one.file], f"{directory}/{one.name}")
 
@@ -268,8 +282,11 @@ def link_all(disk: Disk, directory: str, before: Before, done: Done) -> None:
 
 
 def finish(disk: Disk, directory: str, ancestry: Ancestry, first: Segment, done: Done) -> None:
-    """All ancestors have their names here, and are durable themselves; `first` is the one file of the own log. Make
-    that a whole range, off the loop. On an error nobody knows what a start would find: it makes it anew."""
+    """Complete a new range's directory in the background by flushing it and writing `ancestors`.
+
+    All ancestors must be present and durable, and `first` is the range's only own segment. After an error the
+    directory may or may not be complete; startup recreates an incomplete one.
+    """
     waiting = 1
     failed: OSError | None = None
 
@@ -306,20 +323,20 @@ def _list(disk: Disk, directory: str, ancestry: Ancestry, done: Done) -> None:
         done(error)
 
 
-def keep_what_counts(segment: Segment, spans: Sequence[Span]) -> None:
-    """Of an ancestor as it was opened: nothing else of it is known to the range."""
+def keep_partitions(segment: Segment, spans: Sequence[Span]) -> None:
+    """Drop a newly opened ancestor's indexes for partitions outside `spans`."""
     segment.keep({partition for partition in segment.indexes if counts(spans, partition)})
 
 
 def check_copy(
     disk: Disk, path: str, topic_id: uuid.UUID, segment_id: int, spans: Sequence[Span]
 ) -> Iterator[None]:
-    """Read the whole copy of an ancestor, a piece per `next`. Raises CorruptLog, OSError."""
+    """Verify a copied ancestor completely, one piece per iteration. Raises CorruptLog or OSError."""
     segment = Segment.open_path(disk, path, SegmentCache())
     try:
         header = segment.header
         if (header.topic_id, header.segment_id) != (topic_id, segment_id):
-            raise CorruptLog(segment.path, 0, "it is of another topic, or another segment")
+            raise CorruptLog(segment.path, 0, "the file belongs to another topic or segment")
         if segment.state != "SEALED":
             raise CorruptLog(segment.path, 0, "it is not sealed")
         scanner = Scanner(segment.file(), header, HEADER_BLOCK_BYTES, segment.end)
@@ -333,7 +350,7 @@ def check_copy(
                 yield
         if scanner.position != segment.end:
             raise CorruptLog(segment.path, scanner.position, "its entries end here")
-        keep_what_counts(segment, spans)
+        keep_partitions(segment, spans)
         for index in segment.indexes.values():
             segment.load(index)
             if index.runs and ends.get(index.partition) != index.end_offset:
@@ -346,8 +363,10 @@ def check_copy(
 
 
 class AncestorsAside:
-    """The ancestors of a range that is to be made here, as they come from another node. Files are (segment id,
-    generation). Methods raise OSError; what is wrong with a copy is a CorruptLog."""
+    """Receives the ancestors of a new range from another node. Files are identified by (segment id, generation).
+
+    Methods raise OSError, or CorruptLog for an invalid copy.
+    """
 
     last_index = 0
 
@@ -357,14 +376,17 @@ class AncestorsAside:
         self._directory = directory
         self._topic_id = topic_id
         self.chain: list[tuple[int, int]] = []
-        """Those that were checked."""
+        """The files that have been verified."""
         begin(disk, directory)
 
     def listed(self, packed: bytes | None) -> bool:
-        """Which they are; whether those that are here are still of use. Raises CorruptLog."""
+        """Set the sender's `ancestors` file and return whether the files received so far are still valid.
+
+        Raises CorruptLog.
+        """
         path = f"{self._directory}/{ANCESTORS_NAME}"
         if packed is None:
-            raise CorruptLog(path, 0, "the range has none")
+            raise CorruptLog(path, 0, "the sender has no list of ancestors for this range")
         before, self.ancestry = self.ancestry, Ancestry.unpacked(packed, path)
         return before == self.ancestry
 
@@ -374,20 +396,20 @@ class AncestorsAside:
     def _known(self, file: tuple[int, int]) -> Ancestor:
         known = self.ancestry.by_file.get(file)
         if known is None:
-            raise CorruptLog(self._directory, 0, f"segment {file[0]} is none of those before the range")
+            raise CorruptLog(self._directory, 0, f"segment {file[0]} is not an ancestor of this range")
         return known
 
     def create(self, file: tuple[int, int]) -> File:
         return self._disk.open(self.path(file), create=True)
 
     def start_over(self) -> None:
-        """They are of no use any more."""
+        """Remove the files received so far."""
         for file in self.chain:
             self._disk.remove(f"{self._directory}/{segment_name(*file)}")
         self.chain.clear()
 
     def check(self, file: tuple[int, int]) -> Iterator[None]:
-        """Read the whole copy, a piece per `next`."""
+        """Verify a received file, one piece per iteration, and add it to `chain`."""
         known = self._known(file)
         yield from check_copy(self._disk, self.path(file), self._topic_id, file[0], known.spans)
         self.chain.append(file)

@@ -1,10 +1,10 @@
-"""Which files count in a replicated range's folder, where compaction has written segments anew: the file `compacted`.
+"""The `compacted` file, which records the current generation of each compacted segment of a replica.
 
-A broker on its own has that in its layout; a replica's folder has none. A segment that is not named here is the file
-that its range wrote, generation 0, or, of what came before the range, the file that `ancestors` lists. Guarantee: the
-file changes as one, by its name; what it says is believed only if its CRC holds.
+A single broker keeps this in its layout, but replicas compact independently. A segment that is not listed has
+generation 0 or, if it is inherited, the generation in `ancestors`. The file is replaced atomically and protected by
+a CRC.
 
-    compacted    CRC32C, then msgpack: [[segment id, generation, when it was first compacted or nil, marks, pending,
+    compacted    CRC32C, then msgpack: [[segment id, generation, cleaned_ms or nil, tombstones, pending,
                  generation in `ancestors`, dirty partition, ...], ...]
 """
 
@@ -25,28 +25,30 @@ _CRC_BYTES: Final = 4
 
 
 class Compacted(NamedTuple):
-    """What compaction has made of one segment."""
+    """The compaction state of one segment."""
 
     generation: int
-    """Of the file that counts. 0: there was nothing to take from what its range wrote."""
+    """The generation of the current file. It stays 0 if compaction found nothing to remove."""
     cleaned_ms: int | None
     """The time from which `delete.retention.ms` is counted. None: this node has not compacted any of it."""
     tombstones: bool
     """Its compacted partitions contain tombstones."""
     pending: bool = False
-    """When it was looked at last, it held batches of transactions whose outcome was not on record."""
+    """At the last compaction, it held batches of transactions whose outcome was not recorded yet."""
     dirty: tuple[int, ...] = ()
     """The partitions that have not been compacted in it, although others have."""
 
 
 Slot = tuple[int, int]
-"""A segment's place in a replica's log: its id, and the generation that the file `ancestors` lists; 0 of the range's
-own. Ranges may each have made a file of their own of one segment: where they merge, it has several places."""
+"""A segment's position in a replica's log: (segment id, generation in `ancestors`, or 0 for an own segment).
+
+One segment has several slots after a merge of ranges that compacted it separately.
+"""
 Names = dict[Slot, Compacted]
 
 
 def read_names(disk: Disk, directory: str) -> Names:
-    """Nothing where nothing was compacted. Raises CorruptLog, OSError."""
+    """Read the `compacted` file, or return {} if there is none. Raises CorruptLog or OSError."""
     found = read_checked(disk, directory, COMPACTED_NAME)
     if found is None:
         return {}
@@ -71,17 +73,17 @@ def packed_names(names: Mapping[Slot, Compacted]) -> bytes:
     )
 
 
-# Small files that change as one.
+# Small files that are replaced atomically.
 
 
 def packed(content: Any) -> bytes:
-    """With its CRC."""
+    """Encode `content` as msgpack, prefixed with its CRC."""
     body: bytes = msgpack.packb(content)
     return crc32c(body).to_bytes(_CRC_BYTES, "big") + body
 
 
 def read_checked(disk: Disk, directory: str, name: str) -> Any:
-    """What `packed` made; None where there is no such file. Raises CorruptLog, OSError."""
+    """Decode a file written with `packed`, or return None if it does not exist. Raises CorruptLog or OSError."""
     path = f"{directory}/{name}" if directory else name
     if not disk.exists(path):
         return None
@@ -96,8 +98,10 @@ def read_checked(disk: Disk, directory: str, name: str) -> Any:
 
 
 def write_aside(disk: Disk, directory: str, name: str, data: bytes, done: Done) -> None:
-    """Write the file under its temporary name: `done(None)` when its content is durable. Never blocks; an error changes
-    nothing. Raises OSError."""
+    """Write a file under its temporary name and call `done` after a background flush. Raises OSError.
+
+    A failure does not affect the existing file.
+    """
     file = _open_aside(disk, directory, name)
 
     def flushed(error: OSError | None) -> None:
@@ -113,15 +117,19 @@ def write_aside(disk: Disk, directory: str, name: str, data: bytes, done: Done) 
 
 
 def name_durably(disk: Disk, directory: str, name: str, done: Done) -> None:
-    """What `write_aside` wrote gets its name: `done(None)` when that is durable. Never blocks; on an error nobody knows
-    which file a start would find. Raises OSError."""
+    """Rename the file from `write_aside` into place and call `done` after a background directory flush.
+
+    After an error, a restart may find either the old or the new file. Raises OSError.
+    """
     path = f"{directory}/{name}"
     disk.rename(path + TEMPORARY_SUFFIX, path)
     disk.start_flush_dir(directory, done)
 
 
 def write_names_now(disk: Disk, directory: str, names: Mapping[Slot, Compacted]) -> None:
-    """The file, or its absence, is durable when the folder is flushed. Blocks. Raises OSError."""
+    """Write `compacted`, or remove it if `names` is empty. Blocks; the caller flushes the directory. Raises
+    OSError.
+    """
     path = f"{directory}/{COMPACTED_NAME}"
     if not names:
         if disk.exists(path):
@@ -131,7 +139,7 @@ def write_names_now(disk: Disk, directory: str, names: Mapping[Slot, Compacted])
 
 
 def write_now(disk: Disk, directory: str, name: str, data: bytes) -> None:
-    """The whole file, in place of one that is there, durable when the folder is flushed. Blocks. Raises OSError."""
+    """Replace a file atomically. Blocks; the caller flushes the directory. Raises OSError."""
     file = _open_aside(disk, directory, name)
     try:
         file.pwritev((data,), 0)
@@ -144,5 +152,5 @@ def write_now(disk: Disk, directory: str, name: str, data: bytes) -> None:
 def _open_aside(disk: Disk, directory: str, name: str) -> File:
     path = f"{directory}/{name}{TEMPORARY_SUFFIX}"
     if disk.exists(path):
-        disk.remove(path)  # of an attempt that was cut short
+        disk.remove(path)  # left by an interrupted write
     return disk.open(path, create=True)

@@ -1,6 +1,6 @@
-"""Reading a replicated range's entries by their numbers, for followers that lack them (docs/raft.md, section 7).
+"""Reads a replicated range's entries by Raft index, to send them to followers.
 
-Guarantee: what comes out is whole, every CRC was checked: damage of one disk does not travel.
+All CRCs are verified, so damage on one disk is not replicated. See docs/raft.md, "The range log as a Raft log".
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ KIND_OF: Final = {NOOP_FLAG: NOOP, MEMBERS_FLAG: MEMBERSHIP, ROLL_FLAG: NORMAL}
 
 
 def read_entries(segment: Segment, first: int, last: int, max_bytes: int) -> list[Entry]:
-    """From `first` to at most `last`: one, and as many more as fit into `max_bytes` and lie in this segment.
+    """Read this segment's entries from `first` to at most `last`: at least one, and more up to `max_bytes`.
 
-    Raises CorruptLog, OSError.
+    Raises CorruptLog or OSError.
     """
     numbering = segment.load_numbering()
     index, position = numbering.place_before(first)
@@ -82,11 +82,11 @@ def _content(
     if flags in BARE_FLAGS:
         payload = decode_bare(body)
         if payload is None:
-            raise CorruptLog(segment.path, position, "an entry of no partition is damaged")
+            raise CorruptLog(segment.path, position, "a control entry is damaged")
         return KIND_OF[flags], payload
     try:
         if flags or len(body) != size or size < BATCH_HEADER_SIZE:
-            raise CorruptLog(segment.path, position, "this is no entry with a batch")
+            raise CorruptLog(segment.path, position, "the entry does not contain a complete batch")
         check_crc(body, parse_header(body))
     except KafkaError as error:
         raise CorruptLog(segment.path, position, f"the batch is damaged ({error.message})") from error

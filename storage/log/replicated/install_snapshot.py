@@ -1,19 +1,18 @@
-"""Taking over a chain of sealed segments that was copied from another replica, in place of a replica's own files.
+"""Installs a Raft snapshot, which is a chain of sealed segments copied from another replica.
 
-    aside      each copy under its segment's name and `.tmp`, checked and durable       a start throws them away
-    named      the file `taking-over` names them, durable                               a start goes on with it
-    in place   all other files of the log are gone, the copies have their names, the lists of those that compaction has
-               written (`storage.log.replicated.compacted_names`) and of what came before the range
-               (`storage.log.replicated.ancestry`) are theirs, and the child of the last one is made
-    over       `taking-over` is gone, durably
+1. Each copy is received as `<segment>.tmp`, verified and flushed. Startup discards copies in this state.
+2. The `taking-over` file durably lists the copies. From here on, startup resumes the installation.
+3. All other log files are removed, the copies are renamed, `compacted` and `ancestors` are rewritten, and the last
+   copy's child segment is created.
+4. `taking-over` is durably removed.
 
-What came before the range comes with it: of the files of two compactions one may have what the other no longer knows to
-be deleted, so all that a replica has of a partition is of one node's.
+The snapshot includes the range's ancestors. Replicas compact independently, so mixing files from two nodes could
+keep a record whose tombstone is gone.
 
-Guarantees: a crash at any place leaves the files as they were or, once `take_over` has ended, the new chain; nothing is
-named that was not checked, entry by entry, and is not on the device. What lies in the new chain was committed where it
-comes from, as a segment is sealed only then. The child is made from the roll that ends the last segment, so it is the
-same file as everywhere (docs/raft.md, section 7).
+A crash leaves either the old files or, once `take_over` has finished, the new chain. Only copies that are durable
+and verified entry by entry are listed. Their contents are committed, because a segment is sealed only then. The
+child is created from the last segment's roll entry, so it is identical on all replicas. See docs/raft.md,
+"Snapshots of ranges".
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ from storage.segment.scan import BareEntry, ScannedEntry, Scanner
 from storage.segment.segment_file import Segment
 
 CHECK_STEP_BYTES: Final = 1 << 20
-"""So much of a copy is checked per turn of the loop."""
+"""Bytes of a copy that are verified per event-loop iteration."""
 
 Done = Callable[[OSError | None], None]
 SegmentFile = tuple[int, int]
@@ -62,15 +61,15 @@ SegmentFile = tuple[int, int]
 
 
 class ChainAside:
-    """The copies, while they come. Methods raise OSError; what is wrong with a copy is a CorruptLog."""
+    """Receives and verifies the files of a snapshot. Methods raise OSError, or CorruptLog for an invalid copy."""
 
     def __init__(self, disk: Disk, directory: str, topic_id: uuid.UUID, first: int, last: int) -> None:
-        """What an earlier attempt left is removed."""
+        """Start receiving, after removing the leftovers of any earlier attempt."""
         self.chain: list[SegmentFile] = []
-        """Those that were checked: of what came before the range, then a chain without a gap."""
+        """The verified files: the ancestors, then the range's own consecutive segments."""
         self._ancestry: Ancestry = NONE
         self._packed: bytes | None = None
-        """The list of what came before the range, as it came."""
+        """The sender's `ancestors` file, as received."""
         self._disk = disk
         self._directory = directory
         self._wanted = (topic_id, first, last)
@@ -79,7 +78,7 @@ class ChainAside:
 
     @property
     def last_index(self) -> int:
-        """Of the last entry in it; 0 where there is none."""
+        """The Raft index of the last verified entry, or 0 if there is none."""
         return self._before.last_index if self._before is not None else 0
 
     @property
@@ -88,8 +87,10 @@ class ChainAside:
         return (self._before.last_term or 0) if self._before is not None else 0
 
     def listed(self, packed: bytes | None) -> bool:
-        """What came before the range there, if it has such a list; whether what is here is still of use. Raises
-        CorruptLog."""
+        """Set the sender's `ancestors` file, if any, and return whether the files received so far are still valid.
+
+        Raises CorruptLog.
+        """
         before, self._packed = self._packed, packed
         path = f"{self._directory}/{ANCESTORS_NAME}"
         self._ancestry = Ancestry.unpacked(packed, path) if packed is not None else NONE
@@ -102,21 +103,21 @@ class ChainAside:
         return self._disk.open(self.path(file), create=True)
 
     def start_over(self) -> None:
-        """What is there is of no use: the chain begins later, or other files have taken the place of these."""
+        """Remove the verified files, because the sender has dropped or replaced them."""
         for file in self.chain:
             self._disk.remove(self.path(file))
         self.chain.clear()
         self._before = None
 
     def discard(self) -> None:
-        """Nothing of it is wanted, nor what another attempt left."""
+        """Remove all temporary segment files, including those of earlier attempts."""
         for name in self._disk.list(self._directory):
             parsed = parse_name(name)
             if parsed is not None and parsed.suffix == SEGMENT_SUFFIX + TEMPORARY_SUFFIX:
                 self._disk.remove(f"{self._directory}/{name}")
 
     def check(self, file: SegmentFile) -> Iterator[None]:
-        """Read the whole copy, a piece per `next`; at the end it is the last one of the chain."""
+        """Verify a received file, one piece per iteration, and append it to `chain`."""
         ancestor = self._ancestry.by_file.get(file)
         if ancestor is not None:
             topic_id = self._wanted[0]
@@ -188,8 +189,11 @@ class ChainAside:
         return numbering
 
     def name(self, done: Done) -> None:
-        """Make it the chain that a start goes on with: `done(None)` when that is durable. Never blocks; on an error
-        nobody knows which one a start would find."""
+        """Durably write `taking-over` in the background, which commits the replica to this snapshot, then call
+        `done`.
+
+        After an error, a restart may find either the old log or the snapshot.
+        """
         disk, directory = self._disk, self._directory
 
         def written(error: OSError | None) -> None:
@@ -213,30 +217,30 @@ class ChainAside:
                     error = failure
             done(error)
 
-        # The copies' names first: whoever finds the list finds them.
+        # Flush the copies' names first, so that a durable list never refers to a missing file.
         disk.start_flush_dir(directory, names_are_durable)
 
 
 def is_taking_over(disk: Disk, directory: str) -> bool:
-    """Whether a chain was named here, and the taking over of it has not ended."""
+    """Return whether the directory has an unfinished snapshot installation."""
     return disk.exists(f"{directory}/{TAKING_OVER_NAME}")
 
 
 class NamedChain(NamedTuple):
-    """What is being taken over: the log's segments, what came before the range, and the list of that, if it has one."""
+    """The contents of `taking-over`: the own segments, the ancestors, and the `ancestors` file if there is one."""
 
     own: list[SegmentFile]
     before: list[SegmentFile]
     ancestry: bytes | None
 
     def copies(self) -> dict[str, str]:
-        """The names that they get, by those that they have aside."""
+        """Return the final name of each copy, keyed by its temporary name."""
         names = [segment_name(*file) for file in (*self.before, *self.own)]
         return {name + TEMPORARY_SUFFIX: name for name in names}
 
 
 def named_chain(disk: Disk, directory: str) -> NamedChain | None:
-    """None where nothing is being taken over here. Raises CorruptLog."""
+    """Read `taking-over`, or return None if no installation is in progress. Raises CorruptLog."""
     found = read_checked(disk, directory, TAKING_OVER_NAME)
     if found is None:
         return None
@@ -245,9 +249,10 @@ def named_chain(disk: Disk, directory: str) -> NamedChain | None:
 
 
 def take_over(disk: Disk, directory: str, config: LogConfig) -> bool:
-    """Go on with what `ChainAside.name` made durable; whether there was anything. The replica must not be open.
+    """Finish the installation that `ChainAside.name` began, and return whether there was one.
 
-    Blocks for the device. May be cut short anywhere and be called again. Raises CorruptLog, OSError.
+    The replica must be closed. This blocks on disk I/O and is safe to repeat after a crash at any point. Raises
+    CorruptLog or OSError.
     """
     chain = named_chain(disk, directory)
     if chain is None:
@@ -261,7 +266,7 @@ def take_over(disk: Disk, directory: str, config: LogConfig) -> bool:
     for copy, name in names.items():
         if disk.exists(f"{directory}/{copy}"):
             disk.rename(f"{directory}/{copy}", f"{directory}/{name}")
-    # When they were compacted is not known here: they are looked at again, and marks of deletion stay until then.
+    # The time of compaction is unknown here, so keep the tombstones until this node has compacted the files itself.
     compacted = {
         (segment_id, 0): Compacted(generation, None, tombstones=True, pending=True)
         for segment_id, generation in chain.own
@@ -278,7 +283,7 @@ def take_over(disk: Disk, directory: str, config: LogConfig) -> bool:
 
 
 def _make_child(disk: Disk, directory: str, last_id: int, generation: int, config: LogConfig) -> None:
-    """The file that goes on after the last copy. Nothing was written to it, as long as `taking-over` is there."""
+    """Create the segment that follows the last copy. It stays empty while `taking-over` exists."""
     cache = SegmentCache()
     segment = Segment.open(disk, directory, last_id, cache, readonly=True, generation=generation)
     try:

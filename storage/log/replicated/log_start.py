@@ -1,12 +1,14 @@
-"""Dropping the begin of a replicated range: whole sealed segments that lie below the log starts.
+"""Deletes a replica's oldest sealed segments once they lie entirely below the log starts.
 
-    IDLE -> REMOVING -> FLUSHING -> IDLE        one file after the other; a removal is durable before the next begins
-    IDLE -> HELD -> IDLE                        compaction works on the files; nothing is dropped meanwhile
+    IDLE -> REMOVING -> FLUSHING -> IDLE        one file at a time; each removal is durable before the next
+    IDLE -> HELD -> IDLE                        nothing is dropped while compaction works on the files
 
-Guarantees: what is dropped was committed, since only that is sealed and only that is below a log start; the newest
-sealed segment stays, as a start learns from it where every partition ends and which producers there are (where other
-ranges came before, the last one of each, until the first one of the own log is sealed); a power cut leaves a chain
-without a gap, though perhaps one that begins earlier than it did.
+Invariants:
+
+- Only committed data is dropped, because only committed segments are sealed.
+- The newest sealed segment is kept, because startup reads the end offsets and producer state from it. After a split
+  or merge, each parent's last segment is kept until the range has sealed one of its own.
+- A power cut leaves a chain without gaps, although dropped segments may reappear at its start.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ TRANSITIONS: Final = {
 
 
 def droppable(replica: RangeReplica) -> list[Segment]:
-    """Oldest first, a run from the begin on: of all of them nothing is there for readers."""
+    """Return the prefix of the replica's segments that can be deleted, oldest first."""
     sealed: list[Segment] = []
     for segment in replica.segments:
         if segment.state != "SEALED":
@@ -50,7 +52,7 @@ def droppable(replica: RangeReplica) -> list[Segment]:
 
 
 def is_hidden(replica: RangeReplica, segment: Segment) -> bool:
-    """Whether all records in it are below the log starts."""
+    """Return whether all of the segment's records are below the log starts."""
     return all(
         not index.runs or index.end_offset <= replica.partition(partition).log_start_offset
         for partition, index in segment.indexes.items()
@@ -58,7 +60,9 @@ def is_hidden(replica: RangeReplica, segment: Segment) -> bool:
 
 
 class ReplicaFront:
-    """Of one replica. A file that cannot be removed stays, with all after it, until the next start or the next drop."""
+    """Deletes one replica's old segments. If a removal fails, it and the later ones wait for the next drop or
+    restart.
+    """
 
     def __init__(self, disk: Disk, scheduler: Scheduler, replica: RangeReplica) -> None:
         self._disk = disk
@@ -74,7 +78,9 @@ class ReplicaFront:
         self._state = state
 
     def drop(self) -> Sequence[int]:
-        """Take what may go out of the log, and begin to remove the files; their segments' ids. Never blocks."""
+        """Remove the droppable segments from the log, start deleting their files and return their ids. Does not
+        block.
+        """
         replica = self._replica
         if self._state == "CLOSED" or self._state == "HELD" or replica.state != "OPEN":
             return ()
@@ -92,23 +98,23 @@ class ReplicaFront:
         return self._state == "IDLE"
 
     def when_idle(self, callback: Outcome) -> None:
-        """When no file is being removed; never from within this call. Not called any more after `close`."""
+        """Call back asynchronously when no removal is in progress and there is no hold. Not called after `close`."""
         if self.is_idle:
             self._scheduler.call_soon(callback, None)
         else:
             self._waiting.append(callback)
 
     def hold(self) -> None:
-        """Nothing is dropped until `release`. It must be idle."""
+        """Block drops until `release`. The state must be IDLE."""
         self._move("HELD")
 
     def release(self) -> None:
         if self._state == "HELD":
             self._move("IDLE")
-            self._tell_idle()
+            self._notify_idle()
 
     def close(self) -> None:
-        """What is not removed yet is removed after the next start, or by whoever removes all."""
+        """Stop removing files. The remaining ones are removed after a restart or with the whole directory."""
         if self._state != "CLOSED":
             self._move("CLOSED")
         self._paths.clear()
@@ -117,7 +123,7 @@ class ReplicaFront:
         if not self._paths:
             if self._state != "IDLE":
                 self._move("IDLE")
-            self._tell_idle()
+            self._notify_idle()
             return
         self._move("REMOVING")
         self._disk.start_remove(self._paths[0], self._removed)
@@ -141,10 +147,10 @@ class ReplicaFront:
         self._next()
 
     def _give_up(self) -> None:
-        """To remove a later one now would leave a gap."""
+        """Stop after a failed removal, because removing a later file would leave a gap."""
         self._move("IDLE")
-        self._tell_idle()
+        self._notify_idle()
 
-    def _tell_idle(self) -> None:
+    def _notify_idle(self) -> None:
         waiting, self._waiting = self._waiting, []
         tell_all(self._scheduler, waiting, None)

@@ -1,7 +1,7 @@
-"""Positions of a replicated range that were taken back: whoever asks for one hears that it is gone.
+"""Remembers which append positions of a replicated range were rolled back.
 
-Guarantee: a position that was taken back is never told as done, however far the log goes on after it. Bounded: of what
-is long ago only that it is not known any more is kept, which is told as gone, never as done.
+A rolled-back position is never reported as committed, however far the log advances. Memory is bounded: positions
+older than the remembered intervals are all treated as lost, which is the safe answer.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ REMEMBERED: Final = 1000
 
 
 class LostPositions:
-    """Positions ("lsn") that were given out, (after, upto] each, in order."""
+    """A set of lost positions ("lsn"), stored as ordered intervals (after, upto]."""
 
     def __init__(self) -> None:
         self._upto: list[int] = []
@@ -21,7 +21,7 @@ class LostPositions:
         self._unknown_upto = 0
 
     def add(self, after: int, upto: int) -> None:
-        """Everything behind `after` up to `upto` is gone."""
+        """Mark the positions in (after, upto] as lost."""
         while self._after and self._after[-1] >= after:
             self._after.pop()
             self._upto.pop()

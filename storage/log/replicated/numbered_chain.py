@@ -1,9 +1,14 @@
-"""The physical log of a replicated range: its segments' entries by their numbers (docs/raft.md, section 7).
+"""The segment files of a replicated range, addressed by Raft index. See docs/raft.md, "The range log as a Raft
+log".
 
-Guarantees: entries are written as they are handed in, in order, each with the next number; a conflicting tail is cut
-off, the files of rolls in it are removed, and that is on the device before anything is written in its place; a flush
-moves no high watermark. An entry claims what is durable AND committed of its file: what is not committed may be
-truncated, and a claim about it would make damage of what was left behind.
+Invariants:
+
+- Entries are written in order, with consecutive indexes.
+- Truncating a conflicting tail also removes the segments that it started, and is durable before anything is written
+  in its place.
+- A flush does not move high watermarks; only a commit does.
+- An entry's durable watermark covers only data that is both durable and committed. Uncommitted data may be
+  truncated, and a watermark beyond it would make recovery mistake the remains for damage.
 """
 
 from __future__ import annotations
@@ -54,7 +59,10 @@ FLAG_OF: Final = {NOOP: NOOP_FLAG, MEMBERSHIP: MEMBERS_FLAG}
 
 
 class NumberedChain(SequencedRange):
-    """`uncommitted` and `rolled`: what recovery found that it does not know to be committed."""
+    """The Raft log storage of a range.
+
+    `uncommitted` and `rolled` are the entries and rolls that recovery found but could not finalize.
+    """
 
     def __init__(
         self,
@@ -73,10 +81,10 @@ class NumberedChain(SequencedRange):
         retired_at: int = 0,
     ) -> None:
         self.names: Names = {}
-        """What compaction has made of the segments (`storage.cleanup.replica_compaction`)."""
+        """The compaction state of the segments; see `storage.cleanup.replica_compaction`."""
         self._take_ancestry(ancestry)
         self._retired_at = retired_at
-        """The number of the entry behind which no data follows, committed or not; 0: there is none."""
+        """The index of the retire entry, committed or not, or 0 if there is none."""
         super().__init__(disk, scheduler, identity, hooks, config, cache, segments, partitions)
         self._commit_index = commit_index
         self._uncommitted = deque(uncommitted)
@@ -85,23 +93,23 @@ class NumberedChain(SequencedRange):
         self._numbered: list[Segment] = []
         self._find_numbered()
         self._log_lsn = 0
-        """What was written, counted for the flusher. Only a truncation that writes nothing counts besides."""
+        """The flusher's position: the bytes written, plus one for each truncation."""
         self._folder_is_new = False
-        """A segment's name in it is not known to be durable."""
+        """Whether the directory has a new segment whose name may not be durable."""
         self._gone: list[Segment] = []
-        """Removed, and being flushed: their files stay open until that is done."""
+        """Removed segments whose files stay open until the flush in flight ends."""
         self._captured_index = 0
         self._prepare()
         if self._rolled and self._rolled[0].committed:
-            scheduler.call_soon(self._go_on_rolling)
+            scheduler.call_soon(self._resume_rolls)
 
     def _prepare(self) -> None:
-        """What is built on it begins, with what is not committed yet."""
+        """Initialize the subclass's state from the uncommitted entries."""
         raise NotImplementedError
 
-    def _go_on_rolling(self) -> None:
-        """As a start found them."""
-        if self._is_living():
+    def _resume_rolls(self) -> None:
+        """Finish the committed rolls that recovery found."""
+        if self._is_running():
             for rolled in self._rolled:
                 if rolled.committed:
                     self._roll_committed(rolled)
@@ -109,15 +117,15 @@ class NumberedChain(SequencedRange):
 
     def _take_ancestry(self, ancestry: Ancestry) -> None:
         self.ancestry = ancestry
-        """What came before entry 1; `segments` begins with as much of it as is there still."""
+        """The segments inherited before entry 1. Those that still exist are at the start of `segments`."""
         self._ancestors = ancestry.by_file
         self._ancestor_ids = ancestry.ids
 
-    # Looking up; what a group's log is asked (`raftish.core.log.LogView`).
+    # Queries, as required by `raftish.core.log.LogView`.
 
     @property
     def first_index(self) -> int:
-        """Of the first entry that is there, with its number."""
+        """The index of the first entry that can be read by Raft index."""
         return _numbering(self._numbered[0]).first_index
 
     @property
@@ -133,22 +141,24 @@ class NumberedChain(SequencedRange):
         return self._commit_index
 
     def term_at(self, index: int) -> int | None:
-        """None for what is not there; of the entry before the first one it is still known, and 0 of index 0."""
+        """Return an entry's term, or None if it is not in the log. The term of `first_index - 1` is also known."""
         if index == self.first_index - 1:
             return _header(self._numbered[0]).previous_term
         segment = self._segment_of(index)
         return _numbering(segment).term_at(index) if segment is not None else None
 
     def entries(self, first: int, last: int, max_bytes: int) -> Sequence[Entry]:
-        """From `first` to at most `last`: one, and as many more as their payloads fit into `max_bytes`; it may end
-        early at the end of a segment. Raises CorruptLog, OSError."""
+        """Read entries from `first` to at most `last`: at least one, and more up to `max_bytes` of payload.
+
+        The result may end early at a segment boundary. Raises CorruptLog or OSError.
+        """
         segment = self._segment_of(first)
         if segment is None:
             raise ValueError(f"entry {first} is not there")
         return read_entries(segment, first, last, max_bytes)
 
     def members_known(self) -> list[tuple[int, bytes]]:
-        """(index, members) in order: as of the first entry, and of every entry that changed them since."""
+        """Return (index, encoded membership) for the start of the log and for each later change, in order."""
         known = [(self.first_index - 1, _header(self._numbered[0]).members)]
         for segment in self._numbered:
             known += _numbering(segment).members
@@ -156,7 +166,7 @@ class NumberedChain(SequencedRange):
 
     @property
     def own_segments(self) -> list[Segment]:
-        """Those of this log, without what came before it."""
+        """The range's segments, excluding its ancestors."""
         return [one for one in self._segments if not self.is_ancestor(one)]
 
     def is_ancestor(self, segment: Segment) -> bool:
@@ -166,29 +176,29 @@ class NumberedChain(SequencedRange):
         return segment_id in self._ancestor_ids
 
     def spans_of(self, segment: Segment) -> tuple[Span, ...]:
-        """Which partitions count of it."""
+        """Return the segment's partitions that apply to this range."""
         if not self.is_ancestor(segment):
             return ((self.first, self.last),)
         return self._ancestors[segment.segment_id, segment.generation].spans
 
     def slot_of(self, segment: Segment) -> Slot:
-        """Its place in the log, whatever file it is in."""
+        """Return the segment's `Slot`, which does not change when it is compacted."""
         if not self.is_ancestor(segment):
             return segment.segment_id, 0
         return self._ancestors[segment.segment_id, segment.generation].slot
 
     def parents_of(self, segment: Segment) -> tuple[int, ...]:
-        """The segments that it continues."""
+        """Return the ids of the segments that this one continues."""
         is_first = _header(segment).first_index == 1 and not self.is_ancestor(segment)
         return self.ancestry.lasts if is_first else segment.header.parents
 
     @property
     def is_retired(self) -> bool:
-        """Whether other ranges take its partitions over, for good."""
+        """Whether the retire entry is committed, so that other ranges take over the partitions permanently."""
         return 0 < self._retired_at <= self._commit_index
 
     def as_parent(self) -> Parent | None:
-        """What its children need of it: once it is retired, and all of it sealed and durable here."""
+        """Return the range as input for its children, or None until it is retired and sealed on this node."""
         segments = self._segments[:-1]
         if not self.is_retired or any(segment.state != "SEALED" for segment in segments):
             return None
@@ -196,7 +206,7 @@ class NumberedChain(SequencedRange):
         return Parent((self.first, self.last), segments, self.ancestry, ends, self.names)
 
     def retired_in(self) -> int:
-        """The term of the entry that ended it, no lower than that of any data in it."""
+        """Return the term of the retire entry, which is at least the term of all of the range's data."""
         return self.term_at(self._retired_at) or 0
 
     def _segment_of(self, index: int) -> Segment | None:
@@ -204,7 +214,7 @@ class NumberedChain(SequencedRange):
         return self._numbered[at] if at >= 0 else None
 
     def _find_numbered(self) -> None:
-        """Of what compaction has rewritten entries are gone, and what is before it is of no use to the group then."""
+        """Find the suffix of segments that Raft can use. It ends at a compacted one, which lacks entries."""
         self._numbered.clear()
         for segment in reversed(self._segments):
             if segment.numbering is None or segment.generation or self.is_ancestor(segment):
@@ -212,7 +222,7 @@ class NumberedChain(SequencedRange):
             self._numbered.insert(0, segment)
 
     def compacted(self, names: Names) -> None:
-        """Compaction has written segments anew: files of these names have taken their places."""
+        """Record the new compaction state after compacted files have replaced their segments."""
         self.names = names
         there = {(one.segment_id, one.generation) for one in self._segments}
         ancestry = self.ancestry.now(names)
@@ -246,7 +256,7 @@ class NumberedChain(SequencedRange):
         return True
 
     def _write_entries(self, entries: Iterable[tuple[EntryLike, Uncommitted, Batch | Roll | None]]) -> None:
-        """Raises OSError."""
+        """Write entries to the active segment, starting a new one after each roll entry. Raises OSError."""
         segment = self._active
         position = segment.end
         buffers: list[Buffer] = []
@@ -294,13 +304,13 @@ class NumberedChain(SequencedRange):
     # Rolls.
 
     def _roll_into(self, roll: Roll, entry: EntryLike, record: Uncommitted) -> None:
-        """The active segment ends with this entry."""
+        """End the active segment at this roll entry and start its child."""
         parent = self._active
         child = make_child(self._disk, self.identity, parent, roll, entry, self.config, self._cache)
         self._folder_is_new = True
         parent.change_state("FULL")
         if record.roll is None:
-            record.roll = Rolled(*self._as_of_now())
+            record.roll = Rolled(*self._footer_state())
         record.roll.segments = (parent, child)
         if roll.retires:
             self._retired_at = entry.index
@@ -312,8 +322,8 @@ class NumberedChain(SequencedRange):
         self._checkpointer.discard(child.end)
         self._checkpointer.follow(child)
 
-    def _as_of_now(self) -> tuple[dict[int, int], bytes]:
-        """What a footer has to say of this moment: the partitions' ends, and the producers."""
+    def _footer_state(self) -> tuple[dict[int, int], bytes]:
+        """Return the current partition end offsets and encoded producer snapshot, for a footer."""
         self.expire_producers()
         ends = {log.partition: log.end_offset for log in self._partitions if log.end_offset}
         packed: bytes = msgpack.packb(producers_snapshot(self._partitions))
@@ -329,7 +339,7 @@ class NumberedChain(SequencedRange):
         self._seal_next()
 
     def _seal_next(self) -> None:
-        """Give the oldest parent whose roll is committed its footer, once it is durable."""
+        """Start sealing the oldest parent whose roll is committed, unless the roller is busy."""
         if self._roller.state != "IDLE" or not self._rolled or not self._rolled[0].committed:
             return
         rolled = self._rolled.popleft()
@@ -341,8 +351,10 @@ class NumberedChain(SequencedRange):
     # Truncation.
 
     def _truncate(self, index: int) -> None:
-        """Take away every entry from `index` on, durably. What is newer than any entry is taken back already. Blocks
-        for the device. Raises OSError."""
+        """Durably remove the entries from `index` on. Blocks on disk I/O and raises OSError.
+
+        Batches that are queued or proposed must already be rolled back.
+        """
         if index <= self._commit_index:
             raise AssertionError(f"entry {index} is committed and would be truncated")
         cut_at = self._active.end
@@ -362,11 +374,11 @@ class NumberedChain(SequencedRange):
         self._log_lsn += 1
 
     def _taken_back(self, record: Uncommitted) -> None:
-        """An entry is gone."""
+        """Called for each entry that was rolled back."""
         raise NotImplementedError
 
     def _drop_child(self, rolled: Rolled) -> None:
-        """Its entries are gone already. One file after the other, so that a power cut leaves no gap between them."""
+        """Remove the emptied child of a truncated roll. Each removal is flushed, so a power cut leaves no gap."""
         parent, child = rolled.segments
         assert self._rolled[-1] is rolled
         assert self._active is child
@@ -394,7 +406,7 @@ class NumberedChain(SequencedRange):
     # Flushing.
 
     def when_all_durable(self, callback: Outcome) -> None:
-        """Of the log's entries; committed is another matter."""
+        """Call back when all written entries are durable on this node. They may still be uncommitted."""
         self._flusher.when_durable(self._log_lsn, callback)
 
     def start_round(self) -> None:
@@ -403,23 +415,23 @@ class NumberedChain(SequencedRange):
         self._flush_began_ms = self._scheduler.monotonic_ms()
         self._round = FlushRound(self._unsealed, {}, self._flushed)
         if folder is None and not self._round.has_marks:
-            # All of it was flushed where a truncation waited for the device.
+            # A truncation has already flushed everything.
             self._scheduler.call_soon(self._flushed, None)
         else:
             self._round.start(self._disk, folder=folder)
 
     def _flushed(self, error: OSError | None) -> None:
-        if self._round is None or not self._is_living():
+        if self._round is None or not self._is_running():
             return
         gone, self._gone = self._gone, []
         for segment in gone:
             segment.close()
         super()._flushed(error)
 
-    # Checkpoints: only of what is committed, so that a start knows that much to be.
+    # Checkpoints cover only committed entries, so recovery can treat everything in one as committed.
 
     def _capture_if_due(self) -> None:
-        """All that was appended is written."""
+        """Capture a checkpoint if one is due. All appends must have been written."""
         if self._checkpoint_is_due():
             self._checkpointer.capture(self._active, self._partitions)
             self._captured_index = self.last_index
@@ -429,7 +441,7 @@ class NumberedChain(SequencedRange):
         if self._captured_index <= self._commit_index and active.durable_end >= self._checkpointer.position:
             super()._write_checkpoint()
 
-    # The end.
+    # Shutdown.
 
     def _drop_queued(self, error: KafkaError) -> None:
         for segment in self._gone:
@@ -446,7 +458,7 @@ def make_child(
     config: LogConfig,
     cache: SegmentCache,
 ) -> Segment:
-    """The file that this entry names; its header block is the same on every replica. Raises OSError."""
+    """Create the segment that a roll entry names. Its header is identical on every replica. Raises OSError."""
     members = _numbering(parent).members
     numbered = Numbered(entry.index + 1, entry.term, members[-1][1] if members else _header(parent).members)
     return Segment.create(

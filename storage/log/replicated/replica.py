@@ -1,15 +1,18 @@
-"""A range whose log is replicated by a group: one copy, which is both the group's log and the partitions'.
+"""One replica of a range. A single copy of the data serves as both the Raft log and the partitions' logs.
 
-    sequencing   the leader gives offsets, keeps producers, and proposes what a turn appended (`storage.log.sequencing`)
-    log          `write`, `entries`, `term_at`: entries with numbers; conflicting tails go
-    (`storage.log.replicated.numbered_chain`) commit       `commit_to`: the one thing that moves high watermarks,
-    and that answers who waits
+- The leader assigns offsets, tracks producers and proposes each iteration's appends (`storage.log.sequencing`).
+- Raft stores and reads entries through `write`, `entries` and `term_at` (`storage.log.replicated.numbered_chain`).
+- Only `commit_to` moves high watermarks and reports durability to waiters.
 
-Guarantees: whatever a truncation takes away, offsets, leader epochs, indexes and producers are then as if it had never
-been; nothing committed is ever taken away; a position that was taken back is never told as done, and who waits for
-one hears NOT_LEADER_OR_FOLLOWER as soon as the leader steps down. A roll is an entry, so all replicas cut at the same
-place.
-The group itself is above: this knows no consensus (docs/raft.md, section 7).
+Invariants:
+
+- Truncation restores offsets, leader epochs, indexes and producer state exactly, and never removes committed
+  entries.
+- A rolled-back position is never reported as committed. Waiters get NOT_LEADER_OR_FOLLOWER as soon as the leader
+  steps down.
+- A roll is a Raft entry, so all replicas have the same segment boundaries.
+
+This module contains no consensus logic. See docs/raft.md, "The range log as a Raft log".
 """
 
 from __future__ import annotations
@@ -35,35 +38,36 @@ from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import BatchHeader
 
 Propose = Callable[[Sequence[bytes]], int]
-"""Hands payloads to the group, together and in order; the index that the first one got. Raises `NotTaken`."""
+"""Proposes payloads to the Raft group, together and in order, and returns the first index. Raises `NotTaken`."""
 
 Barrier = Callable[[Outcome], None]
 """Calls back when everything proposed so far is written on a majority, or with an error if this node stops leading."""
 
 _PRODUCER_ID_AT = 43 - 16
-"""In a batch without its first 16 bytes; the epoch follows."""
+"""The position of the producer id in a batch without its first 16 bytes. The epoch follows it."""
 _PRODUCER = struct.Struct(">qh")
 
 
 class NotTaken(Exception):
-    """The group took nothing: this node does not lead it in the term that was meant, or it is full."""
+    """Raft rejected a proposal, because this node is not the leader of that term or its backlog is full."""
 
 
 class RangeReplica(NumberedChain):
-    """Opened by `storage.recovery.replica_recovery`. FOLLOWING until `begin_leading`.
+    """A range replica, opened by `storage.recovery.replica_recovery`. It is a follower until `begin_leading`.
 
-    Positions ("lsn") count what was appended here in this life, as a `RangeLog`'s do; one stands for its whole turn.
+    Positions ("lsn") count the bytes appended since the replica was opened. All appends of one event-loop iteration
+    are proposed together and commit under the position of the last.
     """
 
     _propose: Propose | None = None
     _barrier: Barrier
     _roll_is_under_way: Roll | None = None
     is_held = False
-    """It leads, and takes nothing: another node is to lead."""
+    """Whether the leader rejects appends because a leadership transfer is in progress."""
 
     def _prepare(self) -> None:
         self._pending: deque[Uncommitted] = deque()
-        """Proposed, and not handed back to be written yet."""
+        """Entries that were proposed but that Raft has not passed to `write` yet."""
         self._proposed_lsn = self._written_lsn = self._committed_lsn = 0
         self._lost = LostPositions()
         self._waiting: list[tuple[int, Outcome]] = []
@@ -81,13 +85,13 @@ class RangeReplica(NumberedChain):
 
     @property
     def tail_has_data(self) -> bool:
-        """Whether there is anything of partitions in the active segment, or on its way there."""
+        """Whether the active segment has batches, or any are queued or proposed."""
         is_written = any(index.runs for index in self._active.indexes.values())
         return is_written or self.has_queued or bool(self._pending)
 
     @property
     def is_retiring(self) -> bool:
-        """Whether its end is in the log, or proposed: it takes no data, unless that is truncated."""
+        """Whether a retire entry is proposed or written. Appends are rejected unless it is truncated."""
         roll = self._roll_is_under_way
         return self._retired_at > 0 or (roll is not None and roll.retires)
 
@@ -96,30 +100,30 @@ class RangeReplica(NumberedChain):
         return self._committed_lsn
 
     def begin_leading(self, term: int, propose: Propose, barrier: Barrier) -> None:
-        """This node leads its group in `term`, and all entries that its group's log has are written here."""
+        """Become the leader for `term`. All entries of the Raft log must already be written here."""
         self.stop_leading()
-        self._take_back_pending()
+        self._roll_back_pending()
         self._term = term
         self._propose = propose
         self._barrier = barrier
 
     def follow(self, term: int) -> None:
-        """Another node leads in `term`, or none is known yet."""
+        """Become a follower in `term`."""
         self.stop_leading()
         self._term = max(term, self._term)
 
     def hold(self) -> None:
-        """Propose what is queued, and take nothing more in this leadership: until `go_on`."""
+        """Propose the queued batches and reject further appends until `go_on` or the end of this leadership."""
         self._write_out()
         self.is_held = self._propose is not None
 
     def go_on(self) -> None:
-        """This node leads still, and takes appends again."""
+        """Accept appends again after `hold`."""
         self.is_held = False
         self._roll_if_due()
 
     def stop_leading(self) -> None:
-        """What is proposed stays in the log until it is truncated; what is not proposed never was."""
+        """Step down. Queued batches are rolled back; proposed ones stay until they are committed or truncated."""
         self.is_held = False
         if self._propose is None:
             return
@@ -159,7 +163,7 @@ class RangeReplica(NumberedChain):
         txn_seq: int = 0,
         require_known_producer: bool = False,
     ) -> Appended:
-        """As `SequencedRange.append`; raises NOT_LEADER_OR_FOLLOWER as well."""
+        """See `SequencedRange.append`. Also raises NOT_LEADER_OR_FOLLOWER."""
         if (self._propose is None or self.is_held or self.is_retiring) and self._state == "OPEN":
             raise self._not_leading()
         appended = super().append(
@@ -171,7 +175,7 @@ class RangeReplica(NumberedChain):
         return appended
 
     def _write_out(self) -> None:
-        """Propose everything queued, together."""
+        """Propose all queued batches together."""
         if not self._queue or self._propose is None or self._state != "OPEN":
             return
         records: list[Uncommitted] = []
@@ -200,15 +204,15 @@ class RangeReplica(NumberedChain):
             first = self._propose(payloads)
         except NotTaken:
             for _ in records:
-                self._take_back_last()
-            self._tell_lost()
+                self._roll_back_last()
+            self._fail_lost_waiters()
             return
         for record in records:
             record.index = first
             first += 1
 
     def when_written(self, callback: Outcome) -> None:
-        """Call back when all appended so far is in this node's log: it is lost with this node's leadership still."""
+        """Call back when all appends so far are in this node's log. A leader change can still lose them."""
         if self._propose is None:
             self._scheduler.call_soon(callback, self._not_leading())
         elif self._appended_lsn > self._written_lsn:
@@ -268,7 +272,7 @@ class RangeReplica(NumberedChain):
         return batches, lsn
 
     def when_durable(self, lsn: int, callback: Outcome) -> None:
-        """Call back when everything up to `lsn` is committed, or will not be known to be by this leader."""
+        """Call back when everything up to `lsn` is committed, or with an error if this leader cannot confirm that."""
         if lsn in self._lost:
             self._scheduler.call_soon(callback, self._not_leading())
         elif lsn <= self._committed_lsn:
@@ -279,23 +283,24 @@ class RangeReplica(NumberedChain):
             self._waiting.append((lsn, callback))
 
     def when_all_committed(self, callback: Outcome) -> None:
-        """Call back when all is committed that was appended so far; with an error where some of it may be lost by now,
-        or this does not lead any more."""
+        """Call back when all appends so far are committed, or with an error if they are lost or leadership ends."""
         self._write_out()
         records = self._pending or self._uncommitted
         self.when_durable(records[-1].lsn if records else 0, callback)
 
     def request_flush(self) -> None:
-        """The group flushes what it has, always."""
+        """Do nothing, because Raft always flushes its entries."""
 
     def retire(self) -> bool:
-        """Take no more data: other ranges take the partitions over, behind the same entry on all replicas. False as
-        `roll`."""
+        """Propose a retire entry, after which other ranges take over the partitions. Returns False as `roll` does."""
         return self.roll(retires=True)
 
     def roll(self, *, retires: bool = False) -> bool:
-        """Let a new segment take over, at the same place on all replicas. False where this does not lead, or takes
-        nothing, or a roll is under way, or it is retiring."""
+        """Propose a roll entry, which starts a new segment at the same index on all replicas.
+
+        Returns False if this node is not the leader, is held, is already rolling or retiring, or the log is not
+        open.
+        """
         if self._propose is None or self.is_held or self._roll_is_under_way is not None:
             return False
         if self._state != "OPEN" or self.is_retiring:
@@ -306,7 +311,7 @@ class RangeReplica(NumberedChain):
         roll = Roll(self._hooks.allocate_segment_id(), self._scheduler.now_ms(), retires)
         record = Uncommitted(None, 0, 0, bare_size(encode_roll(roll)))
         record.payload = encode_roll(roll)
-        record.roll = Rolled(*self._as_of_now())
+        record.roll = Rolled(*self._footer_state())
         self._queued_bytes += record.size
         self._count(record)
         self._roll_is_under_way = roll
@@ -318,22 +323,24 @@ class RangeReplica(NumberedChain):
         self._appended_lsn += record.size
         record.lsn = self._proposed_lsn = self._appended_lsn
 
-    # The group's log.
+    # The Raft log.
 
     def write(self, truncate_from: int | None, entries: Sequence[EntryLike]) -> None:
-        """Cut off the end, then append. Blocks for the device where there is an end to cut. Raises OSError; the replica
-        is FAILED then."""
+        """Truncate the log from `truncate_from`, if given, then append `entries`. Truncation blocks on disk I/O.
+
+        Raises OSError, which also fails the replica.
+        """
         if self._state != "OPEN":
             raise OSError(errno.EIO, f"the log in {self.directory} is {self._state.lower()}")
         try:
             if truncate_from is not None or any(entry.term != self._term for entry in entries):
-                # Somebody else leads by now, or will.
+                # Another node is or will be the leader.
                 self.stop_leading()
             if truncate_from is not None:
-                self._take_back_pending()
+                self._roll_back_pending()
                 self._truncate(truncate_from)
-                self._tell_lost()
-            self._write_entries([(entry, *self._take_in(entry)) for entry in entries])
+                self._fail_lost_waiters()
+            self._write_entries([(entry, *self._record_for(entry)) for entry in entries])
         except BadPayload as error:
             failure = OSError(errno.EBADMSG, str(error))
             self.fail(failure)
@@ -341,12 +348,12 @@ class RangeReplica(NumberedChain):
         except OSError as error:
             self.fail(error)
             raise
-        self._tell_written()
+        self._notify_written()
         if not self._queue and not self._pending:
             self._capture_if_due()
         self._roll_if_due()
 
-    def _tell_written(self) -> None:
+    def _notify_written(self) -> None:
         if self._uncommitted:
             self._written_lsn = self._uncommitted[-1].lsn
         written = [callback for lsn, callback in self._waiting_written if lsn <= self._written_lsn]
@@ -360,8 +367,8 @@ class RangeReplica(NumberedChain):
         if segment.end >= self._roll_at or segment.runs >= self.config.max_index_entries:
             self.roll()
 
-    def _take_in(self, entry: EntryLike) -> tuple[Uncommitted, Batch | Roll | None]:
-        """Its record, and what it says. A leader's own has its offsets and its producer already."""
+    def _record_for(self, entry: EntryLike) -> tuple[Uncommitted, Batch | Roll | None]:
+        """Return an entry's undo record and decoded content. This leader's own entries already have a record."""
         pending = self._pending
         if pending and pending[0].index == entry.index and pending[0].payload is entry.payload:
             record = pending.popleft()
@@ -372,9 +379,9 @@ class RangeReplica(NumberedChain):
                 self._roll_is_under_way = None
             return record, own
         if pending and pending[0].index <= entry.index:
-            # Another leader's stands there.
-            self._take_back_pending()
-            self._tell_lost()
+            # Another leader's entry has taken that index.
+            self._roll_back_pending()
+            self._fail_lost_waiters()
         if entry.kind != NORMAL:
             record = Uncommitted(None, 0, 0, bare_size(entry.payload))
             self._count(record)
@@ -382,14 +389,14 @@ class RangeReplica(NumberedChain):
         content = decode(entry.payload, entry.term)
         if isinstance(content, Roll):
             record = Uncommitted(None, 0, 0, bare_size(entry.payload))
-            record.roll = Rolled(*self._as_of_now())
+            record.roll = Rolled(*self._footer_state())
         else:
             record = self._follow(content)
         self._count(record)
         return record, content
 
     def _follow(self, batch: Batch) -> Uncommitted:
-        """Take in a batch with the offsets that its leader gave."""
+        """Apply a batch from the leader to the partition's end offset and producer state."""
         header = batch.header
         if not self.first <= batch.partition <= self.last:
             raise BadPayload(f"a batch of partition {batch.partition} in {self.first}..{self.last}")
@@ -409,13 +416,13 @@ class RangeReplica(NumberedChain):
         log.end_offset = record.end_offset
         return record
 
-    # Taking back.
+    # Rollback.
 
-    def _take_back_pending(self) -> None:
+    def _roll_back_pending(self) -> None:
         while self._pending:
-            self._take_back_last()
+            self._roll_back_last()
 
-    def _take_back_last(self) -> None:
+    def _roll_back_last(self) -> None:
         record = self._pending.pop()
         self._queued_bytes -= record.size
         if record.roll is not None:
@@ -426,8 +433,8 @@ class RangeReplica(NumberedChain):
     def _taken_back(self, record: Uncommitted) -> None:
         self._lost.add(record.after, self._appended_lsn)
 
-    def _tell_lost(self) -> None:
-        """Whoever waits for what was taken back."""
+    def _fail_lost_waiters(self) -> None:
+        """Fail the waiters whose positions were rolled back."""
         lost = [callback for lsn, callback in self._waiting + self._waiting_written if lsn in self._lost]
         self._waiting = [one for one in self._waiting if one[0] not in self._lost]
         self._waiting_written = [one for one in self._waiting_written if one[0] not in self._lost]
@@ -437,7 +444,7 @@ class RangeReplica(NumberedChain):
     # Committing.
 
     def commit_to(self, index: int) -> None:
-        """Everything up to `index` is committed, and written here, durable here or not yet."""
+        """Commit all entries up to `index`. They must be written on this node but need not be durable here."""
         if index <= self._commit_index:
             return
         self._commit_index = index
@@ -459,14 +466,14 @@ class RangeReplica(NumberedChain):
         self._seal_next()
         if transactional and self._hooks.on_transactional is not None:
             self._hooks.on_transactional(transactional)
-        self._tell_progress(moved)
+        self._notify_progress(moved)
         if self._waiting:
             lsn = self._committed_lsn
             reached = [callback for wanted, callback in self._waiting if wanted <= lsn]
             self._waiting = [waiter for waiter in self._waiting if waiter[0] > lsn]
             tell_all(self._scheduler, reached, None)
 
-    # The end.
+    # Shutdown.
 
     def _may_checkpoint(self) -> bool:
         return not self._uncommitted and not self._pending
@@ -478,7 +485,7 @@ class RangeReplica(NumberedChain):
         self._refuse_waiting(error)
 
     def close(self) -> None:
-        """As `RangeChain.close`; what is not proposed never was."""
+        """Roll back the queued batches, then close as `RangeChain.close` does."""
         self.stop_leading()
         super().close()
 

@@ -1,8 +1,8 @@
-"""Making the replica of a range that takes over the partitions of others: a split, or a merge.
+"""Creates the replica of a range that results from a split or merge.
 
-It is made from this node's replicas of its parents, whose files get other names, or from files that another node sent
-(`storage.log.replicated.ancestry`). Its own log begins at entry 1 and is empty; the first file of it is the same on
-every replica.
+Its ancestors are hard links to this node's parent replicas, or files copied from another node
+(`storage.log.replicated.ancestry`). Its own Raft log is empty and starts at entry 1, in a first segment that is
+identical on every replica.
 """
 
 from __future__ import annotations
@@ -22,8 +22,9 @@ from storage.segment.segment_file import Segment
 
 @dataclass(frozen=True, slots=True)
 class NewRange:
-    """Partitions `first`..`last`, in a folder of their own. The rest says what the first file of the log is called, and
-    holds: the same on every replica."""
+    """A new range: its directory and partitions, and the id, creation time and Raft membership of its first
+    segment.
+    """
 
     directory: str
     topic_id: uuid.UUID
@@ -35,8 +36,11 @@ class NewRange:
 
 
 def make_child(disk: Disk, new: NewRange, parents: Iterable[Parent], config: LogConfig, done: Done) -> None:
-    """A whole folder, from replicas that have ended here; `done` when it is durable and `open_replica` may open it, or
-    with the error. Blocks for the links alone; what was there is removed first."""
+    """Create a range's directory from retired local parents, replacing any earlier attempt.
+
+    Only creating the links blocks. Calls `done(None)` when the directory is durable and ready for `open_replica`,
+    or `done(error)`.
+    """
     before = ancestry.of_child(parents, new.first, new.last)
 
     def linked(error: OSError | None) -> None:
@@ -56,7 +60,7 @@ def make_child(disk: Disk, new: NewRange, parents: Iterable[Parent], config: Log
 
 
 def complete_child(disk: Disk, new: NewRange, before: Ancestry, config: LogConfig, done: Done) -> None:
-    """The same, where its ancestors lie in the folder already, durable themselves. Raises OSError."""
+    """Like `make_child`, for a directory that already holds the durable ancestors. Raises OSError."""
     identity = RangeIdentity(new.directory, new.topic_id, new.first, new.last, 0)
     numbered = Numbered(1, 0, new.members)
     segment = Segment.create(

@@ -1,7 +1,7 @@
-"""What a replicated range has appended and can still lose: enough of each entry to take it back.
+"""Undo records for the uncommitted entries of a replicated range.
 
-Guarantee: `take_back` of the latest, one after the other, leaves offsets, indexes, leader epochs and producers as they
-were before; `commit` of the oldest forgets how, and is what moves a high watermark.
+Calling `take_back` from the newest entry backwards restores offsets, indexes, leader epochs and producer state
+exactly. Calling `commit` on the oldest drops its undo state and advances the high watermark.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from storage.segment.segment_file import Segment
 
 
 class Uncommitted:
-    """One entry. `index` is 0 until it is written: a leader gives offsets before the entry has its place."""
+    """One uncommitted entry. `index` is 0 until Raft assigns one, which on a leader is after the offsets."""
 
     __slots__ = (
         "after",
@@ -34,26 +34,26 @@ class Uncommitted:
 
     def __init__(self, log: PartitionLog | None, base_offset: int, end_offset: int, size: int) -> None:
         self.log = log
-        """None: an entry of no partition."""
+        """None for a control entry."""
         self.base_offset = base_offset
         self.end_offset = end_offset
         self.size = size
-        """In the file, bytes."""
+        """The entry's size in the file."""
         self.has_producer = False
         self.transaction: tuple[int, int, int] | None = None
-        """(producer id, epoch, txn_seq) of a batch that is part of one."""
+        """(producer id, epoch, txn_seq) if the batch is transactional."""
         self.index = 0
         self.after = self.lsn = 0
-        """Positions before and with it; those of one turn have its begin for both, but for the last one."""
+        """The append positions before and after this entry. Within a proposal, only the last entry advances `lsn`."""
         self.payload = b""
-        """Until it is written, to know it by."""
+        """Kept until the entry is written, so that the leader can recognize its own proposal."""
         self.segment: Segment | None = None
         self.position = 0
         self.undo: Undo = (False, False, 0, False, NO_OFFSETS)
         self.roll: Rolled | None = None
 
     def into_index(self, segment: Segment, position: int, term: int, timestamp: int, run_bytes: int) -> None:
-        """It is about to be written there."""
+        """Add the entry to the segment's index, just before it is written at `position`."""
         self.segment, self.position = segment, position
         segment.entries += 1
         log = self.log
@@ -75,7 +75,7 @@ class Uncommitted:
         self.undo = (began_run, len(index.epochs) > terms, *before)
 
     def take_back(self) -> None:
-        """The latest of its partition, and of the file: it never was."""
+        """Roll back this entry, which must be the newest of its partition and of its file."""
         log = self.log
         if log is None:
             return
@@ -93,7 +93,7 @@ class Uncommitted:
             del segment.indexes[log.partition]
 
     def commit(self) -> None:
-        """The oldest: it stands."""
+        """Commit this entry, which must be the oldest uncommitted one."""
         segment = self.segment
         assert segment is not None
         segment.committed_end = self.position + self.size
@@ -106,22 +106,22 @@ class Uncommitted:
 
 
 class Rolled:
-    """A roll, until the parent is about to get its footer."""
+    """The state of a roll from its entry until the sealing of the parent begins."""
 
     __slots__ = ("committed", "ends", "producers", "segments")
 
     def __init__(self, ends: dict[int, int], producers: bytes) -> None:
         self.segments: tuple[Segment, Segment]
-        """Parent and child, once the entry is written."""
+        """(parent, child), set when the roll entry is written."""
         self.ends = ends
-        """Of every partition that has any, as of the roll: what the footer names."""
+        """The end offset of each non-empty partition at the roll, for the footer."""
         self.producers = producers
-        """Their packed snapshot of that moment."""
+        """The encoded producer snapshot at the roll."""
         self.committed = False
 
 
 def revocable(log: PartitionLog) -> RevocableProducerStates:
-    """The producers of a replicated range's partition."""
+    """Return a replicated partition's producer states, which support undo."""
     producers = log.producers
     assert isinstance(producers, RevocableProducerStates)
     return producers
