@@ -27,7 +27,7 @@ def compile_pattern(pattern: str) -> Any:
     if len(pattern) > MAX_PATTERN_CHARS:
         raise KafkaError(
             ErrorCode.invalid_regular_expression,
-            f"a pattern of {len(pattern)} characters; the limit is {MAX_PATTERN_CHARS}",
+            f"the pattern has {len(pattern)} characters; the limit is {MAX_PATTERN_CHARS}",
         )
     # Import lazily, because most brokers never receive a pattern.
     re2: Any = import_module("re2")

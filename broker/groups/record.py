@@ -80,6 +80,6 @@ def read_record(group_id: str, record: Mapping[str, Any], budget: Budget) -> Gro
         if group.leader_id not in group.members or not group.supports(
             group.protocol_type or "", [group.protocol_name or ""]
         ):
-            raise BadGroupRecord(f"group {group_id!r}: leader or protocol is not that of its members")
+            raise BadGroupRecord(f"group {group_id!r}: its leader or protocol does not match its members")
         group.state = GroupState.STABLE
     return group

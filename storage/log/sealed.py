@@ -169,9 +169,7 @@ class SealedSegment:
         """
         settled = self.settled
         if settled is None:
-            raise NotSettled(
-                f"{self.path}: which of its transactions were committed is not written down beside it yet"
-            )
+            raise NotSettled(f"{self.path}: its transaction outcomes are not in a .settled file yet")
         if partition not in settled.partitions:
             raise NotSettled(f"{self.path}: the sidecar does not cover partition {partition}")
         first = settled.partitions[partition].first

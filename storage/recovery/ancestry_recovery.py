@@ -1,4 +1,4 @@
-"""What came before a replicated range, looked at when it is opened: the ancestors' footers, before the own log."""
+"""Recovers a replicated range's inherited segments from their footers, before its own log is scanned."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from storage.segment.segment_file import Segment
 
 
 class AncestryRecovery(Recovery):
-    """Offsets, indexes, leader epochs and producers begin where the ancestors ended."""
+    """Initializes offsets, indexes, leader epochs and producer state from the range's ancestors."""
 
     before: tuple[Segment, ...] = ()
-    """The segments that are there still."""
+    """The ancestor segments that still exist."""
 
     def read_ancestry(self, names: Names) -> None:
-        """`names`: what compaction has made of the segments. Raises CorruptLog, OSError."""
+        """Read `ancestors` and apply the compaction state `names`. Raises CorruptLog or OSError."""
         self.ancestry = ancestry.read(self.disk, self.directory).now(names)
         self.ancestor_ids = self.ancestry.ids
 
@@ -27,13 +27,17 @@ class AncestryRecovery(Recovery):
         super().close()
 
     def take_ancestors(self) -> None:
-        """Where the own log has lost its begin, they are of no use any more: they lie below the log starts, too."""
+        """Open the ancestors and load their footers.
+
+        Call this only if the range's own log still starts at entry 1. Otherwise the ancestors are below the log
+        starts.
+        """
         path = f"{self.directory}/{ANCESTORS_NAME}"
         files: dict[Ancestor, Segment] = {}
         for one in filter(self._is_there, self.ancestry.segments):
             files[one] = self._opened(one)
             self.before = (*self.before, files[one])
-        # Of what compaction has made one file of, the others may be there still, and count no more.
+        # Segments that compaction merged into another file may still exist, and must be ignored.
         parts = {
             (number, one.spans)
             for one, segment in files.items()
@@ -59,14 +63,14 @@ class AncestryRecovery(Recovery):
             end = self.ancestry.ends.get(log.partition, 0)
             if log.partition in self.known and log.end_offset != end:
                 raise CorruptLog(
-                    path, 0, f"partition {log.partition} ends at offset {log.end_offset} there, not at {end}"
+                    path, 0, f"partition {log.partition} ends at offset {log.end_offset}, not at {end}"
                 )
 
     def _is_there(self, one: Ancestor) -> bool:
         return self.disk.exists(f"{self.directory}/{one.name}" if self.directory else one.name)
 
     def _opened(self, one: Ancestor) -> Segment:
-        """With what counts of it. Raises CorruptLog, OSError."""
+        """Open an ancestor, restricted to this range's partitions. Raises CorruptLog or OSError."""
         segment = Segment.open(
             self.disk,
             self.directory,
@@ -78,7 +82,7 @@ class AncestryRecovery(Recovery):
         )
         if segment.state != "SEALED" or segment.header.topic_id != self.topic_id:
             segment.close()
-            raise CorruptLog(segment.path, 0, "it is no sealed segment of this topic")
+            raise CorruptLog(segment.path, 0, "the file is not a sealed segment of this topic")
         ancestry.keep_partitions(segment, one.spans)
         return segment
 

@@ -1,14 +1,15 @@
-"""Looking at the files of a topic's ranges before they are opened: what is whole, what is torn, what is damaged.
+"""The read-only phase of recovery, which classifies a topic's segment files as complete, torn or damaged.
 
-The segments form a graph, parents before children (design, section 5): a roll continues one segment by one, a split by
-several, a merge several by one. Segments that nobody continues are the tails.
+Segments form a graph with parents before children. A roll gives a segment one child, a split several, and a merge
+gives one child several parents. Segments without children are the *tails*. See docs/design.md, "Segment files".
 
-Guarantee: reads only. What no crash explains raises CorruptLog, naming file and position; everything else is
-either taken over into indexes, offsets and producers, or marked to be cut.
+Anything that a crash cannot explain raises CorruptLog with the file and position. Everything else is either loaded
+into the indexes, offsets and producer states, or marked for truncation.
 
-Why the cuts are safe: an entry carries how much of its file its writer knew to be durable, 0 until all
-parents were. So a bad place below the claim of any later entry, or a gap towards a child whose entries claim
-anything, was durable once, and is damage; a bad place nobody claims was never acknowledged.
+Truncation is safe because each entry records a durable watermark (`claim` in the code): how much of its file was
+durable when it was written, or 0 until all parents were. Invalid bytes below a later entry's watermark, or a gap
+before a child with a non-zero watermark, were once durable and are therefore damage. Invalid bytes above all
+watermarks are treated as a torn write.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from storage.segment.segment_file import Segment
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """The end of a file that was thrown away: `dropped` bytes from `position` on, never acknowledged."""
+    """A truncated file tail: `dropped` bytes from `position` on, which were not known to be durable."""
 
     path: str
     position: int
@@ -44,12 +45,12 @@ class Cut:
 
 @dataclass(slots=True)
 class RecoveryReport:
-    """What opening a range found and did."""
+    """A summary of what recovery found and changed."""
 
     cuts: list[Cut] = field(default_factory=list)
     orphans_removed: list[str] = field(default_factory=list)
     sealed: list[int] = field(default_factory=list)
-    """Segments that got their footer only now; `on_sealed` is called for them too."""
+    """The segments that recovery sealed. `on_sealed` is called for them too."""
     entries_scanned: int = 0
     bytes_scanned: int = 0
     checkpoints_used: int = 0
@@ -57,27 +58,27 @@ class RecoveryReport:
 
 @dataclass(slots=True)
 class Found:
-    """One segment on the way: what its scan found."""
+    """The result of scanning one segment."""
 
     info: SegmentInfo
     segment: Segment
     entries: int = 0
     torn: Cut | None = None
-    """Bytes at the end that are no entries."""
+    """Trailing bytes that are not valid entries."""
     gap: Cut | None = None
-    """The first entry that does not continue its partition, and everything behind it."""
+    """The first entry that leaves a gap in its partition's offsets, and everything after it."""
     ended: bool = False
-    """An end mark stands at the end: only the rest of a footer is missing."""
+    """Whether the file has an end mark, so that only the rest of its footer is missing."""
     claim: int = 0
-    """Above 0 proves that everything before this file was durable."""
+    """The highest durable watermark found. A non-zero value proves that all earlier segments were durable."""
     own_claim: int = 0
-    """Up to here entries or a checkpoint of the file call it durable."""
+    """The position up to which this file's entries or checkpoint show it to be durable."""
     producers: bytes = b""
-    """The producers' packed snapshot at its end; of all but the last segment."""
+    """The encoded producer snapshot at the end of an unsealed segment that has children."""
 
 
 class ChainScan:
-    """A look at the files of neighbouring ranges, the partitions `identity` names. Nothing is changed."""
+    """A read-only scan of the adjacent ranges that cover the partitions of `identity`."""
 
     producer_states: type[ProducerStates] = ProducerStates
 
@@ -109,21 +110,21 @@ class ChainScan:
             for partition in range(self.first, self.last + 1)
         ]
         self.known: set[int] = set()
-        """Partitions whose next offset is known, so that the next entry must have it."""
+        """The partitions whose next offset is known, and must be matched by their next entry."""
         self.found: list[Found] = []
         self.continued: set[int] = set()
         """Segments that have children."""
         self.snapshots: dict[int, Segment] = {}
-        """Per partition, the sealed segment whose producers are to be taken before the next scan."""
+        """For each partition, the sealed segment whose producer snapshot must be loaded before the next scan."""
 
     def close(self) -> None:
         for found in self.found:
             found.segment.close()
 
-    # Looking.
+    # Scanning.
 
     def look(self, infos: Sequence[SegmentInfo]) -> None:
-        """Look at these segments, parents before children."""
+        """Scan these segments, which must be ordered parents first. Raises CorruptLog or OSError."""
         listed = {info.segment_id for info in infos}
         self.continued = {parent for info in infos for parent in info.parents}
         for info in infos:
@@ -149,7 +150,7 @@ class ChainScan:
         self._judge()
 
     def is_tail(self, found: Found) -> bool:
-        """Whether this segment is the end of a range: the one that takes entries."""
+        """Return whether the segment has no children, and so is the active segment of a range."""
         return found.segment.segment_id not in self.continued
 
     def _check_identity(self, info: SegmentInfo, segment: Segment) -> None:
@@ -162,7 +163,7 @@ class ChainScan:
             raise CorruptLog(segment.path, 0, f"the file is of term {header.term}, later than {self.term}")
 
     def _start(self, info: SegmentInfo, has_parents: bool) -> None:
-        """Where the partitions of a segment without listed parents begin."""
+        """Set the start offsets for a segment whose parents are not in the layout."""
         if has_parents:
             return
         for partition in range(max(info.first, self.first), min(info.last, self.last) + 1):
@@ -188,7 +189,7 @@ class ChainScan:
             self._take_index(segment, partition, index)
 
     def _take_index(self, segment: Segment, partition: int, index: PartitionIndex) -> None:
-        """The partition goes on in this segment, which has a footer. Raises CorruptLog."""
+        """Continue a partition with its index from a sealed segment's footer. Raises CorruptLog."""
         log = self.partitions[partition - self.first]
         if partition not in self.known:
             self._know(partition, index.start_offset)
@@ -271,7 +272,7 @@ class ChainScan:
         self._take_rest(found, scanner, position)
 
     def _take_rest(self, found: Found, scanner: Scanner, position: int) -> None:
-        """The entries from `position` on were taken in: look at what is behind them."""
+        """Analyze the bytes after the valid entries. `position` is where the scan began."""
         segment = found.segment
         self.report.entries_scanned += found.entries
         self.report.bytes_scanned += scanner.position - position
@@ -282,7 +283,7 @@ class ChainScan:
             raise CorruptLog(
                 segment.path,
                 rest.position,
-                f"{rest.reason}, but the entry at byte {rest.proof} was written after this place was durable",
+                f"{rest.reason}, but the entry at byte {rest.proof} was written after this position was durable",
             )
         found.ended = rest.ended
         if rest.dropped and not rest.ended:
@@ -290,7 +291,7 @@ class ChainScan:
         segment.end = found.gap.position if found.gap is not None else rest.position
 
     def _take_checkpoint(self, found: Found, limit: int) -> int:
-        """Where the scan starts: behind what a checkpoint knows."""
+        """Load the segment's checkpoint, if it has one, and return the position at which to start scanning."""
         segment = found.segment
         known = checkpoint.load(self.disk, self.directory, segment)
         if known is None:
@@ -309,7 +310,7 @@ class ChainScan:
                 self._know(partition, index.start_offset)
             log = self.partitions[partition - self.first]
             if index.start_offset != log.end_offset:
-                # The entries are durable, so it is the log before them that is short.
+                # The checkpointed entries are durable, so the preceding log must have lost data.
                 raise CorruptLog(
                     segment.path,
                     0,
@@ -328,7 +329,7 @@ class ChainScan:
         return known.position
 
     def _restore_producers(self) -> None:
-        """Take the producers as the sealed segments before left them: the scan goes on from there."""
+        """Load the producer snapshots of the preceding sealed segments, as the starting point of a scan."""
         for segment in {id(segment): segment for segment in self.snapshots.values()}.values():
             wanted = [partition for partition, source in self.snapshots.items() if source is segment]
             for partition in wanted:
@@ -343,7 +344,7 @@ class ChainScan:
                 self.partitions[partition - self.first].producers.restore(states)
 
     def _partitions_of(self, segment: Segment) -> list[PartitionLog]:
-        """Those that the file may have entries of, as far as they are looked at."""
+        """Return the scanned partitions that the segment can contain."""
         first = max(segment.header.first, self.first)
         return self.partitions[first - self.first : segment.header.last + 1 - self.first]
 
@@ -368,9 +369,9 @@ class ChainScan:
                 )
 
     def _judge(self) -> None:
-        """Refuse what no crash explains; the rest is cut."""
+        """Raise CorruptLog for any torn tail or gap that a crash cannot explain."""
         by_id = {found.info.segment_id: found for found in self.found}
-        # Of the ancestors only those without a footer can be short; there are few of them.
+        # Only unsealed ancestors can have lost a tail, and there are few of them.
         unsealed: dict[int, dict[int, Found]] = {}
         for found in self.found:
             parents = [by_id[parent] for parent in found.info.parents if parent in by_id]
@@ -383,10 +384,12 @@ class ChainScan:
             earlier = list(known.values())
             gap = found.gap
             if gap is not None and all(before.ended for before in earlier):
-                raise CorruptLog(gap.path, gap.position, f"{gap.reason}, though all before it is complete")
+                raise CorruptLog(
+                    gap.path, gap.position, f"{gap.reason}, though all earlier segments are complete"
+                )
             if not found.claim:
                 continue
-            # Somebody knew the parents to be durable when this file was written to.
+            # This file was written to after its parents were known to be durable.
             for before in earlier:
                 if before.torn is not None:
                     raise CorruptLog(

@@ -1,7 +1,7 @@
-"""Inspecting the segment files below a folder without changing a byte.
+"""Verifies all segment files under a directory without modifying them.
 
-Guarantee: every entry of every segment is read and both its CRCs are checked, sealed segments' indexes are
-compared with their entries, and the chain of each folder is judged as the next start would judge it.
+It checks both CRCs of every entry, compares the indexes of sealed segments with their entries, and validates each
+directory's segment chain as the next startup would.
 """
 
 from __future__ import annotations
@@ -37,23 +37,25 @@ ANY_TERM: Final = (1 << 32) - 1
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """What one segment file is, or a sidecar that is not well. A torn tail, an unfinished footer and a sidecar without
-    its segment are what a crash leaves: a start mends them."""
+    """The result for one segment file, or for a sidecar with a problem.
+
+    A torn tail, an unfinished footer and a left-over file are normal after a crash, and startup repairs them.
+    """
 
     path: str
     status: Status
     position: int
-    """Where it stops being ok; the end of the entries if it is."""
+    """The position of the problem, or the end of the entries if there is none."""
     detail: str
     entries: int
     sealed: bool
     size_bytes: int
     settled: bool = False
-    """It has a sidecar, which agrees with it."""
+    """Whether the segment has a sidecar that matches it."""
 
     @property
     def damaged(self) -> bool:
-        """Whether this is what no crash leaves."""
+        """Whether the problem is real damage that a crash cannot explain."""
         return self.status == "corrupt"
 
     def __str__(self) -> str:
@@ -63,8 +65,7 @@ class Finding:
 
 
 def check_directory(disk: Disk, directory: str = "") -> list[Finding]:
-    """Look at every segment in the folder and below, in order of paths. Raises OSError for what cannot be
-    read."""
+    """Check every segment in the directory tree, in path order. Raises OSError if a file cannot be read."""
     findings: list[Finding] = []
     for folder, names in _folders(disk, directory):
         found: list[Finding] = []
@@ -86,7 +87,7 @@ def check_directory(disk: Disk, directory: str = "") -> list[Finding]:
 
 
 def _judged(found: list[Finding], judged: Judged) -> list[Finding]:
-    """Of a replicated range."""
+    """Merge the chain verdict for a replicated range into the per-file findings."""
     found = [
         dataclasses.replace(one, status="left over", detail=judged.left_over[one.path])
         if one.path in judged.left_over
@@ -128,7 +129,7 @@ def _check_file(
     found: list[Finding],
     sidecars: list[Finding],
 ) -> None:
-    """Add what the segment is to `found`, and its sidecar, if that is not well, to `sidecars`."""
+    """Append the segment's finding to `found`, and any problem with its sidecar to `sidecars`."""
     path = f"{folder}/{name}" if folder else name
     parsed = parse_name(name)
     assert parsed is not None
@@ -159,7 +160,7 @@ def _check_file(
 
 
 def _left_over(disk: Disk, folder: str, segments: list[str]) -> Iterator[Finding]:
-    """Sidecars whose segments are gone."""
+    """Yield a finding for each sidecar without a segment."""
     known = {settled_path(name) for name in segments}
     for name in disk.list(folder):
         parsed = parse_name(name)
@@ -197,7 +198,7 @@ def _check_entries(segment: Segment, outcomes: SettledCheck) -> Finding:
                 f"partition {entry.partition} goes from offset {index.end_offset} to {entry.header.base_offset}",
             )
         end_offset = entry.header.last_offset + 1
-        # Every entry a run of its own: what the footer has must be a part of that.
+        # Make every entry its own run. The footer's runs must be a subset of these.
         index.add(
             entry.header.base_offset,
             end_offset,
@@ -222,14 +223,14 @@ def _check_entries(segment: Segment, outcomes: SettledCheck) -> Finding:
             "corrupt", f"{rest.reason}; the entry at byte {rest.proof} was written after this was durable"
         )
     if rest.ended:
-        return finding("unfinished footer", "complete, but its footer is not")
+        return finding("unfinished footer", "the entries are complete, but the footer is not")
     if rest.dropped:
-        return finding("torn tail", f"{rest.dropped} bytes are no entries: {rest.reason}")
+        return finding("torn tail", f"{rest.dropped} bytes are not valid entries: {rest.reason}")
     return finding("ok", "")
 
 
 def _may_skip(segment: Segment, index: PartitionIndex, entry: ScannedEntry) -> bool:
-    """Compaction leaves gaps between batches."""
+    """Return whether an offset gap is allowed, which it is only in compacted segments."""
     return segment.header.generation > 0 and entry.header.base_offset > index.end_offset
 
 
@@ -244,7 +245,7 @@ def _compare_indexes(segment: Segment, rebuilt: dict[int, PartitionIndex]) -> No
             continue
         places = dict(zip(found.bases, found.positions, strict=True))
         if segment.header.generation:
-            # What compaction took, the first offset and the epochs still speak of.
+            # The footer's start offset and epochs also cover batches that compaction removed.
             found.start_offset, found.epochs = min(index.start_offset, found.start_offset), index.epochs
         if (
             (index.start_offset, index.end_offset) != (found.start_offset, found.end_offset)
@@ -263,13 +264,13 @@ def _compare_indexes(segment: Segment, rebuilt: dict[int, PartitionIndex]) -> No
 
 
 class _Span(NamedTuple):
-    """The offsets of a sealed segment, start and end per partition."""
+    """The generation of a sealed segment and its (start, end) offsets per partition."""
 
     generation: int
     offsets: dict[int, tuple[int, int]]
 
-    def has_taken(self, other: _Span) -> bool:
-        """Whether this one was written by compaction with all that the other holds."""
+    def covers(self, other: _Span) -> bool:
+        """Return whether this segment is a compacted file that covers all offsets of `other`."""
         if not self.generation or not any(start < end for start, end in other.offsets.values()):
             return False
         return all(
@@ -281,8 +282,8 @@ class _Span(NamedTuple):
 
 
 def _check_chain(disk: Disk, folder: str, names: list[str]) -> CorruptLog | None:
-    """Judge a folder as a start would: segments in order of their ids, parents as the files name them."""
-    # Where a crash met a compaction, a segment has two files; either has all that counts.
+    """Validate a directory's chain as startup would, ordering segments by id and taking parents from the headers."""
+    # After a crash during compaction a segment can have two files. Either one holds all live data.
     latest = {parsed.segment_id: parsed for name in names if (parsed := parse_name(name)) is not None}
     infos: list[SegmentInfo] = []
     spans: list[_Span] = []
@@ -299,24 +300,24 @@ def _check_chain(disk: Disk, folder: str, names: list[str]) -> CorruptLog | None
                 {one.partition: (one.start_offset, one.end_offset) for one in segment.indexes.values()},
             )
         )
-        # Where a chain starts is the layout's to know; here the first offsets found are believed.
+        # Only the layout knows where a chain starts, so trust the first offsets found.
         parents = header.parents or (-1,)
         infos.append(
             SegmentInfo(
                 parsed.segment_id, header.first, header.last, state, parents, generation=parsed.generation
             )
         )
-    # And where it met a joining, segments are there whose content another has taken over.
+    # A crash while merging segments can also leave originals that the merged file covers.
     infos = [
         info
         for info, span in zip(infos, spans, strict=True)
-        if info.state == "ACTIVE" or not any(other is not span and other.has_taken(span) for other in spans)
+        if info.state == "ACTIVE" or not any(other is not span and other.covers(span) for other in spans)
     ]
     ends = tails(infos)
     for end in ends:
         if end.state == "SEALED":
             path = f"{folder}/{segment_name(end.segment_id)}" if folder else segment_name(end.segment_id)
-            return CorruptLog(path, 0, "it is sealed, but the file that continues it is absent")
+            return CorruptLog(path, 0, "the segment is sealed, but the file that continues it is absent")
     identity = RangeIdentity(folder, header.topic_id, ends[0].first, ends[-1].last, ANY_TERM)
     scan = ChainScan(disk, identity, LogConfig(), SegmentCache(), 0, readonly=True)
     try:
@@ -331,7 +332,7 @@ def _check_chain(disk: Disk, folder: str, names: list[str]) -> CorruptLog | None
     return None
 
 
-GAP: Final = "a start cuts it here: "
+GAP: Final = "startup will truncate the file here: "
 
 
 def _worse(finding: Finding, chain: CorruptLog) -> Finding:

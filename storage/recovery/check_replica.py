@@ -1,4 +1,4 @@
-"""Judging the folder of a replicated range as a start would, without changing a byte of it."""
+"""Validates the directory of a replicated range as startup would, without modifying it."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from storage.segment.layout import LogConfig, RangeIdentity
 
 
 class Judged(NamedTuple):
-    """`left_over`: files that a start removes, by path, and why."""
+    """The verdict on a directory. `left_over` maps each file that startup would remove to the reason."""
 
     left_over: dict[str, str]
     damage: CorruptLog | None
 
 
 def ancestor_ids(disk: Disk, folder: str) -> set[int]:
-    """The segments here that came before the range."""
+    """Return the ids of the range's inherited segments, or an empty set if `ancestors` is damaged."""
     try:
         return ancestry.read(disk, folder).ids
     except CorruptLog:
@@ -36,7 +36,7 @@ def ancestor_ids(disk: Disk, folder: str) -> set[int]:
 
 
 def a_numbered_header(disk: Disk, folder: str) -> HeaderBlock | None:
-    """Of some segment of the log here, if it is of a replicated range; where it has none, of what came before."""
+    """Return a segment header if the directory holds a replicated range, preferring an own segment to an ancestor."""
     before = ancestor_ids(disk, folder)
     found: HeaderBlock | None = None
     for name in disk.list(folder):
@@ -59,7 +59,7 @@ def a_numbered_header(disk: Disk, folder: str) -> HeaderBlock | None:
 
 
 def judge(disk: Disk, folder: str, header: HeaderBlock) -> Judged:
-    """`header`: of any of its segments. Raises OSError."""
+    """Validate a replica's directory. `header` is that of any of its segments. Raises OSError."""
     before = f"{folder}/" if folder else ""
     try:
         chain = named_chain(disk, folder)
@@ -75,12 +75,12 @@ def judge(disk: Disk, folder: str, header: HeaderBlock) -> Judged:
             and (name not in kept or kept[name] in disk.list(folder))
         ]
         return Judged(
-            {f"{before}{name}": "a chain that was fetched takes its place" for name in replaced}, None
+            {f"{before}{name}": "a snapshot from another replica replaces it" for name in replaced}, None
         )
     identity = RangeIdentity(folder, header.topic_id, header.first, header.last, ANY_TERM)
     scan = ReplicaRecovery(disk, identity, LogConfig(), SegmentCache(), 0, readonly=True)
     try:
-        scan.look_along(None)
+        scan.scan_chain(None)
     except CorruptLog as error:
         return Judged({}, error)
     finally:
@@ -97,9 +97,9 @@ def judge(disk: Disk, folder: str, header: HeaderBlock) -> Judged:
         if (parsed.segment_id, parsed.generation) in reached:
             continue
         if parsed.segment_id in ids:
-            left_over[f"{before}{name}"] = "another file of this segment counts"
+            left_over[f"{before}{name}"] = "another generation of this segment is current"
         elif parsed.segment_id in parts:
-            left_over[f"{before}{name}"] = "it is part of another file"
+            left_over[f"{before}{name}"] = "compaction merged it into another file"
         else:
             left_over[f"{before}{name}"] = "the log does not reach it"
     return Judged(left_over, None)

@@ -1,4 +1,4 @@
-"""Whether a segment's sidecar tells the truth, as far as its segment can tell."""
+"""Checks that a segment's `.settled` sidecar is consistent with the segment."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from storage.segment.settled import Settled, read_settled
 
 
 class SettledCheck:
-    """Compares a sidecar with its segment: hand it every entry, then ask for the verdict."""
+    """Compares a sidecar with its segment. Call `add` for every entry, then `verdict`."""
 
     def __init__(self, disk: Disk, segment: Segment) -> None:
-        """Raises OSError."""
+        """Read the segment's sidecar, if it has one. Raises OSError."""
         self._segment = segment
         self._path = settled_path(segment.path)
         self._settled: Settled | None = None
@@ -25,7 +25,7 @@ class SettledCheck:
         except CorruptLog as error:
             self._damage = error
         self._written: dict[tuple[int, int], list[int]] = {}
-        """Per partition and producer with an aborted range, the base offsets of its transactional batches."""
+        """For each (partition, producer id) with an aborted range, the base offsets of its transactional batches."""
         if self._settled is not None:
             for partition, found in self._settled.partitions.items():
                 self._written |= {(partition, one.producer_id): [] for one in found.aborted}
@@ -37,7 +37,7 @@ class SettledCheck:
             insort(bases, header.base_offset)
 
     def verdict(self) -> bool:
-        """Whether there is a sidecar, and all is well with it. Raises CorruptLog where it isn't."""
+        """Return True for a valid sidecar and False if there is none. Raises CorruptLog for an invalid one."""
         if self._damage is not None:
             raise self._damage
         settled, segment = self._settled, self._segment
@@ -45,13 +45,13 @@ class SettledCheck:
             return False
         header = segment.header
         if segment.state != "SEALED":
-            raise self._wrong("there are outcomes of a segment that is not sealed")
+            raise self._wrong("the sidecar's segment is not sealed")
         if settled.owner[1:] != (header.topic_id, header.segment_id, header.generation):
-            raise self._wrong("it names another segment")
+            raise self._wrong("the sidecar names another segment")
         # A range that inherited the segment from a split knows the outcomes of its own partitions only.
         named, held = settled.partitions.keys(), segment.indexes.keys()
         if not named <= held or (header.numbered is None and named != held):
-            raise self._wrong("it has other partitions than its segment")
+            raise self._wrong("the sidecar has other partitions than its segment")
         for partition, found in settled.partitions.items():
             index = segment.indexes[partition]
             if found.end != index.end_offset or not index.start_offset <= found.first <= found.end:
@@ -62,7 +62,7 @@ class SettledCheck:
                     raise self._wrong(f"{what} is outside the segment")
                 bases = self._written[partition, producer_id]
                 at = bisect_left(bases, first)
-                # Compaction takes the batches and leaves what was known of them.
+                # Compaction removes aborted batches but keeps their ranges.
                 if not header.generation and (at == len(bases) or bases[at] > last):
                     raise self._wrong(f"{what} has no batch")
         return True

@@ -1,11 +1,9 @@
-"""Opening the ranges of a topic from their files: what was durable is kept, what was torn is cut and reported, and what
-cannot be explained by a crash is refused.
+"""Opens the ranges of a topic on a single broker, and creates new ranges.
 
-Guarantees: no entry that was ever flushed is lost without a CorruptLog; no byte that was not part of a whole
-entry comes back; offsets run on without a gap in every partition, across segments; when this returns,
-everything kept is on the device and every high watermark is the end of its log. A crash during recovery
-changes nothing about that: children are cut before their parents are sealed, and nothing is served in
-between.
+Recovery keeps durable data, truncates and reports torn tails, and raises CorruptLog for anything that a crash
+cannot explain. When it returns, only complete entries remain, each partition's offsets have no gaps, all data is
+durable, and every high watermark equals its end offset. A crash during recovery is safe, because children are
+truncated before their parents are sealed and nothing is served in between.
 """
 
 from __future__ import annotations
@@ -36,17 +34,17 @@ REWRITE_BYTES = 4 << 20
 
 
 class Recovery(ChainScan):
-    """A look at the files of a topic's ranges, and then their mending.
+    """Scans the files of a topic's ranges and then repairs them.
 
-    What no flush is known to have covered is written anew before it is flushed: where a flush has failed, the kernel
-    may hold pages for clean that never reached the device, and the next flush of the file would succeed without them.
+    Bytes that are not known to be durable are rewritten before they are flushed. After a failed flush the kernel
+    may mark unwritten pages as clean, and another flush would then succeed without writing them.
     """
 
     durable_ends: Mapping[int, int] = {}
-    """What the owner knows to have been durable, in bytes of each segment's file."""
+    """For each segment id, the file position up to which the owner knows it to be durable."""
 
-    def mend(self) -> None:
-        """Cut, flush, seal, clean up. A crash anywhere in here leaves files that the next start judges alike."""
+    def repair(self) -> None:
+        """Truncate, flush and seal the segments, and remove orphan files. Safe to interrupt at any point."""
         for found in self.found:
             self._cut(found)
         for found in self.found:
@@ -59,8 +57,11 @@ class Recovery(ChainScan):
         self.report.orphans_removed = remove_orphans(self.disk, self.directory, listed, unsealed)
 
     def _cut(self, found: Found) -> None:
-        """Throw away what is torn and flush the rest. All of it before any sealing: a parent sealed at its
-        cut would make the gap towards a child that is not cut yet look like damage."""
+        """Truncate a torn tail and flush the rest.
+
+        This must be done for all segments before any is sealed. Otherwise the gap between a sealed parent and a
+        child that is not truncated yet would look like damage.
+        """
         segment = found.segment
         if segment.state == "SEALED":
             if found.info.state != "SEALED":
@@ -73,8 +74,8 @@ class Recovery(ChainScan):
             self.report.cuts.append(cut)
         changed = cut is not None or (found.ended and self.is_tail(found))
         if changed:
-            # Cutting and reserving anew makes zeros of it, so no later scan meets bytes of this life. A parent's
-            # end mark stays: half a cut could leave pieces of its footer behind, and nothing to explain them.
+            # Truncating and reserving again zeroes the space, so no later scan finds stale bytes. A parent keeps
+            # its end mark, because an interrupted truncation could leave unexplained pieces of its footer.
             file.truncate(segment.end)
             segment.allocated = segment.end
         known = max(found.own_claim, self.durable_ends.get(segment.segment_id, 0))
@@ -83,7 +84,7 @@ class Recovery(ChainScan):
         segment.durable_end = segment.end
 
     def _rewrite(self, segment: Segment, start: int, end: int) -> None:
-        """Write these bytes as they are, and flush the file."""
+        """Rewrite a byte range unchanged, to mark its pages dirty, and flush the file."""
         file = self.disk.open(segment.path)
         try:
             for at in range(start, end, REWRITE_BYTES):
@@ -107,7 +108,7 @@ class Recovery(ChainScan):
         except OSError as error:
             if error.errno != errno.ENOSPC:
                 raise
-            # Readable without a footer; the next start tries again.
+            # The segment is readable without a footer, and the next startup tries again.
             return
         segment.sealed()
         self.report.sealed.append(segment.segment_id)
@@ -132,13 +133,23 @@ def open_ranges(
     log_start_offsets: Mapping[int, int] | None = None,
     durable_ends: Mapping[int, int] | None = None,
 ) -> tuple[list[RangeLog], RecoveryReport]:
-    """Open the ranges of a topic, by first partition; the layout lists their segments, parents before children.
+    """Recover and open a topic's ranges. Blocks on disk I/O.
 
-    Blocks for reads and flushes. `term` is the new one. `log_start_offsets` are those the owner has moved;
-    `durable_ends` says, per segment id, how many bytes of the file are known to have been durable. Files in the folder
-    that the layout does not name are removed.
-    Segments whose footer is durable though the layout calls them ACTIVE come by `on_sealed`, in a later turn
-    of the loop. Raises CorruptLog (UnknownFormat), naming file and position; OSError.
+    Segment files that the layout does not list are removed. `on_sealed` is called asynchronously for segments that
+    are sealed on disk but ACTIVE in the layout. See `RangeHooks` for the callbacks.
+
+    Args:
+        term: The new term.
+        segments: The layout, with parents before children.
+        log_start_offsets: The log start offsets that the owner has stored, by partition.
+        durable_ends: For each segment id, the file position known to be durable.
+
+    Returns:
+        The range logs, ordered by first partition, and a report.
+
+    Raises:
+        CorruptLog: A file is damaged, missing or has an unknown format (`UnknownFormat`).
+        OSError: A disk operation failed.
     """
     if not segments:
         raise ValueError("a topic has at least one segment")
@@ -152,11 +163,11 @@ def open_ranges(
         opening.look(segments)
         for found in opening.found:
             if found.segment.numbering is not None:
-                raise CorruptLog(found.segment.path, 0, "the range is replicated by a group of its own")
+                raise CorruptLog(found.segment.path, 0, "the segment belongs to a replicated range")
             if opening.is_tail(found) and found.segment.state == "SEALED":
                 raise CorruptLog(found.segment.path, 0, "the last segment of the range is sealed")
         check_durable_ends(opening)
-        opening.mend()
+        opening.repair()
         apply_log_starts(opening, log_start_offsets or {})
     except BaseException:
         opening.close()
@@ -177,6 +188,7 @@ def open_ranges(
 
 
 def check_durable_ends(opening: Recovery) -> None:
+    """Raise CorruptLog if a segment ends before the position that the owner knows to be durable."""
     for found in opening.found:
         segment = found.segment
         noted = opening.durable_ends.get(segment.segment_id, 0)
@@ -187,12 +199,13 @@ def check_durable_ends(opening: Recovery) -> None:
 
 
 def apply_log_starts(opening: Recovery, log_start_offsets: Mapping[int, int]) -> None:
+    """Apply the stored log start offsets. Raises CorruptLog if one is beyond its partition's end."""
     for partition, offset in log_start_offsets.items():
         if not opening.first <= partition <= opening.last:
             continue
         log = opening.partitions[partition - opening.first]
         if partition not in opening.known:
-            # Everything of it has been dropped by retention.
+            # Retention has dropped all of the partition's data.
             log.end_offset = log.high_watermark = offset
         if offset > log.end_offset:
             path = opening.found[-1].segment.path
@@ -223,10 +236,10 @@ def create_range(
     cache: SegmentCache | None = None,
     start_offsets: Mapping[int, int] | None = None,
 ) -> None:
-    """Make the first segment of a new range and, when file and folders are durable, hand its log to `done`.
+    """Create a new range's first segment and call `done(log, None)` once the file and its directories are durable.
 
-    Only then may a layout name the segment. On an error `done` gets it, and nothing is left behind. Never
-    blocks.
+    Only then may a layout refer to the segment. On failure, the file is removed and `done(None, error)` is called.
+    Does not block.
     """
     config = config or LogConfig()
     cache = cache or SegmentCache()
@@ -258,8 +271,7 @@ def create_range(
 
 
 def flush_first(disk: Disk, directory: str, segment: Segment, done: Callable[[OSError | None], None]) -> None:
-    """Make a new range's only segment durable, and every folder on the way to it. On an error `done` gets it, and the
-    segment is gone."""
+    """Flush a new range's first segment and its directory chain, then call `done`. A failure removes the segment."""
     errors: list[OSError] = []
     awaited = 1 + len(ancestors(directory))
 
@@ -273,7 +285,7 @@ def flush_first(disk: Disk, directory: str, segment: Segment, done: Callable[[OS
         if errors:
             segment.close()
             with contextlib.suppress(OSError):
-                # Other ranges of the topic may have files in the same folder.
+                # Other ranges of the topic may have files in the same directory.
                 delete_files(disk, directory, segment.segment_id)
         done(errors[0] if errors else None)
 

@@ -1,9 +1,13 @@
-"""Opening a replicated range from its files: what is there of its log, and how much of that is known to be committed.
+"""Opens a replicated range from its directory, determining its Raft log and how much is known to be committed.
 
-The chain is followed by the rolls in it, not by a layout: a layout names what is committed, and the log may be ahead.
-The range has a folder of its own. Guarantees: no entry that was flushed and not truncated is lost without a CorruptLog;
-what a power cut left of a truncation under way is taken for what it is, the end of the log; when this returns all that
-is kept is on the device. Nothing that is not known to be committed is sealed, and no high watermark is above it.
+Recovery follows the roll entries and not the layout, because the log may be ahead of the committed layout.
+
+Invariants:
+
+- Losing an entry that is known to be durable raises CorruptLog.
+- The remains of a truncation that a power cut interrupted are treated as the end of the log.
+- All retained data is durable when recovery returns.
+- Only data known to be committed is sealed or below a high watermark.
 """
 
 from __future__ import annotations
@@ -55,19 +59,20 @@ ANY_TERM: Final = (1 << 32) - 1
 
 
 class ReplicaRecovery(AncestryRecovery):
-    """A look along the chain, and then its mending."""
+    """Scans a replica's segment chain and then repairs it."""
 
     producer_states = RevocableProducerStates
     commit_index = 0
-    """Known to be committed: what was sealed, and what a checkpoint speaks of."""
+    """The last index known to be committed, because it is in a sealed segment or covered by a checkpoint."""
 
-    def look_along(self, start_offsets: Mapping[int, int] | None) -> None:
+    def scan_chain(self, start_offsets: Mapping[int, int] | None) -> None:
+        """Scan the chain from its oldest segment. Raises CorruptLog or OSError."""
         self.uncommitted: deque[Uncommitted] = deque()
         self.unreadable: dict[int, CorruptLog] = {}
-        """Files without a whole header block, by the ids in their names."""
+        """The files without a valid header block, by the segment id in their name."""
         self.names = read_names(self.disk, self.directory)
         self.rolls: dict[int, Rolled] = {}
-        """By the parent's id, where that has no footer."""
+        """The rolls of unsealed parents, by parent id."""
         self.retired_at = 0
         self.read_ancestry(self.names)
         headers = self._headers()
@@ -105,7 +110,7 @@ class ReplicaRecovery(AncestryRecovery):
         self._judge()
 
     def _find_end(self) -> None:
-        """Whether the range has ended: only one segment follows the one that says so, and holds no data."""
+        """Detect a retired range. Its retire entry ends the second-to-last segment, as only one segment follows it."""
         if len(self.found) < 2:
             return
         segment = self.found[-2].segment
@@ -122,15 +127,15 @@ class ReplicaRecovery(AncestryRecovery):
                 self.rolls[found.segment.segment_id].segments = (found.segment, after.segment)
         sealed = [found for found in self.found if found.segment.state == "SEALED"]
         for found in sealed[:-1]:
-            # Only the newest one's footer may not be durable: the process may have been killed before its flush.
+            # Only the newest footer can be unflushed, if the process was killed just after writing it.
             found.info = dataclasses.replace(found.info, state="SEALED")
 
     def _check_left_over(self, headers: Mapping[int, HeaderBlock]) -> None:
-        """A file that the log does not reach is of a roll that was lost or truncated: nothing in it was committed."""
+        """Check that unreachable files hold nothing committed. They must come from lost or truncated rolls."""
         tail = self.found[-1].segment
         for segment_id, error in self.unreadable.items():
             if segment_id < tail.segment_id:
-                # Ids grow along a chain, so this is none that was being made: it was a part of the log.
+                # Ids grow along a chain, so this was part of the log and not a child being created.
                 raise error
         for segment_id in headers.keys() - {found.segment.segment_id for found in self.found}:
             segment = self._open(segment_id, readonly=True)
@@ -148,14 +153,14 @@ class ReplicaRecovery(AncestryRecovery):
                 segment.close()
 
     def _headers(self) -> dict[int, HeaderBlock]:
-        """Of the files that are whole enough to have one. Another may be a child that was being made."""
+        """Return the valid headers of the current own segments. A file without one may be a half-created child."""
         headers: dict[int, HeaderBlock] = {}
         for name in self.disk.list(self.directory):
             parsed = parse_name(name)
             if parsed is None or parsed.suffix != SEGMENT_SUFFIX or parsed.segment_id in self.ancestor_ids:
                 continue
             if parsed.generation != generation_of(self.names, parsed.segment_id):
-                continue  # of a compaction that was cut short, or what it has replaced
+                continue  # left by an interrupted compaction, or replaced by one
             file = self.disk.open_readonly(f"{self.directory}/{name}" if self.directory else name)
             try:
                 header = decode_header_block(file.pread(HEADER_BLOCK_BYTES, 0), file.path)
@@ -165,7 +170,7 @@ class ReplicaRecovery(AncestryRecovery):
                 self.unreadable[parsed.segment_id] = error
             finally:
                 file.close()
-        # What compaction has made one file of, and was not removed.
+        # Ignore leftover segments that compaction merged into another file.
         for header in list(headers.values()):
             for part in header.ids[:-1]:
                 headers.pop(part, None)
@@ -178,7 +183,7 @@ class ReplicaRecovery(AncestryRecovery):
         )
         if generation and segment.state != "SEALED":
             segment.close()
-            raise CorruptLog(segment.path, 0, "compaction has written this, and it has no footer")
+            raise CorruptLog(segment.path, 0, "this compacted segment has no footer")
         return segment
 
     def _follows(self, segment: Segment) -> None:
@@ -201,7 +206,9 @@ class ReplicaRecovery(AncestryRecovery):
         self._all_committed(segment)
         children = [one.segment_id for one in headers.values() if one.parents == (segment.segment_id,)]
         if len(children) != 1:
-            raise CorruptLog(segment.path, 0, "it is sealed, but the file that continues it is absent")
+            raise CorruptLog(
+                segment.path, 0, "the segment is sealed, but the file that continues it is absent"
+            )
         return children[0]
 
     def _all_committed(self, segment: Segment) -> None:
@@ -215,7 +222,7 @@ class ReplicaRecovery(AncestryRecovery):
             rolled.committed = True
 
     def _scan_numbered(self, found: Found, headers: Mapping[int, HeaderBlock]) -> int | None:
-        """Take in the entries of a file without a footer; the segment that goes on, if it ends with a roll."""
+        """Scan an unsealed segment and return its child's id if it ends with a roll."""
         segment = found.segment
         file = segment.file()
         limit = file.size()
@@ -236,7 +243,7 @@ class ReplicaRecovery(AncestryRecovery):
                     segment.path, entry.position, f"an entry of term {entry.term} after a later one"
                 )
             if child is not None:
-                raise CorruptLog(segment.path, entry.position, "an entry behind the roll that ends the file")
+                raise CorruptLog(segment.path, entry.position, "an entry follows the roll that ends the file")
             record = self._record(segment, entry)
             record.index = numbering.add(entry.position, entry.term)
             timestamp = entry.header.max_timestamp if isinstance(entry, ScannedEntry) else 0
@@ -293,11 +300,11 @@ class ReplicaRecovery(AncestryRecovery):
         if roll.child_id not in headers:
             if self.readonly:
                 return None
-            self._make_anew(segment, roll, entry, record)
+            self._recreate_child(segment, roll, entry, record)
         return roll.child_id
 
-    def _make_anew(self, segment: Segment, roll: Roll, entry: BareEntry, record: Uncommitted) -> None:
-        """The roll is there and the child is not: nobody was told of anything in it, or its end was noted."""
+    def _recreate_child(self, segment: Segment, roll: Roll, entry: BareEntry, record: Uncommitted) -> None:
+        """Recreate the missing child of a roll entry. That is safe unless the child is known to have been durable."""
         path = f"{self.directory}/{segment_name(roll.child_id)}"
         if self.durable_ends.get(roll.child_id, 0):
             raise CorruptLog(path, 0, "the file is absent or without a header block, but was durable")
@@ -309,8 +316,8 @@ class ReplicaRecovery(AncestryRecovery):
         self.disk.flush_dir(self.directory)
         child.close()
 
-    def mend(self) -> None:
-        """Cut and flush. Nothing is sealed: that is for what is committed."""
+    def repair(self) -> None:
+        """Truncate, flush and remove orphan files. Nothing is sealed, because that requires a committed roll."""
         for found in self.found:
             self._cut(found)
         segments = (*self.before, *(found.segment for found in self.found))
@@ -335,10 +342,18 @@ def open_replica(
     log_start_offsets: Mapping[int, int] | None = None,
     durable_ends: Mapping[int, int] | None = None,
 ) -> tuple[RangeReplica, RecoveryReport]:
-    """Open the replica of partitions `first`..`last` that lies in this folder. Blocks for reads and flushes.
+    """Recover and open the replica of partitions `first` to `last`. Blocks on disk I/O.
 
-    `start_offsets`: of a range that did not begin at 0; `log_start_offsets` and `durable_ends` as `open_ranges` takes
-    them. Raises CorruptLog (UnknownFormat), naming file and position; OSError.
+    An interrupted snapshot installation is completed first.
+
+    Args:
+        start_offsets: The initial offsets of a range that did not start at 0.
+        log_start_offsets: See `open_ranges`.
+        durable_ends: See `open_ranges`.
+
+    Raises:
+        CorruptLog: A file is damaged, missing or has an unknown format (`UnknownFormat`).
+        OSError: A disk operation failed.
     """
     config = config or LogConfig()
     cache = cache or SegmentCache()
@@ -347,9 +362,9 @@ def open_replica(
     opening = ReplicaRecovery(disk, identity, config, cache, scheduler.now_ms())
     try:
         opening.durable_ends = durable_ends or {}
-        opening.look_along(start_offsets)
+        opening.scan_chain(start_offsets)
         check_durable_ends(opening)
-        opening.mend()
+        opening.repair()
         apply_log_starts(opening, log_start_offsets or {})
     except BaseException:
         opening.close()
@@ -394,10 +409,10 @@ def create_replica(
     cache: SegmentCache | None = None,
     start_offsets: Mapping[int, int] | None = None,
 ) -> None:
-    """Make the first segment of a replicated range in a folder of its own; when that is durable, hand the replica to
-    `done`. On an error `done` gets it, and nothing is left behind. Never blocks.
+    """Create a replica's directory and first segment, and call `done(replica, None)` once they are durable.
 
-    `segment_id`, `created_ms` and `members`, the group's first as it encodes them, are the same on every replica.
+    On failure, the file is removed and `done(None, error)` is called. Does not block. `segment_id`, `created_ms`
+    and `members` (the encoded initial Raft membership) must be the same on every replica.
     """
     config = config or LogConfig()
     cache = cache or SegmentCache()

@@ -229,7 +229,7 @@ def decode_settled(data: bytes, path: str, salt: int | None) -> Settled:
     if len(body) != size or crc32c(body) != body_crc:
         raise CorruptLog(path, SETTLED_HEADER_BYTES, "the outcomes are damaged")
     if salt not in (None, found_salt):
-        raise CorruptLog(path, 0, "it belongs to another segment file")
+        raise CorruptLog(path, 0, "the sidecar belongs to another segment file")
     unpacker = msgpack.Unpacker(use_list=True, max_buffer_size=len(body) + 1)
     unpacker.feed(body)
     topic, topic_id, segment_id, generation = next(unpacker)

@@ -310,7 +310,9 @@ class CommitProtocol:
         def recorded(failure: KafkaError | None) -> None:
             done(
                 failure
-                or KafkaError(ErrorCode.kafka_storage_error, f"commit refused, its data is lost: {error}")
+                or KafkaError(
+                    ErrorCode.kafka_storage_error, f"the commit failed because its data was lost: {error}"
+                )
             )
 
         self._record_abort(transaction, refused_ops(), recorded)

@@ -120,7 +120,7 @@ class SecondaryIndex:
     def _check(self, key: str, index_key: object, types: Types | None) -> Types:
         """Validate an index key against `types` (None if not fixed yet) and return its element types."""
         if type(index_key) is not tuple:
-            raise InvalidOperation(f"{key}: its key in index {self.name} is no tuple: {index_key!r}")
+            raise InvalidOperation(f"{key}: its key in index {self.name} is not a tuple: {index_key!r}")
         found = tuple(map(type, index_key))
         if found == types:
             return found

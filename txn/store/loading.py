@@ -81,7 +81,7 @@ def load(folder: Folder, durable_lsn: int = 0) -> Image | None:
     if not listing.logs and not listing.snapshots:
         if durable_lsn:
             raise CorruptStore(
-                folder.path, 0, f"no file is left of it, and it was durable up to batch {durable_lsn}"
+                folder.path, 0, f"the store has no files, but it was durable up to batch {durable_lsn}"
             )
         return None
     image = Image(known_lsn=durable_lsn)
@@ -100,7 +100,7 @@ def load(folder: Folder, durable_lsn: int = 0) -> Image | None:
         raise CorruptStore(
             folder.log_path(last),
             image.log_ends[last],
-            f"it ends with batch {image.lsn}, and was durable up to batch {durable_lsn}",
+            f"the log ends with batch {image.lsn}, but was durable up to batch {durable_lsn}",
         )
     return image
 
@@ -117,7 +117,7 @@ def load_snapshot(folder: Folder, image: Image, path: str | None = None) -> None
     reading = _Reading(folder, path, frames.SNAPSHOT, image.snapshot_number)
     for frame in reading:
         if end is not None:
-            raise CorruptStore(path, frame.position, "something follows the snapshot's end")
+            raise CorruptStore(path, frame.position, "a frame follows the snapshot's end")
         try:
             if frame.kind == frames.RECORDS:
                 flat = _unpack(frame)
@@ -182,7 +182,7 @@ def _load_logs(folder: Folder, numbers: list[int], image: Image) -> None:
         reason = tail.reason or f"batch {image.lsn + 1} is missing"
         if claimed_lsn > image.lsn:
             raise CorruptStore(
-                path, tail.position, f"{reason}, and it was durable: up to batch {claimed_lsn} all was"
+                path, tail.position, f"{reason}, but the log was durable up to batch {claimed_lsn}"
             )
         image.cut = [number for number in numbers if number > suspect]
         image.torn = TornTail(path, tail.position, tail.dropped_bytes, reason)

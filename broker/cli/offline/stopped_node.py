@@ -215,7 +215,7 @@ def look_at(disk: Disk, group: int, record: RangeRecord, positions: tuple[Positi
     identity = RangeIdentity(folder, record.id, record.first, record.last, ANY_TERM)
     scan = ReplicaRecovery(disk, identity, LogConfig(), SegmentCache(), 0, readonly=True)
     try:
-        scan.look_along(None)
+        scan.scan_chain(None)
         own = [found.segment for found in scan.found]
         numbering, header = own[-1].numbering, own[-1].header.numbered
         if numbering is None or header is None:

@@ -338,7 +338,7 @@ def check_copy(
         if (header.topic_id, header.segment_id) != (topic_id, segment_id):
             raise CorruptLog(segment.path, 0, "the file belongs to another topic or segment")
         if segment.state != "SEALED":
-            raise CorruptLog(segment.path, 0, "it is not sealed")
+            raise CorruptLog(segment.path, 0, "the segment is not sealed")
         scanner = Scanner(segment.file(), header, HEADER_BLOCK_BYTES, segment.end)
         pause_at = CHECK_STEP_BYTES
         ends: dict[int, int] = {}
@@ -349,7 +349,7 @@ def check_copy(
                 pause_at = entry.end + CHECK_STEP_BYTES
                 yield
         if scanner.position != segment.end:
-            raise CorruptLog(segment.path, scanner.position, "its entries end here")
+            raise CorruptLog(segment.path, scanner.position, "the valid entries end here")
         keep_partitions(segment, spans)
         for index in segment.indexes.values():
             segment.load(index)

@@ -140,7 +140,9 @@ class ChainAside:
                 roll = entry if isinstance(entry, BareEntry) and entry.flag == ROLL_FLAG else None
                 if isinstance(entry, ScannedEntry):
                     if entry.header.base_offset < ends.get(entry.partition, 0):
-                        raise CorruptLog(path, entry.position, f"partition {entry.partition} goes back")
+                        raise CorruptLog(
+                            path, entry.position, f"the offsets of partition {entry.partition} decrease"
+                        )
                     ends[entry.partition] = entry.header.last_offset + 1
                 if entry.end > pause_at:
                     pause_at = entry.end + CHECK_STEP_BYTES
@@ -148,9 +150,9 @@ class ChainAside:
             last = numbering.last_index
             missing = last - numbering.first_index + 1 - count
             if missing < 0 or (missing and not segment.header.generation) or scanner.position != segment.end:
-                raise CorruptLog(path, scanner.position, f"its entries end here, after {count}")
+                raise CorruptLog(path, scanner.position, f"the valid entries end here, after {count} entries")
             if roll is None:
-                raise CorruptLog(path, scanner.position, "no roll ends it")
+                raise CorruptLog(path, scanner.position, "the segment does not end with a roll entry")
             for index in segment.indexes.values():
                 segment.load(index)
                 if index.runs and ends.get(index.partition) != index.end_offset:
@@ -159,7 +161,7 @@ class ChainAside:
                     )
             segment.load_numbering()
             if read_entries(segment, last, last, 1)[0].payload != roll.payload:
-                raise CorruptLog(path, roll.position, f"entry {last} is not in its place")
+                raise CorruptLog(path, roll.position, f"entry {last} is not at its indexed position")
             segment.load_producers()
         finally:
             segment.close()
@@ -170,22 +172,22 @@ class ChainAside:
         header, numbering = segment.header, segment.numbering
         is_it = (header.segment_id, header.generation) == file
         if (header.topic_id, header.first, header.last) != self._wanted or not is_it:
-            raise CorruptLog(segment.path, 0, "it is of another range, or another segment")
+            raise CorruptLog(segment.path, 0, "the file belongs to another range or segment")
         if segment.state != "SEALED" or numbering is None or header.numbered is None:
-            raise CorruptLog(segment.path, 0, "it is no sealed segment of a replicated range")
+            raise CorruptLog(segment.path, 0, "the file is not a sealed segment of a replicated range")
         before = self._before
         if (
             self._packed is None
             and header.numbered.first_index == 1
             and is_whole(self._disk, self._directory)
         ):
-            raise CorruptLog(segment.path, 0, "what came before the range is not sent with it")
+            raise CorruptLog(segment.path, 0, "the snapshot lacks the range's ancestors")
         if before is not None and (
             header.parents != (self.chain[-1][0],)
             or header.numbered.first_index != before.last_index + 1
             or header.numbered.previous_term != before.last_term
         ):
-            raise CorruptLog(segment.path, 0, f"it does not continue segment {self.chain[-1][0]}")
+            raise CorruptLog(segment.path, 0, f"the file does not continue segment {self.chain[-1][0]}")
         return numbering
 
     def name(self, done: Done) -> None:

@@ -61,7 +61,7 @@ FLAG_OF: Final = {NOOP: NOOP_FLAG, MEMBERSHIP: MEMBERS_FLAG}
 class NumberedChain(SequencedRange):
     """The Raft log storage of a range.
 
-    `uncommitted` and `rolled` are the entries and rolls that recovery found but could not finalize.
+    `uncommitted` and `rolled` are the entries not known to be committed and the unsealed rolls that recovery found.
     """
 
     def __init__(
@@ -154,7 +154,7 @@ class NumberedChain(SequencedRange):
         """
         segment = self._segment_of(first)
         if segment is None:
-            raise ValueError(f"entry {first} is not there")
+            raise ValueError(f"entry {first} is not in the log")
         return read_entries(segment, first, last, max_bytes)
 
     def members_known(self) -> list[tuple[int, bytes]]:

@@ -368,7 +368,7 @@ class World:
         identity = RangeIdentity(FOLDER, TOPIC, 0, PARTITIONS - 1, ANY_TERM)
         scan = ReplicaRecovery(node.disk, identity, self.log, SegmentCache(), self.scheduler.now_ms())
         try:
-            scan.look_along(None)
+            scan.scan_chain(None)
             self._compare(node, replica, scan)
         finally:
             scan.close()

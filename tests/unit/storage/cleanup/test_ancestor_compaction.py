@@ -344,7 +344,7 @@ def test_a_log_from_its_begin_on_without_what_came_before_is_refused() -> None:
     file = aside.create(name)
     file.pwritev([segment.file().pread(segment.file_size, 0)], 0)
     file.close()
-    with pytest.raises(CorruptLog, match="is not sent with it"):
+    with pytest.raises(CorruptLog, match="lacks the range's ancestors"):
         list(aside.check(name))
     aside.listed(source.replica.ancestry.packed())
     list(aside.check(name))

@@ -209,7 +209,7 @@ def test_every_byte_of_a_copy_is_checked(source: Chain) -> None:
             copied(target, source, 0, change=flipped(at))
     with pytest.raises(CorruptLog):
         copied(target, source, 0, change=lambda data: data[:-1])
-    with pytest.raises(CorruptLog, match="no sealed segment"):
+    with pytest.raises(CorruptLog, match="not a sealed segment"):
         copied(target, source, -1)
 
 

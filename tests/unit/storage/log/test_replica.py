@@ -313,7 +313,7 @@ def test_a_child_that_a_power_cut_took_is_made_anew() -> None:
 def test_ranges_of_a_broker_on_its_own_are_not_replicas() -> None:
     rig = Rig()
     rig.replica.close()
-    with pytest.raises(Exception, match="replicated by a group of its own"):
+    with pytest.raises(Exception, match="belongs to a replicated range"):
         open_ranges(
             rig.disk,
             rig.scheduler,

@@ -137,7 +137,7 @@ def test_child_that_a_start_would_cut() -> None:
     owner.power_cut(0, keep=lambda path: "none" if path == parent else "all")  # type: ignore[arg-type]
     findings = check(owner)
     assert [finding.status for finding in findings] == ["ok", "torn tail"]
-    assert "a start cuts it here" in findings[1].detail
+    assert "startup will truncate the file here" in findings[1].detail
     owner.recover()
     assert owner.report.cuts[0].position == findings[1].position
 

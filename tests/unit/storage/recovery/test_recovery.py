@@ -238,7 +238,7 @@ def test_missing_entries_before_a_scanned_child_are_refused() -> None:
     last = owner.layout[-1]
     owner.layout[:] = [dataclasses.replace(last, parents=())]
     error = refused(owner)
-    assert "though all before it is complete" in error.reason
+    assert "though all earlier segments are complete" in error.reason
 
 
 @pytest.mark.parametrize("partitions", [(0, 1, 2), (1, 2)])

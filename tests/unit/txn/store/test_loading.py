@@ -401,7 +401,7 @@ class TestWholeFramesThatMakeNoSense:
         ("frames", "reason"),
         [
             ([(RECORDS, 5, ["/a", 1, 1])], "the snapshot's end is missing"),
-            ([(END, 5, [0, 1]), (RECORDS, 5, ["/a", 1, 1])], "something follows the snapshot's end"),
+            ([(END, 5, [0, 1]), (RECORDS, 5, ["/a", 1, 1])], "a frame follows the snapshot's end"),
             ([(RECORDS, 5, ["/a", 1, 1]), (END, 5, [2, 1])], "has 1 records instead of 2"),
             ([(BATCH, 5, [1, [], []])], "a frame of kind 1 in a snapshot"),
             ([(RECORDS, 5, ["/a", 1])], "cannot be decoded"),
