@@ -278,7 +278,7 @@ class TestSeveralFiles:
         path = f"m/log-{number:010d}"
         at = self.last_frame(disk, path)
         disk.overwrite(path, at, bytes(200))
-        with pytest.raises(CorruptStore, match="is missing, and it was durable") as caught:
+        with pytest.raises(CorruptStore, match="is missing, but the log was durable") as caught:
             open_store(disk)
         assert (caught.value.file, caught.value.position) == (path, at)
 
