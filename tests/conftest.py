@@ -1,4 +1,4 @@
-"""What every run says at its end, whichever tests it ran and in however many processes."""
+"""Suite-wide pytest setup: the --soak option and the final report of skipped tests."""
 
 import os
 
@@ -9,13 +9,13 @@ from tests.support.campaigns import SOAK_VARIABLE
 from tests.support.left_out import SECTIONS
 from tests.system.clients.feature_run import FeatureRun
 
-# How long an example takes says how busy the machine is, not whether the code is right.
+# A Hypothesis deadline would measure the load of the machine, not the correctness of the code.
 settings.register_profile("sealog", deadline=None)
 settings.load_profile("sealog")
 
 
 class FromWorkers:
-    """Of a run in several processes (pytest-xdist): what each process left out is known to itself alone."""
+    """Collects the skipped tests of each pytest-xdist worker for the final report."""
 
     def pytest_testnodedown(self, node: object) -> None:
         for heading, lines in getattr(node, "workeroutput", {}).get("left_out", {}).items():
@@ -23,7 +23,7 @@ class FromWorkers:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "feature(name, client): what of a client a scenario shows")
+    config.addinivalue_line("markers", "feature(name, client): the client feature that a scenario covers")
     if config.getoption("--soak"):
         os.environ[SOAK_VARIABLE] = "1"
     config.pluginmanager.register(FeatureRun())
