@@ -29,10 +29,11 @@ class IdBlocks:
         """
         if self._next == self._end:
             record = self._store.get(self._key)
-            self._next = record.value if record else 1
-            self._end = self._next + BLOCK_SIZE
+            first = record.value if record else 1
             expect = record.version if record else ABSENT
-            self._lsn = self._store.apply([Put(self._key, self._end, expect)]).lsn
+            # The block becomes usable only after the store accepts its record.
+            self._lsn = self._store.apply([Put(self._key, first + BLOCK_SIZE, expect)]).lsn
+            self._next, self._end = first, first + BLOCK_SIZE
         number = self._next
         self._next += 1
         return number, self._lsn

@@ -181,6 +181,8 @@ class Watches:
         for key, old, new in effects:
             watching = list(by_key.get(key, ()))
             for length in of_any:
+                if length > len(key):
+                    break
                 watching += by_prefix.get(key[:length], ())
             for length in lengths.get(key[:_HEAD], ()):
                 if length > len(key):

@@ -272,3 +272,11 @@ def test_a_watch_is_on_one_thing(world: World, what: dict[str, str]) -> None:
 def test_a_watch_on_an_index_that_the_schema_lacks(world: World) -> None:
     with pytest.raises(KeyError):
         world.watch(index=("nowhere", None, None))
+
+
+def test_key_equal_to_a_short_prefix_is_delivered_once(world: World) -> None:
+    world.watch(prefix="/a")
+    world.store.watch(lambda events: None, prefix="/ab")
+    world.told()
+    world.apply(Put("/a", 1))
+    assert [[event.key for event in call] for call in world.told()] == [["/a"]]
