@@ -11,7 +11,6 @@ import json
 import random
 import secrets
 import sys
-import time
 
 from broker.app.event_loop import LoopScheduler
 from raftish.core.config import Config
@@ -65,7 +64,7 @@ class Service:
         scheduler = LoopScheduler(loop)
         disk = RealDisk(folder, loop.call_soon_threadsafe)
         receiver = Receiver()
-        self.transport = Transport(node, SECRET, time.time_ns(), receiver, secrets.token_bytes, random.random)
+        self.transport = Transport(node, SECRET, receiver, secrets.token_bytes, random.random)
         hard_states = FileHardStates(disk, scheduler, "hard-states")
         receiver.host = self.host = Host(
             node, CONFIG, scheduler, hard_states, self.transport, random.random, tick_ms=20

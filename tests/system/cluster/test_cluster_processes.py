@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 
-import pytest
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 
@@ -73,13 +72,16 @@ def through_the_death_of_leaders(folder):
             leader = brokers.leader(after=epoch)
             epoch = brokers.epoch(leader)
             made.begin_transaction()
-            made.produce("a", "never committed")
+            for topic in ("a", "b"):
+                made.produce(topic, f"open at kill {round_}")
             made.flush(PATIENCE_S)
             brokers.kill(leader)
-            with pytest.raises(KafkaException) as refused:
+            # The transaction survives the failover, so its producer decides how it ends.
+            if round_ == 0:
+                made.abort_transaction(PATIENCE_S)
+            else:
                 made.commit_transaction(PATIENCE_S)
-            assert refused.value.args[0].txn_requires_abort(), refused.value
-            made.abort_transaction(PATIENCE_S)
+                committed.append(f"open at kill {round_}")
             committed += [commit(made, f"round {round_} {n}") for n in range(10)]
             brokers.leader(after=epoch)
             brokers.launch(leader)
