@@ -112,21 +112,28 @@ def count(operation: Operation) -> Counter[CodeType]:
     """By function, of `TIMES` operations and what else the broker does meanwhile, after some that fill caches."""
     for _ in range(10):
         operation()
-    found: Counter[CodeType] = Counter()
-
-    def step(frame: FrameType, event: str, _: object) -> Any:
-        found[frame.f_code] += event == "opcode"
-        return step
+    # Keyed by id, because hashing a code object takes longer than the instruction that is counted.
+    codes: dict[int, CodeType] = {}
+    executed: dict[int, int] = {}
 
     def called(frame: FrameType, *_: object) -> Any:
-        file = frame.f_code.co_filename
-        by_the_broker = frame.f_back is not None and frame.f_back.f_trace is step
+        code = frame.f_code
+        file, key = code.co_filename, id(code)
+        by_the_broker = frame.f_back is not None and frame.f_back.f_trace_opcodes
         if file == walker.__file__:  # normally compiled, and then invisible to the tracer
             return None
-        if file.startswith(_BROKER) or (by_the_broker and not file.startswith(_TESTS)):
-            frame.f_trace_opcodes, frame.f_trace_lines = True, False
-            return step
-        return None
+        if not (file.startswith(_BROKER) or (by_the_broker and not file.startswith(_TESTS))):
+            return None
+
+        def step(frame: FrameType, event: str, _: object) -> Any:
+            if event == "opcode":
+                executed[key] += 1
+            return frame.f_trace
+
+        codes[key] = code
+        executed.setdefault(key, 0)
+        frame.f_trace_opcodes, frame.f_trace_lines = True, False
+        return step
 
     before = sys.gettrace()
     sys.settrace(called)
@@ -135,6 +142,9 @@ def count(operation: Operation) -> Counter[CodeType]:
             operation()
     finally:
         sys.settrace(before)
+    found: Counter[CodeType] = Counter()
+    for key, code in codes.items():
+        found[code] += executed[key]
     return found
 
 
