@@ -37,7 +37,7 @@ class TlsStream:
                 self._tls.do_handshake()
                 self.is_established = True
             # An empty read means that the client has said goodbye. It closes the socket next.
-            while self._incoming.pending and (record := self._tls.read(_RECORD_BYTES)):
+            while record := self._tls.read(_RECORD_BYTES):
                 records.append(record)
         except ssl.SSLWantReadError:
             return b"".join(records)

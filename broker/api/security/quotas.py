@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import Any, Final
 
 from broker.api.context import CoordinatorContext
@@ -50,7 +51,8 @@ def describe(node: CoordinatorContext, call: Call, request: DescribeClientQuotas
             entries.append(
                 {
                     "entity": [
-                        {"entity_type": kind, "entity_name": name or None} for kind, name in parts.items()
+                        {"entity_type": kind, "entity_name": name or None}
+                        for kind, name in sorted(parts.items())
                     ],
                     "values": [{"key": key, "value": value} for key, value in sorted(limits.items())],
                 }
@@ -89,7 +91,8 @@ def alter(node: CoordinatorContext, call: Call, request: AlterClientQuotasReques
                 write(node, records.put_quotas(entity, after))
         except KafkaError as refused:
             error = refused
-        parts = [{"entity_type": one.entity_type, "entity_name": one.entity_name} for one in entry.entity]
+        ordered = sorted(entry.entity, key=attrgetter("entity_type"))
+        parts = [{"entity_type": one.entity_type, "entity_name": one.entity_name} for one in ordered]
         results.append({"entity": parts, **result(error)})
         yield WRITE_COST_US
     yield from answer_when_durable(node, call, "entries", results)
