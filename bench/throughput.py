@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import re
+import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -51,10 +52,13 @@ def produce(
     args += ["--num-records", str(records), "--record-size", str(record_bytes)]
     args += ["--warmup-records", str(records // 4)]
     args += ["--command-property", *PRODUCER, f"compression.type={compression}"]
-    args += [f"{name}={value}" for name, value in config.items() if name != "bootstrap.servers"]
     if transaction_ms:
         args += ["--transaction-duration-ms", str(transaction_ms), "--transactional-id", f"bulk-{topic}"]
-    answer = load.ask("produce", system, args=args)
+    # In a file, because the tool's options cannot hold a value that contains "=".
+    with tempfile.NamedTemporaryFile("w", encoding="utf-8", suffix=".properties") as file:
+        file.writelines(f"{name}={value}\n" for name, value in config.items())
+        file.flush()
+        answer = load.ask("produce", system, args=[*args, "--command-config", file.name] if config else args)
     # "12345 records sent, 987.6 records/sec (0.94 MB/sec), ...", and last the same of "steady state records".
     printed = answer["printed"]
     rate = re.search(

@@ -102,6 +102,7 @@ def test_refusals_are_those_of_kafka(tmp_path, all_versions):
         ours = transcript(port, all_versions)
 
     kafka = KafkaProcess(tmp_path / "kafka")
+    kafka.start_timeout_s = 180.0
     listeners = f"PLAINTEXT://{kafka.address},SASL://127.0.0.1:{port}"
     users = " ".join(f'user_{user}="{PASSWORD}"' for user in ("root", *USERS))
     module = "org.apache.kafka.common.security.plain.PlainLoginModule"
