@@ -37,7 +37,7 @@ def describe_detection(error: BaseException) -> str:
     messages, so this looks at the text of the whole chain.
     """
     chain = [error]
-    while (cause := chain[-1].__cause__ or chain[-1].__context__) is not None:
+    while (cause := chain[-1].__cause__) is not None:
         chain.append(cause)
     lines = ["".join(traceback.format_exception_only(one)) for one in chain]
     if any(_STALE_PATCH.search(line) for line in lines):

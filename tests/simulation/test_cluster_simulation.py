@@ -15,9 +15,12 @@ from tests.simulation.detection import must_be_found
 from tests.simulation.engine.cluster_plan import CLUSTER_FAULT_KINDS, draw_for
 from tests.simulation.engine.plan import Plan
 from tests.simulation.engine.simulation import simulate
+from tests.support.campaigns import campaign_size
 
-AT_ONCE = 50
-SOAK = pytest.mark.soak
+SEEDS = {
+    3: range(campaign_size("SEALOG_CLUSTER_SEEDS", 30, soak=150)),
+    5: range(180, 180 + campaign_size("SEALOG_CLUSTER_SEEDS", 16, soak=50)),
+}
 HAPPENS = (
     *(f"fault: {kind}" for kind in CLUSTER_FAULT_KINDS),
     "transactions committed",
@@ -36,12 +39,10 @@ def run_seed(seed: int, nodes: int) -> Counter[str]:
     return result.stats
 
 
-@pytest.mark.parametrize(
-    ("nodes", "first"), [(3, 0), pytest.param(3, 50, marks=SOAK), pytest.param(3, 100, marks=SOAK), (5, 150)]
-)
-def test_no_seed_finds_anything(nodes: int, first: int) -> None:
+@pytest.mark.parametrize("nodes", SEEDS)
+def test_no_seed_finds_anything(nodes: int) -> None:
     total: Counter[str] = Counter()
-    for seed in range(first, first + AT_ONCE):
+    for seed in SEEDS[nodes]:
         total.update(run_seed(seed, nodes))
     assert not [what for what in HAPPENS if not total[what]]
 

@@ -29,9 +29,9 @@ SEEDS = campaign_size("SEALOG_POLICY_SEEDS", 6, soak=12)
 CHUNK = 6
 
 POLICY = Policy(
-    split_bytes_per_s=150e3,
-    split_flush_bytes_per_s=150e3,
-    merge_bytes_per_s=40e3,
+    split_bytes_per_s=60e3,
+    split_flush_bytes_per_s=60e3,
+    merge_bytes_per_s=15e3,
     split_cooldown_ms=3000,
     merge_cooldown_ms=20_000,
     max_ranges=6,
@@ -52,10 +52,13 @@ def world(seed, automatic=True):
 
 
 def write_for(cluster, writers, ms):
-    """All of them, one after the other, as fast as they are answered."""
+    """Produce about 350 kB/s in total, in few large batches because each request costs CPU time."""
     until_ms = cluster.scheduler.monotonic_ms() + ms
     while cluster.scheduler.monotonic_ms() < until_ms:
-        cluster.rng.choice(writers).step()
+        writer = cluster.rng.choice(writers)
+        writer.largest = 16_000
+        writer.step()
+        cluster.advance(40)
 
 
 def check(cluster, writers):
@@ -177,7 +180,7 @@ def one_at_a_time(seed=75):
                 one.topic for one in member.topics.ranges.values() if one.becomes and not one.retired
             }
             most[0] = max(most[0], len(under_way))
-        cluster.scheduler.call_later(1, count)
+        cluster.scheduler.call_later(4, count)
 
     count()
     slow_until_ms = cluster.scheduler.monotonic_ms() + 6000

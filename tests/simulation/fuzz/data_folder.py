@@ -143,7 +143,8 @@ def _fill(world: SimNode) -> Producer:
     still = Producer(client, "open", timeout_ms=900_000)
     still.init()
     still.send("t", {0: [b"open"], 3: [b"open", b"open"]})
-    world.scheduler.advance(5_000)
+    # Long enough for the group member to expire, and for two more passes of `DurableEnds` to note every write.
+    world.scheduler.advance(30_000)
     return still
 
 

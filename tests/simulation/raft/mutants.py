@@ -22,7 +22,7 @@ def vote_not_persisted():
     set_hard_state = Outbox.set_hard_state
 
     def keep_the_term_alone(self, hard_state):
-        if hard_state.term == self.hard_state.term:
+        if hard_state.term == self.hard_state.term and hard_state.vote != self.hard_state.vote:
             self.hard_state = hard_state
         else:
             set_hard_state(self, hard_state)

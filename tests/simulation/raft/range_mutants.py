@@ -227,7 +227,7 @@ MUTANTS = [
                 ReplicaFront,
                 "_removed",
                 "self._disk.start_flush_dir(self._replica.directory, self._flushed)",
-                "next_iteration(self._scheduler)",
+                "self._scheduler.call_soon(self._flushed, None)",
             ),
         ),
         60,

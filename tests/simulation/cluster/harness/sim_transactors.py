@@ -490,10 +490,11 @@ def live_through_faults(
     under_way = take_turns(rng, transactors, transactions)
     faults_go_on = False
     cluster.heal()
-    end_beside()
+    # An open transaction keeps a retired range alive, so `end_beside` would wait for its timeout.
     for steps in under_way.values():
         for _ in steps:
             pass
+    end_beside()
     for transactor in transactors:
         transactor.run(True)
     judged(transactors)
