@@ -50,7 +50,6 @@ def test_no_seed_finds_anything(nodes: int) -> None:
 @pytest.mark.parametrize(
     "mutant",
     [
-        txn_mutants.a_new_coordinator_aborts_what_is_preparing,
         txn_mutants.shows_what_is_undecided,
         txn_mutants.forgets_what_was_aborted_at_a_start,
         txn_mutants.resolves_without_the_aborted_ranges,

@@ -100,17 +100,14 @@ def test_the_seeds_do_what_they_are_for() -> None:
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_planted_fault_is_found(name: str) -> None:
     mutant = MUTANTS[name]
-    must_be_found(
-        lambda seed: run_seeds(range(seed, seed + 1)), lambda: planted(name), mutant.first, mutant.seeds
-    )
+    must_be_found(lambda seed: run_seeds(range(seed, seed + 1)), lambda: planted(name), 0, mutant.seeds)
 
 
 def test_the_documentation_names_them_all() -> None:
     text = (ROOT / "docs" / "testing.md").read_text(encoding="utf-8")
     for name, mutant in MUTANTS.items():
         what = " ".join((mutant.plant.__doc__ or "").split()).rstrip(".")
-        where = f"{mutant.seeds} from {mutant.first}" if mutant.first else str(mutant.seeds)
-        assert f"| `{name}` | {what} | {where} |" in text
+        assert f"| `{name}` | {what} | {mutant.seeds} |" in text
 
 
 @pytest.mark.parametrize("seed", range(3))

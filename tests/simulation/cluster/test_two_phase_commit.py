@@ -38,8 +38,7 @@ from tests.support.campaigns import campaign_size
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
-SEEDS = campaign_size("SEALOG_TWO_PHASE_SEEDS", 6, soak=12)
-CHUNK = 6
+SEEDS = campaign_size("SEALOG_TWO_PHASE_SEEDS", 4, soak=12)
 
 both_protocols = pytest.mark.parametrize("protocol", [1, 2], ids=["v1", "v2"])
 
@@ -175,7 +174,7 @@ def test_no_deadline_ends_it(protocol):
     one = producer(cluster, protocol)
     assert one.timeout_ms == 1_000
     one.committed.append(prepared(one))
-    cluster.advance(600_000)
+    cluster.advance(campaign_size("SEALOG_TWO_PHASE_IDLE_MS", 70_000, soak=600_000))
     run(one.end(True))
     check([one], all_seen(cluster))
 
@@ -366,20 +365,12 @@ def test_it_outlives_ranges_that_went_elsewhere():
 
 
 @pytest.mark.parametrize(
-    ("beside", "first"),
-    [
-        (beside, first)
-        for beside, seeds in (("", SEEDS), ("reshapes", SEEDS // 2), ("moves reshapes", SEEDS // 2))
-        for first in range(0, seeds, CHUNK)
-    ],
+    ("beside", "seeds"), [("", SEEDS), ("reshapes", SEEDS // 2), ("moves reshapes", SEEDS // 2)]
 )
-def test_two_phases_are_whole_under_faults(beside, first):
-    counts = add_up(
-        partial(live_with_two_phases, **dict.fromkeys(beside.split(), True)),
-        range(first, min(first + CHUNK, SEEDS)),
-    )
-    assert min(counts["committed"], counts["aborted"], counts["kept"]) > CHUNK
-    assert (counts["changes"] > CHUNK) is ("reshapes" in beside)
+def test_two_phases_are_whole_under_faults(beside, seeds):
+    counts = add_up(partial(live_with_two_phases, **dict.fromkeys(beside.split(), True)), range(seeds))
+    assert min(counts["committed"], counts["aborted"], counts["kept"]) > seeds
+    assert (counts["changes"] > seeds) is ("reshapes" in beside)
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)

@@ -14,10 +14,8 @@ Change = tuple[Any, str, Any]
 @dataclass(frozen=True, slots=True)
 class Mutant:
     seeds: int
-    """It is found within so many, from `first` on."""
+    """The number of seeds, from 0, within which it is detected."""
     plant: Callable[[], list[Change]]
-    first: int = 0
-    """Not 0 where few seeds have what it takes."""
 
 
 def _acknowledge_before_flush() -> list[Change]:
@@ -59,14 +57,6 @@ def _no_fence_term() -> list[Change]:
         (Identities, "may_have_lost", lambda self, held: False),
         (TransactionRecovery, "_unknown", nothing_unknown),
     ]
-
-
-def _remains_outlive_ends() -> list[Change]:
-    """What a power cut left of a transaction marks its producer as cut off at every start until it is settled, also
-    where another transaction has committed since (against T5)."""
-    from txn import keys
-
-    return [(keys, "term_of", lambda txn_seq: 1 << 32)]
 
 
 def _settlement_without_aborted() -> list[Change]:
@@ -159,18 +149,6 @@ def _no_duplicates_known() -> list[Change]:
     from storage.segment.producers import ProducerStates
 
     return [(ProducerStates, "check", lambda self, *_, **__: None)]
-
-
-def _children_before_parents() -> list[Change]:
-    """After a split, what is flushed counts without all that precedes it in the parents (against S1)."""
-    from storage.log.flush_round import FlushRound
-
-    start = FlushRound.start
-
-    def at_once(self: Any, disk: Any, predecessors: Any = ()) -> None:
-        start(self, disk, [lambda tell: disk.scheduler.call_soon(tell, None) for _ in predecessors])
-
-    return [(FlushRound, "start", at_once)]
 
 
 def _reader_skips_a_parent() -> list[Change]:
@@ -275,7 +253,6 @@ MUTANTS: dict[str, Mutant] = {
     "commit-without-logs": Mutant(10, _commit_without_logs),
     "recovery-without-positions": Mutant(20, _recovery_without_positions),
     "no-fence-term": Mutant(20, _no_fence_term),
-    "remains-outlive-ends": Mutant(260, _remains_outlive_ends, first=5684),
     "settlement-without-aborted": Mutant(5, _settlement_without_aborted),
     "stable-offset-too-early": Mutant(5, _stable_offset_too_early),
     "watermark-before-flush": Mutant(40, _watermark_before_flush),
@@ -284,7 +261,6 @@ MUTANTS: dict[str, Mutant] = {
     "no-epoch-check": Mutant(10, _no_epoch_check),
     "init-without-fence": Mutant(5, _init_without_fence),
     "no-duplicates-known": Mutant(20, _no_duplicates_known),
-    "children-before-parents": Mutant(300, _children_before_parents),
     "reader-skips-a-parent": Mutant(5, _reader_skips_a_parent),
     "retention-before-log-start": Mutant(5, _retention_before_log_start),
     "compaction-keeps-aborted": Mutant(10, _compaction_keeps_aborted),

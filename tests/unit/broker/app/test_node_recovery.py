@@ -253,6 +253,12 @@ def test_what_an_earlier_power_cut_left_says_nothing_of_a_later_end(stop: str) -
     assert read_all(world.client(), "t")[0] == [b"plain", b"kept"]
 
 
+def test_planted_fault_that_ignores_the_later_end_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("txn.keys.term_of", lambda txn_seq: 1 << 32)
+    with pytest.raises(AssertionError, match="invalid_producer_id_mapping"):
+        test_what_an_earlier_power_cut_left_says_nothing_of_a_later_end("kill")
+
+
 def test_timeouts_abort_and_fence() -> None:
     world = world_with_topic()
     producer = Producer(world.client(), "p", timeout_ms=2_000)
