@@ -28,6 +28,7 @@ from broker.metadata.fatal import Fatal
 from broker.metadata.followed_settings import FollowedSettings
 from broker.metadata.leaders import Leaders
 from broker.metadata.node_marker import HARD_STATES, METADATA_DIRECTORY, make_dir_durable
+from broker.metadata.node_registry import is_removed
 from broker.metadata.records import RangeRecord
 from broker.monitoring.monitor import Monitor
 from broker.peers.membership import NodeRemoved
@@ -52,7 +53,7 @@ from broker.replicas.view import RangesView
 from broker.security.access import AccessControl
 from raftish.core.config import Config
 from raftish.core.membership import Membership
-from raftish.core.messages import Message, PeerPayload
+from raftish.core.messages import Message, PeerPayload, PreVoteRequest, VoteRequest
 from raftish.host.host import Host
 from raftish.net.datagram import Beat
 from raftish.net.envelope import PeerMessage
@@ -467,8 +468,20 @@ class ClusterNode:
     def received(self, number: int, message: Message) -> None:
         if isinstance(message, PeerPayload):
             self.membership.receive(message.source, message.payload)
-        elif self.membership.accepts(message.source) and self.replica_manager.has_room_for(number, message):
+        elif (
+            self.membership.accepts(message.source)
+            and not self._is_removed_candidate(number, message)
+            and self.replica_manager.has_room_for(number, message)
+        ):
             self.host.received(number, message)
+
+    def _is_removed_candidate(self, number: int, message: Message) -> bool:
+        """A removed node may hold a range log with an old membership. See `broker.metadata.moves`."""
+        return (
+            isinstance(message, PreVoteRequest | VoteRequest)
+            and number != METADATA_GROUP
+            and is_removed(self.metadata.view, message.source)
+        )
 
     def received_beats(self, peer: int, beats: Sequence[Beat]) -> None:
         if self.membership.accepts(peer):

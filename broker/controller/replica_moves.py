@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Final
 
 from broker.metadata.moves import dropped, forgotten, ordered, settled
+from broker.metadata.node_registry import is_removed
 from broker.metadata.placement import Move
 from broker.metadata.records import RangeRecord
 from broker.peers.ranges import LeaderStatus
@@ -43,6 +44,10 @@ class ReplicaMoves:
 
     def reconcile(self) -> None:
         for group, record in list(self._topics.ranges.items()):
+            for node in record.left:
+                # A removed node may be dead and never report. Nobody votes for it, so its replica is harmless.
+                if node not in record.dropped and is_removed(self._store, node):
+                    self.dropped(group, node)
             led = self._led(group) if record.target or record.left else None
             if led is not None:
                 self._settle(group, led)

@@ -8,7 +8,8 @@ has no learners. A removal is never reverted before that, because the group may 
 A former voter is added again only when no log still lists it as a voter: all removed nodes have deleted their replicas,
 and all members have the latest membership. Otherwise its vote, now without a log behind it, could elect a member of an
 old membership that lacks committed entries. For the same reason a returning node does not campaign until it is a voter
-again.
+again. A node that was removed from the cluster counts as having deleted its replicas, because a returning node has
+applied that removal and ignores its vote requests.
 """
 
 from __future__ import annotations

@@ -106,6 +106,12 @@ def after(record: NodeRecord | None, event: Event, now_ms: int, **changes: str) 
     return record if changed == record else changed
 
 
+def is_removed(store: MetaStore, node_id: int) -> bool:
+    """Return whether the node's record in `store` is REMOVED."""
+    record = store.get(keys.cluster_node(node_id))
+    return record is not None and NodeRecord(**record.value).node_state is NodeState.REMOVED
+
+
 class NodeRegistry:
     """Reads and changes the node records. Writes are conditional: of two concurrent ones, one fails and may be
     retried."""

@@ -134,10 +134,12 @@ class Monitor:
         for one in ranges:
             if is_leaderless(one, down):
                 yield Finding(Kind.RANGE_LEADERLESS, one.name, f"range {one.name} has no leader")
-            elif one.leader == self.node_id and one.out_of_sync:
+            elif one.leader == self.node_id:
                 in_sync = len(set(one.replicas).difference(one.out_of_sync))
-                message = f"range {one.name} has {in_sync} of {len(one.replicas)} replicas in sync"
-                yield Finding(Kind.RANGE_UNDER_REPLICATED, one.name, message)
+                wanted = max(len(one.replicas), one.wanted or 0)
+                if in_sync < wanted:
+                    message = f"range {one.name} has {in_sync} of {wanted} replicas in sync"
+                    yield Finding(Kind.RANGE_UNDER_REPLICATED, one.name, message)
 
     def _transaction_findings(self) -> Iterator[Finding]:
         now_ms, limit_ms = self._scheduler.now_ms(), self._config().transaction_stuck_ms

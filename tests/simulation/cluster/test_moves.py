@@ -14,7 +14,7 @@ from broker.app import cluster_node as member_module
 from broker.metadata.fatal import Fatal
 from broker.metadata.moves import dropped, forgotten, is_done, may_hold, next_change, ordered, settled
 from broker.metadata.node_marker import make_dir_durable
-from broker.metadata.node_registry import NodeState
+from broker.metadata.node_registry import NodeState, is_removed
 from broker.metadata.placement import AddReplica, RemoveReplica
 from broker.metadata.records import RangeRecord
 from broker.replicas.raft.hard_states import HardStateTable
@@ -23,7 +23,7 @@ from broker.replicas.raft.raft_log import LogLimits
 from raftish.core.config import Config
 from raftish.core.entries import HardState
 from raftish.core.membership import Change, Membership, Step
-from raftish.core.messages import TimeoutNow
+from raftish.core.messages import TimeoutNow, VoteRequest
 from raftish.core.raft import Raft, Role
 from tests.simulation.cluster.harness.sim_moves import at_rest, judge, run
 from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, Writer
@@ -408,5 +408,49 @@ def test_a_node_whose_folder_was_lost_is_replaced_by_one_with_another_number(fir
     cluster.run_until(lambda: all(one == stay for one in holders(cluster).values()) and at_rest(cluster))
     cluster.run_until(lambda: voters(cluster) == {tuple(sorted(stay))})
     judge(cluster, writers)
-    # It had a vote and never said that it has dropped what it had: nobody who left comes back to these ranges.
-    assert all(record.left == (lost,) for record in cluster.members[3].topics.ranges.values())
+    cluster.run_until(lambda: not any(record.left for record in cluster.members[3].topics.ranges.values()))
+
+
+def test_ranges_regain_their_replicas_when_a_dead_node_is_removed_after_rebalancing():
+    cluster = SimRanges(9)
+    cluster.create_topic("t", 6)
+    writers = written(cluster, "t", 6)
+    lost = next(node for node in cluster.names if node != cluster.controller().node_id)
+    operator = Operator(cluster)
+    operator.wants("add", 3)
+    cluster.come(3, [0])
+    operator.finish()
+    cluster.run_until(lambda: at_rest(cluster) and any(3 in one for one in holders(cluster).values()))
+    cluster.cut_power(lost)
+    # Live nodes leave and return to ranges that the dead node has left without reporting it.
+    survivor = next(node for node in (0, 1, 2) if node != lost)
+    operator.wants("remove", lost)
+    operator.finish()
+    cluster.removed.add(lost)
+    stay = {0, 1, 2, 3} - {lost}
+    cluster.run_until(lambda: all(one == stay for one in holders(cluster).values()) and at_rest(cluster))
+    operator.wants("add", 4)
+    cluster.come(4, [survivor])
+    operator.finish()
+    cluster.run_until(lambda: at_rest(cluster) and any(4 in one for one in holders(cluster).values()))
+    operator.wants("remove", 4)
+    operator.finish()
+    cluster.run_until(lambda: all(one == stay for one in holders(cluster).values()) and at_rest(cluster))
+    judge(cluster, writers)
+
+
+def test_vote_requests_of_a_removed_node_do_not_reach_a_range(monkeypatch):
+    cluster = SimRanges(9)
+    cluster.create_topic("t", 1)
+    operator = Operator(cluster)
+    operator.wants("add", 3)
+    cluster.come(3, [0])
+    operator.wants("remove", 3)
+    operator.finish()
+    cluster.run_until(lambda: all(is_removed(cluster.members[node].metadata.view, 3) for node in (0, 1, 2)))
+    member, sources = cluster.members[0], []
+    (group,) = member.topics.ranges
+    monkeypatch.setattr(member.host, "received", lambda number, message: sources.append(message.source))
+    for source in (3, 1):
+        member.received(group, VoteRequest(source, 0, 100, 1000, 99, False))
+    assert sources == [1]

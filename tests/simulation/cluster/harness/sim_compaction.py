@@ -188,8 +188,7 @@ def trouble(cluster, rng):
 
 
 def at_rest(cluster):
-    """Nothing is on the move. A range may be left with fewer replicas: by a node that is removed and never says that it
-    has dropped its own, all that left it are barred from it (docs/raft.md, section 8)."""
+    """Return whether no replica is moving and every node has opened the replicas that the records name."""
     for member in cluster.members.values():
         ranges = member.topics.ranges
         if any(record.target for record in ranges.values()):

@@ -111,15 +111,10 @@ def trouble(cluster, rng):
 
 
 def at_rest(cluster):
-    """Nothing is on the move, and each node has what the records say and nothing else. A range has as many replicas as
-    it should, unless all other nodes had left it and one that is gone for good never says that it has dropped it."""
+    """Return whether no replica is moving, each range has its replication factor, and nodes match the records."""
     for member in cluster.members.values():
         for record in member.topics.ranges.values():
-            if record.target or record.becomes or len(record.replicas) > record.factor:
-                return False
-            free = set(cluster.members).difference(record.replicas, record.left)
-            is_barred = not free and not cluster.removed.isdisjoint(set(record.left) - set(record.dropped))
-            if len(record.replicas) < record.factor and not is_barred:
+            if record.target or record.becomes or len(record.replicas) != record.factor:
                 return False
         named = {group for group, one in member.topics.ranges.items() if member.node_id in one.replicas}
         if set(member.replica_manager.hosted) != named:
