@@ -314,7 +314,7 @@ def test_a_removed_group_hears_nothing_any_more():
     host.remove(0)
     cluster.scheduler.advance(500)
     assert list(host.groups) == [1]
-    with pytest.raises(ValueError, match="here already"):
+    with pytest.raises(ValueError, match="already exists"):
         host.add(1, FileLog(SimDisk(), cluster.scheduler, "x"), HardState(0, None), [], Texts())
 
 
