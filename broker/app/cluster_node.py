@@ -386,7 +386,7 @@ class ClusterNode:
         self.topics.progressed(group, partitions)
 
     def _log_starts_moved(self, group: int) -> None:
-        self.transactions.outcomes.resolved_told()
+        self.transactions.outcomes.on_resolved_events()
         self.cleanup.changed(group)
 
     def _send_to_controller(self, message: PeerMessage) -> None:

@@ -68,8 +68,8 @@ class RangeTransactions:
 
     def watch(self, view: MetaStore) -> None:
         """From now on, of the metadata as this node has them."""
-        view.watch(self.outcomes.headers_told, prefix=keys.TXNS)
-        view.watch(self.outcomes.resolved_told, prefix=keys.RESOLVED)
+        view.watch(self.outcomes.on_txn_events, prefix=keys.TXNS)
+        view.watch(self.outcomes.on_resolved_events, prefix=keys.RESOLVED)
         view.watch(self._node_told, key=keys.NODE)
 
     def _node_told(self, events: list[Event]) -> None:

@@ -1,7 +1,7 @@
-"""What the node that leads the metadata's group does for the cluster, as long as it leads.
+"""The controller: the services that the leader of the metadata group runs for the whole cluster.
 
-Topics, settings of topics, groups of consumers and their offsets, producer ids. All of it is on a scheduler that ends
-with the leadership (`TermTasks`), and is built anew from the store by the next leader.
+It manages topics, settings, placement, transactions, consumer groups and producer ids. Its work runs on a scheduler
+that ends with the term (`TermTasks`), and the next leader rebuilds it from the store.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ UNTRACED_FENCE = "untraced_fence"
 
 
 class Controller(StoreServices):
-    """In place of a `broker.app.node.Node` for the handlers that answer from the store. Raises StoreFailed."""
+    """The context for handlers that run on the controller. The constructor raises StoreFailed."""
 
     def __init__(
         self,
@@ -92,10 +92,11 @@ class Controller(StoreServices):
         confirm: Callable[[Callable[[Exception | None], None]], None],
         loss_term: int,
     ) -> None:
-        """`topics` are all that `store` names. `loss_term` is `Raft.loss_term` of the metadata group, and
-        `confirm` is `MetadataGroup.confirm`."""
+        """`topics` must contain every topic in `store`. `loss_term` is `Raft.loss_term` of the metadata group, and
+        `confirm` is `MetadataGroup.confirm`.
+        """
         super().__init__(scheduler, settings.current, new_uuid)
-        # Those of the node: it follows what is recorded here, as every other one does.
+        # Shared with the node, which applies committed settings like any other node.
         self.settings = settings
         self.store = store
         self.term = term
@@ -111,7 +112,7 @@ class Controller(StoreServices):
         self._settlement = settlement
         self.offsets = GroupOffsets(store)
         self._ending = CommitProtocol(store, scheduler, self.offsets, settlement, participants, stats)
-        self._take_over(loss_term)
+        self._load_transactions(loss_term)
         self.groups = self._open_groups()
         self.arm_group_timer()
         self.offset_expiry = self._open_offset_expiry()
@@ -157,8 +158,8 @@ class Controller(StoreServices):
 
     # Transactions.
 
-    def _take_over(self, loss_term: int) -> None:
-        """From the coordinator before this one, in one batch (`txn.coordinator.load`)."""
+    def _load_transactions(self, loss_term: int) -> None:
+        """Load the previous coordinator's transactions in one batch. See docs/design.md, "Coordinator failover"."""
         record = self.store.get(keys.NODE)
         before: dict[str, Any] = record.value if record is not None else {}
         self.cluster_id: str = before.get("cluster_id") or self._new_uuid().hex[:22]
@@ -174,7 +175,7 @@ class Controller(StoreServices):
         )
         begun = {"cluster_id": self.cluster_id, RECOVERED_TERM: self.term, UNTRACED_FENCE: untraced_fence}
         self.taken_over_lsn = self.store.apply([*found.ops, Put(keys.NODE, begun)]).lsn
-        """Durable before this controller serves anybody, so the next one knows in which term requests were served."""
+        """Durable before this controller serves a request, so that its successor knows the last serving term."""
         config, limits = self.config, self.config.limits
         self.coordinator = Coordinator(
             self.store,
@@ -191,21 +192,20 @@ class Controller(StoreServices):
                 max_transactional_ids=limits.transactional_ids,
             ),
             term=self.term,
-            # What was begun and is not there any more left a trace, but for transactions v2
-            # (`txn.coordinator.untraced`).
+            # Only transactions v2 can be lost without leaving a record (`txn.coordinator.untraced`).
             fence_term=1,
             untraced_fence_term=untraced_fence,
         )
         self.coordinator.restore(found.ids.values(), found.groups.values())
         self.coordinator.ends.forget_producer = partial(self._participants.forget_producer, term=self.term)
         self._configure_id_expiry()
-        self._go_on(found)
+        self._resume_transactions(found)
 
     def _find_partition(self, name: str, index: int) -> Partition | None:
         topic = self.topics.get(name)
         return topic.partitions[index] if topic is not None and index < len(topic.partitions) else None
 
-    def _go_on(self, found: TakenOver) -> None:
+    def _resume_transactions(self, found: TakenOver) -> None:
         outcome_records.forget_gone(self.store, self.scheduler, succession.alive(self._ranges.ranges))
         for transaction in found.committed:
             self._settlement.finished(transaction)
@@ -238,10 +238,10 @@ class Controller(StoreServices):
             self.coordinator.release(held)
 
     def _decide(self, transaction: Transaction, group: GroupTransaction | None) -> None:
-        """A PREPARING one; who comes for its id, or its group, waits (T3)."""
+        """Decide a PREPARING transaction (T3). Requests for its id or its multi-producer transaction wait."""
         held = self.coordinator.get(transaction.transactional_id)
         if held is not None and held.open is not transaction:
-            # Its end was answered and the next one has begun; that it is committed was about to be recorded.
+            # Its EndTxn was answered and the next transaction has begun; only the COMMITTED record is missing.
             held = None
         for group_id, offsets in list(transaction.offsets.items()):
             self.offsets.hold(transaction, group_id, offsets)
@@ -268,7 +268,7 @@ class Controller(StoreServices):
 
     @staticmethod
     def _wait_for_votes(group: GroupTransaction) -> None:
-        """Nothing is done with a group as long as nobody knows whether a vote of it is whole."""
+        """Block a multi-producer transaction while the vote of any member is undecided."""
         group.busy = any(member.state is State.PREPARING for member in group.members.values())
         if not group.busy:
             group.go_on()
@@ -289,7 +289,7 @@ class Controller(StoreServices):
             respond(RangeRetired())
             return
         if self.coordinator.open.queue_if_busy(name, lambda: self.admit(request, respond)):
-            return  # what its predecessor left of it is being ended
+            return  # The request is retried when the id's previous transaction has ended.
         try:
             transaction = self._admit(name, request.producer_id, request.epoch, places, implicit=implicit)
         except (KafkaError, StoreFailed) as failure:
@@ -365,7 +365,7 @@ class Controller(StoreServices):
         return transaction
 
     def _takes_writes(self, group: int) -> bool:
-        """One that others have succeeded does not; a leader that thinks so has not heard of what ended it."""
+        """Whether the range accepts writes. The leader of a retired range may not know yet that it is retired."""
         record = self._ranges.ranges.get(group)
         return record is not None and not record.retired
 
@@ -390,7 +390,7 @@ class Controller(StoreServices):
         self.coordinator.open.abort_by_administrator(request.producer_id, ended)
 
     def record_log_starts(self, name: str, topic_id: bytes, offsets: Mapping[int, int]) -> None:
-        """A leader wishes for them (`log_starts`)."""
+        """Record the log starts that a range leader requests, and delete the outcome records below them."""
         starts = log_starts.record(self.store, name, topic_id, offsets)
         topic = self.topics.get(name)
         if starts is not None and topic is not None:
@@ -398,20 +398,20 @@ class Controller(StoreServices):
             outcome_records.forget_below(self.store, self.scheduler, groups, starts)
 
     def forget_range(self, group: int, record: RangeRecord | None) -> None:
-        """Its record is gone."""
+        """Delete the outcome records that became obsolete when a range's record was deleted."""
         before = record.before if record is not None else ()
         gone = {group, *before} - succession.alive(self._ranges.ranges)
         outcome_records.forget_ranges(self.store, self.scheduler, sorted(gone))
 
     def forget_partition(self, partition: Partition) -> None:
-        """Its topic is gone."""
+        """Remove a partition of a deleted topic from all transactions."""
         self.coordinator.forget_partition(partition)
         self._settlement.forget_partition(partition)
 
-    # The nodes.
+    # Nodes.
 
     def register_nodes(self) -> None:
-        """Every member is on record, with where clients reach it and its rack, as far as it said so."""
+        """Record every member in the registry, with its client address and rack once it has announced them."""
         brokers: dict[int, Broker] = {one.id: one for one in self.cluster.brokers()}
         known = self.registry.all()
         try:
@@ -425,21 +425,21 @@ class Controller(StoreServices):
                 elif one is not None:
                     self.registry.change(node, "start", **changes)
         except (KafkaError, StoreFailed, Conflict) as error:
-            log.info("the nodes cannot be recorded: %s", error)
+            log.info("cannot update the node registry: %s", error)
 
     def node_views(self) -> Sequence[NodeView]:
-        """As placement sees them."""
+        """Return the nodes as placement sees them."""
         return views(self.registry.all(), self.cluster.down_nodes())
 
     # Settings.
 
     def settings_of(self, name: str) -> tuple[Level, str]:
-        """Of any member. They are checked by what this node's file says."""
+        """Return the level and record key of a broker resource, which may name any member of the cluster."""
         if name == "":
             return Level.ALL_BROKERS, record_of(Level.ALL_BROKERS, 0)
         node = next((node for node in self._members() if name == str(node)), None)
         if node is None:
-            raise KafkaError(ErrorCode.invalid_request, f"no broker of this cluster is {name!r}")
+            raise KafkaError(ErrorCode.invalid_request, f"broker {name!r} is not a member of this cluster")
         return Level.BROKER, record_of(Level.BROKER, node)
 
     def configure(
@@ -449,7 +449,7 @@ class Controller(StoreServices):
         values: dict[str, str],
         done: Callable[[KafkaError | None], None],
     ) -> None:
-        """`done` when it is durable; every node puts it in force when it hears of it."""
+        """Store settings and call `done` when they are durable. Each node applies them when it sees the record."""
         try:
             lsn = self.store.apply([Put(record_key, values)]).lsn
         except StoreFailed as failure:
@@ -458,5 +458,5 @@ class Controller(StoreServices):
         self.store.when_durable(lsn, lambda error: done(unavailable(error) if error is not None else None))
 
     def reconfigure(self) -> None:
-        """Other settings are in force on this node."""
+        """Apply this node's changed settings to the controller's services."""
         self._reconfigure()

@@ -1,4 +1,4 @@
-"""The data folder's marker: what made it and in which format. A folder of another make is refused, never touched."""
+"""The marker file that identifies a data directory and its format. Foreign directories are left untouched."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ MARKER = "SEALOG"
 
 
 class ForeignDataDirectory(Exception):
-    """The data folder is not ours, or of a format version that this program does not know."""
+    """The directory does not belong to sealog, or has an unsupported format version."""
 
 
 def claim(disk: Disk) -> None:
-    """Check the marker; write it into an empty folder.
+    """Check the marker, or write it into an empty directory.
 
     Raises:
-        ForeignDataDirectory: the folder holds something else, or another format version.
+        ForeignDataDirectory: The directory holds other files or another format version.
     """
     if disk.exists(MARKER):
         file = disk.open_readonly(MARKER)
@@ -27,13 +27,14 @@ def claim(disk: Disk) -> None:
         if text != f"sealog format {FORMAT_VERSION}":
             raise ForeignDataDirectory(
                 f"its marker says {text!r}; this program reads format {FORMAT_VERSION}. "
-                "Use the program that wrote it, or another folder"
+                "Use the sealog version that wrote it, or another directory"
             )
         return
     strangers = [name for name in disk.list("") if name not in (MARKER + ".new", "lock")]
     if strangers:
         raise ForeignDataDirectory(
-            f"it holds {strangers[0]!r} and {len(strangers) - 1} more, but no sealog marker: name an empty folder"
+            f"it holds {strangers[0]!r} and {len(strangers) - 1} more, but no sealog marker; "
+            "use an empty directory"
         )
     if disk.exists(MARKER + ".new"):
         disk.remove(MARKER + ".new")

@@ -1,7 +1,6 @@
-"""A topic that is there: its settings, its ranges and its partitions.
+"""A topic: its settings, ranges and partitions.
 
-A topic's partitions are served by one or more ranges, each with a log of its own; together they cover every partition
-once. `Rules` are its settings in the form that each produce request needs them.
+Each range has its own log, and every partition belongs to exactly one range.
 """
 
 from __future__ import annotations
@@ -100,7 +99,7 @@ class Rules:
         )
 
     def log_config(self, broker: BrokerConfig) -> LogConfig:
-        """The same for a range's log."""
+        """Return the settings for a range's log."""
         return LogConfig(
             segment_bytes=self.segment_bytes,
             max_batch_bytes=self.max_message_bytes,
@@ -133,7 +132,7 @@ class Topic:
     config: dict[str, str]
     rules: Rules
     ranges: list[RangeLog]
-    """By their first partitions."""
+    """Sorted by first partition."""
     partitions: list[Partition]
     retired: list[RangeLog] = field(default_factory=list)
     """Ranges that were split or merged, until their last bytes are durable."""
@@ -142,14 +141,14 @@ class Topic:
     def opened(
         cls, name: str, topic_id: UUID, config: dict[str, str], rules: Rules, ranges: list[RangeLog]
     ) -> Topic:
-        """The topic of these ranges, which cover the partitions from 0 on."""
+        """Build a topic from ranges that cover its partitions in order, starting at 0."""
         topic = cls(name, topic_id, config, rules, [], [])
         for log in ranges:
             topic.add_range(log)
         return topic
 
     def add_range(self, log: RangeLog) -> None:
-        """Take in a range of the partitions that follow those there are."""
+        """Append a range for the partitions that follow the existing ones."""
         assert log.first == len(self.partitions), f"{self.name}: partition {log.first} does not follow"
         self.ranges.append(log)
         self.partitions += [
@@ -162,15 +161,15 @@ class Topic:
 
     @property
     def logs(self) -> list[RangeLog]:
-        """Those of all ranges, the retired ones first: what the others say of durability builds on them."""
+        """The logs of all ranges. Retired ones come first, because their children's durability depends on them."""
         return [*self.retired, *self.ranges]
 
     def segments(self) -> dict[int, Segment]:
-        """All of its segments by id; one that several ranges continue stands there once."""
+        """Return all segments by id. A segment that several ranges share appears once."""
         return {segment.segment_id: segment for log in self.ranges for segment in log.segments}
 
     def take_over(self, children: list[RangeLog]) -> None:
-        """These ranges take the place of those whose partitions they have."""
+        """Replace the ranges that cover the children's partitions with the children."""
         first, last = children[0].first, children[-1].last
         self.retired += [log for log in self.ranges if first <= log.first <= last]
         self.ranges = sorted(
@@ -182,7 +181,7 @@ class Topic:
                 partition.log = log
 
     def reconfigure(self, config: dict[str, str], broker: BrokerConfig) -> None:
-        """Put other settings in force, or the same under other defaults of the broker."""
+        """Apply new topic settings or new broker defaults."""
         self.config = config
         self.rules = Rules.of(config, broker)
         for log in self.ranges:

@@ -1,9 +1,11 @@
-"""How far the files were durable, noted in another: what was flushed long ago stays noticed.
+"""Periodically records how far each log is durable, so that recovery can tell damage from a torn write.
 
-Of each unsealed segment the metadata store keeps the durable end; of the store a file of its own does. An entry's claim
-(design, section 10) speaks of what precedes it, so damage at the very end of a segment would look like a write that a
-crash tore; so does the end of the store's log. Guarantee: what was durable at the last pass, or at a clean stop, is
-never cut by a start. A pass writes only of what has grown, and nobody waits for it; an older note, or none, is as true.
+The durable watermark in an entry covers only earlier entries, so damage at the very end of a file looks like a torn
+write. The metadata store therefore keeps the durable end of each unsealed segment, and a `DurableNote` keeps that
+of the store. See docs/design.md, "Segment files".
+
+Recovery never truncates data that was durable at the last pass or clean stop. No request waits for a pass, because
+a stale or missing record is still a valid lower bound.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ INTERVAL_MS = 5_000
 
 
 class DurableEnds:
-    """Notes the ends of all topics' unsealed segments, in bytes of their files, and the store's last batch."""
+    """Records the durable end of each unsealed segment (in bytes) and the store's durable LSN."""
 
     def __init__(self, topics: Topics, store: MetaStore, scheduler: Scheduler, of_store: DurableNote) -> None:
         self._topics = topics
@@ -31,10 +33,10 @@ class DurableEnds:
         try:
             self.note()
         except StoreFailed:
-            self._passes.close()  # the store has said so; what it holds stays true
+            self._passes.close()  # The store reports its own failure, and the old records remain valid.
 
     def note(self) -> None:
-        """Raises StoreFailed."""
+        """Record the ends that have changed. Raises StoreFailed."""
         self._of_store.write(self._store.durable_lsn)
         ops: list[Op] = []
         for topic in self._topics:

@@ -1,8 +1,7 @@
-"""A note in the data folder of how far the metadata store was durable.
+"""A file in the data directory that records how far the metadata store's log is durable.
 
-The store's log says in each frame how far it was durable, but a file that lost its end lost those frames, too: with the
-note a log that was cut short is told from a whole one. Guarantee: it never says more than is true, whatever a crash
-leaves of it; one that is absent or damaged says nothing.
+Each frame of that log carries a durable watermark, but a truncated log has lost those frames too. This file lets
+recovery detect the truncation. It never overstates, even after a crash: a missing or damaged file counts as 0.
 """
 
 from __future__ import annotations
@@ -24,24 +23,24 @@ def _line(lsn: int) -> bytes:
 
 
 class DurableNote:
-    """The file, opened for the life of a node. It is written over in place, within one sector."""
+    """Stays open while the node runs, and is overwritten in place within one sector."""
 
     def __init__(self, disk: Disk) -> None:
         """Raises OSError."""
         self._file: File = disk.open(NAME, create=not disk.exists(NAME))
         found = _LINE.fullmatch(self._file.pread(64, 0))
         self.lsn = int(found[2]) if found and int(found[3], 16) == crc32c(found[1]) else 0
-        """What it says: all up to this batch of the metadata store was durable."""
+        """The store was durable up to this LSN."""
 
     def write(self, lsn: int) -> None:
-        """Without waiting for the device, and without complaint: an older note is as true."""
+        """Raise the LSN without a flush. Errors are ignored, because the old value remains valid."""
         if lsn > self.lsn:
             with contextlib.suppress(OSError):
                 self._file.pwritev([_line(lsn)], 0)
                 self.lsn = lsn
 
     def close(self, lsn: int) -> None:
-        """The last word of a clean stop, which waits for the device."""
+        """Write the final LSN of a clean stop, and flush it."""
         self.write(lsn)
         with contextlib.suppress(OSError):
             self._file.flush()

@@ -1,7 +1,7 @@
-"""Changes of a topic's ranges while everything goes on: splits, merges and seals (design, section 5).
+"""Splits, merges and seals ranges on a running single broker. See docs/design.md, "Splits and merges".
 
-Whoever asks says what the ranges shall be, not what to do: where they are so already, nothing happens. So of several
-who ask for the same one wins and the others see the result. Changes of one topic wait for each other.
+A split or merge request names the desired ranges, so it is idempotent: if they exist, nothing changes. The changes
+of one topic run one at a time.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ from storage.segment.layout import LayoutChanged, ReshapeEvent
 from wire.errors import ErrorCode, KafkaError
 
 MAX_ATTEMPTS = 3
-"""How often a change is begun anew because somebody else changed the layout first."""
+"""The number of attempts at a change that conflicts with concurrent layout writes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Arranged:
-    """The ranges of a topic after a change, (first, last) each; whether this call changed anything."""
+    """The (first, last) partition of each range after a request, and whether the request changed anything."""
 
     ranges: tuple[tuple[int, int], ...]
     changed: bool
 
 
 Done = Callable[[Arranged | KafkaError], None]
-"""Called once, when the layout is durable and the children take the appends; or with the reason why not."""
+"""Called once: when the layout is durable and the children accept appends, or with an error."""
 
 
 class LayoutController:
@@ -43,44 +43,44 @@ class LayoutController:
         self._layout_store = layout_store
         self._max_ranges = max_ranges
         self._waiting: dict[Topic, list[Callable[[], None]]] = {}
-        """Topics whose ranges change just now, and who waits in line for that."""
+        """For each topic with a running change, the changes that are queued behind it."""
         self._running: set[Reshape] = set()
 
     def split(self, topic: Topic, at: Sequence[int], done: Done) -> None:
-        """Let a range begin at each of these partitions.
+        """Split ranges so that one begins at each partition in `at`.
 
-        Errors: INVALID_PARTITIONS outside the topic, POLICY_VIOLATION at the limit of ranges, KAFKA_STORAGE_ERROR,
-        UNKNOWN_TOPIC_OR_PARTITION (deleted meanwhile).
+        Errors: INVALID_PARTITIONS for a partition outside the topic, POLICY_VIOLATION at the limit of ranges,
+        UNKNOWN_TOPIC_OR_PARTITION if the topic was deleted, KAFKA_STORAGE_ERROR.
         """
-        self._in_line(
+        self._enqueue(
             topic, partial(self._arrange, topic, "split", lambda: self._split_spans(topic, at)), done
         )
 
     def merge(self, topic: Topic, first: int, last: int, done: Done) -> None:
-        """Make one range of those that hold partitions first..last; both must be ends of ranges. Errors as `split`."""
-        self._in_line(
+        """Merge the ranges of partitions `first` to `last`, which must be range boundaries. Errors as in `split`."""
+        self._enqueue(
             topic, partial(self._arrange, topic, "merge", lambda: _merge_span(topic, first, last)), done
         )
 
     def seal(self, topic: Topic, partition: int, done: Done) -> None:
-        """Seal the active segment of the range of this partition, and go on in a new one.
+        """Roll the active segment of the partition's range, unless it is empty.
 
-        Answered when the new one takes the appends; an empty segment is left as it is. Errors as `split`.
+        `done` is called when the new segment accepts appends. Errors as in `split`.
         """
-        self._in_line(topic, partial(self._seal, topic, partition), done)
+        self._enqueue(topic, partial(self._seal, topic, partition), done)
 
     def stop(self) -> None:
-        """The node stops. What is under way is left to the next start."""
+        """Abandon the running changes at shutdown. Recovery cleans up after them."""
         for reshape in self._running:
             reshape.stop()
         self._running.clear()
 
-    # -- one at a time
+    # -- serialization
 
-    def _in_line(self, topic: Topic, change: Callable[[Done], None], done: Done) -> None:
+    def _enqueue(self, topic: Topic, change: Callable[[Done], None], done: Done) -> None:
         waiting = self._waiting.get(topic)
         if waiting is not None:
-            waiting.append(lambda: self._in_line(topic, change, done))
+            waiting.append(lambda: self._enqueue(topic, change, done))
             return
         self._waiting[topic] = []
 
@@ -99,7 +99,7 @@ class LayoutController:
             end(refused)
 
     def _split_spans(self, topic: Topic, at: Sequence[int]) -> tuple[list[RangeLog], list[tuple[int, int]]]:
-        """The ranges that must change, and what they shall become."""
+        """Return the next ranges to split, and the partition spans of their children."""
         count = len(topic.partitions)
         for partition in at:
             if not 0 <= partition < count:
@@ -109,7 +109,7 @@ class LayoutController:
         touched = [log for log in topic.ranges if any(log.first < partition <= log.last for partition in at)]
         if not touched:
             return [], []
-        # Neighbours change together; whoever splits two ranges far apart gets two changes.
+        # One change covers adjacent ranges only. `_arrange` repeats for the others.
         parents = _run_of_neighbours(touched)
         starts = {log.first for log in parents} | {
             partition for partition in at if parents[0].first <= partition <= parents[-1].last
@@ -173,7 +173,7 @@ class LayoutController:
 
 
 class _Change:
-    """One reshape under way: what it needs of the topic, as its owner."""
+    """The `ReshapeOwner` of one running split or merge."""
 
     def __init__(
         self, controller: LayoutController, topic: Topic, ended: Callable[[Exception | None], None]

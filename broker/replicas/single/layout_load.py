@@ -1,4 +1,4 @@
-"""What each range carries, measured in passing, and the policy put to it: dry, or in force where that is wanted."""
+"""Measures the write load of a single broker's ranges, and applies the split and merge policy to it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from storage.io.clock import Periodic, Scheduler
 from storage.log.range_log import RangeLog
 
 SMOOTHING = 0.3
-"""Weight of the last interval in a rate: a burst within one interval counts for a third."""
+"""The weight of the newest sample in the moving average of a rate."""
 
 
 @dataclass(slots=True)
@@ -24,7 +24,7 @@ class _Measured:
 
 
 class LayoutBalancer:
-    """Measures all ranges every `interval_ms`, and lets the policy change them if it is `automatic`."""
+    """Measures all ranges every `interval_ms`, and carries out the policy's decisions if `automatic` is set."""
 
     def __init__(
         self,
@@ -48,7 +48,7 @@ class LayoutBalancer:
         self._turns = Periodic(scheduler, interval_ms, self._turn)
 
     def loads(self, topic: Topic) -> list[RangeLoad]:
-        """What the ranges of a topic carry, as far as it has been measured."""
+        """Return the measured load of each range of the topic."""
         now_ms = self._scheduler.now_ms()
         loads = []
         for log in topic.ranges:
@@ -66,7 +66,7 @@ class LayoutBalancer:
         return loads
 
     def advice(self, topic: Topic) -> list[Decision]:
-        """What the policy would do now, and why."""
+        """Return the policy's current decisions, each with its reason."""
         return decide(self.loads(topic), self._policy, self._scheduler.now_ms())
 
     def close(self) -> None:

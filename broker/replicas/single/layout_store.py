@@ -25,10 +25,10 @@ class LayoutStore:
     def change(
         self, topic: str, changed: Callable[[Layout], Layout], done: Changed, *, more_ops: Sequence[Op] = ()
     ) -> None:
-        """Replace a layout by what `changed` makes of it, in one batch with `more_ops`; `done` when that is durable.
+        """Replace a layout with `changed(layout)`, in one batch with `more_ops`. Calls `done` when it is durable.
 
-        Errors: LayoutChanged (the topic is gone, `changed` raised it, or another write came first; nothing was
-        written), OSError (the store failed: what the layout is, a restart finds out).
+        Errors: LayoutChanged if the topic was deleted, `changed` raised it, or the write conflicted; nothing was
+        written. OSError if the store failed; the outcome is unknown until a restart.
         """
         record = self._store.get(keys.layout(topic))
         if record is None:

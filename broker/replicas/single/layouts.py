@@ -1,7 +1,7 @@
-"""The records under `/layout/`: which segments a topic has, and of which partitions.
+"""Pure functions on the `/layout/` records, which list a topic's segments and their partitions.
 
-A record holds an epoch that counts its changes and the segments of all ranges, parents before children. Every change
-here gives a new record; the old one stays as it was, so that a conditional write can be refused.
+A record holds an epoch that counts its changes, and the segments of all ranges, parents before children. The
+functions return a new record and leave the old one untouched, because the conditional write may be refused.
 """
 
 from __future__ import annotations
@@ -43,22 +43,22 @@ def segments_of(layout: Layout) -> list[SegmentInfo]:
 
 
 def with_range(layout: Layout, first_segment: SegmentInfo) -> Layout:
-    """One more range, of partitions that no segment had before."""
+    """Add a range for new partitions."""
     assert all(first_segment.first > segment["last"] for segment in layout["segments"])
     return _next(layout, [*layout["segments"], _record(first_segment)])
 
 
 def with_children(layout: Layout, parents: Sequence[int], children: Sequence[tuple[int, int, int]]) -> Layout:
-    """The children (segment id, first and last partition) take the parents' place as tails: a roll, split or merge.
+    """Make `children`, each (segment id, first partition, last partition), the tails in place of `parents`.
 
-    The parents stay ACTIVE until their footers are durable.
+    Used for rolls, splits and merges. The parents stay ACTIVE until their footers are durable.
 
     Raises:
-        LayoutChanged: a parent is no tail any more, or the children do not cover what the parents cover.
+        LayoutChanged: A parent is no longer a tail, or the children cover different partitions.
     """
     current = {segment.segment_id: segment for segment in tails(segments_of(layout))}
     if any(parent not in current for parent in parents):
-        raise LayoutChanged(f"of segments {list(parents)} not all are the ends of their ranges any more")
+        raise LayoutChanged(f"one of the segments {list(parents)} is no longer the tail of its range")
     spans = [current[parent] for parent in parents]
     if [p for _, first, last in children for p in range(first, last + 1)] != [
         p for span in spans for p in range(span.first, span.last + 1)
@@ -84,7 +84,7 @@ def with_roll(layout: Layout, event: RollEvent) -> Layout:
 
 
 def with_sealed(layout: Layout, segment_id: int, end_offsets: Mapping[int, int]) -> Layout:
-    """A segment's footer is durable."""
+    """Mark a segment as SEALED, once its footer is durable."""
     return _next(
         layout,
         [
@@ -119,10 +119,10 @@ def _state_fields(state: Compacted) -> dict[str, Any]:
 
 
 def with_compacted(layout: Layout, rewritten: Sequence[Rewritten], now_ms: int) -> Layout:
-    """Sealed segments have other files, with the same offsets.
+    """Record the new generations of compacted segments.
 
     Raises:
-        LayoutChanged: one of them is gone, or another compaction came first.
+        LayoutChanged: A segment was deleted, or another job compacted it first.
     """
     changes = {one.segment_id: one for one in rewritten}
     segments = []
@@ -132,7 +132,7 @@ def with_compacted(layout: Layout, rewritten: Sequence[Rewritten], now_ms: int) 
             segments.append(segment)
             continue
         if segment["generation"] not in (one.generation, one.generation - 1):
-            raise LayoutChanged(f"segment {segment['id']} was compacted by another")
+            raise LayoutChanged(f"segment {segment['id']} was compacted by another job")
         segments.append(segment | _state_fields(one.state(now_ms)))
     if changes:
         raise LayoutChanged(f"segments {sorted(changes)} are gone")
@@ -140,17 +140,17 @@ def with_compacted(layout: Layout, rewritten: Sequence[Rewritten], now_ms: int) 
 
 
 def with_joined(layout: Layout, generations: Mapping[int, int], joined: Rewritten, now_ms: int) -> Layout:
-    """Rewritten segments that follow each other have become one, which has the id and the children of the last.
+    """Replace consecutive segments with one that takes the id and the children of the last.
 
-    `generations` are those of the segments that were joined, the last one's included, in their order.
+    `generations` maps the id of each joined segment, in log order, to its expected generation.
 
     Raises:
-        LayoutChanged: one of them is gone, or has changed.
+        LayoutChanged: A segment was deleted or has changed.
     """
     by_id = {segment["id"]: segment for segment in layout["segments"]}
     chain = [by_id[segment_id] for segment_id in generations if segment_id in by_id]
     if [(one["id"], one["generation"]) for one in chain] != list(generations.items()):
-        raise LayoutChanged(f"not all of the segments {list(generations)} are there as they were")
+        raise LayoutChanged(f"one of the segments {list(generations)} was deleted or has changed")
     first, *_, last = chain
     assert last["id"] == joined.segment_id
     assert all(after["parents"] == [before["id"]] for before, after in pairwise(chain))
@@ -166,14 +166,14 @@ def with_joined(layout: Layout, generations: Mapping[int, int], joined: Rewritte
 
 
 def without(layout: Layout, segment_ids: Set[int]) -> Layout:
-    """These sealed segments are gone; their children still name them as parents.
+    """Remove sealed segments. Their children keep naming them as parents.
 
     Raises:
-        LayoutChanged: one of them is not there, or is not sealed.
+        LayoutChanged: A segment is missing or not sealed.
     """
     going = [segment for segment in layout["segments"] if segment["id"] in segment_ids]
     if len(going) != len(segment_ids) or any(segment["state"] != "SEALED" for segment in going):
-        raise LayoutChanged(f"not all of the segments {sorted(segment_ids)} are there and sealed")
+        raise LayoutChanged(f"one of the segments {sorted(segment_ids)} is missing or not sealed")
     return _next(layout, [segment for segment in layout["segments"] if segment["id"] not in segment_ids])
 
 

@@ -1,4 +1,4 @@
-"""Files that nothing names any more go, off the loop, and are tried again where that fails."""
+"""Removes unreferenced segment files in the background, and retries failures with backoff."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ def _nothing() -> None:
 
 
 class Removals:
-    """Only for names that will never be used again: a file that comes back under its name would be lost.
+    """Use this only for paths that are never reused, since a retry would delete the new file.
 
-    What is left at a stop the next start removes, as a file that no layout names.
+    Files that remain at shutdown are removed by the next start, because no layout names them.
     """
 
     def __init__(self, disk: Disk, scheduler: Scheduler) -> None:
@@ -44,7 +44,7 @@ class Removals:
         self._retries.clear()
 
     def remove_segment(self, path: str, removed: Callable[[], None]) -> None:
-        """Remove a segment's file, its sidecar before it; `removed` when the segment's file is gone."""
+        """Remove a segment's sidecar, then its file. Calls `removed` when the segment file is gone."""
 
         def go_on() -> None:
             self._try(path, FIRST_RETRY_MS, removed, _nothing)
@@ -56,10 +56,10 @@ class Removals:
             go_on()
 
     def remove_folder(self, directory: str, error: OSError, retry_ms: int = FIRST_RETRY_MS) -> None:
-        """Try again to remove a deleted topic's folder, of which something could not be removed."""
+        """Schedule another attempt to remove a deleted topic's directory, after one failed with `error`."""
         if self._closed or directory in self._retries:
             return
-        log.warning("%s cannot be removed, tried again in %d s: %s", directory, retry_ms // 1000, error)
+        log.warning("cannot remove %s, retrying in %d s: %s", directory, retry_ms // 1000, error)
 
         def retry() -> None:
             del self._retries[directory]
@@ -68,12 +68,12 @@ class Removals:
             except OSError as again:
                 self.remove_folder(directory, again, min(2 * retry_ms, LAST_RETRY_MS))
             else:
-                log.warning("%s is removed at last", directory)
+                log.warning("removed %s after retrying", directory)
 
         self._retries[directory] = self._scheduler.call_later(retry_ms, retry)
 
     def _try(self, path: str, retry_ms: int, removed: Callable[[], None], tried: Callable[[], None]) -> None:
-        """`tried` after this attempt, whatever came of it."""
+        """Start one attempt, and call `tried` after it whether or not it succeeds."""
         if self._closed:
             return
         self._retries.pop(path, None)
@@ -83,10 +83,10 @@ class Removals:
                 return
             if error is None or isinstance(error, FileNotFoundError):
                 if retry_ms > FIRST_RETRY_MS:
-                    log.warning("%s is removed at last", path)
+                    log.warning("removed %s after retrying", path)
                 removed()
             else:
-                log.warning("%s cannot be removed, tried again in %d s: %s", path, retry_ms // 1000, error)
+                log.warning("cannot remove %s, retrying in %d s: %s", path, retry_ms // 1000, error)
                 self._retries[path] = self._scheduler.call_later(
                     retry_ms, self._try, path, min(2 * retry_ms, LAST_RETRY_MS), removed, _nothing
                 )

@@ -1,8 +1,8 @@
-"""Changes to a topic that is there: more partitions, other settings, a later log start.
+"""Changes an existing topic on a single broker: adds partitions, changes settings and advances log starts.
 
-Each is one store batch, and in force here only when that is durable: what a client was told outlives a crash, and what
-a crash takes back nobody was told. A topic grows by a range of its own for the new partitions, whose first segment's
-file is durable before the layout names it; a file that no layout names is removed at the next start.
+Each change is one batch in the metadata store, and takes effect and is acknowledged only when that batch is
+durable. New partitions get a new range, whose first segment file is durable before the layout names it. The next
+start removes files that no layout names.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from txn.store import MetaStore, Op, Put, StoreFailed
 from wire.errors import ErrorCode, KafkaError
 
 Done = Callable[[KafkaError | None], None]
-"""Called once: when the change is durable and in force, or with the reason why it never will be."""
+"""Called once: with None when the change is durable and in effect, or with the error."""
 
 
 class TopicChanges:
@@ -39,28 +39,25 @@ class TopicChanges:
         self._scheduler = scheduler
         self._topics = topics
         self._growing: dict[Topic, list[Callable[[], None]]] = {}
-        """Topics that grow just now, and who waits in line to let them grow further."""
+        """For each topic that is being grown, the requests that are queued behind that one."""
         self.on_log_start_moved: Callable[[Topic], None] = lambda topic: None
 
     # -- partitions
 
     def check_growth(self, topic: Topic, count: int) -> None:
-        """
-        Raises:
-            KafkaError: INVALID_PARTITIONS unless the topic may grow to `count` partitions.
-        """
+        """Raise KafkaError(INVALID_PARTITIONS) unless the topic may grow to `count` partitions."""
         have = len(topic.partitions)
         if count <= have:
             raise KafkaError(
                 ErrorCode.invalid_partitions,
-                f"topic {topic.name!r} has {have} partitions; {count} are not more",
+                f"topic {topic.name!r} already has {have} partitions; the new count {count} must be higher",
             )
         self._topics.check_room(count, count - have)
 
     def grow(self, topic: Topic, count: int, done: Done, assignment: Assignment = ()) -> None:
-        """CreatePartitions: `count` partitions in all. Calls for one topic wait for each other.
+        """Grow a topic to `count` partitions (CreatePartitions). Calls for one topic run one at a time.
 
-        Errors: INVALID_PARTITIONS, UNKNOWN_TOPIC_OR_PARTITION (deleted meanwhile), KAFKA_STORAGE_ERROR.
+        Errors: INVALID_PARTITIONS, UNKNOWN_TOPIC_OR_PARTITION if the topic was deleted, KAFKA_STORAGE_ERROR.
         """
         waiting = self._growing.get(topic)
         if waiting is not None:
@@ -97,14 +94,14 @@ class TopicChanges:
         self._topics.create_range(topic.name, topic.id, topic.config, have, count - 1, segment_id, made)
 
     def _publish_range(self, topic: Topic, log: RangeLog, segment_id: int, end: Done) -> None:
-        """The new range's file is durable: let the layout name it."""
+        """Add the new range to the layout, now that its file is durable."""
         record, layout = self._store.get(keys.topic(topic.name)), self._store.get(keys.layout(topic.name))
         if self._topics.get(topic.name) is not topic or record is None or layout is None:
             self._drop(log, segment_id)
             end(_deleted(topic))
             return
         if self._store.failure is not None:
-            # The layout in memory may be ahead of the topic then: by a range whose record never became durable.
+            # The in-memory layout may then contain a range whose record never became durable.
             self._drop(log, segment_id)
             end(storage_error(f"topic {topic.name!r}", self._store.failure))
             return
@@ -122,7 +119,7 @@ class TopicChanges:
 
         def durable(error: Exception | None) -> None:
             if error is not None:
-                # Whether the layout names the range is unknown from here on; a restart finds out.
+                # Keep the file: only a restart can tell whether the layout names it.
                 self._close(log)
                 end(storage_error(f"topic {topic.name!r}", error))
             elif self._topics.get(topic.name) is not topic:
@@ -142,7 +139,7 @@ class TopicChanges:
             log.close()
 
     def _drop(self, log: RangeLog, segment_id: int) -> None:
-        """Nothing names this range, and nothing will. What cannot be removed now a start removes."""
+        """Discard a range that no layout names. If the removal fails, the next start repeats it."""
         self._close(log)
         with contextlib.suppress(OSError):
             delete_files(self._disk, log.directory, segment_id)
@@ -150,12 +147,12 @@ class TopicChanges:
     # -- settings
 
     def stored_config(self, topic: Topic) -> dict[str, str]:
-        """The settings that the next change builds on: durable or not, they will be in force."""
+        """Return the latest settings, even if not yet durable. The next change must build on them."""
         record = self._store.get(keys.topic(topic.name))
         return dict(record.value["config"]) if record is not None else dict(topic.config)
 
     def configure(self, topic: Topic, config: dict[str, str], done: Done) -> None:
-        """Replace a topic's settings by these checked ones. Errors: KAFKA_STORAGE_ERROR."""
+        """Replace a topic's settings with validated ones. Errors: KAFKA_STORAGE_ERROR."""
         record = self._store.get(keys.topic(topic.name))
         assert record is not None, f"topic {topic.name!r} has no record"
 
@@ -168,10 +165,10 @@ class TopicChanges:
     # -- log starts
 
     def move_log_starts(self, topic: Topic, offsets: Mapping[int, int], done: Done) -> None:
-        """DeleteRecords: these partitions begin at these offsets, none of them above its high watermark.
+        """Advance log starts (DeleteRecords) to `offsets`, none of which may exceed its high watermark.
 
-        A log start that is higher already stays. Aborted ranges below are forgotten after that, or with their segment.
-        Errors: KAFKA_STORAGE_ERROR.
+        A log start never moves back. Aborted ranges below it are deleted afterwards, or with their segment. Errors:
+        KAFKA_STORAGE_ERROR.
         """
         key = keys.log_starts(topic.name)
         record = self._store.get(key)

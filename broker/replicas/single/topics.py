@@ -1,8 +1,7 @@
-"""The topics of this node: their records in the metadata store and their range logs on disk.
+"""The topics of a single broker: their records in the metadata store and their range logs on disk.
 
-A topic is published by one store batch (its record and its layout) after its first segment's file is durable, so a
-crash leaves a whole topic or none. The layout names every segment of the topic's ranges. Changes to a topic that is
-there are in `broker.replicas.single.topic_changes`.
+One batch writes a new topic's record and layout, after its first segment file is durable. A crash therefore leaves
+a complete topic or none. `broker.replicas.single.topic_changes` changes existing topics.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ Deleted = Callable[[KafkaError | None], None]
 
 
 class Topics:
-    """All topics by name and by id. One place creates, opens and deletes them."""
+    """Creates, opens and deletes topics, and finds them by name or id."""
 
     def __init__(
         self,
@@ -56,7 +55,7 @@ class Topics:
         self._store = store
         self._scheduler = scheduler
         self.config = config
-        """The broker's: its limits and the defaults of topics."""
+        """The broker's limits and topic defaults."""
         self._new_uuid = new_uuid
         self.layout_store = LayoutStore(store)
         self._segment_ids = IdBlocks(store, keys.SEGMENT_IDS)
@@ -66,15 +65,15 @@ class Topics:
         self.cache = SegmentCache()
         self._partition_count = 0
         self.changes = 0
-        """Grows whenever a topic is made, deleted or given more partitions."""
+        """Incremented whenever a topic is created, deleted or given more partitions."""
         self._term = term
         self._on_failure = on_failure
         self.forget_partition: Callable[[Partition], None] = lambda _: None
-        """Called for each partition of a topic that is being deleted, so that transactions let go of it."""
+        """Called for each partition of a deleted topic, to remove it from transactions."""
         self.on_segment_sealed: Callable[[Topic, int], None] = lambda _, __: None
         """Called when the footer of a segment is durable."""
         self.remove_later: Callable[[str, OSError], None] = lambda _, __: None
-        """Called with the folder of a deleted topic in which something is left."""
+        """Called with the directory of a deleted topic that could not be removed completely."""
 
     def __iter__(self) -> Iterator[Topic]:
         return iter(self._by_name.values())
@@ -89,10 +88,7 @@ class Topics:
         return self._by_id.get(topic_id) if topic_id is not None else None
 
     def partition(self, topic: Topic | None, index: int) -> Partition:
-        """
-        Raises:
-            KafkaError: UNKNOWN_TOPIC_OR_PARTITION.
-        """
+        """Return a partition. Raises KafkaError(UNKNOWN_TOPIC_OR_PARTITION)."""
         if topic is None or not 0 <= index < len(topic.partitions):
             raise KafkaError(ErrorCode.unknown_topic_or_partition)
         return topic.partitions[index]
@@ -100,7 +96,7 @@ class Topics:
     # -- create
 
     def check_new(self, name: str, partitions: int, config: Mapping[str, str | None]) -> dict[str, str]:
-        """The checked settings of a topic that may be created.
+        """Check that a topic may be created, and return its validated settings.
 
         Raises:
             KafkaError: INVALID_TOPIC_EXCEPTION, TOPIC_ALREADY_EXISTS, INVALID_PARTITIONS, INVALID_CONFIG.
@@ -112,9 +108,10 @@ class Topics:
         return topic_settings.validate(config)
 
     def check_room(self, partitions: int, added: int) -> None:
-        """
+        """Check a topic's new total of `partitions`, and the `added` ones, against the topic and broker limits.
+
         Raises:
-            KafkaError: INVALID_PARTITIONS where a topic of so many, or so many more on this broker, are too many.
+            KafkaError: INVALID_PARTITIONS.
         """
         limits = self.config.limits
         if not 0 < partitions <= limits.partitions_per_topic:
@@ -128,7 +125,7 @@ class Topics:
             )
 
     def count_partitions(self, added: int) -> None:
-        """So many more (or fewer) count against the limit from now on."""
+        """Adjust the count that is checked against the broker's partition limit. `added` may be negative."""
         self._partition_count += added
 
     def create(
@@ -140,8 +137,10 @@ class Topics:
         replication_factor: int = -1,
         assignment: Assignment = (),
     ) -> None:
-        """Create a topic of one range; `done` when it is durable, with the error otherwise. The handler has checked
-        `replication_factor` and `assignment`, and a single broker has nothing to place."""
+        """Create a topic with one range. `done` gets the topic once it is durable, or an error.
+
+        `replication_factor` and `assignment` are unused: the handler has checked them, and there is only one node.
+        """
         try:
             checked = self.check_new(name, partitions, config)
             topic_id = self._new_uuid()
@@ -164,7 +163,7 @@ class Topics:
         self.create_range(name, topic_id, checked, 0, partitions - 1, segment_id, made)
 
     def create_or_join(self, name: str, partitions: int, done: Created) -> None:
-        """As `create`, but where another request is creating it just now, its result is this one's too."""
+        """Create a topic with default settings, or share the result of a creation that is in progress."""
         joined = self._creating.get(name)
         if joined is not None:
             joined.append(done)
@@ -179,7 +178,7 @@ class Topics:
         config: dict[str, str],
         log: RangeLog,
     ) -> None:
-        """The first segment's file is durable: let the store name it."""
+        """Write the topic's records, now that its first segment file is durable."""
         partitions = log.last + 1
         record = {"id": topic_id.bytes, "partitions": partitions, "config": config}
         layout = layouts.new_layout(SegmentInfo(segment_id, 0, log.last, "ACTIVE"))
@@ -221,7 +220,7 @@ class Topics:
         segment_id: int,
         made: Callable[[RangeLog | None, OSError | None], None],
     ) -> None:
-        """Make the log of a topic's new range; `made` when its file is durable. No layout names it yet."""
+        """Create the log of a new range, and call `made` when its file is durable. The layout is not changed."""
         create_range(
             self._disk,
             self._scheduler,
@@ -233,7 +232,7 @@ class Topics:
         )
 
     def _log_arguments(self, name: str, topic_id: UUID, config: Mapping[str, str]) -> dict[str, Any]:
-        """What making and opening a topic's range log have in common."""
+        """Return the arguments that creating and opening a range log have in common."""
 
         def progressed(indexes: Iterable[int]) -> None:
             topic = self._by_name.get(name)
@@ -256,31 +255,31 @@ class Topics:
         }
 
     def allocate_segment_id(self) -> int:
-        """A number no segment of any topic ever had. Raises StoreFailed."""
+        """Return a segment id that has never been used. Raises StoreFailed."""
         return self._segment_ids.allocate()[0]
 
     def _segment_id_for_roll(self) -> int:
         try:
             return self.allocate_segment_id()
         except StoreFailed as failure:
-            # A roll takes it as it takes a full disk: the segment grows on, and nothing is lost.
+            # The roll treats this like a full disk: the current segment keeps growing.
             raise OSError(str(failure)) from failure
 
     # -- roll
 
     def _publish_roll(self, name: str, event: RollEvent, done: Callable[[OSError | None], None]) -> None:
-        """The child takes the parent's place as the tail (design, section 9)."""
+        """Make the child segment the tail in the layout. See docs/design.md, "Segment files"."""
         if self.layout_store.get(name) is None:
-            return  # the topic is being deleted, and its log with it: the roll ends there
+            return  # The topic is being deleted, so the roll is abandoned.
 
         def published(error: Exception | None) -> None:
-            # Nobody else continues a segment that is rolling: a layout that says so is a fault, and the end of the log.
+            # Nothing else may continue a rolling segment, so a layout conflict is a fault that fails the log.
             done(error if error is None or isinstance(error, OSError) else OSError(str(error)))
 
         self.layout_store.change(name, partial(layouts.with_roll, event=event), published)
 
     def _record_sealed(self, name: str, segment_id: int, end_offsets: Mapping[int, int]) -> None:
-        """Nobody waits: after a crash the file itself says that it is sealed."""
+        """Record the seal without waiting for it. After a crash, the footer shows that the segment is sealed."""
         self.layout_store.change(
             name,
             partial(layouts.with_sealed, segment_id=segment_id, end_offsets=end_offsets),
@@ -293,7 +292,7 @@ class Topics:
     def reshape(
         self, topic: Topic, owner: ReshapeOwner, parents: Sequence[RangeLog], spans: Sequence[tuple[int, int]]
     ) -> Reshape:
-        """A change of a topic's ranges, ready to start."""
+        """Prepare a split or merge. The caller starts it."""
         arguments = self._log_arguments(topic.name, topic.id, topic.config)
         return Reshape(
             self._disk,
@@ -309,7 +308,7 @@ class Topics:
     # -- delete
 
     def delete(self, topic: Topic, more_ops: Sequence[Op], done: Deleted) -> None:
-        """Remove a topic, its records and its files; `done` when that is durable. Transactions let go of it."""
+        """Delete a topic's records and files, and remove it from transactions. Calls `done` when that is durable."""
         name = topic.name
         ops: list[Op] = [Delete(keys.topic(name)), Delete(keys.layout(name)), Delete(keys.log_starts(name))]
         ops += [Delete(keys.durable_ends(name)), *more_ops]
@@ -345,7 +344,7 @@ class Topics:
                 self.remove_later(log.directory, error)
 
     def reconfigure(self, config: BrokerConfig) -> None:
-        """Other defaults of the broker are in force, for topics that set nothing else."""
+        """Apply new broker defaults to all topics."""
         self.config = config
         for topic in self._by_name.values():
             topic.reconfigure(topic.config, config)
@@ -353,10 +352,10 @@ class Topics:
     # -- start and stop
 
     def open_all(self) -> list[RecoveryReport]:
-        """Open every topic that the store knows, and remove the folders of those that it doesn't.
+        """Open every topic in the store, and remove the directories of unknown topics.
 
         Raises:
-            CorruptLog: flushed data is damaged.
+            CorruptLog: Flushed data is damaged.
         """
         reports: list[RecoveryReport] = []
         known: set[str] = set()
@@ -388,7 +387,7 @@ class Topics:
         return reports
 
     def segment_topics(self) -> dict[int, str]:
-        """Which topic each segment belongs to."""
+        """Return the topic name of each segment id."""
         return {
             segment["id"]: key[len(keys.LAYOUTS) :]
             for key, record in self._store.scan(keys.LAYOUTS)
@@ -396,7 +395,7 @@ class Topics:
         }
 
     def close(self) -> bool:
-        """Write, flush and checkpoint every log; whether nothing failed. Blocks: for a clean stop."""
+        """Flush and checkpoint every log for a clean stop. Blocks, and returns whether all succeeded."""
         clean = True
         for topic in self._by_name.values():
             for log in topic.logs:

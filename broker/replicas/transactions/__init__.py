@@ -1,1 +1,1 @@
-"""Transactions whose ranges are led by other nodes than the coordinator's."""
+"""Transactions on a cluster, where the coordinator and the range leaders may be different nodes."""

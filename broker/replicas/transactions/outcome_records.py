@@ -1,5 +1,7 @@
-"""The records of outcomes that nobody needs any more, at the controller (design, section 6): of what lies below the log
-starts, and of ranges that are gone."""
+"""Deletes obsolete `/aborted/` and `/resolved/` records on the controller. See docs/design.md, "Resolution".
+
+A record is obsolete when it lies below the log starts or its range no longer exists.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ from txn.store import MetaStore
 def forget_below(
     store: MetaStore, scheduler: Scheduler, groups: Collection[int], starts: Mapping[int, int]
 ) -> None:
-    """Nothing of these ranges' partitions is there below the log starts, which are on record before this begins."""
+    """Delete these ranges' records below the log starts. The caller must have recorded `starts` already."""
     for group in groups:
         delete_in_batches(store, scheduler, partial(_below, store, group, starts))
 
@@ -34,7 +36,7 @@ def _below(store: MetaStore, group: int, starts: Mapping[int, int]) -> Iterator[
 
 
 def forget_ranges(store: MetaStore, scheduler: Scheduler, groups: Collection[int]) -> None:
-    """No range has segments of them any more."""
+    """Delete all records of these Raft groups, whose segments no range uses any more."""
 
     def all_of_them() -> Iterator[str]:
         for group in groups:
@@ -45,7 +47,7 @@ def forget_ranges(store: MetaStore, scheduler: Scheduler, groups: Collection[int
 
 
 def _of_group(store: MetaStore, prefix: str, group: int) -> Iterator[str]:
-    """Keys of `/aborted/` or `/resolved/`, which both begin with a segment's number."""
+    """Yield the group's keys under `/aborted/` or `/resolved/`. Both kinds begin with a segment id."""
     end = first_segment(group + 1)
     before = f"{prefix}{first_segment(group) - 1:020d}{keys.LAST}"
     for key, _ in store.scan(prefix, before):
@@ -55,7 +57,7 @@ def _of_group(store: MetaStore, prefix: str, group: int) -> Iterator[str]:
 
 
 class _Segments:
-    """Those of the ranges that there are."""
+    """The segment ids that belong to the given Raft groups."""
 
     def __init__(self, groups: Collection[int]) -> None:
         self._groups = groups
@@ -65,5 +67,5 @@ class _Segments:
 
 
 def forget_gone(store: MetaStore, scheduler: Scheduler, groups: Collection[int]) -> None:
-    """Of all ranges but these: they went with their topics."""
+    """Delete the records of all Raft groups except `groups`. Deleted topics leave such records behind."""
     forget_left_over(store, scheduler, _Segments(groups))

@@ -1,14 +1,14 @@
-"""What this node's replicas know of transactions: what is undecided, what was aborted (design, T8 and section 14).
+"""Tracks the undecided and aborted transactions in this node's replicas (T8).
 
-Every replica, leader or not, comes to it by itself, from what its group has committed and from what the metadata say:
+Every replica, leader or not, derives outcomes from its committed log and the committed metadata. The *header* of a
+transaction is its `/txn/` record:
 
-    a header          COMMITTED, ABORTED: the outcome; otherwise undecided
-    no header         below /resolved: visible unless under /aborted; of a coordinator's term that another one has
-                      ended ("recovered_term"): aborted; otherwise undecided
+- With a header, COMMITTED and ABORTED are final, and any other state is undecided.
+- Without one, a batch below `/resolved` is visible unless `/aborted` covers it. Above that offset it is aborted if
+  its coordinator term is before `RECOVERED_TERM`, and otherwise undecided.
 
-An outcome never changes, so it does no harm that one node hears of it later than another: its last stable offset waits.
-Only committed records count, at the controller too: the next one may have others than those that this one has proposed.
-No I/O but reads of the log.
+An outcome never changes, so a node that learns it late only holds back its LSO. Even the controller uses only
+committed records, because its proposals may be rolled back. See docs/design.md, "Transactions on a cluster".
 """
 
 from __future__ import annotations
@@ -25,28 +25,29 @@ from txn.store import Change, Event, MetaStore, Snapshot
 from txn.transaction import STATES, State, WritesBySegment, extend, joined
 
 RECOVERED_TERM = "recovered_term"
-"""In the record NODE: what began under a coordinator of an earlier term has a header there, or was aborted."""
+"""A field of the `keys.NODE` record. A transaction of an earlier coordinator term has a header or is aborted."""
 
 
 class Outcomes:
-    """`view` is the metadata as this node has them. `settled(key)` once a header is gone."""
+    """`view` returns this node's copy of the metadata. `settled(key)` is called when a header is deleted."""
 
     def __init__(self, view: Callable[[], MetaStore], settled: Callable[[keys.TxnKey], None]) -> None:
         self._view = view
         self._settled = settled
         self._undecided: dict[keys.TxnKey, dict[Partition, WritesBySegment]] = {}
         self._aborted: dict[keys.TxnKey, dict[Partition, WritesBySegment]] = {}
-        """The same of those that were aborted, as long as they may have headers: where the news of that is here before
-        the coordinator's question, what they wrote is asked for still."""
+        """The writes of aborted transactions that may still have headers. The coordinator may ask for them after
+        this node has learned of the abort.
+        """
         self._without: set[keys.TxnKey] = set()
-        """Those of them that had no header when something of them was found: none may ever be told."""
+        """The undecided transactions that were seen without a header. The watch on `/txn/` may never report them."""
         self._loaded: dict[Partition, int] = {}
-        """Below that offset all that is under /aborted is known to the partition."""
+        """Per partition, the offset below which all `/aborted` records have been loaded."""
 
-    # What the log says.
+    # Input from the log.
 
     def serve(self, partition: Partition) -> None:
-        """The partition has a log here, or another one: find out what is in it."""
+        """Rebuild a partition's transaction state after its log was opened or replaced."""
         self.forget(partition)
         start = max(self._load(partition), partition.log_start_offset)
         for batch in partition.log.transactional_batches(partition.index, start):
@@ -54,11 +55,11 @@ class Outcomes:
             self._found(partition, batch.base_offset, batch.last_offset, key)
 
     def committed(self, partition: Partition, batch: TransactionalBatch) -> None:
-        """Before readers see it."""
+        """Register a committed batch. Must be called before readers can see it."""
         self._found(partition, batch.first, batch.last, batch.key)
 
     def forget(self, partition: Partition) -> None:
-        """It is gone from here."""
+        """Drop the state of a partition that this node no longer serves."""
         partition.transactions.clear()
         self._loaded.pop(partition, None)
         for known in (self._undecided, self._aborted):
@@ -71,7 +72,7 @@ class Outcomes:
         if outcome is State.COMMITTED:
             return
         if outcome is None and first < self.resolved(partition):
-            # It is visible, or under /aborted.
+            # The batch is resolved: it is visible unless `/aborted` covers it.
             if first >= self._loaded.get(partition, 0):
                 self._load(partition)
             return
@@ -90,7 +91,7 @@ class Outcomes:
         if key not in partition.transactions:
             partition.transactions.opened(key, first)
 
-    # What the metadata say.
+    # Input from the metadata.
 
     def _outcome(self, key: keys.TxnKey) -> State | None:
         record = self._view().get_published(keys.txn(key))
@@ -104,7 +105,7 @@ class Outcomes:
         return int(record.value.get(RECOVERED_TERM, 0)) if record is not None else 0
 
     def resolved(self, partition: Partition) -> int:
-        """Everything below has its outcome on record (T8)."""
+        """Return the offset below which all outcomes of the partition are recorded (T8)."""
         view = self._view()
         for segment_id in chain(reversed(self._later(partition, keys.RESOLVED)), partition.segments()):
             record = view.get_published(keys.resolved(segment_id))
@@ -113,8 +114,7 @@ class Outcomes:
         return 0
 
     def _later(self, partition: Partition, prefix: str) -> list[int]:
-        """Segments of the range that are not in this replica's log yet, of which something is on record: the metadata
-        may be ahead of the log."""
+        """Return the range's segments that have records under `prefix` but have not reached this replica yet."""
         last = next(partition.segments(), None)
         if last is None:
             return []
@@ -128,7 +128,7 @@ class Outcomes:
         return list(later)
 
     def _load(self, partition: Partition) -> int:
-        """Take in what is under /aborted; up to where it says all."""
+        """Load the partition's `/aborted` records, and return the offset up to which they are complete."""
         resolved = self.resolved(partition)
         view = self._view()
         for segment_id in chain(partition.segments(), self._later(partition, keys.ABORTED)):
@@ -139,8 +139,8 @@ class Outcomes:
         self._loaded[partition] = resolved
         return resolved
 
-    def headers_told(self, events: Iterable[Event]) -> None:
-        """A watch of /txn/."""
+    def on_txn_events(self, events: Iterable[Event]) -> None:
+        """Handle watch events of `/txn/`."""
         for event in events:
             if isinstance(event, Snapshot):
                 self.look()
@@ -155,16 +155,15 @@ class Outcomes:
                 if state in (State.COMMITTED, State.ABORTED):
                     self.decide(keys.parse_txn(event.key), aborted=state is State.ABORTED)
 
-    def resolved_told(self, _: Iterable[Event] = ()) -> None:
-        """A watch of /resolved/, and when log starts have moved here: what was found after its header had gone is
-        decided by these alone."""
+    def on_resolved_events(self, _: Iterable[Event] = ()) -> None:
+        """Retry the transactions without a header, after `/resolved/` or a log start has changed."""
         self._without &= self._undecided.keys()
         for key in list(self._without):
             if self._outcome(key) is None:
                 self._without_header(key, self.recovered_term())
 
     def look(self) -> None:
-        """At all that is undecided here: another coordinator may have ended what the one before left."""
+        """Recheck all undecided transactions, which a new coordinator may have ended."""
         ended = self.recovered_term()
         for key in [
             one for one in self._aborted if keys.term_of(one[2]) < ended and not self.has_header(one)
@@ -178,8 +177,10 @@ class Outcomes:
                 self._without_header(key, ended)
 
     def _without_header(self, key: keys.TxnKey, ended: int) -> None:
-        """Its header was settled and collected before this node heard of it, or it never had one. Of what lies below a
-        log start no record says anything any more."""
+        """Try to decide a transaction whose header was already deleted, or never written.
+
+        Writes below the log start count as resolved, because their outcome records are deleted.
+        """
         self._without.add(key)
         writes = self._undecided[key]
         if all(
@@ -194,7 +195,7 @@ class Outcomes:
             self.decide(key, aborted=True)
 
     def decide(self, key: keys.TxnKey, *, aborted: bool) -> None:
-        """The outcome of a transaction, which is final; harmless when repeated."""
+        """Apply the final outcome of a transaction. Idempotent."""
         writes = self._undecided.pop(key, {})
         if aborted and writes and (self.has_header(key) or keys.term_of(key[2]) >= self.recovered_term()):
             known = self._aborted.setdefault(key, {})
@@ -202,15 +203,16 @@ class Outcomes:
                 known[partition] = joined(known.get(partition, {}), segments)
         for partition, segments in writes.items():
             for write in segments.values() if aborted else ():
-                # Each by its own first batch: that is the name of the record of it, which another one's must not have.
+                # Keep each write's own first offset: it becomes the key of the `/aborted` record, which must be
+                # unique.
                 partition.transactions.add_aborted(key[0], write.first, write.last)
             partition.transactions.closed(key)
             partition.wake()
 
-    # For the coordinator.
+    # Queries of the coordinator.
 
     def writes(self, key: keys.TxnKey) -> dict[Partition, WritesBySegment]:
-        """What is in the committed log here of a transaction that is not settled."""
+        """Return the committed writes on this node of a transaction that is not yet resolved."""
         found = dict(self._aborted.get(key, {}))
         for partition, segments in self._undecided.get(key, {}).items():
             found[partition] = joined(found.get(partition, {}), segments)

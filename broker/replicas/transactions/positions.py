@@ -1,7 +1,8 @@
-"""Where transactions wrote, according to the log of a range that this node leads.
+"""Finds a transaction's positions in the log of a range that this node leads.
 
-The partitions of a range that others have succeeded are served from these. Where they are on other nodes nobody here
-follows outcomes, and the range's own log is asked: a transaction may be open for longer than any range (KIP-939).
+After a split or merge, the child ranges serve the partitions. If the children are on other nodes, this node does
+not track their outcomes and scans the retired range's log instead. That case is needed because a transaction can
+outlive a range (KIP-939).
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ def written_spans(
 
 
 def written_to(log: RangeReplica, index: int, key: keys.TxnKey) -> WritesBySegment:
-    """Looked for in all of it. Raises KafkaError(KAFKA_STORAGE_ERROR)."""
+    """Scan the whole log for a transaction's writes to a partition. Raises KafkaError(KAFKA_STORAGE_ERROR)."""
     found: WritesBySegment = {}
     state = log.partition(index)
     for batch in log.transactional_batches(index, 0):
@@ -66,7 +67,7 @@ def written_to(log: RangeReplica, index: int, key: keys.TxnKey) -> WritesBySegme
 def is_position_committed(
     log: RangeReplica, partition: Partition, key: keys.TxnKey, term: int, last: int
 ) -> bool | None:
-    """T1, of one position in the range; None: not known yet. `log` has a commit in its leader's term."""
+    """Check T1 for one position. Returns None if it is not known yet. The leader must have committed in its term."""
     is_served = not isinstance(partition.log, AbsentRange)
     place = partition if is_served else log.partition(partition.index)
     if last < place.log_start_offset:
@@ -83,10 +84,11 @@ def is_position_committed(
 
 
 def forget_sequences(partition: Partition, producer_id: int, txn_seq: int) -> None:
-    """Transactions up to `txn_seq` may have lost batches, so their producer may go on from any sequence.
+    """Drop a producer's sequence numbers, because its transactions up to `txn_seq` may have lost batches.
 
-    Not where it has gone on already, as this is asked for by notes that come late or twice: a repeat of what it wrote
-    since would be taken for new. What is not committed yet at a leader that knows its end was written since.
+    The request may be delayed or duplicated, so the state is kept if the producer has written since. Otherwise a
+    retry of that write would be accepted as new. The leader has committed in its term, so any uncommitted batch
+    counts as such a later write.
     """
     state = partition.producers.states.get(producer_id)
     if state is None:
@@ -97,7 +99,7 @@ def forget_sequences(partition: Partition, producer_id: int, txn_seq: int) -> No
     try:
         batch = partition.log.batch_at(partition.index, last)
     except KafkaError as error:
-        logger.warning("what producer %d wrote last to %s cannot be read: %s", producer_id, partition, error)
+        logger.warning("cannot read the last batch of producer %d in %s: %s", producer_id, partition, error)
         return
     if batch is None or batch.txn_seq <= txn_seq:
         partition.producers.forget(producer_id)

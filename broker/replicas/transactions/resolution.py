@@ -1,10 +1,11 @@
-"""Settlement where ranges are led elsewhere (design, sections 6 and 14): leaders report, the coordinator records.
+"""Resolution on a cluster: range leaders report outcomes, and the coordinator records them.
 
-A leader's report of a partition: up to which offset all outcomes are known there (its last stable offset), and the
-aborted ranges below, those that no coordinator has heard of included. All of it is final, so a report may be late,
-repeated, or of a leader that is one no more. The coordinator asks for reports of the partitions that finished
-transactions wrote to, records them (aborted ranges, then what is resolved, then deletions: every prefix is safe), and
-collects the headers.
+A report gives a partition's last stable offset and the aborted ranges below it, including those of transactions
+that no coordinator knows. These facts are final, so a report may be late, duplicated, or from a deposed leader.
+
+The coordinator requests reports for the partitions that finished transactions wrote to. It writes aborted ranges,
+then resolved offsets, then deletes the transactions' records, so every prefix is safe. See docs/design.md,
+"Resolution".
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ from txn.participant.partition import Partition
 from txn.store import MetaStore, Op, Put, StoreFailed
 from txn.transaction import State, Transaction, span
 
-MOST_RANGES: Final = 1_000
-"""In one report of a partition; the rest comes with the next one."""
+MAX_REPORTED_RANGES: Final = 1_000
+"""The most aborted ranges in one partition's report. The next report carries the rest."""
 
 
 class Reports:
@@ -65,11 +66,11 @@ class Reports:
             (first, last, producer_id)
             for producer_id, first, last in partition.transactions.aborted_within(resolved, limit - 1)
         )
-        if len(aborted) > MOST_RANGES:
-            limit, is_all = aborted[MOST_RANGES][0], False
-            aborted = aborted[:MOST_RANGES]
-        # By its true first offset in every segment, with which nobody else's begins: another aborted transaction may
-        # have begun where the segment does, and both would be one record.
+        if len(aborted) > MAX_REPORTED_RANGES:
+            limit, is_all = aborted[MAX_REPORTED_RANGES][0], False
+            aborted = aborted[:MAX_REPORTED_RANGES]
+        # Use the transaction's own first offset in every segment. The segment's start could also be the first
+        # offset of another aborted transaction, and both records would get the same key.
         ranges = [
             (segment_id, first, min(last, end - 1, limit - 1), producer_id)
             for first, last, producer_id in aborted
@@ -89,11 +90,11 @@ class _Finished:
     op_count: int
     aborted: bool
     lasts: dict[Partition, int]
-    """What is not on record yet: per partition the last offset that it wrote."""
+    """The last offset written to each partition that is not yet resolved."""
 
 
 class ClusterResolution:
-    """The coordinator's side; in place of a `txn.coordinator.resolution.Resolution`."""
+    """The coordinator's side. The cluster counterpart of `txn.coordinator.resolution.Resolution`."""
 
     def __init__(
         self, store: MetaStore, scheduler: Scheduler, topics: RangeTopics, leaders: LeaderClient
@@ -103,15 +104,15 @@ class ClusterResolution:
         self._topics = topics
         self._leaders = leaders
         self._waiting: Backlog[_Finished] = Backlog()
-        """By the last offset that each wrote."""
+        """The finished transactions, ordered per partition by their last offset."""
         self._settled: list[_Finished] = []
-        """All of them is on record; their headers still stand."""
+        """Fully resolved transactions whose records have yet to be deleted."""
         self._finished_count = 0
         self._timer: Timer | None = None
         self._asked: set[int] = set()
 
     def finished(self, transaction: Transaction, *, has_header: bool = True) -> None:
-        """A transaction reached its end."""
+        """Queue a committed or aborted transaction for resolution."""
         assert has_header
         self._finished_count += 1
         lasts = {partition: span(segments)[1] for partition, segments in transaction.writes.items()}
@@ -137,7 +138,7 @@ class ClusterResolution:
             self._timer = self._scheduler.call_later(PASS_DELAY_MS, self._pass)
 
     def _pass(self) -> None:
-        """Ask for reports of all that is waited for, one question per range at a time."""
+        """Request reports for all waiting partitions, with at most one request in flight per range."""
         self._timer = None
         if not self._store.takes():
             self._wake()
@@ -153,15 +154,15 @@ class ClusterResolution:
         try:
             self._collect({}, 0)
         except StoreFailed:
-            return  # another node leads, and goes on with the headers that stand
+            return  # The next controller resumes from the remaining transaction records.
         for group, indexes in wanted.items():
             if group not in self._asked:
                 self._asked.add(group)
                 request = partial(OutcomesRequest, group, sorted(indexes))
-                self._leaders.start_call(group, request, partial(self._told, group, self._finished_count))
+                self._leaders.start_call(group, request, partial(self._on_report, group, self._finished_count))
         self._wake()
 
-    def _told(self, group: int, asked_after: int, response: OutcomesResponse | None) -> None:
+    def _on_report(self, group: int, asked_after: int, response: OutcomesResponse | None) -> None:
         self._asked.discard(group)
         if response is None:
             return
@@ -178,7 +179,7 @@ class ClusterResolution:
             for segment_id, first, last, producer_id in ranges:
                 key = keys.aborted(segment_id, index, first)
                 record = self._store.get(key)
-                # As what is resolved, it only grows: this leader may know less than the one that reported before.
+                # An aborted range only grows, because this leader may know less than the previous one.
                 if record is None or record.value[0] < last:
                     aborted.append(Put(key, [last, producer_id]))
             for segment_id, until in resolved:
@@ -194,16 +195,17 @@ class ClusterResolution:
             self._apply(aborted + moved)
             self._collect(limits, asked_after)
         except StoreFailed:
-            return  # another node leads, or these are asked for again
+            return  # The next pass or the next controller requests the reports again.
 
     def _apply(self, ops: list[Op]) -> None:
         for start in range(0, len(ops), BATCH_OPS):
             self._store.apply(ops[start : start + BATCH_OPS], lazily=True)
 
     def _collect(self, limits: dict[Partition, tuple[int, bool]], asked_after: int) -> None:
-        """The headers of those of which all is on record.
+        """Delete the records of the transactions that these reports resolve completely.
 
-        What an aborted one wrote above all that is there is gone, should it have been closed when that was asked for.
+        An aborted transaction's writes beyond the end of the log were lost, provided that it had finished before
+        the report was requested.
         """
         for partition, (limit, is_all) in limits.items():
             for finished in self._waiting.take(partition, math.inf if is_all else limit):

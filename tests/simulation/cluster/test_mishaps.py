@@ -139,7 +139,7 @@ def test_a_report_of_a_leader_that_knows_less_takes_nothing_from_an_aborted_rang
         report = PartitionOutcomes(
             scene.place, limit, False, [(segment, limit)], [(segment, 11, limit - 1, 7)]
         )
-        controller._settlement._told(scene.group, 0, OutcomesResponse([report]))
+        controller._settlement._on_report(scene.group, 0, OutcomesResponse([report]))
     assert controller.store.get(keys.resolved(segment)).value == {scene.place: 20}
     assert list(controller.store.get(keys.aborted(segment, scene.place, 11)).value) == [19, 7]
 

@@ -120,11 +120,11 @@ def test_what_comes_after_its_header_has_gone_is_decided_when_that_is_on_record(
     assert place.last_stable_offset == 4
     view.put(keys.aborted(FIRST, 0, 4), [5, 4])
     view.put(keys.resolved(FIRST), {0: 6})
-    outcomes.resolved_told([])
+    outcomes.on_resolved_events([])
     assert place.transactions.is_aborted(4, 4)
     assert place.last_stable_offset == 6
     view.put(keys.resolved(FIRST), {0: 10})
-    outcomes.resolved_told([])
+    outcomes.on_resolved_events([])
     assert not place.transactions.is_aborted(5, 6)
     assert place.last_stable_offset == place.end_offset
 
@@ -152,7 +152,7 @@ def test_where_an_aborted_transaction_wrote_is_known_until_its_header_is_gone():
         outcomes.look()
     for key in (before, after):
         record = view.records.pop(keys.txn(key))
-        outcomes.headers_told([Change(1, keys.txn(key), record, None)])
+        outcomes.on_txn_events([Change(1, keys.txn(key), record, None)])
         assert not outcomes.writes(key)
     view.put(keys.NODE, {RECOVERED_TERM: 4})
     assert not outcomes._aborted
@@ -195,5 +195,5 @@ def test_what_is_wholly_below_the_log_start_holds_no_reader_back():
     outcomes.committed(place, batch(2, 5, (4, 0, seq(1))))
     for start, stable in ((5, 2), (6, place.end_offset)):
         place.log_start_offset = start
-        outcomes.resolved_told()
+        outcomes.on_resolved_events()
         assert place.last_stable_offset == stable

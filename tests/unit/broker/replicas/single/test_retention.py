@@ -288,8 +288,8 @@ def test_a_file_that_cannot_be_removed_is_tried_again(part: str, caplog: pytest.
     said = [record.getMessage() for record in caplog.records if failed in record.getMessage()]
     assert len(segment_paths(world)) == 1
     assert sidecars(world) == world.node.cleanup.removals.waiting == []
-    assert [line.split(", tried again in ")[-1][:3] for line in said[:3]] == ["1 s", "2 s", "4 s"]
-    assert "is removed at last" in said[3]
+    assert [line.split(", retrying in ")[-1][:3] for line in said[:3]] == ["1 s", "2 s", "4 s"]
+    assert "after retrying" in said[3]
     order = [record.getMessage() for record in caplog.records]
     assert order.count(f"{old} is deleted") == 1
     assert part != ".seg" or order.index(f"{old} is deleted") > order.index(said[2]), "not before it was so"
