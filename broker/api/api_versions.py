@@ -1,4 +1,4 @@
-"""ApiVersions (key 18; KIP-35, KIP-511, KIP-584): what this broker serves, and its finalized features."""
+"""ApiVersions (key 18; KIP-35, KIP-511, KIP-584): the supported API versions and finalized features."""
 
 from __future__ import annotations
 

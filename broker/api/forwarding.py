@@ -1,11 +1,11 @@
-"""Requests that another node answers: `Relay` hands one on as it came, and its answer back.
+"""Forwards requests to the controller, and returns its responses unchanged.
 
-Where no node leads the connection is closed, on which clients try another node; but what belongs to a transactional id
-is answered NOT_COORDINATOR: librdkafka comes back to a coordinator that only cut it off, for ever, and asks for another
-on that code alone.
+If there is no controller, the connection is closed, so that the client tries another node. Requests for a
+transactional id get NOT_COORDINATOR instead, because librdkafka looks for a new coordinator only on that error, and
+would otherwise reconnect forever.
 
-So is every EndTxn of the first protocol. It does not say which transaction it ends: had it waited here, as in a pause,
-it would end one that its producer has begun since.
+An EndTxn of transactions v1 is never forwarded and always gets NOT_COORDINATOR. It does not name its transaction,
+so a delayed copy could end the producer's next one.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ INLINE_REQUEST_BYTES = 8 << 10
 
 
 class Relay(Protocol):
-    """Takes whole request frames to the leader."""
+    """Sends request frames to the controller."""
 
     def ask(self, frame: bytes, done: Callable[[bytes | None], None]) -> None:
-        """`done` with the whole answering frame, or with None where there is no leader, or it went."""
+        """Call `done` with the response frame, or with None if there is no controller or it was lost."""
         ...
 
 
-def hand_on(relay: Relay, call: Call, request: Any) -> None:
-    """Let the leader answer; where there is none, refuse."""
+def forward(relay: Relay, call: Call, request: Any) -> None:
+    """Forward a request to the controller, or refuse it if there is none."""
     if call.api_key == ApiKey.END_TXN and call.version < end_txn.BUMP_VERSION:
         _refuse(call, request)
         return

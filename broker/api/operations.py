@@ -26,5 +26,5 @@ GROUP: Final = _bits(_READ, _DELETE, _DESCRIBE, _DESCRIBE_CONFIGS, _ALTER_CONFIG
 
 
 def allowed(operations: int, asked: bool) -> int:
-    """The field of an answer."""
+    """Return the value of an `authorized_operations` field."""
     return operations if asked else NOT_ASKED

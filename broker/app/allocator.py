@@ -1,7 +1,7 @@
-"""What the C library does with memory that was given back.
+"""Tunes the C allocator to keep freed memory.
 
-By itself glibc hands every large block back to the system and takes it anew, page by page: a consumer who reads 200 MB
-costs 20,000 page faults, twice the processor time of the reading itself. `keep_freed_memory` makes it keep some.
+By default, glibc returns every large block to the kernel and faults it in again page by page. Serving 200 MB to a
+consumer then causes 20,000 page faults, which cost twice the CPU time of the reads themselves.
 """
 
 from __future__ import annotations
@@ -9,14 +9,14 @@ from __future__ import annotations
 import ctypes
 
 KEPT_BYTES = 64 << 20
-"""So much free memory stays with the process."""
+"""The process keeps up to this much free memory."""
 MAPPED_FROM_BYTES = 32 << 20
-"""Blocks from this size on are mapped, and leave as soon as they are free (the largest that glibc takes)."""
+"""Blocks of at least this size are mapped, and unmapped when freed. This is the highest value that glibc accepts."""
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 
 
 def keep_freed_memory() -> bool:
-    """Whether the C library knows of such settings; others are left as they are."""
+    """Set the thresholds, and return whether the C library supports them."""
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is None:
         return False

@@ -11,16 +11,16 @@ from storage.io.clock import Timer
 
 
 class LoopScheduler:
-    """Wall clock from the system, order and delays from an asyncio loop.
+    """A `Scheduler` on an asyncio loop and the system clock.
 
-    `now_ms` never goes back and never stands still: where the system's clock is set back it goes on by the monotonic
-    one until the system's has caught up. So no transaction outlives its timeout by the difference.
+    `now_ms` never goes back or stands still. If the system clock is set back, it advances with the monotonic clock
+    until the system clock is ahead again, so that transactions still time out on schedule.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._wall_ahead_ms = time.time_ns() // 1_000_000 - time.monotonic_ns() // 1_000_000
-        """Of the monotonic clock."""
+        """The offset of the wall clock from the monotonic clock."""
         self.call_soon: Callable[..., Any] = loop.call_soon
 
     def now_ms(self) -> int:

@@ -1,6 +1,6 @@
-"""One broker node without its sockets: everything that answers requests, wired together, started and stopped.
+"""A single broker without its sockets: builds, starts and stops the parts that serve requests.
 
-Disk, scheduler, boot id and randomness are handed in, so that a simulator can run a whole node.
+The disk, scheduler, boot id and randomness are passed in, so that the simulator can run a whole node.
 """
 
 from __future__ import annotations
@@ -52,13 +52,14 @@ log = logging.getLogger("sealog")
 
 METADATA_DIRECTORY = "metadata"
 METADATA_LINGER_MS = 500
-"""What nobody waits for, as COMMITTED (T1), goes with the next commit's flush: one of its own would be under way, and
-waited for, when that comes."""
+"""Records that no request waits for, such as COMMITTED (T1), share the next commit's flush. A flush of their own
+could be in progress when that commit arrives, and delay it.
+"""
 
 
 @dataclass(slots=True)
 class StartReport:
-    """What a start found: for the operator, and for tests."""
+    """The results of recovery, for the log and for tests."""
 
     term: int
     nothing_lost: bool
@@ -67,7 +68,7 @@ class StartReport:
 
 
 class Node(StoreServices):
-    """A broker's state and services. `start` before anything else; `stop` for a clean end."""
+    """A single broker's state and services. Call `start` first, and `stop` for a clean shutdown."""
 
     def __init__(
         self,
@@ -104,10 +105,11 @@ class Node(StoreServices):
     # -- start
 
     def start(self, ready: Callable[[Exception | None], None]) -> StartReport:
-        """Open and recover everything; `ready` when what was decided is durable and requests may be served.
+        """Open the data directory and recover. Calls `ready` when the results are durable and requests may be
+        served.
 
         Raises:
-            ForeignDataDirectory, CorruptLog, MetaStoreError, LostCommit: the folder cannot be served; says why.
+            ForeignDataDirectory, CorruptLog, MetaStoreError, LostCommit: The data directory cannot be used.
         """
         data_directory.claim(self._disk)
         self._durable_note = DurableNote(self._disk)
@@ -126,7 +128,7 @@ class Node(StoreServices):
             log.warning("metadata: %s", report.torn)
         if report.created and self._disk.list("topics"):
             raise CorruptStore(
-                METADATA_DIRECTORY, 0, "all of its files are missing, though the folder has topics"
+                METADATA_DIRECTORY, 0, "all of its files are missing, but the data directory has topics"
             )
         self._restore_settings()
         self.access.watch(self.store)
@@ -249,9 +251,9 @@ class Node(StoreServices):
     # -- stop
 
     def stop(self, done: Callable[[Exception | None], None]) -> None:
-        """A clean stop: everything written is flushed, and open transactions are handed to the next start (D2).
+        """Stop cleanly: flush everything, so that open transactions continue after the next start (D2).
 
-        `done` when the last file is closed, with the error of a store that has failed.
+        Calls `done` when the last file is closed, with an error if the metadata store has failed.
         """
         if self._group_timer is not None:
             self._group_timer.cancel()

@@ -22,7 +22,7 @@ from broker.api.admin.config_resources import BROKER_RESOURCE
 from broker.api.context import AdminContext, DataContext
 from broker.api.data import metadata
 from broker.api.data.produce import IMPLICIT_ADD_VERSION, TOPIC_ID_VERSION
-from broker.api.forwarding import Relay, hand_on
+from broker.api.forwarding import Relay, forward
 from broker.api.groups import list_groups
 from broker.api.handlers import HANDLERS
 from broker.api.transactions import list_transactions
@@ -156,7 +156,7 @@ class RequestRouter:
                 elsewhere(node, call, request)
                 return
             if controller is None:
-                hand_on(self._relay, call, request)
+                forward(self._relay, call, request)
                 return
             if not controller.is_active_leader:
                 call.hold()
@@ -266,7 +266,7 @@ class RequestRouter:
         if any(broker.id == controller for broker in self.cluster.brokers()):
             HANDLERS[ApiKey.FIND_COORDINATOR](node, call, request)
         else:
-            hand_on(self._relay, call, request)
+            forward(self._relay, call, request)
 
     def _describe_configs(self, node: Any, call: Call, request: Any) -> None:
         """Only this node knows its configuration file, so it answers any request that asks for its own settings."""

@@ -1,4 +1,4 @@
-"""`sealog serve`: a node on a real disk, a real loop and real sockets, until a signal."""
+"""`sealog serve`: runs a node on the real disk, event loop and sockets until it gets a signal."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def serve(config: BrokerConfig) -> None:
         log.warning(native.SLOW_WARNING)
     admin_socket = bind(config.admin_listen)
     if config.peers:
-        # Not before: a broker alone is up sooner without what only a cluster needs.
+        # Imported here, so that a single broker starts faster.
         from broker.app.serve_cluster import serve_cluster
 
         uvloop.run(serve_cluster(config, admin_socket))
@@ -46,7 +46,7 @@ def serve(config: BrokerConfig) -> None:
 
 
 def _allow_files() -> None:
-    """As many open files as the system lets us have: each range keeps one open, and so does each connection."""
+    """Raise the open-file limit to its maximum. Each range and each connection needs a descriptor."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
@@ -78,7 +78,7 @@ async def _serve(config: BrokerConfig, admin_socket: socket.socket | None) -> No
         )
         security = NodeSecurity(config, node.access, node.scheduler)
         ready: asyncio.Future[None] = loop.create_future()
-        # A start makes objects and drops none: the collector would walk over all topics again and again, in vain.
+        # Recovery creates many objects and frees few, so garbage collection would only rescan them.
         gc.disable()
         report = node.start(lambda error: ready.set_exception(error) if error else ready.set_result(None))
         await ready
@@ -91,7 +91,7 @@ async def _serve(config: BrokerConfig, admin_socket: socket.socket | None) -> No
             *(report.term, len(node.topics), found.committed, found.aborted + found.unknown, found.resumed),
         )
         observability = Observability(node.monitor, server, disk, admin_socket, security)
-        # What lives after the start lives long: the collector need not walk it again and again.
+        # The objects that survive startup are long-lived, so exclude them from later collections.
         gc.collect()
         gc.freeze()
         gc.enable()
@@ -103,7 +103,7 @@ async def _serve(config: BrokerConfig, admin_socket: socket.socket | None) -> No
         security.close()
         await compaction.close()
         stopped: asyncio.Future[None] = loop.create_future()
-        node.stop(lambda _: stopped.set_result(None))  # a failed store has said so itself
+        node.stop(lambda _: stopped.set_result(None))  # A store failure has already been logged.
         await stopped
     finally:
         disk.close()

@@ -1,4 +1,4 @@
-"""`sealog serve --peers`: a node of a cluster on a real disk, a real loop and real sockets, until a signal."""
+"""`sealog serve --peers`: runs a cluster node on the real disk, event loop and sockets until it gets a signal."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ MIN_SECRET_BYTES = 16
 
 
 def cluster_secret(config: BrokerConfig) -> bytes:
-    """Raises ConfigError."""
+    """Read the cluster secret from its file or the environment. Raises ConfigError."""
     if config.cluster_secret_file:
         try:
             secret = Path(config.cluster_secret_file).read_bytes().strip()
         except OSError as error:
-            raise ConfigError(f"the cluster's secret: {error}") from error
+            raise ConfigError(f"cannot read cluster_secret_file: {error}") from error
     else:
         secret = os.environ.get(SECRET_VARIABLE, "").encode()
     if len(secret) < MIN_SECRET_BYTES:
@@ -71,7 +71,7 @@ def _peer_tls(config: BrokerConfig, scheduler: LoopScheduler) -> PeerTls | None:
 
 
 class _Receiver:
-    """Member and transport need each other."""
+    """Breaks the construction cycle between the node and its transport."""
 
     member: ClusterNode
 
@@ -82,8 +82,8 @@ class _Receiver:
         self.member.received_beats(peer, beats)
 
 
-class _Edges:
-    """What a member is given of the world, and what it serves by."""
+class _Runtime:
+    """The real disk, scheduler, network and server that a cluster node runs on."""
 
     def __init__(self, config: BrokerConfig, disk: RealDisk, secret: bytes) -> None:
         self.config = config
@@ -113,36 +113,36 @@ class _Edges:
 
     def fatal(self, error: Exception) -> None:
         self.failure.append(error)
-        log.error("node %d cannot go on: %s", self.config.node_id, error)
+        log.error("node %d cannot continue: %s", self.config.node_id, error)
         self.stop.set()
 
 
-def _member(edges: _Edges, peers: Mapping[int, Address]) -> ClusterNode:
-    config = edges.config
-    claim(edges.disk, config.node_id)
+def _member(runtime: _Runtime, peers: Mapping[int, Address]) -> ClusterNode:
+    config = runtime.config
+    claim(runtime.disk, config.node_id)
     member = ClusterNode(
         config.node_id,
         peers,
-        edges.disk,
-        edges.scheduler,
+        runtime.disk,
+        runtime.scheduler,
         config,
-        edges.transport,
+        runtime.transport,
         random.random,
         uuid.uuid4,
-        edges.relay,
-        edges.compaction,
+        runtime.relay,
+        runtime.compaction,
         on_ready=lambda: log.info("node %d has joined the cluster", config.node_id),
         on_controller=lambda term: log.info("node %d leads, in epoch %d", config.node_id, term),
-        fatal=edges.fatal,
+        fatal=runtime.fatal,
         boot_id=boot_id(),
-        raft_config=edges.raft_config,
+        raft_config=runtime.raft_config,
     )
-    edges.server = Server(member.node)
+    runtime.server = Server(member.node)
     return member
 
 
 async def serve_cluster(config: BrokerConfig, admin_socket: socket.socket | None) -> None:
-    """Raises ConfigError, LockHeld, OSError, and what `ClusterNode` does."""
+    """Run until SIGTERM or SIGINT. Raises ConfigError, LockHeld, OSError and the errors of `ClusterNode`."""
     peers = parse_peers(config.peers)
     if config.node_id not in peers:
         raise ConfigError(f"node {config.node_id} is not among the peers {sorted(peers)}")
@@ -158,44 +158,44 @@ async def serve_cluster(config: BrokerConfig, admin_socket: socket.socket | None
     )
     lock = disk.lock("lock")
     try:
-        edges = _Edges(config, disk, secret)
+        runtime = _Runtime(config, disk, secret)
         for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, edges.stop.set)
-        member = edges.receiver.member = _member(edges, peers)
-        security = NodeSecurity(config, member.access, edges.scheduler)
-        edges.transport.accept_tunnel = edges.server.accept_tunnel
-        await edges.transport.start(peers[config.node_id], peers)
-        listening = await security.listen(edges.server, member)
+            loop.add_signal_handler(number, runtime.stop.set)
+        member = runtime.receiver.member = _member(runtime, peers)
+        security = NodeSecurity(config, member.access, runtime.scheduler)
+        runtime.transport.accept_tunnel = runtime.server.accept_tunnel
+        await runtime.transport.start(peers[config.node_id], peers)
+        listening = await security.listen(runtime.server, member)
         member.start()
         log.info("sealog listens on %s, data in %s", listening, data)
         log.info("node %d starts with the peers %s", config.node_id, sorted(peers))
         observability = Observability(
-            member.monitor, edges.server, disk, admin_socket, security, edges.transport.open_tunnel
+            member.monitor, runtime.server, disk, admin_socket, security, runtime.transport.open_tunnel
         )
         gc.collect()
         gc.freeze()
         gc.enable()
-        await edges.stop.wait()
+        await runtime.stop.wait()
         log.info("stopping")
         observability.stopping()
-        if not edges.failure:
-            # While clients are served, so that they hear who leads now and no request of theirs is cut off.
-            handed_over = loop.create_future()
-            member.transfer_all_leaderships(lambda: handed_over.set_result(None))
-            await handed_over
-        # Nobody is served any more: what is answered from here on would be half a broker's.
+        if not runtime.failure:
+            # Transfer while still serving, so that clients learn the new leaders without losing a request.
+            transferred = loop.create_future()
+            member.transfer_all_leaderships(lambda: transferred.set_result(None))
+            await transferred
+        # Close the listeners first, so that a half-stopped node answers no request.
         await observability.close()
-        await edges.server.close()
+        await runtime.server.close()
         security.close()
-        await edges.compaction.close()
-        if not edges.failure:
+        await runtime.compaction.close()
+        if not runtime.failure:
             stopped = loop.create_future()
             member.stop(lambda: stopped.set_result(None))
             await stopped
-        edges.relay.close()
-        await edges.transport.close()
-        if edges.failure:
-            raise edges.failure[0]
+        runtime.relay.close()
+        await runtime.transport.close()
+        if runtime.failure:
+            raise runtime.failure[0]
     finally:
         disk.close()
         lock.release()

@@ -1,8 +1,8 @@
-"""All of a node that has to do with transactions where ranges have groups of their own, wired together.
+"""Builds and connects the transaction components of a cluster node. See docs/design.md, "Transactions on a
+cluster".
 
-asking        questions between nodes          outcomes        what readers may see, at every replica
-admissions    writes, at a range's leader      settling        reports of a range's leader
-participants  the ranges, for the coordinator, which is the metadata's leader (`broker.controller.controller`)
+Every replica tracks outcomes (`Outcomes`). A range leader verifies writes (`WriteVerifier`) and reports outcomes
+(`Reports`). The controller is the coordinator, and reaches the range leaders through `Participants`.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ Q = TypeVar("Q")
 
 
 class RangeTransactions:
-    """`say(node, words)` sends a note; `metadata()` is this node's view of the store; `nodes()` all members."""
+    """`metadata` returns this node's copy of the metadata store, and `nodes` the ids of all members."""
 
     def __init__(
         self,
@@ -64,24 +64,24 @@ class RangeTransactions:
         node = self._view.controller()
         return node if node != NO_NODE else None
 
-    # What is heard.
+    # Events from the metadata and the range logs.
 
     def watch(self, view: MetaStore) -> None:
-        """From now on, of the metadata as this node has them."""
+        """Watch the transaction records in this node's copy of the metadata."""
         view.watch(self.outcomes.on_txn_events, prefix=keys.TXNS)
         view.watch(self.outcomes.on_resolved_events, prefix=keys.RESOLVED)
-        view.watch(self._node_told, key=keys.NODE)
+        view.watch(self._on_node_record, key=keys.NODE)
 
-    def _node_told(self, events: list[Event]) -> None:
+    def _on_node_record(self, events: list[Event]) -> None:
         self.outcomes.look()
         self.admissions.coordinator_changed(self.outcomes.recovered_term())
 
     def committed(self, group: int, batches: list[TransactionalBatch]) -> None:
-        """In a range's log here; before readers see them."""
+        """Register newly committed batches of a local replica, before readers can see them."""
         partitions = self._topics.partitions_of(group)
         replica = self._topics.replica_of(group)
         for batch in batches:
-            # Otherwise it is served from another log, or its topic is not known yet: all is found when it is.
+            # Skip partitions that another log serves or whose topic is unknown. `Outcomes.serve` scans them later.
             if batch.partition in partitions and partitions[batch.partition].log is replica:
                 self.outcomes.committed(partitions[batch.partition], batch)
 
@@ -114,7 +114,7 @@ class RangeTransactions:
         )
 
     def participants(self, scheduler: Scheduler) -> Participants:
-        """For a coordinator that ends with that scheduler."""
+        """Return the participant client for the controller term of `scheduler`."""
         return Participants(self._topics, self.leader_client(scheduler), self._broadcast)
 
     def settlement(self, store: MetaStore, scheduler: Scheduler) -> ClusterResolution:
@@ -124,6 +124,6 @@ class RangeTransactions:
         self.controller = controller
 
     def follow(self, scheduler: Scheduler) -> None:
-        """The coordinator of that scheduler is over."""
+        """Detach the deposed controller that ran on `scheduler`, and cancel its RPCs."""
         self.controller = None
         self._rpc.cancel_calls(scheduler)

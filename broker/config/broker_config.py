@@ -1,6 +1,6 @@
-"""The broker's configuration: a TOML file, typed, every unknown name refused.
+"""The broker's typed configuration, read from a TOML file. Unknown names are rejected.
 
-Names follow Kafka's broker configs where one means the same. Sizes in bytes, times in milliseconds.
+Names follow Kafka's broker settings where the meaning is the same. Sizes are in bytes, and times in milliseconds.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ DEFAULT_ADMIN_LISTEN = "127.0.0.1:9644"
 
 
 class ConfigError(Exception):
-    """A configuration that cannot be used; the message names the file and the setting."""
+    """The configuration is invalid. The message names the file and the setting."""
 
 
 class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
-    """Table `[limits]`: everything that grows has one; at a limit a client hears a Kafka error that says so."""
+    """The `[limits]` table. Everything that can grow has a limit, at which clients get a Kafka error."""
 
     connections: Positive = 4_000
     connections_per_address: Positive = 4_000
@@ -35,16 +35,17 @@ class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     """Connections from one address that have not finished the TLS handshake and the login."""
     request_bytes: Positive = 100 * MIB
     large_requests_bytes: Positive = 1024 * MIB
-    """Of all requests of more than 4 MiB that arrive or are worked on together; the one above it is not read."""
+    """The total size of all requests above 4 MiB that are arriving or being handled. Further ones are refused."""
     connection_queued_bytes: Positive = 16 * MIB
-    """Requests taken in and answers not yet sent, per connection; above it the socket is not read."""
+    """Received requests plus unsent responses, per connection. Above this, the socket is not read."""
     connection_pending_requests: Positive = 1_000
     fetch_bytes: Positive = 55 * MIB
     fetch_answer_bytes: Positive = 4 * MIB
-    """Where a fetch's answer ends though its client would take more, unless `fetch.min.bytes` asks for it: what passes
-    through memory in small pieces stays in the processor's caches, and the next fetch brings the rest."""
+    """The size at which a Fetch response ends even if the client allows more, unless `fetch.min.bytes` is higher.
+    Small responses stay in the CPU caches, and the next fetch returns the rest.
+    """
     read_ahead_bytes: NotNegative = 64 * MIB
-    """What is read, for all clients together, before they ask for it."""
+    """The memory for data that is read before consumers fetch it, for all connections together."""
     partitions: Positive = 20_000
     partitions_per_topic: Positive = 10_000
     open_transactions: Positive = 20_000
@@ -54,9 +55,11 @@ class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     transactional_ids: Positive = 1_000_000
     producers_per_topic: Positive = 200_000
     ranges_per_topic: Positive = 256
-    """Each range is a file and a flusher of its own."""
+    """Each range has its own active file and is flushed separately."""
     compaction_keys: Positive = 1_000_000
-    """One compaction learns so many keys and takes the rest next time: about 150 bytes each, in its own process."""
+    """The keys that one compaction job indexes; later jobs handle the rest. Each key takes about 150 bytes in the
+    compaction process.
+    """
     groups: Positive = 10_000
     group_members: Positive = 2_000
     offset_metadata_bytes: Positive = 4_096
@@ -66,7 +69,7 @@ class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
 
 
 class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
-    """Everything `sealog serve` can be told. The defaults serve one machine."""
+    """All settings of `sealog serve`. The defaults run a single broker on localhost."""
 
     data: str = "sealog-data"
     listen: str = "127.0.0.1:9092"
@@ -84,23 +87,23 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     """The format of the log on standard error."""
     node_id: NotNegative = 1
     broker_rack: str = ""
-    """Where this node stands: replicas are spread over racks, and consumers of a rack read there. Empty: nowhere."""
+    """This node's rack, or empty. Replicas are spread over racks, and consumers can fetch from their own rack."""
     default_replication_factor: Positive = 3
-    """Of topics that are created without one; where there are fewer nodes, as many as there are."""
+    """The replication factor of topics that are created without one, capped at the number of nodes."""
     peers: list[str] = msgspec.field(default_factory=list)
-    """ID@HOST:PORT of every node of the cluster, this one too, where they reach each other. Empty: a broker alone."""
+    """ID@HOST:PORT of the peer listener of every node, including this one. Empty for a single broker."""
     cluster_secret_file: str = ""
-    """What all nodes of a cluster know and nobody else does; empty: it is in $SEALOG_CLUSTER_SECRET."""
+    """The file with the secret that all nodes share. If empty, the secret is read from $SEALOG_CLUSTER_SECRET."""
     election_timeout_ms: Positive = 1_000
-    """A leader that was not heard for one to two of these is replaced. The same on all nodes."""
+    """A leader that is silent for one to two of these timeouts is replaced. Use the same value on all nodes."""
     num_partitions: Positive = 1
     auto_create_topics: bool = True
     message_max_bytes: Positive = 1_048_588
     segment_bytes: Annotated[int, Meta(ge=1 << 16, le=(1 << 31) - 1)] = 1 << 30
     retention_ms: Annotated[int, Meta(ge=-1)] = -1
-    """This and the next seven: of topics that set nothing else. -1: no limit."""
+    """The default of the topic setting `retention.ms`. -1 means no limit."""
     retention_bytes: Annotated[int, Meta(ge=-1)] = -1
-    """Per partition; a topic's sealed segments together may have so much for each of its partitions."""
+    """The default of the topic setting `retention.bytes`, which applies per partition. -1 means no limit."""
     segment_ms: Positive = 604_800_000
     """The age at which a segment is sealed."""
     cleanup_policy: Annotated[list[Literal["delete", "compact"]], Meta(min_length=1)] = msgspec.field(
@@ -115,11 +118,11 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     min_insync_replicas: Positive = 1
     """The default of the topic setting `min.insync.replicas`."""
     flush_linger_ms: NotNegative = 20
-    """How long written bytes that nobody waits for may stay unflushed."""
+    """How long written data may stay unflushed if no request waits for it."""
     kernel_flush: bool = True
-    """Files are flushed by the kernel's own workers (Linux asynchronous I/O), where it lets us."""
+    """Flush files with Linux asynchronous I/O if it is available."""
     flush_threads: Positive = 16
-    """Otherwise at most so many files are flushed at once; threads start as they are needed."""
+    """The maximum number of flush threads, which are used without `kernel_flush` and started on demand."""
     transaction_max_timeout_ms: Positive = 900_000
     durable_transaction_threshold_ms: NotNegative = 60_000
     """Producers whose `transaction.timeout.ms` is above this get durable transactions: each write waits for a flush,
@@ -127,41 +130,41 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     transaction_stuck_ms: Positive = 300_000
     """A transaction that has been open for longer is reported as the problem `transaction_stuck`."""
     transaction_two_phase_commit: bool = False
-    """Let producers ask for two-phase commit (KIP-939): no deadline ends their transactions."""
+    """Allow two-phase commit (KIP-939). Such transactions never time out."""
     transactional_id_expiration_ms: Positive = 604_800_000
-    """How long a transactional id is remembered that nobody uses."""
+    """How long an unused transactional id is kept."""
     transaction_remove_expired_transaction_cleanup_interval_ms: Positive = 3_600_000
-    """How often such ids are looked for."""
+    """How often expired transactional ids and sinks are removed."""
     sink_expiration_ms: Positive = 2_592_000_000
-    """How long the last batch of a sink (group transactions) is remembered after its commit; looked for as often."""
+    """How long the last committed batch of a sink (multi-producer transactions) is remembered."""
     producer_id_expiration_ms: Positive = 86_400_000
     group_min_session_timeout_ms: Positive = 1_000
     group_max_session_timeout_ms: Positive = 1_800_000
     group_initial_rebalance_delay_ms: NotNegative = 0
     group_consumer_session_timeout_ms: Positive = 45_000
-    """The `group_consumer_` settings are of groups of the new protocol (KIP-848)."""
+    """The `group_consumer_` settings apply to groups that use the KIP-848 protocol."""
     group_consumer_heartbeat_interval_ms: Positive = 5_000
-    """The longest; while there are few members they are asked to come more often."""
+    """The maximum heartbeat interval. A shorter one is used while there are few members."""
     group_consumer_assignment_interval_ms: NotNegative = 1_000
-    """The longest between two assignments of one group; a small one is assigned anew at once."""
+    """The maximum delay between two assignments of a group. Small groups are reassigned at once."""
     group_consumer_assignors: Annotated[list[Literal["uniform", "range"]], Meta(min_length=1)] = (
         msgspec.field(default_factory=lambda: ["uniform", "range"])
     )
-    """The first is that of groups whose members name none."""
+    """The available assignors. The first is the default."""
     group_consumer_migration_policy: Literal["bidirectional", "upgrade", "downgrade", "disabled"] = (
         "bidirectional"
     )
-    """Which way a group with members may change its protocol."""
+    """The directions in which a non-empty group may be converted between the classic and KIP-848 protocols."""
     offsets_retention_minutes: Positive = 10_080
     """How long a group's offsets outlive its last member."""
     offsets_retention_check_interval_ms: Positive = 600_000
     layout_automatic: bool = False
-    """Let the policy split and merge the ranges of topics; without it, it only advises (`sealog layout --plan`)."""
+    """Split and merge ranges automatically. If false, the policy only gives advice (`sealog layout --plan`)."""
     layout_check_interval_ms: Positive = 5_000
     retention_check_interval_ms: Positive = 300_000
-    """How often it is looked for segments to delete or to seal by their age."""
+    """How often the broker checks for segments to delete, or to seal because of their age."""
     compaction_interval_ms: Positive = 15_000
-    """How often it is looked for topics to compact (cleanup.policy=compact)."""
+    """How often the broker checks for topics to compact (cleanup.policy=compact)."""
     disk_reserve_bytes: NotNegative = 256 * MIB
     """Produce requests are refused rather than leave less free disk space than this, or than a tenth of the disk if
     that is smaller. Metadata, deletion and compaction use the reserve."""
@@ -181,10 +184,10 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
 
 
 def load(path: str | None, **overrides: object) -> BrokerConfig:
-    """Read a TOML file (or none) and lay command-line values that are not None over it.
+    """Read the TOML file, if any, and apply the `overrides` that are not None.
 
     Raises:
-        ConfigError: the file cannot be read, or a name or a value in it is wrong.
+        ConfigError: The file cannot be read, or a name or value is invalid.
     """
     values: dict[str, object] = {}
     if path is not None:
@@ -218,10 +221,10 @@ def listeners_of(config: BrokerConfig) -> list[Listener]:
 
 
 def parse_peers(peers: Iterable[str]) -> dict[int, tuple[str, int]]:
-    """{id: (host, port)} of "id@host:port" each.
+    """Parse "id@host:port" entries into {id: (host, port)}.
 
     Raises:
-        ConfigError: one is not of that form, or is named twice.
+        ConfigError: An entry is malformed, or an id appears twice.
     """
     found: dict[int, tuple[str, int]] = {}
     for peer in peers:
@@ -235,11 +238,7 @@ def parse_peers(peers: Iterable[str]) -> dict[int, tuple[str, int]]:
 
 
 def parse_address(address: str) -> tuple[str, int]:
-    """("host", port) of "host:port"; an IPv6 host stands in brackets.
-
-    Raises:
-        ConfigError: it is not of that form.
-    """
+    """Parse "host:port". An IPv6 host must be in brackets. Raises ConfigError."""
     try:
         return split_address(address)
     except ValueError as error:

@@ -1,8 +1,8 @@
-"""The broker's settings by Kafka's names: what they are, where each value comes from, and which may be changed while
-it runs.
+"""The broker's settings under Kafka's names, with their sources and dynamic updates.
 
-A value comes from, in this order: what was set for this broker, what was set for all brokers, the configuration file or
-command line, the built-in default. Settings that are not dynamic show their value and cannot be changed.
+In order of precedence, a value comes from: the dynamic setting for this broker, the dynamic setting for all
+brokers, the configuration file or command line, the built-in default. Only the settings in `_DYNAMIC` can be
+changed at run time.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ class Source(enum.IntEnum):
 
 
 class Level(enum.Enum):
-    """What a change is for: this broker, or all of them, which here are the same one. The value names its record."""
+    """The scope of a dynamic setting. The value is the name of its metadata record."""
 
     BROKER = "broker"
     ALL_BROKERS = "all-brokers"
 
 
 def broker_level(node_id: int, name: str) -> Level:
-    """Which settings a broker resource of this name means to this broker; "" is all brokers.
+    """Return the level that a broker resource name refers to. The empty name means all brokers.
 
     Raises:
         KafkaError: INVALID_REQUEST for another broker's id.
@@ -69,36 +69,34 @@ _NAMES = {
     "min_compaction_lag_ms": "log.cleaner.min.compaction.lag.ms",
     "max_compaction_lag_ms": "log.cleaner.max.compaction.lag.ms",
 }
-"""Kafka's names of fields, where they are not the field's with dots."""
+"""Kafka's names for the fields whose name is not simply the field name with dots."""
 
 _DYNAMIC = {
-    "auto_create_topics": "Whether a topic that is asked for by name is made if it does not exist.",
-    "cleanup_policy": "What happens to old data of topics that set nothing else: delete, compact, or both.",
+    "auto_create_topics": "Whether a Metadata request creates a topic that does not exist.",
+    "cleanup_policy": "The default cleanup policy of topics: delete, compact, or both.",
     "compression_type": "The codec in which batches are stored; topics may set their own.",
-    "delete_retention_ms": "How long the marks of deleted keys outlive a compaction, in ms; topics may set their own.",
-    "group_initial_rebalance_delay_ms": "How long an empty group waits for more than its first member, in ms.",
+    "delete_retention_ms": "How long compaction keeps tombstones, in ms; topics may set their own.",
+    "group_initial_rebalance_delay_ms": "How long an empty group delays its first rebalance for more members, in ms.",
     "group_max_session_timeout_ms": "The longest session timeout that a member of a group may ask for, in ms.",
     "group_min_session_timeout_ms": "The shortest session timeout that a member of a group may ask for, in ms.",
-    "max_compaction_lag_ms": "When a record must have been looked at by compaction, in ms; topics may set their own.",
-    "message_max_bytes": "The largest record batch that is taken, in bytes; topics may set their own.",
-    "min_cleanable_dirty_ratio": "Which part of a log must be uncompacted for a compaction to begin; topics may set "
+    "max_compaction_lag_ms": "The longest time that a record stays uncompacted, in ms; topics may set their own.",
+    "message_max_bytes": "The largest record batch that is accepted, in bytes; topics may set their own.",
+    "min_cleanable_dirty_ratio": "The uncompacted fraction of a log at which compaction starts; topics may set "
     "their own.",
-    "min_compaction_lag_ms": "How long a record is left alone by compaction, in ms; topics may set their own.",
+    "min_compaction_lag_ms": "The shortest time that a record stays uncompacted, in ms; topics may set their own.",
     "min_insync_replicas": "How many replicas must have an acks=all write; topics may set their own.",
-    "num_partitions": "Partitions of topics that are created without a number.",
-    "offsets_retention_check_interval_ms": "How often offsets of groups that are gone are looked for, in ms.",
+    "num_partitions": "The default number of partitions of a new topic.",
+    "offsets_retention_check_interval_ms": "How often expired consumer offsets are removed, in ms.",
     "offsets_retention_minutes": "How long a group's offsets are kept after its last member left, in minutes.",
     "producer_id_expiration_ms": "How long a partition remembers a producer that writes nothing, in ms.",
-    "retention_bytes": "How much data is kept, in bytes, times the number of a topic's partitions; -1: all. Topics may "
-    "set their own.",
-    "retention_ms": "How long data is kept, in ms; -1: for ever. Topics may set their own.",
+    "retention_bytes": "How many bytes are kept per partition; -1 means no limit. Topics may set their own.",
+    "retention_ms": "How long data is kept, in ms; -1 means no limit. Topics may set their own.",
     "segment_bytes": "The size at which a segment is sealed, in bytes; topics may set their own.",
     "segment_ms": "The age at which a segment is sealed though it is not full, in ms; topics may set their own.",
     "transaction_max_timeout_ms": "The longest transaction timeout that a producer may ask for, in ms.",
-    "transaction_remove_expired_transaction_cleanup_interval_ms": "How often transactional ids that nobody uses are "
-    "looked for, in ms.",
-    "transactional_id_expiration_ms": "How long a transactional id is remembered that nobody uses and that has no "
-    "transaction open, in ms.",
+    "transaction_remove_expired_transaction_cleanup_interval_ms": "How often expired transactional ids are removed, "
+    "in ms.",
+    "transactional_id_expiration_ms": "How long an unused transactional id without an open transaction is kept, in ms.",
 }
 """The fields that may be changed while the broker runs, with their documentation."""
 
@@ -127,7 +125,7 @@ _LONG = frozenset(
         "snapshot_log_bytes",
     }
 )
-"""The fields of whole numbers that are longs, as Apache Kafka has those that it has."""
+"""The integer fields that are reported as LONG. This matches Apache Kafka for the settings that it has."""
 
 FIELDS: Mapping[str, str] = {
     _NAMES.get(field, field.replace("_", ".")): field
@@ -151,7 +149,7 @@ def find(name: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One setting as it stands. `chain`: (source, value) of every place that has one, the one in force first."""
+    """One setting. `chain` lists (source, value) for every source that sets it, in order of precedence."""
 
     name: str
     type: ConfigType
@@ -169,20 +167,20 @@ class Entry:
 
 
 class BrokerSettings:
-    """The settings of one broker. `current` is what is in force."""
+    """The static and dynamic settings of one broker. `current` is the effective configuration."""
 
     def __init__(self, static: BrokerConfig) -> None:
         self._static = static
         self._set: dict[Level, dict[str, str]] = {Level.BROKER: {}, Level.ALL_BROKERS: {}}
         self._stored = dict(self._set)
-        """What will be set when all changes under way are durable: what the next one must agree with."""
+        """The settings including changes that are not yet durable. New changes are validated against these."""
         self.current = static
 
     def check(self, level: Level, values: Mapping[str, str | None]) -> dict[str, str]:
-        """The values as they may be stored: all that is set on this level from now on.
+        """Validate the complete new settings of one level, and return them in normalized form.
 
         Raises:
-            KafkaError: INVALID_CONFIG for unknown names and bad values, INVALID_REQUEST for what is not dynamic.
+            KafkaError: INVALID_CONFIG for an unknown name or bad value, INVALID_REQUEST for a static setting.
         """
         checked: dict[str, str] = {}
         for name, value in values.items():
@@ -196,22 +194,22 @@ class BrokerSettings:
         return checked
 
     def stored(self, level: Level, values: Mapping[str, str]) -> None:
-        """These checked values are on their way to the disk."""
+        """Record validated values that are being written to the metadata store."""
         self._stored[level] = dict(values)
 
     def put(self, level: Level, values: Mapping[str, str]) -> None:
-        """Put checked values in force."""
+        """Apply validated values."""
         self._set[level] = dict(values)
         self.current = self._combined(self._set)
 
     def clear(self) -> None:
-        """Nothing is set."""
+        """Remove all dynamic settings."""
         for level in Level:
             self._set[level], self._stored[level] = {}, {}
         self.current = self._static
 
     def restore(self, level: Level, values: Mapping[str, str]) -> list[str]:
-        """Take over what was stored by an earlier start. The settings that this program does not take any more."""
+        """Apply stored values. Those that are no longer valid are skipped, and their errors returned."""
         kept: Mapping[str, str] = values
         refused = []
         try:
@@ -239,11 +237,7 @@ class BrokerSettings:
         return Entry(name, kind, field not in _DYNAMIC, tuple(chain), _DYNAMIC.get(field, ""))
 
     def list_default(self, name: str) -> str:
-        """What a list has where nothing is set.
-
-        Raises:
-            KafkaError: INVALID_CONFIG where it is no list.
-        """
+        """Return the static value of a list setting. Raises KafkaError(INVALID_CONFIG) if it is not a list."""
         static = getattr(self._static, find(name))
         if not isinstance(static, list):
             raise KafkaError(ErrorCode.invalid_config, f"{name} is not a list of values")
@@ -255,7 +249,7 @@ class BrokerSettings:
             yield self.entry(name)
 
     def set_for_all(self) -> Iterator[Entry]:
-        """What is set for all brokers, with that place alone."""
+        """Yield the settings that are set for all brokers, with only that source."""
         for name, value in self._set[Level.ALL_BROKERS].items():
             entry = self.entry(name)
             yield Entry(

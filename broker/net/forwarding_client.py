@@ -14,10 +14,10 @@ from typing import Final, TypeVar
 
 log = logging.getLogger("sealog")
 
-PATIENCE_S: Final = 0.5
+NO_CONTROLLER_WAIT_S: Final = 0.5
 """How long a request waits while no controller is known."""
 CONNECT_TIMEOUT_S: Final = 2.0
-LOOK_S: Final = 0.05
+POLL_S: Final = 0.05
 MAX_ANSWER_BYTES: Final = 256 << 20
 
 Tunnel = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -65,7 +65,7 @@ class LeaderRelay:
 
     async def _connect(self) -> tuple[int, asyncio.StreamReader, asyncio.StreamWriter]:
         """Raises `_GivenUp`."""
-        ends = time.monotonic() + PATIENCE_S
+        ends = time.monotonic() + NO_CONTROLLER_WAIT_S
         while time.monotonic() < ends:
             node = self._leader()
             while self._idle:
@@ -79,7 +79,7 @@ class LeaderRelay:
                     return node, *await self._while_it_leads(node, opening)
                 except OSError as error:
                     log.debug("no tunnel to node %d: %r", node, error)
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
         raise _GivenUp("no controller is reachable")
 
     async def _while_it_leads(self, node: int, work: Awaitable[T]) -> T:
@@ -88,11 +88,11 @@ class LeaderRelay:
         led = time.monotonic()
         try:
             while not task.done():
-                await asyncio.wait({task}, timeout=LOOK_S)
+                await asyncio.wait({task}, timeout=POLL_S)
                 now = self._leader()
                 if now == node:
                     led = time.monotonic()
-                elif now is not None or time.monotonic() - led > PATIENCE_S:
+                elif now is not None or time.monotonic() - led > NO_CONTROLLER_WAIT_S:
                     break
             if not task.done():
                 raise _GivenUp(f"node {node} is no longer the controller")
@@ -127,7 +127,7 @@ async def ask_node(connect: Callable[[int], Awaitable[Tunnel]], node: int, frame
 
 
 async def _read_answer(reader: asyncio.StreamReader) -> bytes | None:
-    """A whole frame; None where it is too large."""
+    """Read one response frame. Returns None if it is too large."""
     head = await reader.readexactly(4)
     size = int.from_bytes(head, "big")
     return head + await reader.readexactly(size) if size <= MAX_ANSWER_BYTES else None

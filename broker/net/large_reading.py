@@ -1,7 +1,6 @@
-"""How large requests are read: one connection at a time, with a rest after each piece, so that others are served.
+"""Paces the reading of large requests, so that other clients are still served.
 
-Guarantee: however many connections send large requests, together they are read from once in a rest; each has its turn,
-in order.
+Connections take turns in FIFO order. In total, one piece is read per pause, however many connections are waiting.
 """
 
 from __future__ import annotations
@@ -11,20 +10,20 @@ from collections.abc import Callable
 from typing import Any, Final
 
 REST_MS: Final = 2.0
-"""100 MB/s are enough for all of their kind, and the loop is there for the others most of the time."""
+"""The pause between pieces. It allows about 100 MB/s in total, and leaves the event loop mostly free."""
 
 
 class LargeReading:
-    """Whose turn it is to be read from."""
+    """The queue of connections that wait to read their next piece."""
 
     def __init__(self, call_later: Callable[[float, Callable[[], None]], Any]) -> None:
-        """`call_later`: in milliseconds."""
+        """`call_later` takes its delay in milliseconds."""
         self._call_later = call_later
         self._waiting: deque[Callable[[], None]] = deque()
         self._resting = False
 
     def wait(self, turn: Callable[[], None]) -> None:
-        """Call `turn` after a rest, and after the turns of all who wait already."""
+        """Call `turn` after a pause, once all earlier waiters have had their turns."""
         self._waiting.append(turn)
         if not self._resting:
             self._resting = True

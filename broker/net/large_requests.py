@@ -1,7 +1,7 @@
-"""Memory of large requests, which is given back in pieces, with rests between them.
+"""Allocates the memory of large requests within a node-wide limit, and frees it gradually.
 
-To give 100 MB back at once takes the kernel 10 to 20 ms, in which nobody else is served. Guarantee: all large requests
-together, those that arrive and those that are worked on, take no more than the limit; the one above it is refused.
+Unmapping 100 MB at once would block the event loop for 10 to 20 ms, so memory is released in pieces with pauses.
+The limit covers requests that are arriving and those being handled. A request that would exceed it is refused.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ REST_MS: Final = 1.0
 
 
 class _Memory(mmap.mmap):
-    """Comes back to its pool when nobody has a view of it any more: that is when its reference count says so."""
+    """A mapping that returns to its pool when the last view of it is dropped."""
 
     pool: LargeRequests | None = None
 
@@ -29,7 +29,7 @@ class _Memory(mmap.mmap):
 
 
 class LargeRequests:
-    """`allocate` is handed to the connections of one server."""
+    """The memory pool that the connections of one server share."""
 
     def __init__(
         self,
@@ -37,7 +37,7 @@ class LargeRequests:
         call_later: Callable[[float, Callable[[], None]], Any],
         limit_bytes: int,
     ) -> None:
-        """`call_later`: in milliseconds."""
+        """`call_later` takes its delay in milliseconds."""
         self._call_soon = call_soon_threadsafe
         self._call_later = call_later
         self._limit_bytes = limit_bytes
@@ -47,7 +47,8 @@ class LargeRequests:
         """Raises FrameError at the limit."""
         if self.held_bytes + size_bytes > self._limit_bytes:
             raise FrameError(
-                f"a request of {size_bytes} bytes beside {self.held_bytes} of others, the limit is {self._limit_bytes}"
+                f"a request of {size_bytes} bytes does not fit: large requests hold {self.held_bytes} bytes, "
+                f"the limit is {self._limit_bytes}"
             )
         memory = _Memory(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
         memory.pool = self
@@ -55,8 +56,8 @@ class LargeRequests:
         return memoryview(memory)
 
     def released(self, memory: mmap.mmap) -> None:
-        """By whatever thread dropped the last view."""
-        with contextlib.suppress(RuntimeError):  # the loop is closed: the process ends
+        """Start freeing `memory`. Runs in the thread that dropped the last view."""
+        with contextlib.suppress(RuntimeError):  # The loop is closed because the process is exiting.
             self._call_soon(self._give_back, memory, 0)
 
     def _give_back(self, memory: mmap.mmap, start: int) -> None:

@@ -1,10 +1,10 @@
-"""Reading on for a consumer that is behind, while it works on its last answer.
+"""Reads ahead for a lagging consumer while it processes its last Fetch response.
 
-A client asks for more only when it has used up what it got, so all that its next fetch needs would be waited for.
-Once an answer has left, what it had no room for, and then what follows it, is read: a piece per turn of the loop, no
-more than a next answer holds, and within one bound for all connections. The next fetch takes what fits its question,
-and what it does not take is dropped. What lies below the last stable offset never changes, so a kept piece is as true
-later as when it was read.
+A client fetches again only when it has consumed the previous response, so it would wait for all of the disk reads.
+Once a response is sent, the broker therefore reads what did not fit and then what follows: one slice per event-loop
+iteration, at most one response's worth, within a budget for all connections. The next fetch takes the slices that
+match it, and the rest are dropped. Cached slices cannot go stale, because data below the last stable offset never
+changes.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from wire.errors import KafkaError
 
 
 class Wanted(NamedTuple):
-    """A piece of a partition's log: batches from the one that holds `offset` on, at most `max_bytes`."""
+    """A planned read: at most `max_bytes` of batches, starting with the one that contains `offset`."""
 
     partition: Partition
     offset: int
@@ -28,7 +28,7 @@ class Wanted(NamedTuple):
 
 
 class Budget:
-    """Bytes that all connections of a node may keep; at the limit, who has kept longest has nothing any more."""
+    """The read-ahead memory of all connections of a node. At the limit, the oldest holder's cache is dropped."""
 
     def __init__(self, limit_bytes: int) -> None:
         self._left = limit_bytes
@@ -50,12 +50,12 @@ class Budget:
         self._left += size_bytes
 
     def leave(self, holder: ReadAhead) -> None:
-        """It has given all of it back."""
+        """Forget a holder that has returned all its bytes."""
         self._holders.pop(holder, None)
 
 
 class ReadAhead:
-    """Of one connection. `plan` says what comes next, `go_on` that there is time for it, `take` that it is needed."""
+    """One connection's cache. `plan` sets the next reads, `go_on` runs them, and `take` returns a result."""
 
     __slots__ = ("_budget", "_is_expected", "_is_scheduled", "_kept", "_left_bytes", "_plan", "_scheduler")
 
@@ -76,7 +76,7 @@ class ReadAhead:
         return not self._kept
 
     def take(self, wanted: Wanted) -> Slice | None:
-        """What was read for just this question, if it was and is no larger than it may be."""
+        """Remove the partition's cached slice, and return it if it matches `wanted` and fits its size limit."""
         kept = self._kept.pop(wanted.partition, None)
         if kept is None:
             return None
@@ -87,7 +87,7 @@ class ReadAhead:
         return piece
 
     def plan(self, wanted: Sequence[Wanted], size_bytes: int, budget: Budget) -> None:
-        """Keep this much of it, in this order; of an earlier plan nothing is left."""
+        """Replace the cache and the plan: read up to `size_bytes` of `wanted`, in order."""
         self.drop()
         self._plan.extend(wanted)
         self._left_bytes = size_bytes
@@ -102,13 +102,13 @@ class ReadAhead:
         self._budget.leave(self)
 
     def go_on(self) -> None:
-        """The answers have left: there is time for the plan's next piece."""
+        """Schedule the next planned read. Call this when the responses have been sent."""
         if self._plan and not self._is_scheduled:
             self._is_scheduled = True
             self._scheduler.call_soon(self._step if self._is_expected else self._expect)
 
     def _expect(self) -> None:
-        """Let the device begin with all of it, and with what the answer after that will need."""
+        """Ask the kernel to prefetch the data of the next two responses."""
         self._is_scheduled = False
         self._is_expected = True
         left = 2 * self._left_bytes
@@ -139,7 +139,7 @@ class ReadAhead:
             )
             size = piece.size_bytes
         except KafkaError:
-            # The client hears of it when it asks.
+            # The next fetch repeats the read and reports the error.
             self._plan.clear()
         self._budget.give_back(allowed - size)
         if size:
@@ -147,5 +147,5 @@ class ReadAhead:
             self._kept[wanted.partition] = (wanted, piece)
             self.go_on()
         else:
-            # The next batch has no room: the answer would end here, too.
+            # The next batch does not fit, so the response would end here too.
             self._plan.clear()

@@ -34,24 +34,28 @@ log = logging.getLogger("sealog")
 
 WRITE_BUFFER_BYTES = 1 << 20
 READ_AT_ONCE_BYTES = 256 << 10
-"""A client from whom so much has come is read on in the next turn: the event loop reads a socket for as long as there
-is something in it, eight megabytes and more of a large request, while all others wait."""
+"""After this many bytes, reading resumes in the next event-loop iteration. The loop would otherwise drain the
+socket, 8 MB or more of a large request, while other clients wait.
+"""
 LARGE_REQUEST_BYTES = 8 << 20
-"""A request of which so much has come is read on with rests (`broker.net.large_reading`)."""
+"""Once this much of a request has arrived, the rest is read with pauses (`broker.net.large_reading`)."""
 DISCARD_FROM_BYTES = 64 << 10
-"""Of what will be refused: less is read as all else is."""
+"""A rejected batch is discarded in the kernel if at least this much of it remains. Less is read normally."""
 DISCARD_AT_ONCE_BYTES = 256 << 10
 CAN_DISCARD = sys.platform == "linux"
-"""Only there TCP knows what to do with MSG_TRUNC."""
+"""Only Linux supports MSG_TRUNC on TCP sockets."""
 LATE_MS = 30_000
-"""A large request that has been arriving for longer makes room for others where all memory for such is taken: clients
-wait no longer for an answer (Kafka's request.timeout.ms)."""
+"""When the memory for large requests is exhausted, a request that has been arriving for longer than this is
+dropped. Its client has timed out by then (Kafka's request.timeout.ms).
+"""
 KEPT_DESCRIPTORS = 32
 
 
 def descriptors_for_clients() -> int:
-    """How many connections leave the broker the file descriptors that it needs itself, a quarter of what the system
-    allows it. The limit of the system is raised as far as it may be."""
+    """Raise the open-file limit as far as possible, and return how many connections it allows.
+
+    A quarter of the descriptors is reserved for the broker itself.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
         with contextlib.suppress(ValueError, OSError):
@@ -61,9 +65,9 @@ def descriptors_for_clients() -> int:
 
 
 def discard(descriptor: int, size: int) -> int:
-    """Take at most so many bytes out of a TCP socket's queue, without a copy: how many.
+    """Drop up to `size` bytes from a TCP socket's receive queue without copying them, and return the count.
 
-    0 where there are none, no more will come, or the connection has failed: the event loop finds out which.
+    Returns 0 if no data is queued, at the end of the stream and after an error. The event loop tells these apart.
     """
     borrowed = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, descriptor)
     try:
@@ -94,13 +98,13 @@ class ClientProtocol(asyncio.Protocol):
         self._transport: asyncio.Transport
         self._unsent_bytes = 0
         self._taken_bytes = 0
-        """Since its last rest."""
+        """Bytes read since the last pause."""
         self._rests = False
         self._wanted = True
-        """Whether the session reads on."""
+        """Whether the session wants more input."""
         self.session: Session
 
-    # What asyncio calls.
+    # Called by asyncio.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -195,13 +199,13 @@ class ClientProtocol(asyncio.Protocol):
         return CAN_DISCARD and is_plain and self.session.unwanted_bytes >= DISCARD_FROM_BYTES
 
     def _discard(self) -> None:
-        """The transport is paused: what will be refused goes past it."""
+        """Skip the bytes of a rejected batch directly on the socket, while the transport is paused."""
         if self._wanted and not self.session.closed:
             size = min(self.session.unwanted_bytes, DISCARD_AT_ONCE_BYTES)
             gone = discard(self._transport.get_extra_info("socket").fileno(), size)
             if gone:
                 self.session.passed_over(gone)
-            # Where less was there the event loop waits for more.
+            # If fewer bytes were queued, let the event loop wait for more.
             if gone == size and self._wanted and not self.session.closed and self._may_discard:
                 self._server.large_reading.wait(self._discard)
                 return
@@ -227,7 +231,7 @@ class ClientProtocol(asyncio.Protocol):
         if self._deadline is not None:
             self._deadline.cancel()
 
-    # What the session calls.
+    # Called by the session.
 
     def write(self, buffers: Sequence[Buffer]) -> None:
         self._unsent_bytes += sum(memoryview(buffer).nbytes for buffer in buffers)
@@ -266,7 +270,7 @@ class Server:
         self._most = descriptors_for_clients()
         if self._most < node.config.limits.connections:
             log.warning(
-                "the system's limit of open files leaves room for %d connections, not for the %d of the configuration",
+                "the open-file limit leaves room for %d connections, but limits.connections is %d; raise ulimit -n",
                 self._most,
                 node.config.limits.connections,
             )
@@ -315,15 +319,15 @@ class Server:
         return ClientProtocol(self, from_peer=True) if self._is_open else None
 
     def _soon(self, callback: Callable[..., None], *args: Any) -> None:
-        """From any thread."""
+        """Schedule a callback from any thread."""
         if self._loop is not None:
             self._loop.call_soon_threadsafe(callback, *args)
 
     def allocate_large(self, size_bytes: int) -> memoryview:
-        """Raises FrameError at the limit.
+        """Allocate memory for a large request. Raises FrameError at the limit.
 
-        Where one has long been arriving it is closed, and there is room a moment later: a few clients that send the
-        beginning of a large request, and no more, keep nobody else from sending one.
+        At the limit, the connection with the oldest overdue request is closed, so that a retry finds room. Clients
+        that start a large request and then stall therefore cannot block others.
         """
         try:
             return self.large_requests.allocate(size_bytes)
@@ -335,7 +339,7 @@ class Server:
             ]
             since, oldest = min(arriving, key=lambda one: one[0], default=(0, None))
             if oldest is not None and self.node.scheduler.monotonic_ms() - since > LATE_MS:
-                oldest.session.close("its request has been arriving for too long, and others want the memory")
+                oldest.session.close("its large request is arriving too slowly, and the memory is needed")
             raise
 
     def count_fault(self) -> None:
@@ -346,6 +350,6 @@ class Server:
         for server in self._servers:
             server.close()
         for client in self.clients:
-            client.session.close("the broker stops")
+            client.session.close("the broker is stopping")
         self.workers.close()
         await asyncio.sleep(0)

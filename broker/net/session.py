@@ -1,8 +1,12 @@
-"""One client's session without its socket: bytes in, requests to their handlers, answers out in order.
+"""One client connection without its socket: parses requests, runs their handlers and orders the responses.
 
-Guarantees that bad bytes end the session they came in and no other, that answers leave in the order of requests and in
-one write per turn of the loop, and that a peer with too much in hand is not read from (`Transport.set_reading`). The
-socket around it is `broker.net.server`; a simulator puts its own network there.
+Invariants:
+
+- Malformed input closes only the session that sent it.
+- Responses leave in request order, in one write per event-loop iteration.
+- A connection with too much queued data is not read (`Transport.set_reading`).
+
+`broker.net.server` provides the real socket, and the simulator its own.
 """
 
 from __future__ import annotations
@@ -36,19 +40,19 @@ from wire.framing import Allocate, FrameError, LargeFrame, anonymous_memory
 log = logging.getLogger("sealog")
 
 NEARLY_SENT_BYTES = 1 << 20
-"""The socket takes the rest of an answer by itself."""
+"""Read-ahead starts when at most this much of a response is unsent."""
 REQUEST_COST_US = 40
 LONG_POLLS = frozenset({ApiKey.FETCH, ApiKey.JOIN_GROUP, ApiKey.SYNC_GROUP, ApiKey.TXN_OFFSET_COMMIT})
 """Requests that may wait for other clients. Later requests on the connection do not wait for their responses."""
 
 
 class Transport(Protocol):
-    """What a session needs of its socket."""
+    """The socket operations that a session needs."""
 
     def write(self, buffers: Sequence[Buffer]) -> None: ...
 
     def close(self) -> None:
-        """Cut the connection; nothing more is written or received."""
+        """Abort the connection. Nothing more is written or received."""
         ...
 
     def set_reading(self, reading: bool) -> None: ...
@@ -64,12 +68,13 @@ class RequestTarget(GuardedNode, Protocol):
 
 
 class Session:
-    """The requests of one connection on their way. `received`, `written` and `lost` come from the socket.
+    """The requests in progress on one connection. The socket calls `received`, `written` and `lost`.
 
     Args:
-        peer: The other side's address.
-        caller: Whose requests these are. Default: an anonymous client at `peer` on the default listener.
-        from_peer: The other side is an authenticated node, and each request names its caller (`broker.net.forwarded`).
+        peer: The remote address.
+        caller: The sender of the requests. Default: an anonymous client at `peer` on the default listener.
+        from_peer: The other side is an authenticated node, and each request names its caller
+            (`broker.net.forwarded`).
     """
 
     def __init__(
@@ -107,8 +112,8 @@ class Session:
         self._large: LargeFrame | None = None
         self._large_since_ms = 0
         self._out: list[Buffer] = []
-        self._undone: deque[Request] = deque()
-        """Taken in, and not begun."""
+        self._queued: deque[Request] = deque()
+        """Requests that have been received but not started."""
         self._pacer = Pacer(node.scheduler, offload, self._run_step, self._work)
         self._unfinished = 0
         """How many started requests, long polls aside, have no response yet. All are of `_unfinished_api`."""
@@ -126,18 +131,18 @@ class Session:
 
     @property
     def arriving_bytes(self) -> int:
-        """What is here of a request that is not whole yet."""
+        """The bytes received so far of an incomplete request."""
         return self._connection.buffered_bytes
 
     @property
     def arriving_since_ms(self) -> int | None:
-        """When the large request began that has not come to its end; None where there is none. Monotonic."""
+        """The monotonic time at which the incomplete large request began, or None if there is none."""
         return self._large_since_ms if self._large is not None else None
 
     @property
     def is_busy(self) -> bool:
         """Whether requests have arrived that are paused or not yet started."""
-        return bool(self._undone or self._pacer.held)
+        return bool(self._queued or self._pacer.held)
 
     def when_idle(self, callback: Step) -> None:
         """Call back once when `is_busy` has become false. Replaces an earlier callback."""
@@ -157,20 +162,20 @@ class Session:
         self._connection.limit_frames(MAX_REQUEST_BYTES)
 
     def received(self, data: bytes) -> None:
-        """Bytes from the peer; they must not change afterwards."""
+        """Process bytes from the socket. The buffer must not be modified afterwards."""
         self._take(lambda: self._connection.receive(data))
 
     @property
     def unwanted_bytes(self) -> int:
-        """So many bytes, the next ones from the peer, need only be counted (`passed_over`): they will be refused."""
+        """How many of the next bytes belong to a batch that will be rejected, and may be skipped (`passed_over`)."""
         return self._connection.unwanted_bytes
 
     def passed_over(self, size: int) -> None:
-        """So many unwanted bytes have come, and nobody keeps them."""
+        """Report that `size` unwanted bytes were discarded without being read."""
         self._take(lambda: self._connection.pass_over(size))
 
     def _most_bytes(self, topic: str | UUID) -> int:
-        """The size above which a batch for a topic is refused in any case, whatever else is wrong with it."""
+        """Return the size above which a batch for this topic is always rejected."""
         topics = self._node.topics
         found = topics.get_by_id(topic) if isinstance(topic, UUID) else topics.get(topic)
         # An unknown topic gets the default limit, because it may be auto-created before the request is complete.
@@ -187,7 +192,7 @@ class Session:
                 self._connection.large_frame,
                 self._node.scheduler.monotonic_ms(),
             )
-        self._undone.extend(requests)
+        self._queued.extend(requests)
         self._work()
         if self._closed:
             return
@@ -201,34 +206,34 @@ class Session:
         Requests of the same API overlap, so that pipelined writes share a flush. A request of another API waits for
         their responses and therefore sees their effects, as in Kafka, which handles one request at a time.
         """
-        undone, pacer = self._undone, self._pacer
-        while undone and not self._closed and not pacer.held and not self._connection.holds_enough:
-            if self._unfinished and undone[0].api_key != self._unfinished_api:
+        queued, pacer = self._queued, self._pacer
+        while queued and not self._closed and not pacer.held and not self._connection.holds_enough:
+            if self._unfinished and queued[0].api_key != self._unfinished_api:
                 return
             if pacer.meter.spent_us >= BUDGET_US:
                 pacer.continue_soon()
                 return
-            self._dispatch(undone.popleft())
+            self._dispatch(queued.popleft())
         if self._on_idle is not None and not self.is_busy:
             callback, self._on_idle = self._on_idle, None
             callback()
 
     def written(self, size_bytes: int) -> None:
-        """So many bytes of what was handed to the socket have left it."""
+        """Report that the socket has sent `size_bytes` of the written data."""
         self._connection.note_written(size_bytes)
         self._read_on()
-        if self._undone and not self._connection.holds_enough:
+        if self._queued and not self._connection.holds_enough:
             self._node.scheduler.call_soon(self._work)
         self._maybe_resume()
 
     def lost(self) -> None:
-        """The connection is gone: whoever still works for this peer may stop."""
+        """Report that the connection is gone, and abandon its calls."""
         self._closed = True
         for call in self._calls:
             call.abandoned = True
         self._calls.clear()
         self._out.clear()
-        self._undone.clear()
+        self._queued.clear()
         self._pacer.close()
         self._login = None
         self._on_idle = None
@@ -237,7 +242,7 @@ class Session:
         self._read_ahead.drop()
 
     def close(self, reason: str) -> None:
-        """End it, and no other."""
+        """Close the connection. `reason` is logged at debug level."""
         if not self._closed:
             log.debug("closing %s: %s", self._peer, reason)
             self._transport.close()
@@ -320,7 +325,7 @@ class Session:
             self._failed()
 
     def _failed(self) -> None:
-        """A fault of ours must not take the broker down: this client is cut off and may retry, the rest goes on."""
+        """Close only this connection after an internal error. The client may retry, and others are not affected."""
         self._on_fault()
         self.close("internal error")
 
@@ -334,7 +339,7 @@ class Session:
         self._deliver(self._calls.pop(call), buffers)
         if call.api_key not in LONG_POLLS:
             self._unfinished -= 1
-            if self._undone and not self._unfinished:
+            if self._queued and not self._unfinished:
                 self._pacer.continue_soon()
 
     def _rewrite(self, call: Call, buffers: Sequence[Buffer]) -> Steps[None]:
@@ -353,7 +358,7 @@ class Session:
             self._maybe_resume()
 
     def _write_out(self) -> None:
-        """One write per turn of the loop, however many answers it brought."""
+        """Write all responses of this event-loop iteration at once."""
         if not self._closed and self._out:
             if not self.is_busy:
                 self._pacer.meter.spent_us = 0
@@ -362,7 +367,7 @@ class Session:
             self._read_on()
 
     def _read_on(self) -> None:
-        """Read for the next fetch when the last answer does not need the time any more."""
+        """Read ahead for the next fetch, once the last response is nearly sent."""
         if self._connection.unsent_bytes <= NEARLY_SENT_BYTES:
             self._read_ahead.go_on()
 

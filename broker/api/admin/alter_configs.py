@@ -1,4 +1,4 @@
-"""AlterConfigs (key 33; KIP-133): replace all that is set on a topic or the broker."""
+"""AlterConfigs (key 33; KIP-133): replace all settings of a topic or broker."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def handle(node: AdminContext, call: Call, request: AlterConfigsRequest) -> None
 
 
 def _replaced(_: Resource, wanted: AlterConfigsResource) -> dict[str, str | None]:
-    """What is not named goes back to its default."""
+    """Settings that the request omits revert to their defaults."""
     for config in wanted.configs:
         if config.value is None:
             raise KafkaError(ErrorCode.invalid_request, f"{config.name} needs a value")

@@ -1,4 +1,4 @@
-"""sealog's own API for the cluster (design, section 7): status, add, drain, remove."""
+"""sealog's API for cluster administration: status, add, drain and remove. See docs/raft.md, "Node membership"."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ def handle(node: AdminContext, call: Call, request: messages.Request) -> None:
         _answer(call, _status(node, view, call.caller.listener))
         return
     if isinstance(view, SingleBrokerView):
-        why = "this broker serves by itself: nodes of a cluster are started with --node-id and --peers"
+        why = "this is a single broker; start cluster nodes with --node-id and --peers"
         _refuse(call, KafkaError(ErrorCode.invalid_request, why))
         return
     if view.controller() != view.node_id:
         _redirect(call, view)
         return
     if view.fixed_members and not isinstance(request, messages.Drain):
-        why = "the nodes of this cluster are fixed: none can be added or removed while it runs"
+        why = "this cluster has fixed members; nodes cannot be added or removed while it runs"
         _refuse(call, KafkaError(ErrorCode.unsupported_version, why))
         return
     try:
@@ -41,7 +41,7 @@ def handle(node: AdminContext, call: Call, request: messages.Request) -> None:
         _refuse(call, error)
     except Conflict:
         _refuse(
-            call, KafkaError(ErrorCode.invalid_update_version, "another change came in between; try again")
+            call, KafkaError(ErrorCode.invalid_update_version, "conflict with a concurrent change; try again")
         )
     except StoreFailed as failure:
         _refuse(call, KafkaError(ErrorCode.kafka_storage_error, str(failure)))
@@ -84,18 +84,18 @@ def _change(
 def _notes(
     registry: NodeRegistry, view: ClusterView, request: messages.Add | messages.Drain | messages.Remove
 ) -> tuple[str, ...]:
-    """What to know of a change of the cluster's nodes. Raises KafkaError where it cannot be made now."""
+    """Return notices for the operator about a membership change. Raises KafkaError if it is not allowed now."""
     ranges = view.ranges()
     if not ranges or isinstance(request, messages.Drain):
         return ()
-    # The first one, if not the only one, is that of which all nodes are members.
+    # The first entry is the metadata group, of which every node is a member.
     if isinstance(request, messages.Add):
         return check_add(request, registry.all(), ranges[0])
     return check_remove(request, registry.all(), ranges[0], view.down_nodes())
 
 
 def _plan(node: AdminContext, view: ClusterView, nodes: dict[int, NodeRecord]) -> tuple[str, ...]:
-    """What placement would do next with these nodes."""
+    """Describe the next steps that placement would take with these nodes."""
     ranges = [one.for_placement() for one in view.ranges()]
     policy = Policy(replication_factor=max((len(one.replicas) for one in ranges), default=1))
     return tuple(
@@ -105,7 +105,7 @@ def _plan(node: AdminContext, view: ClusterView, nodes: dict[int, NodeRecord]) -
 
 def _status(node: AdminContext, view: ClusterView, listener: str) -> messages.Response:
     registry = NodeRegistry(node.store, node.scheduler.now_ms)
-    nodes = _by_themselves(view) | registry.all()
+    nodes = _default_records(view) | registry.all()
     if listener != DEFAULT_LISTENER:
         # The records hold the default listener's addresses, which this client may be unable to use.
         addresses = {
@@ -122,8 +122,8 @@ def _status(node: AdminContext, view: ClusterView, listener: str) -> messages.Re
     )
 
 
-def _by_themselves(view: ClusterView) -> dict[int, NodeRecord]:
-    """Nodes that are not on record yet, or that never were there."""
+def _default_records(view: ClusterView) -> dict[int, NodeRecord]:
+    """Return default records for the nodes in the view, which the registry may not contain."""
     holders = {node for one in view.ranges() for node in one.replicas}
     found = dict.fromkeys(holders, NodeRecord(NodeState.UP.value))
     for one in view.brokers():
@@ -133,7 +133,7 @@ def _by_themselves(view: ClusterView) -> dict[int, NodeRecord]:
 
 def describe_nodes(view: ClusterView, registry: NodeRegistry) -> list[messages.Node]:
     """The cluster's members, including those that are not in the registry yet."""
-    nodes, away = _by_themselves(view) | registry.all(), view.down_nodes()
+    nodes, away = _default_records(view) | registry.all(), view.down_nodes()
     return [
         messages.Node(
             id=number,
@@ -172,7 +172,7 @@ def _redirect(call: Call, view: ClusterView) -> None:
         call,
         messages.Response(
             error=int(ErrorCode.not_controller),
-            message="another node takes changes" if there else "no node takes changes at the moment",
+            message="another node is the controller" if there else "the cluster has no controller",
             redirect=there[0] if there else "",
         ),
     )

@@ -1,6 +1,6 @@
-"""What is asked before nodes come and go: refusals with their reason, and what an operator should know of the outcome.
+"""Checks requests to add or remove a node, and reports the fault tolerance that results.
 
-Of the group of which all nodes are members: that of everything, or that of the metadata. A majority of them serves.
+The checks use the metadata group, of which every node is a member.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from wire.errors import ErrorCode, KafkaError
 
 
 def check_add(request: messages.Add, nodes: Mapping[int, NodeRecord], group: RangeStatus) -> tuple[str, ...]:
-    """Lines for the operator.
+    """Check that the node can be added, and return notices for the operator.
 
     Raises:
         KafkaError: REASSIGNMENT_IN_PROGRESS, INVALID_REQUEST.
@@ -24,16 +24,16 @@ def check_add(request: messages.Add, nodes: Mapping[int, NodeRecord], group: Ran
     try:
         _, port = parse_address(request.peer)
     except ConfigError as error:
-        raise KafkaError(ErrorCode.invalid_request, f"where is the node reached? {error}") from error
+        raise KafkaError(ErrorCode.invalid_request, f"invalid peer address: {error}") from error
     if not port:
         raise KafkaError(ErrorCode.invalid_request, f"{request.peer!r} names no port")
-    _check_alone(request.node, nodes)
+    _check_no_other_change(request.node, nodes)
     before = nodes.get(request.node)
     if group.name == METADATA and before is not None and before.node_state is NodeState.REMOVED:
-        # What it promised in the groups of ranges is not known any more, and others may still count on it.
+        # Its hard state in the range groups is gone, but other replicas may still rely on its votes.
         raise KafkaError(
             ErrorCode.invalid_request,
-            f"node {request.node} was removed: a node comes in under a number that none had before",
+            f"node {request.node} was removed and its id cannot be reused; choose a new node id",
         )
     for node, record in nodes.items():
         if (
@@ -51,8 +51,8 @@ def check_add(request: messages.Add, nodes: Mapping[int, NodeRecord], group: Ran
 def check_remove(
     request: messages.Remove, nodes: Mapping[int, NodeRecord], group: RangeStatus, away: Collection[int]
 ) -> tuple[str, ...]:
-    """As `check_add`."""
-    _check_alone(request.node, nodes)
+    """Check that the node can be removed. Returns and raises as `check_add`."""
+    _check_no_other_change(request.node, nodes)
     if request.node not in group.replicas:
         return ()
     rest = set(group.replicas) - {request.node}
@@ -62,32 +62,32 @@ def check_remove(
     if 2 * len(up) <= len(rest):
         raise KafkaError(
             ErrorCode.invalid_request,
-            f"of the nodes that would stay ({_names(rest)}) a majority must be there; {_names(rest - up)} "
-            f"{'is' if len(rest - up) == 1 else 'are'} away: start or remove "
+            f"a majority of the remaining nodes ({_names(rest)}) must be up, but {_names(rest - up)} "
+            f"{'is' if len(rest - up) == 1 else 'are'} down: start or remove "
             f"{'it' if len(rest - up) == 1 else 'them'} first",
         )
     return _tolerance(len(rest))
 
 
-def _check_alone(node: int, nodes: Mapping[int, NodeRecord]) -> None:
-    """One at a time; to give up one that is coming in, it is removed."""
+def _check_no_other_change(node: int, nodes: Mapping[int, NodeRecord]) -> None:
+    """Allow only one membership change at a time."""
     for other, record in nodes.items():
         if other == node:
             continue
         if record.node_state is NodeState.JOINING:
-            how = f"wait for it, or give it up: sealog cluster remove {other}"
-            raise KafkaError(ErrorCode.reassignment_in_progress, f"node {other} is coming in: {how}")
+            how = f"wait for it, or cancel with: sealog cluster remove {other}"
+            raise KafkaError(ErrorCode.reassignment_in_progress, f"node {other} is joining: {how}")
         if record.node_state is NodeState.LEAVING:
             raise KafkaError(ErrorCode.reassignment_in_progress, f"node {other} is leaving: wait for it")
 
 
 def _tolerance(count: int) -> tuple[str, ...]:
-    """What that number of nodes stands."""
+    """Describe how many node failures a cluster of `count` nodes tolerates."""
     lost = (count - 1) // 2
-    said = f"{count} node{'s' if count > 1 else ''} go on after the loss of {lost or 'none'}"
+    notice = f"a {count}-node cluster tolerates {lost or 'no'} node failure{'s' if lost > 1 else ''}"
     if count % 2 == 0:
-        said += f", no more than {count - 1} would: an odd number is better"
-    return (said,)
+        notice += f", the same as a {count - 1}-node cluster; use an odd number of nodes"
+    return (notice,)
 
 
 def _names(nodes: Collection[int]) -> str:

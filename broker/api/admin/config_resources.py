@@ -1,6 +1,6 @@
-"""What AlterConfigs and IncrementalAlterConfigs have in common: the resources they change, checked as a whole.
+"""The logic that AlterConfigs and IncrementalAlterConfigs share.
 
-A resource is changed as a whole or not at all. Source of the checks and their codes: Kafka's ConfigAdminManager and
+Each resource is changed atomically. The checks and error codes follow Kafka's ConfigAdminManager and
 ConfigurationControlManager.
 """
 
@@ -28,22 +28,22 @@ Done = Callable[[KafkaError | None], None]
 
 
 class Resource(Protocol):
-    """Something that has settings."""
+    """A topic or broker whose settings can be changed."""
 
     def stored(self) -> dict[str, str]:
-        """What is set on it, changes under way included."""
+        """Return its explicit settings, including changes that are not yet durable."""
         ...
 
     def list_default(self, name: str) -> str:
-        """What a list has where nothing is set. Raises KafkaError: INVALID_CONFIG where it is no list."""
+        """Return the default of a list setting. Raises KafkaError(INVALID_CONFIG) if it is not a list."""
         ...
 
     def check(self, values: Mapping[str, str | None]) -> dict[str, str]:
-        """All that may be set on it. Raises KafkaError."""
+        """Validate and return a complete set of settings. Raises KafkaError."""
         ...
 
     def replace(self, values: dict[str, str], done: Done) -> None:
-        """Set these checked values and nothing else; `done` when they are durable and in force."""
+        """Replace all settings with validated `values`. Calls `done` when they are durable."""
         ...
 
 
@@ -87,13 +87,14 @@ class _BrokerResource:
 
 
 def find_resource(node: AdminContext, kind: int, name: str) -> Resource:
-    """
+    """Return the resource that a request names.
+
     Raises:
         KafkaError: INVALID_TOPIC_EXCEPTION, UNKNOWN_TOPIC_OR_PARTITION, INVALID_REQUEST.
     """
     if kind == TOPIC_RESOURCE:
         if not name:
-            raise KafkaError(ErrorCode.invalid_request, "there are no settings for all topics")
+            raise KafkaError(ErrorCode.invalid_request, "a topic resource needs a name")
         return _TopicResource(node, find_topic(node, name))
     if kind == BROKER_RESOURCE:
         return _BrokerResource(node, name)
@@ -101,10 +102,7 @@ def find_resource(node: AdminContext, kind: int, name: str) -> Resource:
 
 
 def find_topic(node: NodeContext, name: str) -> TopicView:
-    """
-    Raises:
-        KafkaError: INVALID_TOPIC_EXCEPTION, UNKNOWN_TOPIC_OR_PARTITION.
-    """
+    """Return a topic. Raises KafkaError: INVALID_TOPIC_EXCEPTION or UNKNOWN_TOPIC_OR_PARTITION."""
     topic_names.check_legal(name)
     topic = node.topics.get(name)
     if topic is None:
@@ -116,7 +114,7 @@ def find_topic(node: NodeContext, name: str) -> TopicView:
 def alter(
     node: AdminContext, call: Call, request: Any, changed: Callable[[Resource, Any], dict[str, str | None]]
 ) -> Steps[None]:
-    """Alter every resource of a request. `changed` says what is to be set on a resource afterwards."""
+    """Alter every resource of a request. `changed` returns a resource's complete new settings."""
     times = Counter((wanted.resource_type, wanted.resource_name) for wanted in request.resources)
     results: list[Any] = []
     waiting = 1

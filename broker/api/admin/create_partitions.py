@@ -1,4 +1,4 @@
-"""CreatePartitions (key 37; KIP-195): let topics grow. The records that are there stay where they are."""
+"""CreatePartitions (key 37; KIP-195): add partitions to topics. Existing records do not move."""
 
 from __future__ import annotations
 

@@ -53,7 +53,9 @@ def handle(node: AdminContext, call: Call, request: DeleteTopicsRequest) -> Step
         if times[key] > 1 or (name is None) is (topic_id is None):
             waiting += 1
             report(
-                name, topic_id, KafkaError(ErrorCode.invalid_request, "a topic once, by its name or its id")
+                name,
+                topic_id,
+                KafkaError(ErrorCode.invalid_request, "name each topic once, by either name or id"),
             )
             continue
         waiting += 1
@@ -68,7 +70,7 @@ def handle(node: AdminContext, call: Call, request: DeleteTopicsRequest) -> Step
 
 
 def _known_as(node: AdminContext, name: str | None, topic_id: UUID | None) -> str | UUID | None:
-    """What is the same for every way to name a topic."""
+    """Return a key that is the same whether the topic is given by name or by id."""
     topic = node.topics.get_by_id(topic_id) if name is None else None
     return topic.name if topic is not None else name or topic_id
 

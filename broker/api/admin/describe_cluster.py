@@ -18,7 +18,7 @@ def handle(node: NodeContext, call: Call, request: DescribeClusterRequest) -> No
         known = endpoint_type == _CONTROLLERS
         call.answer(
             error_code=ErrorCode.mismatched_endpoint_type if known else ErrorCode.unsupported_endpoint_type,
-            error_message="this is a broker's address; there are no others",
+            error_message="this is a broker endpoint; sealog has no other endpoint types",
             endpoint_type=_BROKERS,
             cluster_id="",
             brokers=(),

@@ -1,4 +1,4 @@
-"""DescribeConfigs (key 32): the settings of topics and of this broker, with where each value comes from (KIP-226)."""
+"""DescribeConfigs (key 32): the settings of topics and of this broker, with the source of each value (KIP-226)."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ _DEFAULT_IS_NO_SYNONYM = frozenset({"retention.ms", "segment.ms"})
 """Kafka takes their defaults from broker settings in hours, so it lists no default among their synonyms."""
 
 _Chain = tuple[tuple[Source, str, str], ...]
-"""(source, name there, value) of every place that has a value, the one in force first."""
+"""The synonyms of a setting as (source, name, value), in order of precedence."""
 
 
 def _entries(node: NodeContext, kind: int, name: str) -> Iterator[tuple[Entry, _Chain]]:

@@ -13,8 +13,7 @@ from wire.request_types import DescribeLogDirsRequest
 
 
 def handle(node: NodeContext, call: Call, request: DescribeLogDirsRequest) -> None:
-    """Sizes are of the partitions' entries; segments are shared by the partitions of a range, preallocated space and
-    indexes are nobody's. Free space is not reported."""
+    """A size counts only the partition's entries, without preallocated space or indexes. Free space is omitted."""
     topics = (
         call.build(
             "DescribeLogDirsTopic",

@@ -14,7 +14,7 @@ from wire.errors import ErrorCode
 from wire.request_types import DescribeTopicPartitionsRequest
 
 MAX_PARTITIONS = 2_000
-"""Per answer, whatever is asked for (Kafka's max.request.partition.size.limit)."""
+"""The limit per response, regardless of the request (Kafka's max.request.partition.size.limit)."""
 
 
 @stepwise

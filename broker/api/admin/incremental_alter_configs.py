@@ -1,4 +1,4 @@
-"""IncrementalAlterConfigs (key 44; KIP-339): change some of what is set on a topic or the broker."""
+"""IncrementalAlterConfigs (key 44; KIP-339): change individual settings of a topic or broker."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def _changed(
         if operation not in (_SET, _DELETE, _APPEND, _SUBTRACT):
             raise KafkaError(ErrorCode.invalid_request, f"unknown operation {operation}")
         if operation == _DELETE:
-            values.pop(name, None)  # a name that nobody knows is not set, which is what was asked for
+            values.pop(name, None)  # Deleting an unknown setting is not an error.
             continue
         if value is None:
             raise KafkaError(ErrorCode.invalid_request, f"{name} needs a value")

@@ -1,4 +1,4 @@
-"""sealog's own API for layouts (design, section 5): split, merge, seal, describe."""
+"""sealog's API for topic layouts: split, merge, seal and describe. See docs/design.md, "Splits and merges"."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def _describe(node: AdminContext, topic: Topic) -> messages.Response:
 
 
 def _describe_ranges(node: AdminContext, topic: ReplicatedTopic) -> messages.Response:
-    """Where each range has leaders of its own: of segments, those that the controller has itself."""
+    """Describe a topic of a cluster. Only the segments of the controller's own replicas are listed."""
     layouts = cast("SplitMergeController", node.layouts)
     return messages.Response(
         ranges=layouts.spans(topic),

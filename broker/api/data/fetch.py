@@ -1,8 +1,7 @@
-"""Fetch (key 1): answer at once if there is enough to read, else wait for the high watermark or the LSO to move.
+"""Fetch (key 1): respond at once if there is enough data, otherwise wait for the high watermark or LSO to move.
 
-A waiting fetch is woken by its partitions; only a leader that does not know its end for a moment looks again by time.
-Sessions (KIP-227) are answered truthfully with session id 0: every fetch is a full one, and the next one of a session
-is refused.
+Partitions wake a waiting fetch. It polls only while a new leader has not yet committed in its term. Fetch sessions
+(KIP-227) are declined with session id 0, so every fetch is a full one and an incremental fetch is refused.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ from wire.request_types import FetchPartition, FetchRequest
 
 TOPIC_ID_VERSION = 13
 LATE_MS = 4
-"""An empty answer comes this much after `max_wait`: kafka-go cuts its own deadline to whole ms and would reconnect."""
+"""An empty response is sent this long after `max_wait`. kafka-go truncates its deadline and would reconnect."""
 UNSURE_MS = 5
 FULL_FETCH, BEGIN_SESSION = -1, 0
 _READ_COMMITTED = 1
@@ -47,7 +46,7 @@ _SKIP_COST_US = 1_000
 
 @stepwise
 def handle(node: DataContext, call: Call, request: FetchRequest) -> Steps[None]:
-    # Other epochs begin or end a session, whatever its id: what they ask for is a full fetch.
+    # These two epochs close or open a session, so they are full fetches regardless of the session id.
     if getattr(request, "session_epoch", FULL_FETCH) not in (FULL_FETCH, BEGIN_SESSION):
         call.answer_raw(
             encode_fetch_response(
@@ -59,8 +58,11 @@ def handle(node: DataContext, call: Call, request: FetchRequest) -> Steps[None]:
 
 
 class _Read(Struct, frozen=True):
-    """Of one partition. `next` is where the next fetch finds more below the limit; `is_cut`: the end of the answer,
-    not the client's bound for a partition, is where the reading ended."""
+    """The result of reading one partition.
+
+    `next` is where the next fetch will find more data, if any. `is_cut` means that the read stopped at the size
+    limit of the response, not at that of the partition.
+    """
 
     result: FetchPartitionResult
     size_bytes: int
@@ -69,7 +71,7 @@ class _Read(Struct, frozen=True):
 
 
 class _Fetch:
-    """One fetch from its arrival to its answer."""
+    """One Fetch request, from its arrival to its response."""
 
     __slots__ = (
         "_beyond_end",
@@ -116,7 +118,7 @@ class _Fetch:
         self._beyond_end: list[Partition] = []
         self._is_confirmed = False
         self._is_unsure = False
-        """At the last reading some partition's leader did not know its end: that passes, so the answer waits."""
+        """The last read met a leader that has not committed in its term. That is temporary, so the fetch waits."""
         self._is_reading = False
         self._is_stale = False
         """A partition may have grown since the last read visited it, because that read was paused."""
@@ -125,9 +127,11 @@ class _Fetch:
         """Each topic, its name or id as in the request, and its partitions' entries. A partition appears once."""
         self._order: list[tuple[int, int]] = []
         self._sent: list[tuple[Partition, int]] = []
-        """The bytes of the last reading by partition. They are counted if that reading becomes the response."""
+        """The bytes of the last read by partition. They are counted if that read becomes the response."""
         self._next: list[Wanted] = []
-        """Where the next fetch goes on, if there is anything to read there: first what this one has no room for."""
+        """The positions to read ahead for the next fetch, starting with the partitions that did not fit in this
+        one.
+        """
         self._rotates = self._max_bytes < allowed
 
     def start(self) -> Steps[None]:
@@ -147,7 +151,7 @@ class _Fetch:
             yield 2
         self._rotates = self._rotates and len(self._order) > 1
         if self._rotates:
-            # The client would take more than it gets: no partition may always be the first one.
+            # The broker's limit caps the response, so rotate the order to keep later partitions from starving.
             start = self._call.correlation_id % len(self._order)
             self._order = self._order[start:] + self._order[:start]
         yield from self._read_or_wait()
@@ -217,7 +221,7 @@ class _Fetch:
         self._watched.clear()
 
     def _read(self) -> Steps[tuple[list[FetchTopicResult], int, bool]]:
-        """(results, bytes of records, whether an error makes it final)."""
+        """Read all partitions. Returns the results, their record bytes, and whether to respond at once."""
         left = self._max_bytes
         size = 0
         final = self._is_unsure = self._is_stale = False
@@ -238,7 +242,7 @@ class _Fetch:
             redirected = result.preferred_read_replica != NO_NODE
             final = final or redirected or result.error is not ErrorCode.none
             size += one.size_bytes
-            # Where the answer's end cut a partition short there is no room for another one's batch either.
+            # If the response limit cut one partition short, no other batch fits either.
             left = 0 if one.is_cut else left - one.size_bytes
             if one.next is not None:
                 (read if one.size_bytes else unread).append(one.next)
@@ -255,7 +259,7 @@ class _Fetch:
         return topics, size, final or not topics
 
     def _read_first(self) -> Sequence[tuple[int, int]]:
-        """The order of reading: what is in memory already comes first."""
+        """Return the read order, with the partitions that were read ahead first."""
         ahead = self._call.read_ahead
         if ahead is None or ahead.is_empty or not self._rotates:
             return self._order
@@ -282,7 +286,7 @@ class _Fetch:
                 raise KafkaError(ErrorCode.not_leader_or_follower)
             check_leader_epoch(partition, getattr(one, "current_leader_epoch", -1))
             if leads and not self._view.has_committed_in_term(partition):
-                # Who reads up to the high watermark would stop before what was acknowledged.
+                # The high watermark may still be below acknowledged writes, so a consumer could stop too early.
                 self._is_unsure = True
                 raise KafkaError(ErrorCode.not_leader_or_follower)
             high_watermark, stable = partition.high_watermark, partition.last_stable_offset
@@ -299,7 +303,7 @@ class _Fetch:
             is_cut = False
             if one.fetch_offset < limit and replica == NO_NODE:
                 wanted = Wanted(partition, one.fetch_offset, self._committed, one.partition_max_bytes)
-                # Where nothing was found yet, the first batch is sent however little the client wants.
+                # The first batch of a response is returned even if it exceeds the limits (KIP-74).
                 if left > 0 or first:
                     found = self._fetch(wanted, left, first=first)
                     records, size = found.records, found.size_bytes
@@ -345,10 +349,10 @@ class _Fetch:
         return found
 
     def _replica_for(self, partition: Partition, fetch_offset: int) -> int:
-        """The replica that the client should rather ask (KIP-392), or NO_NODE: it is answered here.
+        """Return the preferred read replica (KIP-392), or NO_NODE if this node serves the fetch.
 
         Raises:
-            KafkaError: this node only follows, and the client named no rack, or the node does not have that offset.
+            KafkaError: This node is a follower, and the client named no rack or the offset is not available here.
         """
         view = self._view
         if view.leads(partition):
@@ -390,10 +394,7 @@ class _Fetch:
 
 
 def check_leader_epoch(partition: Partition, current_leader_epoch: int) -> None:
-    """
-    Raises:
-        KafkaError: FENCED_LEADER_EPOCH or UNKNOWN_LEADER_EPOCH where the client's view is older or newer (KIP-320).
-    """
+    """Raise FENCED_LEADER_EPOCH or UNKNOWN_LEADER_EPOCH if the client's epoch is older or newer (KIP-320)."""
     if current_leader_epoch == -1:
         return
     if current_leader_epoch < partition.log.term:

@@ -1,7 +1,4 @@
-"""Who leads instead (KIP-951): the current leader beside an error, and the endpoints of all that were named.
-
-A client that hears it goes there at once instead of asking for metadata first.
-"""
+"""Leader hints (KIP-951): an error names the current leader and its endpoint, which saves a Metadata request."""
 
 from __future__ import annotations
 
@@ -43,7 +40,7 @@ def name_leader(
 
 
 def endpoints(brokers: Iterable[Broker], results: Iterable[Hinted]) -> Sequence[NodeEndpoint]:
-    """Where the leaders that the results name are reached, each once, by number."""
+    """Return the endpoint of each leader that the results name, sorted by node id."""
     named = {result.leader_id for result in results} - {NO_NODE}
     if not named:
         return ()

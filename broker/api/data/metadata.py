@@ -1,4 +1,4 @@
-"""Metadata (key 3): the brokers, the topics and their leaders; creates topics that are asked for, if allowed."""
+"""Metadata (key 3): lists brokers, topics and leaders, and creates missing topics if that is allowed."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from wire.errors import ErrorCode, KafkaError
 from wire.request_types import MetadataRequest, MetadataRequestTopic
 
 TOPIC_ID_VERSION = 12
-"""Versions 10 and 11 have the field already; there a topic still goes by its name."""
+"""Versions 10 and 11 have the topic id field, but must still identify topics by name."""
 _LEADERSHIP_COST_US = 20
 
 
@@ -65,7 +65,7 @@ def describe(
             found.append(_topic(node, call, result, asked))
         arrived()
 
-    # A topic that has an id goes by it, whatever it is called.
+    # If a request gives both, the topic id takes precedence over the name.
     seen = set()
     for topic_id, name in map(_named, wanted):
         yield 5

@@ -1,7 +1,7 @@
-"""OffsetForLeaderEpoch (key 23; KIP-101, KIP-320): where a leader epoch ended, for consumers that check their
-position after a change of leader (here: after a restart).
+"""OffsetForLeaderEpoch (key 23; KIP-101, KIP-320): the end offset of a leader epoch.
 
-Source of the cases: Kafka's LeaderEpochFileCache.
+Consumers use it to validate their position after a leader change or a restart. The cases follow Kafka's
+LeaderEpochFileCache.
 """
 
 from __future__ import annotations
@@ -52,8 +52,7 @@ def handle(node: NodeContext, call: Call, request: OffsetForLeaderEpochRequest) 
 
 
 def end_of_epoch(partition: Partition, epoch: int) -> tuple[int, int]:
-    """(the largest epoch not above this one that wrote anything, the offset after its last record); -1 where this
-    one is yet to come."""
+    """Return the highest epoch up to `epoch` that has records, and its end offset. Both are -1 for a future epoch."""
     term = partition.log.term
     if epoch == term:
         return epoch, partition.end_offset

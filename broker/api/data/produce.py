@@ -29,13 +29,13 @@ from wire.records.validation import RejectedRecordsError, validate_batch
 from wire.request_types import ProducePartitionProduceData, ProduceRequest
 
 IMPLICIT_ADD_VERSION = 12
-"""From here on the produce itself adds its partition to the transaction (KIP-890)."""
+"""From this version on, a write adds its partition to the transaction (KIP-890)."""
 ABORTABLE_VERSION = 11
 ZSTD_VERSION = 7
 TOPIC_ID_VERSION = 13
 PARTITION_COST_US = 15
 """Handling one partition of the request, apart from its records."""
-_OF_THE_LOG = frozenset(
+_WITH_LOG_START = frozenset(
     {
         ErrorCode.out_of_order_sequence_number,
         ErrorCode.invalid_producer_epoch,
@@ -104,7 +104,7 @@ def _pausing(state: ProduceState) -> None:
 
 
 def _resumed(node: DataContext, state: ProduceState) -> None:
-    """Forget what may have changed while the request was paused: its transaction, for one, may have ended."""
+    """Drop cached state after a pause. For example, the transaction may have ended in the meantime."""
     state.admitted.clear()
     state.view = node.cluster
     state.now_ms = node.scheduler.now_ms()
@@ -152,12 +152,12 @@ def _append(
                     part.index,
                     ErrorCode.invalid_txn_state,
                     log_start_offset=partition.log_start_offset,
-                    error_message="a plain batch amid its producer's transaction",
+                    error_message="non-transactional batch from a producer that has an open transaction",
                 )
             appended = _append_plain(state.view, partition, header, records, overtakes=overtakes)
             if state.acks != -1:
                 partition.acknowledged_end = partition.end_offset
-            # A duplicate may be durable long since; what else this request wrote to the log is not.
+            # A duplicate has an old LSN, which must not lower that of the request's other writes to this log.
             state.durable_at[log] = max(appended.lsn, state.durable_at.get(log, 0))
             return _accepted(state, partition, header, appended, append_time_ms)
         admission = node.coordinator.admission
@@ -178,7 +178,7 @@ def _append(
                 header,
                 records,
                 txn_seq=transaction.txn_seq,
-                # A first batch that got lost must not be followed by a second one as if nothing were missing.
+                # If the producer's first batch was lost, its second must not be accepted as the first.
                 require_known_producer=implicit or overtakes,
             )
         except SequenceGap as gap:
@@ -186,7 +186,7 @@ def _append(
                 raise KafkaError(ErrorCode.not_enough_replicas, gap.message) from gap
             raise
         if appended.duplicate:
-            _check_repeat(partition, header.producer_id, appended)
+            _check_duplicate(partition, header.producer_id, appended)
         else:
             admission.wrote(
                 transaction,
@@ -211,7 +211,7 @@ def _append(
         return None
     except SequenceOverlap as overlap:
         assert partition is not None
-        return _rejected(state, partition, key, part, _of_aborted(partition, header.producer_id, overlap))
+        return _rejected(state, partition, key, part, _overlap_error(partition, header.producer_id, overlap))
     except KafkaError as error:
         return _rejected(state, partition, key, part, error)
 
@@ -230,7 +230,7 @@ def _rejected(
     if isinstance(error, RejectedRecordsError):
         result.record_errors = error.record_errors[: state.record_errors_left]
         state.record_errors_left -= len(result.record_errors)
-    if partition is not None and (error.code in _OF_THE_LOG or isinstance(error, RejectedRecordsError)):
+    if partition is not None and (error.code in _WITH_LOG_START or isinstance(error, RejectedRecordsError)):
         result.log_start_offset = partition.log_start_offset
     if error.code in leader_hints.OF_PRODUCE:
         leader_hints.name_leader(state.view, partition, result)
@@ -242,13 +242,13 @@ def _rejected(
 def _append_plain(
     view: ClusterView, partition: Partition, header: BatchHeader, records: Any, *, overtakes: bool
 ) -> Appended:
-    """Outside a transaction.
+    """Append a non-transactional batch.
 
-    Soon after a change of leaders a batch ahead of its turn is refused by NOT_ENOUGH_REPLICAS, on which clients send
-    all again, in order. For librdkafka may send a batch to the new leader before it has taken back the one before it,
-    which failed at the old one; and it takes OUT_OF_ORDER_SEQUENCE_NUMBER for a reason to number all that it has anew,
-    under the next epoch: what else is in doubt, in whatever partition, would then be in the log twice. (A transaction
-    that goes on under a new leader would abort for the same. One that misses batches for good was refused before.)
+    Shortly after a leader change, a sequence gap gets NOT_ENOUGH_REPLICAS, which makes clients resend everything in
+    order. librdkafka may send a batch to the new leader before it has requeued the previous one, which failed at
+    the old leader. On OUT_OF_ORDER_SEQUENCE_NUMBER it would renumber all its batches under a new epoch, and
+    duplicate those that are in doubt in any partition. A transactional producer would abort, so `_append` treats it
+    the same way.
     """
     lately = view.led_lately(partition)
     try:
@@ -261,30 +261,33 @@ def _append_plain(
         raise
 
 
-def _check_repeat(partition: Partition, producer_id: int, appended: Appended) -> None:
-    """A batch under sequences that an aborted transaction used is not in the log for any reader.
+def _check_duplicate(partition: Partition, producer_id: int, appended: Appended) -> None:
+    """Reject a batch that looks like a duplicate of an aborted one.
 
-    Under the first protocol the epoch outlives an abort. A client that lost an answer, aborted, and used the sequences
-    again for other records would lose these without a word, were it told that they are there (redpanda pull 5026).
+    Under transactions v1, an abort does not bump the epoch. A client that missed a response and aborted may reuse
+    the sequence numbers for other records. Acknowledging those as duplicates would lose them silently (Redpanda
+    pull request 5026).
     """
     if partition.transactions.is_aborted(producer_id, appended.base_offset):
         raise KafkaError(
             ErrorCode.transaction_abortable,
-            f"its sequences are those of an aborted batch, at {appended.base_offset} of {partition}",
+            f"the batch reuses the sequence numbers of the aborted batch at offset {appended.base_offset} "
+            f"of {partition}",
         )
 
 
-def _of_aborted(partition: Partition, producer_id: int, overlap: SequenceOverlap) -> KafkaError:
-    """The same, where the new batch is cut otherwise than the aborted one, so that it is no repeat of it.
+def _overlap_error(partition: Partition, producer_id: int, overlap: SequenceOverlap) -> KafkaError:
+    """Return the error for a batch whose sequence numbers overlap earlier batches without matching one.
 
-    librdkafka gives the sequences of a batch that it took back when it aborted, and whose answer a crash took, to the
-    next records. OUT_OF_ORDER_SEQUENCE_NUMBER would end that producer; on this it aborts, and counts on from there.
+    After an abort, librdkafka reuses the sequence numbers of a batch whose response was lost.
+    OUT_OF_ORDER_SEQUENCE_NUMBER would be fatal to it. On TRANSACTION_ABORTABLE it aborts and continues.
     """
     if not partition.transactions.is_aborted(producer_id, overlap.last_base_offset):
         return overlap
     return KafkaError(
         ErrorCode.transaction_abortable,
-        f"its sequences are those of what was aborted, up to {overlap.last_base_offset} of {partition}",
+        f"the batch reuses the sequence numbers of aborted batches, up to offset {overlap.last_base_offset} "
+        f"of {partition}",
     )
 
 
@@ -312,12 +315,13 @@ def _accepted(
 
 
 def _code_for(call: Call, code: ErrorCode) -> ErrorCode:
-    """The error that this version's clients understand.
+    """Translate an error into one that clients of this request version handle correctly.
 
-    A fenced producer hears INVALID_PRODUCER_EPOCH from Produce, as in Kafka. One whose transaction a power cut took
-    hears what its client aborts and goes on after. Under transactions v2 that is INVALID_PRODUCER_EPOCH, too, as after
-    a timeout in Kafka: Kafka Streams 4.3 ends at TRANSACTION_ABORTABLE. In versions without TRANSACTION_ABORTABLE it
-    is INVALID_PRODUCER_ID_MAPPING, since INVALID_PRODUCER_EPOCH is the end of a librdkafka producer.
+    A fenced producer gets INVALID_PRODUCER_EPOCH, as in Kafka. A producer whose transaction was lost must get an
+    error on which it aborts and continues. Under transactions v2 that is also INVALID_PRODUCER_EPOCH, as after a
+    timeout in Kafka, because Kafka Streams 4.3 treats TRANSACTION_ABORTABLE as fatal. Versions without
+    TRANSACTION_ABORTABLE get INVALID_PRODUCER_ID_MAPPING, because librdkafka treats INVALID_PRODUCER_EPOCH as
+    fatal.
     """
     if code is ErrorCode.producer_fenced:
         return ErrorCode.invalid_producer_epoch

@@ -1,4 +1,4 @@
-"""ConsumerGroupDescribe (key 69; KIP-848): groups of the new protocol. Others do not exist for it."""
+"""ConsumerGroupDescribe (key 69; KIP-848). Classic groups are reported as not found."""
 
 from __future__ import annotations
 

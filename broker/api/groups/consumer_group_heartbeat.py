@@ -1,4 +1,4 @@
-"""ConsumerGroupHeartbeat (key 68; KIP-848): a member of the new group protocol joins, lives or leaves."""
+"""ConsumerGroupHeartbeat (key 68; KIP-848): a member joins its group, keeps its session alive, or leaves."""
 
 from __future__ import annotations
 

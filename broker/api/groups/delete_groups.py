@@ -1,4 +1,4 @@
-"""DeleteGroups (key 42; KIP-229): groups without members, with their offsets. Answered when that is durable."""
+"""DeleteGroups (key 42; KIP-229): delete empty groups and their offsets. Responds when that is durable."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def handle(node: CoordinatorContext, call: Call, request: DeleteGroupsRequest) -
 
 
 def delete_group(node: CoordinatorContext, group_id: str, reply: Any) -> None:
-    """Offsets first: a crash in between leaves an empty group without any."""
+    """Delete the offsets, then the group. A crash in between leaves an empty group without offsets."""
     group = group_views.describe(node, group_id)
     if group is None:
         reply(ErrorCode.group_id_not_found)

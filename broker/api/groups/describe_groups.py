@@ -1,4 +1,4 @@
-"""DescribeGroups (key 15): the classic groups; one that does not exist is Dead, and an error from version 6 on."""
+"""DescribeGroups (key 15), for classic groups. An unknown group is Dead, and also an error from version 6 on."""
 
 from __future__ import annotations
 

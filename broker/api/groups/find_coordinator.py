@@ -1,4 +1,4 @@
-"""FindCoordinator (key 10; batched from version 4 on, KIP-699): a broker by itself coordinates everything."""
+"""FindCoordinator (key 10; batched from version 4 on, KIP-699). One node coordinates all groups and transactions."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def handle(node: NodeContext, call: Call, request: FindCoordinatorRequest) -> No
             return _absent(ErrorCode.invalid_request, f"unknown coordinator type {request.key_type}")
         broker = brokers.get(view.coordinator(kind, key))
         if broker is None:
-            return _absent(ErrorCode.coordinator_not_available, "no node coordinates it at the moment")
+            return _absent(ErrorCode.coordinator_not_available, "no coordinator is available")
         return {
             "error_code": ErrorCode.none,
             "error_message": None,

@@ -1,4 +1,4 @@
-"""OffsetCommit (key 8): a group's offsets outside any transaction, answered when they are durable."""
+"""OffsetCommit (key 8): commit offsets outside a transaction. Responds when they are durable."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def handle(node: CoordinatorContext, call: Call, request: OffsetCommitRequest) -
         knows_epochs=call.version >= MEMBER_EPOCH_VERSION,
     )
     node.arm_group_timer()
-    refused = of_an_empty_group(node, request.group_id, refused)
+    refused = empty_group_error(node, request.group_id, refused)
     codes, offsets = checked.accepted(node, refused)
     if not offsets:
         _answer(call, request, codes)
@@ -57,13 +57,13 @@ Codes = dict[tuple[str | UUID | None, int], ErrorCode]
 
 
 def topic_key(topic: Any) -> str | UUID | None:
-    """What names a topic in this version: its id from version 10 of OffsetCommit on, its name otherwise."""
+    """Return the topic's id from OffsetCommit version 10 on, and otherwise its name."""
     key: str | UUID | None = topic.topic_id if hasattr(topic, "topic_id") else topic.name
     return key
 
 
-def of_an_empty_group(node: CoordinatorContext, group_id: str, refused: ErrorCode) -> ErrorCode:
-    """A group that only holds offsets is an empty group: what is wrong then is the member (as in Kafka)."""
+def empty_group_error(node: CoordinatorContext, group_id: str, refused: ErrorCode) -> ErrorCode:
+    """Return UNKNOWN_MEMBER_ID instead of `refused` for a group that has only offsets. Kafka treats it as empty."""
     if refused not in (ErrorCode.illegal_generation, ErrorCode.group_id_not_found):
         return refused
     if node.groups.describe(group_id) is not None:

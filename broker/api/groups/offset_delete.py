@@ -1,4 +1,4 @@
-"""OffsetDelete (key 47; KIP-496): a group's offsets of topics that none of its members reads."""
+"""OffsetDelete (key 47; KIP-496): delete a group's offsets for topics to which no member subscribes."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def handle(node: CoordinatorContext, call: Call, request: OffsetDeleteRequest) -
         return
     subscribed = group_views.subscribed_topics(group) if group.members else frozenset()
     for at, code in codes.items():
-        # Members that do not say what they read may read anything.
+        # If the subscriptions are unknown, assume that every topic is in use.
         if code is ErrorCode.none and (subscribed is None or at[0] in subscribed):
             codes[at] = ErrorCode.group_subscribed_to_topic
     unread = [at for at, code in codes.items() if code is ErrorCode.none]

@@ -35,7 +35,7 @@ def handle(node: CoordinatorContext, call: Call, request: OffsetFetchRequest) ->
         call.answer(groups=groups)
     else:
         unavailable = _unavailable(node)
-        # Version 1 has no error of the whole: there each offset says so.
+        # Version 1 has no top-level error, so each partition carries it.
         refused = unavailable is not ErrorCode.none and call.version >= TOP_ERROR_VERSION
         topics = (
             ()
@@ -48,8 +48,7 @@ def handle(node: CoordinatorContext, call: Call, request: OffsetFetchRequest) ->
 
 
 def _unavailable(node: CoordinatorContext) -> ErrorCode:
-    """After the metadata store has failed, what a commit that was answered put into force may be missing in memory; the
-    next start finds it."""
+    """Refuse reads after a store failure: acknowledged offsets may be missing from memory until a restart."""
     return ErrorCode.coordinator_not_available if node.store.failure is not None else ErrorCode.none
 
 

@@ -71,7 +71,7 @@ def handle(node: CoordinatorContext, call: Call, request: AddPartitionsToTxnRequ
 
 
 def refuse_all(call: Call, request: AddPartitionsToTxnRequest, code: ErrorCode) -> None:
-    """Answer the same about every partition."""
+    """Respond with `code` for every partition."""
 
     def codes(topics: Sequence[AddPartitionsToTxnTopic]) -> dict[tuple[str, int], ErrorCode]:
         return {(topic.name, index): code for topic in topics for index in topic.partitions}
@@ -115,7 +115,7 @@ def _add(
     # A topic may have been deleted while the request was paused, so the known partitions are checked again.
     unknown = {at for at in wanted if not (exists[at] and _exists(node, at))}
     if unknown:
-        # All or nothing, as in Kafka: the known ones hear that they were not tried.
+        # All or nothing, as in Kafka: the existing partitions get OPERATION_NOT_ATTEMPTED.
         reply(
             {
                 at: ErrorCode.unknown_topic_or_partition

@@ -1,4 +1,4 @@
-"""DescribeProducers (key 61; KIP-664): who has written to a partition lately, and whose transaction is open there."""
+"""DescribeProducers (key 61; KIP-664): a partition's active producers and their open transactions."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def _producers(call: Call, partition: Partition) -> Iterator[Any]:
             producer_epoch=state.epoch,
             last_sequence=state.batches[-1][1],
             last_timestamp=state.active_ms,
-            # No coordinator ever wrote a marker here.
+            # Kafka takes this from the last transaction marker, and sealog writes none.
             coordinator_epoch=_NONE,
             current_txn_start_offset=open_offsets.get(producer_id, _NONE),
         )

@@ -1,4 +1,4 @@
-"""EndTxn (key 26): commit or abort. From version 5 on it answers the producer's next identity (KIP-890)."""
+"""EndTxn (key 26): commit or abort. From version 5 on, it returns the next producer id and epoch (KIP-890)."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ from wire.errors import ErrorCode, KafkaError
 from wire.request_types import InitProducerIdRequest
 
 PRODUCER_FENCED_VERSION = 4
-"""Older clients hear INVALID_PRODUCER_EPOCH instead of PRODUCER_FENCED."""
+"""Older clients get INVALID_PRODUCER_EPOCH instead of PRODUCER_FENCED."""
 
 
 def handle(node: CoordinatorContext, call: Call, request: InitProducerIdRequest) -> None:

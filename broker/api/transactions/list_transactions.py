@@ -14,7 +14,7 @@ _NO_DURATION = -1
 
 @stepwise
 def handle(node: CoordinatorContext, call: Call, request: ListTransactionsRequest) -> Steps[None]:
-    """The duration is that of a running transaction: an id without one is longer than nothing."""
+    """The duration filter matches only ids that have a running transaction."""
     states, producer_ids = set(request.state_filters), set(request.producer_id_filters)
     longer_than_ms = getattr(request, "duration_filter", _NO_DURATION)
     pattern = None

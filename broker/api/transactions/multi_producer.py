@@ -1,4 +1,4 @@
-"""sealog's own API for group transactions (design T10): enlist, commit, abort, extend, describe."""
+"""sealog's API for multi-producer transactions (T10): enlist, commit, abort, extend and describe."""
 
 from __future__ import annotations
 

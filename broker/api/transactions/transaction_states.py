@@ -1,4 +1,4 @@
-"""What Kafka's administrators call the states of a transactional id (DescribeTransactions, ListTransactions)."""
+"""Kafka's names for transaction states, as DescribeTransactions and ListTransactions report them."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from txn.transaction import State, TransactionalId
 EMPTY, ONGOING, COMMITTING, ABORTING = "Empty", "Ongoing", "PrepareCommit", "PrepareAbort"
 COMMITTED, ABORTED = "CompleteCommit", "CompleteAbort"
 
-_NEVER_HERE = ("Dead", "PrepareEpochFence")
-KNOWN = frozenset({EMPTY, ONGOING, COMMITTING, ABORTING, COMMITTED, ABORTED, *_NEVER_HERE})
-"""Every name that may be asked for."""
+_UNUSED_STATES = ("Dead", "PrepareEpochFence")
+KNOWN = frozenset({EMPTY, ONGOING, COMMITTING, ABORTING, COMMITTED, ABORTED, *_UNUSED_STATES})
+"""The names that are valid in a state filter."""
 
 _OPEN = {
     State.OPEN: ONGOING,
@@ -21,7 +21,7 @@ _OPEN = {
 
 
 def state_name(held: TransactionalId) -> str:
-    """An id without a transaction is shown by how the last one ended."""
+    """Return the state of the id's running transaction, or else the outcome of its last one."""
     if held.open is not None:
         return _OPEN[held.open.state]
     if held.last_end is None:

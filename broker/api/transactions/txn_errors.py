@@ -1,9 +1,9 @@
-"""Which error code a version of a transaction API can hear (kafka-clients facts in docs/compatibility.md).
+"""Translates transaction errors into codes that a request's version supports. See docs/compatibility.md.
 
-Versions that lack PRODUCER_FENCED hear INVALID_PRODUCER_EPOCH. Where a transaction can only abort, versions that lack
-TRANSACTION_ABORTABLE hear a code on which clients abort and go on with the same producer: INVALID_PRODUCER_ID_MAPPING,
-but from TxnOffsetCommit, where that is the end of a librdkafka or kafka-python producer, ILLEGAL_GENERATION. aiokafka
-takes every error of TxnOffsetCommit for the end (tests/system/crash/test_client_power_cut.py).
+Versions without PRODUCER_FENCED get INVALID_PRODUCER_EPOCH. Versions without TRANSACTION_ABORTABLE get an error on
+which clients abort and keep their producer: INVALID_PRODUCER_ID_MAPPING. librdkafka and kafka-python treat that as
+fatal in TxnOffsetCommit, which therefore returns ILLEGAL_GENERATION. aiokafka treats every TxnOffsetCommit error as
+fatal (tests/system/crash/test_client_power_cut.py).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from wire.errors import ErrorCode
 ADD_PARTITIONS, ADD_OFFSETS, END, OFFSET_COMMIT = 24, 25, 26, 28
 
 _FENCED_FROM = {ADD_PARTITIONS: 2, ADD_OFFSETS: 2, END: 2, OFFSET_COMMIT: 1 << 15}
-"""TxnOffsetCommit speaks of INVALID_PRODUCER_EPOCH in every version."""
+"""TxnOffsetCommit returns INVALID_PRODUCER_EPOCH in every version."""
 _ABORTABLE_FROM = {ADD_PARTITIONS: 4, ADD_OFFSETS: 4, END: 4, OFFSET_COMMIT: 4}
 _INSTEAD_OF_ABORTABLE = {
     ADD_PARTITIONS: ErrorCode.invalid_producer_id_mapping,
@@ -25,7 +25,7 @@ _INSTEAD_OF_ABORTABLE = {
 
 
 def code_for(call: Call, code: ErrorCode) -> ErrorCode:
-    """The code to answer with in this call's API and version."""
+    """Return the error code to use for this call's API and version."""
     if code is ErrorCode.producer_fenced and call.version < _FENCED_FROM[call.api_key]:
         return ErrorCode.invalid_producer_epoch
     if code is ErrorCode.transaction_abortable and call.version < _ABORTABLE_FROM[call.api_key]:

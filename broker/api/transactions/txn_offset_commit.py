@@ -1,9 +1,9 @@
-"""TxnOffsetCommit (key 28; KIP-447): a group's offsets that count when the producer's transaction commits."""
+"""TxnOffsetCommit (key 28; KIP-447): consumer offsets that take effect when the transaction commits."""
 
 from __future__ import annotations
 
 from broker.api.context import CoordinatorContext
-from broker.api.groups.offset_commit import Codes, check_offsets, of_an_empty_group
+from broker.api.groups.offset_commit import Codes, check_offsets, empty_group_error
 from broker.api.transactions.txn_errors import code_for
 from broker.net.call import Call, Steps, stepwise
 from wire.errors import ErrorCode, KafkaError
@@ -28,7 +28,7 @@ def handle(node: CoordinatorContext, call: Call, request: TxnOffsetCommitRequest
             partitions=checked.partitions(),
         )
         node.arm_group_timer()
-        refused = of_an_empty_group(node, request.group_id, refused)
+        refused = empty_group_error(node, request.group_id, refused)
     codes, offsets = checked.accepted(node, refused)
     if not offsets:
         _answer(call, request, codes)
@@ -42,7 +42,7 @@ def handle(node: CoordinatorContext, call: Call, request: TxnOffsetCommitRequest
                 and call.version >= IMPLICIT_ADD_VERSION
                 and request.member_id
             ):
-                # Clients abort and go on after either; Kafka Streams 4.3 does so only after this one.
+                # Plain clients abort and continue on either error, but Kafka Streams 4.3 only on this one.
                 code = ErrorCode.illegal_generation
             for at, known in codes.items():
                 if known is ErrorCode.none:
@@ -62,7 +62,7 @@ def handle(node: CoordinatorContext, call: Call, request: TxnOffsetCommitRequest
 
 
 def refuse_all(call: Call, request: TxnOffsetCommitRequest, code: ErrorCode) -> None:
-    """Answer the same about every offset."""
+    """Respond with `code` for every offset."""
     at = ((topic.name, one.partition_index) for topic in request.topics for one in topic.partitions)
     _answer(call, request, dict.fromkeys(at, code))
 

@@ -1,7 +1,7 @@
-"""WriteTxnMarkers (key 27): how an administrator aborts an open transaction (KIP-664, `kafka-transactions abort`).
+"""WriteTxnMarkers (key 27): lets an administrator abort an open transaction (KIP-664, `kafka-transactions abort`).
 
-No markers are written here, and no transaction can hang: an abort ends the producer's whole transaction through the
-coordinator and fences the producer, as its timeout would have done. To commit so is refused.
+sealog writes no markers. An abort marker makes the coordinator abort the whole transaction and fence the producer,
+as a timeout would. A commit marker is refused.
 """
 
 from __future__ import annotations
@@ -70,9 +70,10 @@ def _is_still_open(
 
 
 def _is_open(partition: Partition, marker: WriteTxnMarkersWritableTxnMarker) -> bool:
-    """
+    """Return whether the marker's producer has an open transaction in the partition.
+
     Raises:
-        KafkaError: INVALID_PRODUCER_EPOCH for an epoch older than what is open, or than the last that wrote.
+        KafkaError: INVALID_PRODUCER_EPOCH if the partition has seen a newer epoch.
     """
     state = partition.producers.states.get(marker.producer_id)
     newest = state.epoch if state is not None else -1

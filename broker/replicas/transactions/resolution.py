@@ -159,7 +159,9 @@ class ClusterResolution:
             if group not in self._asked:
                 self._asked.add(group)
                 request = partial(OutcomesRequest, group, sorted(indexes))
-                self._leaders.start_call(group, request, partial(self._on_report, group, self._finished_count))
+                self._leaders.start_call(
+                    group, request, partial(self._on_report, group, self._finished_count)
+                )
         self._wake()
 
     def _on_report(self, group: int, asked_after: int, response: OutcomesResponse | None) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 from broker.app.cluster_node import ClusterNode
 from broker.config.broker_config import BrokerConfig
 from broker.metadata.node_marker import claim
-from broker.net.forwarding_client import LOOK_S
+from broker.net.forwarding_client import POLL_S
 from raftish.core.config import Config
 from raftish.core.messages import Message
 from raftish.net.codec import decode, encode
@@ -128,7 +128,7 @@ class ClusterMachine(Machine):
 
         def carry(way: tuple[int, int], arrive: Callable[..., None], *args: Any) -> None:
             if not self._peers.send(way, arrive, *args):
-                asker.call_later(1000 * LOOK_S, end, None)
+                asker.call_later(1000 * POLL_S, end, None)
 
         def arrived() -> None:
             if there.serving:
@@ -142,7 +142,7 @@ class ClusterMachine(Machine):
             if not (asked.alive and there.serving) or self.member.remote_controller() != controller:
                 end(None)
             elif not is_over:
-                asker.call_later(1000 * LOOK_S, look)
+                asker.call_later(1000 * POLL_S, look)
 
         carry((self.number, there.number), arrived)
-        asker.call_later(1000 * LOOK_S, look)
+        asker.call_later(1000 * POLL_S, look)

@@ -112,7 +112,7 @@ def through_changes(folder):
         # Its number is not given again.
         again = command(brokers, 1, "add", "0", "--peer", brokers.places[0], "--no-wait")
         assert again.exit_code != 0
-        assert "a number that none had before" in again.output
+        assert "its id cannot be reused" in again.output
         load.stop()
         brokers.ports.pop(0)
         assert read_by_kafka_python(brokers) == load.acked

@@ -116,14 +116,14 @@ def test_it_is_seen_from_any_node_and_drained_under_load(brokers, work):
     # Under load a follower may be an entry behind: that is another sign.
     assert picture.count("○") + picture.count("◐") == 6, "two nodes follow in each, and the legend"
     for words, said in (
-        (("add", "7", "--peer", "nowhere"), "where is the node reached?"),
+        (("add", "7", "--peer", "nowhere"), "invalid peer address"),
         (("add", str(other), "--peer", "127.0.0.1:1"), "the node is up: add is not possible"),
         (("remove", "9", "--yes"), "the node is not known"),
     ):
         refused = command(brokers, other, *words)
         assert refused.exit_code == 1
         assert said in refused.output
-    assert "an odd number is better" in command(brokers, other, "remove", str(other), "--dry-run").output
+    assert "use an odd number of nodes" in command(brokers, other, "remove", str(other), "--dry-run").output
     # A leader that is new notes the nodes a moment later.
     dry = until(
         lambda: (

@@ -172,7 +172,7 @@ def through_recovery(folder):
         del brokers.ports[gone[0]]
         again = command(brokers, left, "add", "0", "--peer", brokers.places[0], "--no-wait")
         assert again.exit_code != 0
-        assert "a number that none had before" in again.output
+        assert "its id cannot be reused" in again.output
         for _ in range(2):
             node = brokers.newcomer([left])
             brokers.launch(node)

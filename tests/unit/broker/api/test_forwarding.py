@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from broker.api.forwarding import hand_on
+from broker.api.forwarding import forward
 from broker.api.handlers import HANDLERS
 from broker.config.broker_config import BrokerConfig
 from broker.net.forwarding_client import LeaderRelay
@@ -115,7 +115,7 @@ class OfAnother:
     def __init__(self, scheduler):
         self.scheduler, self.config, self.cluster = scheduler, BrokerConfig(), None
         self.access = AccessControl(self.config.security, scheduler)
-        self.handlers = {key: lambda _, call, request: hand_on(NoLeader(), call, request) for key in HANDLERS}
+        self.handlers = {key: lambda _, call, request: forward(NoLeader(), call, request) for key in HANDLERS}
 
 
 def client_of_another():

@@ -196,7 +196,7 @@ def test_a_node_is_added_drained_and_removed_and_that_is_durable(world):
     assert "node 3 is leaving" in ask(world, Add(node=4, peer="n4:1", rack="r")).message
     registry = NodeRegistry(world.node.store, world.scheduler.now_ms)
     registry.change(3, "emptied")
-    assert "a number that none had" in ask(world, Add(node=3, peer="n3:1")).message
+    assert "its id cannot be reused" in ask(world, Add(node=3, peer="n3:1")).message
     assert ask(world, Add(node=4, peer="n4:1", rack="r")).changed
     assert not ask(world, Add(node=4, peer="n4:1", rack="r")).changed
     dry = ask(world, Drain(node=1, dry_run=True))
@@ -227,7 +227,7 @@ def test_what_is_not_possible_is_said(world, request_, said):
 def test_where_members_are_fixed_only_draining_is_possible(world):
     world.node.cluster = View(fixed_members=True)
     for request in (Add(node=4, peer="n4:1"), Remove(node=3)):
-        assert "are fixed" in ask(world, request).message
+        assert "fixed members" in ask(world, request).message
     assert ask(world, Drain(node=3)).changed
 
 
@@ -292,11 +292,11 @@ def test_commands_follow_the_node_that_takes_changes():
     assert asked[0] == Drain(node=3)
     assert asked[2:] == [Add(node=4, peer="h:1", rack="r"), Remove(node=3)]
     nobody = Server(
-        lambda request: Response(error=int(ErrorCode.not_controller), message="no node takes changes")
+        lambda request: Response(error=int(ErrorCode.not_controller), message="the cluster has no controller")
     )
     refused = run(nobody, "drain", "3")
     assert refused.exit_code == 1
-    assert "no node takes changes" in refused.output
+    assert "the cluster has no controller" in refused.output
 
 
 def test_a_node_that_knows_no_leader_for_a_moment_is_asked_again(monkeypatch):

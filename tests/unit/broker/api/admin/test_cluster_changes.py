@@ -21,14 +21,14 @@ def group(*voters):
 @pytest.mark.parametrize(
     ("request_", "nodes", "error", "said"),
     [
-        (Add(node=4, peer="nowhere"), UP, ErrorCode.invalid_request, "where is the node reached"),
+        (Add(node=4, peer="nowhere"), UP, ErrorCode.invalid_request, "invalid peer address"),
         (Add(node=4, peer="h:0"), UP, ErrorCode.invalid_request, "names no port"),
         (Add(node=4, peer="b:1"), UP, ErrorCode.invalid_request, "node 2 is at b:1 already"),
         (
             Add(node=4, peer="h:1"),
             UP | {5: NodeRecord("JOINING")},
             ErrorCode.reassignment_in_progress,
-            "node 5 is coming in: wait for it, or give it up: sealog cluster remove 5",
+            "node 5 is joining: wait for it, or cancel with: sealog cluster remove 5",
         ),
         (
             Add(node=4, peer="h:1"),
@@ -46,18 +46,19 @@ def test_what_is_refused_of_a_node_that_would_come(request_, nodes, error, said)
 
 def test_an_even_number_is_said_to_be_no_better():
     add, remove = Add(node=4, peer="h:1"), Remove(node=3)
-    assert "4 nodes go on after the loss of 1, no more than 3 would" in check_add(add, UP, group(1, 2, 3))[0]
-    assert check_add(add, UP, group(1, 2, 3, 5)) == ("5 nodes go on after the loss of 2",)
-    assert "2 nodes go on after the loss of none" in check_remove(remove, UP, group(1, 2, 3), [])[0]
-    assert check_remove(remove, UP, group(1, 3), []) == ("1 node go on after the loss of none",)
+    assert (
+        "4-node cluster tolerates 1 node failure, the same as a 3-node"
+        in check_add(add, UP, group(1, 2, 3))[0]
+    )
+    assert check_add(add, UP, group(1, 2, 3, 5)) == ("a 5-node cluster tolerates 2 node failures",)
+    assert "2-node cluster tolerates no node failure" in check_remove(remove, UP, group(1, 2, 3), [])[0]
+    assert check_remove(remove, UP, group(1, 3), []) == ("a 1-node cluster tolerates no node failure",)
 
 
 def test_what_is_refused_of_a_node_that_would_go():
     with pytest.raises(KafkaError, match="node 1 is the last one"):
         check_remove(Remove(node=1), UP, group(1), [])
-    with pytest.raises(
-        KafkaError, match=r"\(1, 3\) a majority must be there; 3 is away: start or remove it first"
-    ):
+    with pytest.raises(KafkaError, match=r"\(1, 3\) must be up, but 3 is down: start or remove it first"):
         check_remove(Remove(node=2), UP, group(1, 2, 3), [3])
     assert check_remove(Remove(node=3), UP, group(1, 2, 3), [3]), "the one that is away can go"
     with pytest.raises(KafkaError, match="node 3 is leaving"):

@@ -317,7 +317,7 @@ def test_a_deleted_topic_whose_files_cannot_be_removed(caplog: pytest.LogCapture
     assert len(world.disk.list("topics")) == 2
     world.scheduler.advance(10_000)
     assert len(world.disk.list("topics")) == 1
-    assert "tried again" in caplog.text
+    assert "retrying" in caplog.text
     assert "takes no more writes" not in caplog.text
     assert write(world, b"y") == 0
 
