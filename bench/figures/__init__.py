@@ -1,4 +1,4 @@
-"""Figures of sealog alone, for docs/performance.md. Each module has `run(folder, **size)`, SHORT, and sizes TINY (smoke
+"""Figures of sealog alone. Each module has `run(folder, **size)`, SHORT, and sizes TINY (smoke
 tests), QUICK and FULL."""
 
 from __future__ import annotations

@@ -1,20 +1,17 @@
-"""Prints the table of clients and features for docs/compatibility.md, as the last whole run of tests/system/clients
-saw it."""
+"""Prints the table for docs/reference/compatibility.md, "Clients": `python -m tools.docgen.client_table`.
+
+The table records the results of the last complete run of tests/system/clients, so `python -m tools.docgen` cannot
+derive it from the code.
+"""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-SHOWN = Path(__file__).resolve().parents[2] / ".cache" / "clients" / "features.md"
-"""Written by tests/system/clients/test_feature_table.py."""
-
-
-def client_table() -> str:
-    """Markdown, a line per feature. Raises SystemExit where no run left one."""
-    if not SHOWN.exists():
-        raise SystemExit("no run of the client tests was whole yet: ./run test tests/system/clients")
-    return SHOWN.read_text(encoding="utf-8")
-
+LAST_RUN = Path(__file__).resolve().parents[2] / ".cache" / "clients" / "features.md"
+"""Written by tests/system/clients/feature_run.py."""
 
 if __name__ == "__main__":
-    print(client_table())
+    if not LAST_RUN.exists():
+        raise SystemExit("No results yet. Run all client tests first: ./run test tests/system/clients")
+    print(LAST_RUN.read_text(encoding="utf-8"))

@@ -1,4 +1,4 @@
-"""Prints the deliberate differences for docs/compatibility.md from the list that ./run compare holds answers to."""
+"""Generates the table in docs/reference/compatibility.md, "Response fields", from the list of `./run compare`."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ _ORDER = {name: number for number, name in enumerate(_NAMES)}
 
 
 def differences_table() -> str:
-    """Markdown, a line per API and reason."""
-    lines = ["| API | field: Apache Kafka's answer / sealog's | why |", "|---|---|---|"]
+    """Return a Markdown table with one row per API and reason."""
+    lines = ["| API | Field: Kafka / sealog | Reason |", "|---|---|---|"]
     by_reason: dict[tuple[str, str], list[Difference]] = {}
     for each in sorted(DIFFERENCES, key=lambda each: _ORDER[each.api]):
         by_reason.setdefault((each.api, each.reason), []).append(each)
@@ -32,7 +32,7 @@ def _field(difference: Difference) -> str:
 
 def _shown(value: Any) -> str:
     if value is ANY:
-        return "its own"
+        return "any value"
     if value is None:
         return "none"
     return str(value).strip("<>").upper() if _is_code(value) else str(value).strip("<>")
@@ -40,7 +40,3 @@ def _shown(value: Any) -> str:
 
 def _is_code(value: Any) -> bool:
     return isinstance(value, str) and value.replace("_", "").isalpha() and "_" in value
-
-
-if __name__ == "__main__":
-    print(differences_table())

@@ -1,16 +1,12 @@
-"""Generates docs/reference/metrics.md. Run `python -m tools.docgen.metrics` to rewrite the page."""
+"""Generates docs/reference/metrics.md."""
 
 from __future__ import annotations
-
-from pathlib import Path
 
 from broker.http.catalog import MAX_LAG_SERIES, MAX_TOPIC_LABELS, OTHER, SECTIONS
 from storage.io.histogram import BOUNDS_S
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "metrics.md"
-
 _INTRODUCTION = f"""\
-<!-- Generated from broker/http/catalog.py by `python -m tools.docgen.metrics`. Do not edit. -->
+<!-- Generated from broker/http/catalog.py by `python -m tools.docgen`. Do not edit. -->
 
 # Metrics
 
@@ -35,7 +31,3 @@ def metrics_page() -> str:
             lines.append(f"| `sealog_{metric.name}` | {metric.type} | {labels} | {metric.help} |")
         lines.append("")
     return "\n".join(lines)
-
-
-if __name__ == "__main__":
-    PAGE.write_text(metrics_page(), encoding="utf-8")

@@ -1,16 +1,12 @@
-"""Generates docs/reference/topic-settings.md. Run `python -m tools.docgen.topic_settings` to rewrite the page."""
+"""Generates docs/reference/topic-settings.md."""
 
 from __future__ import annotations
-
-from pathlib import Path
 
 from broker.config.broker_config import BrokerConfig
 from broker.config.topic_settings import SETTINGS, Setting
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "topic-settings.md"
-
 _INTRODUCTION = """\
-<!-- Generated from broker/config/topic_settings.py by `python -m tools.docgen.topic_settings`. Do not edit. -->
+<!-- Generated from broker/config/topic_settings.py by `python -m tools.docgen`. Do not edit. -->
 
 # Topic settings
 
@@ -58,7 +54,3 @@ def _default(setting: Setting[object]) -> str:
     if setting.broker_field is None:
         return shown
     return f"{shown} (`{setting.broker_field}`, `{setting.broker_name}`)"
-
-
-if __name__ == "__main__":
-    PAGE.write_text(topic_settings_page(), encoding="utf-8")

@@ -1,4 +1,4 @@
-"""Translates transaction errors into codes that a request's version supports. See docs/compatibility.md.
+"""Translates transaction errors into codes that a request's version supports. See docs/reference/compatibility.md.
 
 Versions without PRODUCER_FENCED get INVALID_PRODUCER_EPOCH. Versions without TRANSACTION_ABORTABLE get an error on
 which clients abort and keep their producer: INVALID_PRODUCER_ID_MAPPING. librdkafka and kafka-python treat that as

@@ -1,6 +1,6 @@
 """The model, explored: each scenario whole within small bounds, in part beyond, and planted faults that it must find.
 
-On demand without bounds: ./run model [SCENARIO...]. Figures of such a run: docs/testing.md.
+On demand without bounds: ./run model [SCENARIO...]. Figures of such a run: docs/internals/testing.md.
 """
 
 from __future__ import annotations

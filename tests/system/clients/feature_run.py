@@ -1,4 +1,4 @@
-"""The run's part in the table of clients and features: gather, print, and hold docs/compatibility.md to it.
+"""The run's part in the table of clients and features: gather, print, and hold docs/reference/compatibility.md to it.
 
 A plugin of its own, since the process that sums a run up need not be one that runs tests (pytest-xdist).
 """
@@ -15,7 +15,7 @@ import pytest
 from tests.support.broker_process import CHECKOUT
 from tests.system.clients import features
 
-DOCUMENT = CHECKOUT / "docs" / "compatibility.md"
+DOCUMENT = CHECKOUT / "docs/reference/compatibility.md"
 SHOWN = CHECKOUT / ".cache" / "clients" / "features.md"
 """What `python -m tools.docgen.client_table` prints for the document."""
 
@@ -92,7 +92,7 @@ class FeatureRun:
             terminalreporter.write_line(" ".join([f"{feature:<{width}}", *(f"{cell:<15}" for cell in cells)]))
         if self._wrong:
             terminalreporter.section(
-                "docs/compatibility.md says otherwise: python -m tools.docgen.client_table", sep="!"
+                "docs/reference/compatibility.md says otherwise: python -m tools.docgen.client_table", sep="!"
             )
         for line in self._wrong:
             terminalreporter.write_line(line)

@@ -155,7 +155,7 @@ def versions() -> dict[str, str]:
 
 
 def markdown(rows: Iterable[list[str]]) -> str:
-    """The table of docs/compatibility.md: a line per feature, a column per client."""
+    """The table of docs/reference/compatibility.md: a line per feature, a column per client."""
     of = versions()
     names = client_names()
     lines = ["| feature | " + " | ".join(f"{name} {of[name]}" for name in names) + " |"]

@@ -1,4 +1,8 @@
-"""Where sealog answers otherwise than Apache Kafka on purpose, and why. One that no case meets fails the run."""
+"""The deliberate differences between sealog's responses and Apache Kafka's.
+
+The comparison fails on a difference that is not listed here, and on an entry that no case triggers. The reasons are
+published in docs/reference/compatibility.md, "Response fields"; run `python -m tools.docgen` after a change.
+"""
 
 import re
 from dataclasses import dataclass
@@ -23,7 +27,12 @@ ANY = _Any()
 
 @dataclass(frozen=True, kw_only=True)
 class Difference:
-    """`field`: the end of the path, without what is in brackets; `case`: a pattern for the names of cases."""
+    """One response field that differs.
+
+    Attributes:
+        field: A suffix of the field's path, without array indexes.
+        case: A regular expression for the names of the cases in which the difference is allowed.
+    """
 
     reason: str
     api: str
@@ -45,15 +54,15 @@ class Difference:
 
 _PRODUCE = (
     Difference(
-        reason="the append time of a repeated batch: its own largest timestamp there, under every setting; here what "
-        "the first answer said, none under CreateTime",
+        reason="For a retried batch, Kafka returns the batch's largest timestamp. sealog repeats its first "
+        "response, which has no append time under CreateTime.",
         api="produce",
         field="log_append_time",
         kafka="<moment>",
         sealog=None,
     ),
     Difference(
-        reason="records that do not decompress or parse are the producer's fault, not the server's",
+        reason="Records that cannot be decompressed or parsed are a client error.",
         api="produce",
         field="error_code",
         kafka="unknown_server_error",
@@ -62,8 +71,8 @@ _PRODUCE = (
     ),
     *(
         Difference(
-            reason="Kafka stores uncompressed records with wrong offset deltas or a length below -1; consumers then "
-            "see wrong offsets or fail",
+            reason="Kafka stores uncompressed records with wrong offset deltas or a length below -1. Consumers "
+            "then see wrong offsets or fail.",
             api="produce",
             field=field,
             kafka=kafka,
@@ -73,7 +82,7 @@ _PRODUCE = (
         for field, kafka, sealog in (("error_code", "none", "invalid_record"), ("base_offset", 0, -1))
     ),
     Difference(
-        reason="a batch of a producer without an epoch is malformed before it is stale",
+        reason="A batch with a producer id but no epoch is malformed, not stale.",
         api="produce",
         field="error_code",
         kafka="invalid_producer_epoch",
@@ -81,7 +90,7 @@ _PRODUCE = (
         case="produce_idempotent.*",
     ),
     Difference(
-        reason="bytes that are cut off, or a batch of no records, are corrupt; no batch is only what is empty",
+        reason="A truncated batch, or a batch without records, is reported as corrupt.",
         api="produce",
         field="error_code",
         kafka="invalid_record",
@@ -89,7 +98,7 @@ _PRODUCE = (
         case="produce_broken_batches.*",
     ),
     Difference(
-        reason="a compression that does not exist is no fault of the server",
+        reason="An unknown compression codec is a client error.",
         api="produce",
         field="error_code",
         kafka="unknown_server_error",
@@ -97,7 +106,7 @@ _PRODUCE = (
         case="produce_broken_batches.*",
     ),
     Difference(
-        reason="a transactional batch without a producer id is malformed, whoever sends it",
+        reason="A transactional batch without a producer id is malformed, whatever the client's permissions.",
         api="produce",
         field="error_code",
         kafka="transactional_id_authorization_failed",
@@ -105,7 +114,7 @@ _PRODUCE = (
         case="produce_broken_batches.*",
     ),
     Difference(
-        reason="what is malformed is refused before any log is asked, so that none has a start to tell",
+        reason="A malformed batch is rejected before the log is looked up.",
         api="produce",
         field="log_start_offset",
         kafka=0,
@@ -114,7 +123,7 @@ _PRODUCE = (
     ),
     *(
         Difference(
-            reason="what stands behind a batch and is none is refused, not dropped without a word",
+            reason="Kafka silently drops trailing bytes after a batch. sealog rejects the batch.",
             api="produce",
             field=field,
             kafka=kafka,
@@ -132,8 +141,8 @@ _PRODUCE = (
 _TRANSACTIONS = (
     *(
         Difference(
-            reason="who comes with an identity had a transactional id that expired, and maybe a successor of the same "
-            "name: it has to start anew, as one that was fenced (KAFKA-18019)",
+            reason="A producer whose transactional id has expired may have a successor, so it is fenced "
+            "(KAFKA-18019).",
             api="init_producer_id",
             field=field,
             kafka=kafka,
@@ -149,7 +158,8 @@ _TRANSACTIONS = (
     ),
     *(
         Difference(
-            reason="offsets of a group that was not added to the transaction are refused: there no end reaches them",
+            reason="Offsets are rejected if their consumer group was not added to the transaction. In Kafka, no "
+            "marker would ever commit or abort them.",
             api="txn_offset_commit",
             field="partitions.error_code",
             kafka="none",
@@ -159,8 +169,8 @@ _TRANSACTIONS = (
         for sealog in ("invalid_txn_state", "transaction_abortable")
     ),
     Difference(
-        reason="under transactions v2 the first commit that nothing came for is asked to come again: the Java client's "
-        "sender may let it overtake its records, and takes INVALID_TXN_STATE for its producer's end",
+        reason="Under transactions v2, the first commit of an empty transaction gets a retriable error. The "
+        "Java client can send EndTxn before its records, and treats INVALID_TXN_STATE as fatal.",
         api="end_txn",
         field="error_code",
         kafka="invalid_txn_state",
@@ -168,7 +178,7 @@ _TRANSACTIONS = (
         case="end_of_nothing.*",
     ),
     Difference(
-        reason="a commit after an abort of the broker's own fences, as in later versions of Kafka (KAFKA-20785)",
+        reason="A commit after a broker-initiated abort fences the producer (KAFKA-20785).",
         api="end_txn",
         field="error_code",
         kafka="invalid_txn_state",
@@ -179,7 +189,7 @@ _TRANSACTIONS = (
 
 _FETCH = (
     Difference(
-        reason="there are no fetch sessions: every fetch is a full one",
+        reason="sealog has no fetch sessions. Every fetch is a full fetch.",
         api="fetch",
         field="session_id",
         kafka=ANY,
@@ -190,7 +200,7 @@ _FETCH = (
 
 _LIST_OFFSETS = tuple(
     Difference(
-        reason="the largest timestamp is one of records that are there; there it is a deleted one's",
+        reason="The lookup of the largest timestamp ignores deleted records. Kafka can return a deleted one.",
         api="list_offsets",
         field=field,
         kafka=ANY,
@@ -202,7 +212,7 @@ _LIST_OFFSETS = tuple(
 
 _GROUPS = (
     Difference(
-        reason="the address without the slash that Java puts before it",
+        reason="sealog omits the slash that Java puts before an address.",
         api="describe_groups",
         field="members.client_host",
         kafka="/127.0.0.1",
@@ -212,28 +222,28 @@ _GROUPS = (
 
 _API_VERSIONS = (
     Difference(
-        reason="APIs that only one of them has",
+        reason="Kafka APIs that sealog does not implement.",
         api="api_versions",
         field="api_keys",
         kafka=ANY,
         sealog=MISSING,
     ),
     Difference(
-        reason="sealog's own APIs: group transactions, and the layout of topics",
+        reason="sealog's own APIs.",
         api="api_versions",
         field="api_keys",
         kafka=MISSING,
         sealog=ANY,
     ),
     Difference(
-        reason="InitProducerId 6 (two-phase commit) is not released there",
+        reason="Kafka has not released InitProducerId v6 (two-phase commit).",
         api="api_versions",
         field="api_keys.max_version",
         kafka=5,
         sealog=6,
     ),
     Difference(
-        reason="DescribeLogDirs 5 asks for log folders that are cordoned off; there are none",
+        reason="DescribeLogDirs v5 reports cordoned log directories, which sealog does not have.",
         api="api_versions",
         field="api_keys.max_version",
         kafka=5,
@@ -241,7 +251,7 @@ _API_VERSIONS = (
     ),
     *(
         Difference(
-            reason="features that are not there (share groups, Streams groups, KRaft)",
+            reason="Features that sealog does not have: share groups, Streams groups and KRaft.",
             api="api_versions",
             field=field,
             kafka=ANY,
@@ -254,7 +264,7 @@ _API_VERSIONS = (
 _METADATA = (
     *(
         Difference(
-            reason="a topic without a name or an id is unknown, not a fault of the server",
+            reason="A topic with neither a name nor an id is reported as unknown, not as a server error.",
             api="metadata",
             field=field,
             kafka=ANY,
@@ -264,7 +274,7 @@ _METADATA = (
         for field in ("brokers", "cluster_id", "controller_id", "error_code", "topics")
     ),
     Difference(
-        reason="an empty topic name is invalid, not a fault of the server",
+        reason="An empty topic name is a client error.",
         api="describe_topic_partitions",
         field="topics.error_code",
         kafka="unknown_server_error",
@@ -274,7 +284,7 @@ _METADATA = (
 
 _TOPICS = (
     Difference(
-        reason="a topic that is not created has no id",
+        reason="A topic that is only validated gets no id.",
         api="create_topics",
         field="topics.topic_id",
         kafka=ANY,
@@ -288,16 +298,21 @@ _SETTINGS = tuple(
         reason=reason, api="create_topics", field=f"topics.configs.{field}", kafka=kafka, sealog=sealog
     )
     for field, kafka, sealog, reason in (
-        ("value", "60000", "0", "files of what was deleted go at once"),
-        ("value", "false", "true", "segments are preallocated"),
-        ("value", "604800000", "-1", "by default nothing is deleted by age"),
-        ("config_source", 3, 5, "min.insync.replicas is a default, not a setting of the cluster"),
+        ("value", "60000", "0", "`file.delete.delay.ms`: files are deleted at once."),
+        ("value", "false", "true", "`preallocate`: segments are always preallocated."),
+        ("value", "604800000", "-1", "`retention.ms`: records are kept forever by default."),
+        (
+            "config_source",
+            3,
+            5,
+            "`min.insync.replicas` is reported as a built-in default, not a cluster-wide setting.",
+        ),
     )
 )
 
 _BROKER_SETTINGS = (
     Difference(
-        reason="an operation that does not exist is no fault of the server",
+        reason="An unknown operation is a client error.",
         api="incremental_alter_configs",
         field="responses.error_code",
         kafka="unknown_server_error",
@@ -305,7 +320,7 @@ _BROKER_SETTINGS = (
         case="incrementally_altered_configs.*",
     ),
     Difference(
-        reason="a setting that can be changed here while the broker runs",
+        reason="Some settings that are static in Kafka are dynamic in sealog.",
         api="describe_configs",
         field="results.configs.read_only",
         kafka=True,
@@ -313,7 +328,7 @@ _BROKER_SETTINGS = (
         case="described_settings_of_the_broker.*",
     ),
     Difference(
-        reason="data is kept for ever unless somebody sets how long; Apache Kafka's default is log.retention.hours",
+        reason="`log.retention.ms` defaults to -1. Kafka falls back to `log.retention.hours`.",
         api="describe_configs",
         field="results.configs.value",
         kafka=None,
@@ -321,7 +336,7 @@ _BROKER_SETTINGS = (
         case="described_settings_of_the_broker.*",
     ),
     Difference(
-        reason="log.retention.ms has a default of its own (see above)",
+        reason="`log.retention.ms` has a default of its own, which is listed as a synonym.",
         api="describe_configs",
         field="results.configs.synonyms",
         kafka=MISSING,
@@ -332,7 +347,7 @@ _BROKER_SETTINGS = (
 
 _LOG_DIRS = tuple(
     Difference(
-        reason="the room on the disk is not told",
+        reason="sealog does not report the size of the volume.",
         api="describe_log_dirs",
         field=field,
         kafka="<bytes>",
@@ -350,19 +365,19 @@ _PRODUCERS = tuple(
             "last_timestamp",
             ANY,
             ANY,
-            "when the producer wrote last, by the broker's clock; there its record's",
+            "sealog reports the broker's time of the last write. Kafka reports the record's timestamp.",
         ),
-        ("producer_epoch", 1, 0, "no marker of the end is written, which would carry the next epoch"),
-        ("last_sequence", -1, 0, "no marker of the end is written, so the last record's sequence stands"),
-        ("coordinator_epoch", 0, -1, "there are no markers, whose coordinator this would be"),
+        ("producer_epoch", 1, 0, "There is no marker to carry the next epoch."),
+        ("last_sequence", -1, 0, "There is no marker to reset the sequence."),
+        ("coordinator_epoch", 0, -1, "There is no marker to carry a coordinator epoch."),
     )
 )
 
 _CONSUMER_GROUPS = (
     *(
         Difference(
-            reason="a classic member that a group of the new protocol refuses hears its own id again, and what is "
-            "wrong with its subscription",
+            reason="A classic member with a malformed subscription that joins a KIP-848 group gets a specific "
+            "error and its own member id.",
             api="join_group",
             field=field,
             kafka=kafka,
@@ -375,7 +390,7 @@ _CONSUMER_GROUPS = (
         )
     ),
     Difference(
-        reason="a topic pattern is resolved by the heartbeat that brings it, there in the background",
+        reason="A topic pattern is resolved during the heartbeat. Kafka resolves it in the background.",
         api="consumer_group_heartbeat",
         field="member_epoch",
         kafka=1,
@@ -383,14 +398,15 @@ _CONSUMER_GROUPS = (
         case="first_heartbeats_that_are_refused-v1",
     ),
     Difference(
-        reason="few members are asked to come often; the configured interval is the longest",
+        reason="While there are few members, they heartbeat more often. The configured interval is the "
+        "maximum.",
         api="consumer_group_heartbeat",
         field="heartbeat_interval",
         kafka=5000,
         sealog=500,
     ),
     Difference(
-        reason="the address without the slash that Java puts before it",
+        reason="sealog omits the slash that Java puts before an address.",
         api="consumer_group_describe",
         field="members.client_host",
         kafka="/127.0.0.1",
@@ -416,5 +432,5 @@ DIFFERENCES: tuple[Difference, ...] = (
 
 
 def on_purpose(found: Found) -> list[Difference]:
-    """The deliberate differences that cover what was found; none, where it is not one."""
+    """Return the entries that allow `found`. An empty list means that it is unexpected."""
     return [difference for difference in DIFFERENCES if difference.covers(found)]

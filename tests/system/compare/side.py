@@ -33,7 +33,7 @@ Kafka deletes the records, or begins a new segment with a marker, and a fetch re
 WRITING_MARKERS = frozenset({"concurrent_transactions"})
 TRANSIENT = STARTING | WRITING_MARKERS
 """What Apache Kafka answers until something of its own has come about. Only there a request is sent again: sealog has
-no such time (docs/compatibility.md), so from it such an answer is a difference."""
+no such time (docs/reference/compatibility.md), so from it such an answer is a difference."""
 
 
 @cache

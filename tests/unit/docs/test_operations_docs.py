@@ -9,17 +9,12 @@ import pytest
 
 from broker.http.api import ROUTES
 from broker.monitoring.problems import Kind
-from tools.docgen.metrics import PAGE, metrics_page
 
 ROOT = Path(__file__).resolve().parents[3]
 RUNBOOK_SECTIONS = set(
     re.findall(r"^## (\w+)$", (ROOT / "docs/operations/runbook.md").read_text(), re.MULTILINE)
 )
 ALERT_RUNBOOKS = set(re.findall(r"runbook: (\w+)", (ROOT / "deploy/prometheus/alerts.yml").read_text()))
-
-
-def test_the_metrics_reference_is_current() -> None:
-    assert PAGE.read_text(encoding="utf-8") == metrics_page(), "run python -m tools.docgen.metrics"
 
 
 def test_every_alert_has_a_runbook_section() -> None:

@@ -1,0 +1,72 @@
+site_name: sealog
+site_description: A transactional event log that speaks the Kafka protocol
+
+theme:
+  name: material
+  font: false
+  features:
+    - content.code.copy
+    - navigation.sections
+    - navigation.footer
+
+markdown_extensions:
+  - admonition
+  - toc:
+      permalink: true
+  - pymdownx.highlight
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
+
+# A strict build turns each of these warnings into an error.
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+nav:
+  - Home: index.md
+  - Getting started: getting-started.md
+  - Concepts:
+      - concepts/transactions.md
+      - concepts/durable-transactions.md
+      - concepts/ranges-and-segments.md
+      - concepts/retention-and-compaction.md
+  - Guides:
+      - guides/kafka-python.md
+      - guides/topics.md
+      - guides/spark.md
+      - guides/flink.md
+      - guides/kafka-connect.md
+      - guides/migrate-from-kafka.md
+  - Operations:
+      - operations/broker.md
+      - operations/cluster.md
+      - operations/security.md
+      - operations/monitoring.md
+      - operations/console.md
+      - operations/disk-full-and-repair.md
+      - operations/inspecting-data.md
+      - operations/runbook.md
+  - Reference:
+      - reference/settings.md
+      - reference/topic-settings.md
+      - reference/cli.md
+      - reference/compatibility.md
+      - reference/metrics.md
+      - reference/permissions.md
+      - reference/record-validation.md
+      - reference/spark-options.md
+  - Internals:
+      - design.md
+      - raft.md
+      - internals/peer-protocol.md
+      - internals/request-fairness.md
+      - internals/testing.md
+      - internals/performance.md
+      - Benchmark report: comparison/report.md
+      - Benchmark report, commit to consumer: comparison/end-to-end.md
+  - glossary.md

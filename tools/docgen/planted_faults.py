@@ -1,0 +1,11 @@
+"""Generates the table in docs/internals/testing.md, "Planted faults"."""
+
+from __future__ import annotations
+
+from tests.simulation.engine.mutants import MUTANTS
+
+
+def planted_faults_table() -> str:
+    """Return a Markdown table with one row per value of `./run simulate --mutant`."""
+    rows = [f"| `{name}` | {' '.join(mutant.plant.__doc__.split())} |" for name, mutant in MUTANTS.items()]
+    return "\n".join(["| Name | Fault |", "|---|---|", *rows])
