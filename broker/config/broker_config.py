@@ -30,16 +30,21 @@ class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     """The `[limits]` table. Everything that can grow has a limit, at which clients get a Kafka error."""
 
     connections: Positive = 4_000
+    """Client connections per node. Further ones are closed."""
     connections_per_address: Positive = 4_000
+    """Client connections per node from one IP address."""
     unauthenticated_connections_per_address: Positive = 256
     """Connections from one address that have not finished the TLS handshake and the login."""
     request_bytes: Positive = 100 * MIB
+    """The size of one request. A larger one closes its connection."""
     large_requests_bytes: Positive = 1024 * MIB
     """The total size of all requests above 4 MiB that are arriving or being handled. Further ones are refused."""
     connection_queued_bytes: Positive = 16 * MIB
     """Received requests plus unsent responses, per connection. Above this, the socket is not read."""
     connection_pending_requests: Positive = 1_000
+    """Unanswered requests per connection. Above this, the socket is not read."""
     fetch_bytes: Positive = 55 * MIB
+    """The size of one Fetch response, whatever the client asks for."""
     fetch_answer_bytes: Positive = 4 * MIB
     """The size at which a Fetch response ends even if the client allows more, unless `fetch.min.bytes` is higher.
     Small responses stay in the CPU caches, and the next fetch returns the rest.
@@ -47,32 +52,46 @@ class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     read_ahead_bytes: NotNegative = 64 * MIB
     """The memory for data that is read before consumers fetch it, for all connections together."""
     partitions: Positive = 20_000
+    """Partitions of all topics together. Exceeding it gives INVALID_PARTITIONS."""
     partitions_per_topic: Positive = 10_000
+    """Partitions of one topic. Exceeding it gives INVALID_PARTITIONS."""
     open_transactions: Positive = 20_000
+    """Transactions that are open at the same time. Exceeding it gives POLICY_VIOLATION."""
     open_transactions_per_principal: Positive = 5_000
+    """Open transactions of one authenticated principal."""
     producer_ids_per_principal: Positive = 100_000
-    """New producer ids per hour. This and the previous limit apply to authenticated clients."""
+    """New producer ids per hour for one authenticated principal."""
     transactional_ids: Positive = 1_000_000
+    """Transactional ids that have not expired."""
     producers_per_topic: Positive = 200_000
+    """Producer states per range, one per producer and partition. The longest idle one is evicted."""
     ranges_per_topic: Positive = 256
-    """Each range has its own active file and is flushed separately."""
+    """Ranges of one topic. Each has its own active file and is flushed separately."""
     compaction_keys: Positive = 1_000_000
     """The keys that one compaction job indexes; later jobs handle the rest. Each key takes about 150 bytes in the
     compaction process.
     """
     groups: Positive = 10_000
+    """Consumer groups. Exceeding it gives GROUP_MAX_SIZE_REACHED."""
     group_members: Positive = 2_000
+    """Members of one consumer group. Exceeding it gives GROUP_MAX_SIZE_REACHED."""
     offset_metadata_bytes: Positive = 4_096
+    """The metadata string of a committed offset. Exceeding it gives OFFSET_METADATA_TOO_LARGE."""
     users: Positive = 10_000
+    """Stored SCRAM users."""
     acls: Positive = 30_000
+    """Stored ACLs."""
     quotas: Positive = 10_000
+    """Entities with client quotas."""
 
 
 class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
     """All settings of `sealog serve`. The defaults run a single broker on localhost."""
 
     data: str = "sealog-data"
+    """The data directory. It is created if it does not exist."""
     listen: str = "127.0.0.1:9092"
+    """HOST:PORT of the listener for Kafka clients. Port 0 picks a free port."""
     advertised_listener: str | None = None
     """HOST:PORT that clients are sent to. Default: the listening address, or the host name if that is a wildcard."""
     admin_listen: str | None = None
@@ -86,6 +105,7 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     logging_format: Literal["text", "json"] = "text"
     """The format of the log on standard error."""
     node_id: NotNegative = 1
+    """This node's id. In a cluster, it must be listed in `peers`, and a removed node's id cannot be used again."""
     broker_rack: str = ""
     """This node's rack, or empty. Replicas are spread over racks, and consumers can fetch from their own rack."""
     default_replication_factor: Positive = 3
@@ -142,7 +162,7 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     group_max_session_timeout_ms: Positive = 1_800_000
     group_initial_rebalance_delay_ms: NotNegative = 0
     group_consumer_session_timeout_ms: Positive = 45_000
-    """The `group_consumer_` settings apply to groups that use the KIP-848 protocol."""
+    """How long a member of a KIP-848 group may miss heartbeats before it is removed."""
     group_consumer_heartbeat_interval_ms: Positive = 5_000
     """The maximum heartbeat interval. A shorter one is used while there are few members."""
     group_consumer_assignment_interval_ms: NotNegative = 1_000
@@ -161,6 +181,7 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     layout_automatic: bool = False
     """Split and merge ranges automatically. If false, the policy only gives advice (`sealog layout --plan`)."""
     layout_check_interval_ms: Positive = 5_000
+    """How often the load of the ranges is measured for the split and merge policy."""
     retention_check_interval_ms: Positive = 300_000
     """How often the broker checks for segments to delete, or to seal because of their age."""
     compaction_interval_ms: Positive = 15_000

@@ -22,11 +22,13 @@ class TlsConfig(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
     cert_file: _Text
     """The certificate, followed by any intermediate certificates."""
     key_file: _Text
+    """The certificate's private key."""
     key_password_file: str = ""
     """A file with the password of an encrypted key."""
     ca_file: str = ""
     """The certificate authorities that the other side's certificate must chain to."""
     min_version: Literal["TLSv1.2", "TLSv1.3"] = "TLSv1.2"
+    """The oldest TLS version that is accepted."""
 
 
 class OAuthConfig(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
@@ -35,10 +37,15 @@ class OAuthConfig(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True)
     jwks_url: _Text
     """The identity provider's key set: an `https:` or `file:` URL, or `http:` on the loopback address."""
     issuer: _Text
+    """The required value of a token's `iss` claim."""
     audience: _Text
+    """The value that a token's `aud` claim must contain."""
     principal_claim: _Text = "sub"
+    """The claim that holds the user name."""
     clock_skew_ms: _NotNegative = 30_000
+    """The tolerance when a token's validity period is checked."""
     jwks_refresh_ms: _Positive = 300_000
+    """How often the key set is fetched again."""
     ca_file: str = ""
     """The certificate authorities for `jwks_url`. Empty: those of the system."""
 
@@ -47,11 +54,17 @@ class ListenerConfig(Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     """An additional listener. Settings that are left out come from `[security]`."""
 
     listen: str
+    """HOST:PORT to listen on."""
     protocol: SecurityProtocol
+    """The listener's security protocol."""
     advertised: str | None = None
+    """HOST:PORT that clients of this listener are sent to. Default: the listening address."""
     mechanisms: Mechanisms | None = None
+    """Overrides `security.mechanisms`."""
     client_auth: ClientAuth | None = None
+    """Overrides `security.client_auth`."""
     tls: TlsConfig | None = None
+    """Overrides `security.tls`."""
 
 
 class SecurityConfig(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
@@ -60,6 +73,7 @@ class SecurityConfig(Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     protocol: SecurityProtocol = "PLAINTEXT"
     """The protocol of the default listener, whose address is `listen`."""
     mechanisms: Mechanisms = ("SCRAM-SHA-512", "SCRAM-SHA-256")
+    """The SASL mechanisms that clients may use."""
     client_auth: ClientAuth = "none"
     """Whether TLS clients present a certificate."""
     principal_mapping_rules: tuple[str, ...] = ("DEFAULT",)
@@ -69,6 +83,7 @@ class SecurityConfig(Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     peer_tls: TlsConfig | None = None
     """Mutual TLS between the nodes of a cluster."""
     oauth: OAuthConfig | None = None
+    """How OAUTHBEARER tokens are verified."""
     authorization: bool = False
     """Enforce ACLs. What no ACL allows is denied."""
     super_users: tuple[Annotated[str, Meta(pattern=r"^[^:]+:.+")], ...] = ()
@@ -78,6 +93,7 @@ class SecurityConfig(Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     authentication_timeout_ms: _Positive = 10_000
     """A connection is closed if it has not finished the TLS handshake and the login in this time."""
     failed_login_delay_ms: _NotNegative = 100
+    """The delay before a failed login is answered, which slows down password guessing."""
     max_session_ms: _NotNegative = 0
     """SASL clients must authenticate again after this time (Kafka's `connections.max.reauth.ms`). 0: never."""
     audit_log: str = ""

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import inspect as types
 
 from broker.config.broker_config import BrokerConfig, Limits
-from broker.config.broker_settings import FIELDS, BrokerSettings
+from broker.config.broker_settings import FIELDS, BrokerSettings, Entry
 from broker.config.security_config import ListenerConfig, OAuthConfig, SecurityConfig, TlsConfig
 
 TABLES: dict[str, type[msgspec.Struct]] = {
@@ -39,14 +39,14 @@ Kafka name shown. All others need a restart. [Topic settings](topic-settings.md)
 def settings_page() -> str:
     """Return the page as Markdown."""
     entries = BrokerSettings(BrokerConfig()).entries()
-    dynamic = {FIELDS[entry.name]: entry.name for entry in entries if not entry.read_only}
+    dynamic = {FIELDS[entry.name]: entry for entry in entries if not entry.read_only}
     lines = [_INTRODUCTION, "## Top level", "", *_table(BrokerConfig, dynamic)]
     for heading, struct in TABLES.items():
         lines += ["", f"## {heading}", "", *_table(struct, {})]
     return "\n".join(lines) + "\n"
 
 
-def descriptions(struct: type[msgspec.Struct]) -> dict[str, str]:
+def _docstrings(struct: type[msgspec.Struct]) -> dict[str, str]:
     """Return the docstring below each field, on one line. Python discards these, so they are read from the source."""
     body = ast.parse(inspect.getsource(struct)).body[0].body
     return {
@@ -56,17 +56,20 @@ def descriptions(struct: type[msgspec.Struct]) -> dict[str, str]:
     }
 
 
-def _table(struct: type[msgspec.Struct], dynamic: dict[str, str]) -> list[str]:
-    described = descriptions(struct)
+def _table(struct: type[msgspec.Struct], dynamic: dict[str, Entry]) -> list[str]:
+    # A dynamic setting needs no docstring, because DescribeConfigs already has a text for it.
+    described = {name: entry.documentation for name, entry in dynamic.items()} | _docstrings(struct)
     lines = ["| Setting | Default | Description |", "|---|---|---|"]
     for field in types.type_info(struct).fields:
         if isinstance(field.type, types.StructType):
             continue  # It has its own section.
-        sentences = [described.get(field.name, "")]
+        if field.name not in described:
+            raise ValueError(f"{struct.__name__}.{field.name} needs a docstring for the settings reference")
+        sentences = [described[field.name]]
         if choices := _choices(field.type):
             sentences.append(f"Values: {', '.join(f'`{choice}`' for choice in choices)}.")
         if field.name in dynamic:
-            sentences.append(f"*Dynamic:* `{dynamic[field.name]}`.")
+            sentences.append(f"*Dynamic:* `{dynamic[field.name].name}`.")
         lines.append(f"| `{field.name}` | {_default(field)} | {' '.join(sentences)} |")
     return lines
 

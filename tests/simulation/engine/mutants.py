@@ -19,14 +19,14 @@ class Mutant:
 
 
 def _acknowledge_before_flush() -> list[Change]:
-    """acks=all is answered when it is written (against D1)."""
+    """An `acks=all` write is acknowledged before its flush (violates D1)."""
     from storage.log.range_log import RangeLog
 
     return [(RangeLog, "when_durable", lambda self, lsn, callback: self.when_written(callback))]
 
 
 def _commit_without_logs() -> list[Change]:
-    """A commit waits for the store's log alone, not for those of its partitions (against T2)."""
+    """A commit waits for the metadata flush but not for the data (violates T2)."""
     from txn.core.commit_protocol import CommitProtocol
 
     prepare = CommitProtocol._prepare
@@ -39,14 +39,14 @@ def _commit_without_logs() -> list[Change]:
 
 
 def _recovery_without_positions() -> list[Change]:
-    """A start takes every PREPARING transaction for committed, whatever of it is in the logs (against T3)."""
+    """Recovery commits a PREPARING transaction without checking its positions (violates T3)."""
     from txn.coordinator.recovery import TransactionRecovery
 
     return [(TransactionRecovery, "_has_all_writes", lambda *_: True)]
 
 
 def _no_fence_term() -> list[Change]:
-    """After a power cut producers go on as if nothing of their transactions could be missing (against D2)."""
+    """Open transactions continue after a power cut, although writes may be lost (violates D2)."""
     from txn.coordinator.recovery import TransactionRecovery
     from txn.core.identities import Identities
 
@@ -60,7 +60,7 @@ def _no_fence_term() -> list[Change]:
 
 
 def _settlement_without_aborted() -> list[Change]:
-    """Settlement forgets which ranges were aborted (against T8)."""
+    """Resolution does not record the aborted ranges (violates T8)."""
     from txn.coordinator.resolution import Resolution
 
     run = Resolution.run
@@ -74,14 +74,14 @@ def _settlement_without_aborted() -> list[Change]:
 
 
 def _stable_offset_too_early() -> list[Change]:
-    """The last stable offset is the high watermark, whatever is open (against D4)."""
+    """The last stable offset ignores open transactions (violates D4)."""
     from txn.participant.partition import Partition
 
     return [(Partition, "last_stable_offset", property(lambda self: self._state.high_watermark))]
 
 
 def _watermark_before_flush() -> list[Change]:
-    """The high watermark moves with the write, not with the flush (against D3)."""
+    """The high watermark advances before the flush (violates D3)."""
     from storage.log.range_log import RangeLog
 
     write_out = RangeLog._write_out
@@ -95,14 +95,14 @@ def _watermark_before_flush() -> list[Change]:
 
 
 def _lost_wake() -> list[Change]:
-    """A reader that waits is not told that there is something to read."""
+    """A waiting fetch is not woken by new data."""
     from txn.participant.partition import Partition
 
     return [(Partition, "wake", lambda self: None)]
 
 
 def _wrong_index() -> list[Change]:
-    """An index entry says one offset too much where it begins a new run."""
+    """The offset of a new index entry is one too high."""
     from storage.segment.index import PartitionIndex
 
     add = PartitionIndex.add
@@ -117,7 +117,7 @@ def _wrong_index() -> list[Change]:
 
 
 def _no_epoch_check() -> list[Change]:
-    """A producer that was fenced is taken for its successor."""
+    """A fenced producer is treated as its successor."""
     from txn.core.identities import Identities
 
     def holder(self: Any, name: str, producer_id: int, epoch: int, *, aborting: bool = False) -> Any:
@@ -133,7 +133,7 @@ def _no_epoch_check() -> list[Change]:
 
 
 def _init_without_fence() -> list[Change]:
-    """InitProducerId gives the epoch out again that is held by another."""
+    """InitProducerId returns the current epoch instead of bumping it."""
     from txn.core.identities import Identities
 
     bump = Identities.bump
@@ -145,14 +145,14 @@ def _init_without_fence() -> list[Change]:
 
 
 def _no_duplicates_known() -> list[Change]:
-    """A batch that is sent again is written again."""
+    """A retried batch is appended again."""
     from storage.segment.producers import ProducerStates
 
     return [(ProducerStates, "check", lambda self, *_, **__: None)]
 
 
 def _reader_skips_a_parent() -> list[Change]:
-    """A reader that comes to the end of a segment leaves the next one out if there is another after it."""
+    """A reader skips a segment when it moves on from the previous one."""
     from storage.log.partition import PartitionLog
 
     position = PartitionLog.chain_position
@@ -166,7 +166,7 @@ def _reader_skips_a_parent() -> list[Change]:
 
 
 def _retention_before_log_start() -> list[Change]:
-    """Segments go before it is durable that they are hidden, and readers are not told at all."""
+    """Retention deletes segments without advancing the log start first."""
     from broker.replicas.single import retention
 
     def past_log_starts(log: Any, segment: Any) -> bool:
@@ -183,21 +183,21 @@ def _retention_before_log_start() -> list[Change]:
 
 
 def _compaction_keeps_aborted() -> list[Change]:
-    """Compaction takes the records of aborted transactions for the last values of their keys."""
+    """Compaction treats an aborted record as the latest value of its key."""
     from txn.participant.buffer import PartitionTransactions
 
     return [(PartitionTransactions, "aborted_within", lambda self, first, last: [])]
 
 
 def _compaction_of_undecided() -> list[Change]:
-    """Compaction takes segments whose transactions are not over: what is undecided counts as the last value."""
+    """Compaction treats a record of an open transaction as the latest value of its key."""
     from broker.replicas.single.cleanup_log import TopicLog
 
     return [(TopicLog, "cleanable_offset", lambda self, number: self.partition(number).high_watermark)]
 
 
 def _group_commit_with_a_loser() -> list[Change]:
-    """A group transaction is committed with all who ever enlisted and wrote, whether they won or not."""
+    """A multi-producer transaction also commits the members that were not chosen."""
     from txn.multi_producer.excluded_members import ExcludedMembers
 
     def spare(self: Any, group: Any, losers: Any) -> None:
@@ -214,7 +214,7 @@ def _group_commit_with_a_loser() -> list[Change]:
 
 
 def _partitions_shown_one_by_one() -> list[Change]:
-    """A committed transaction becomes visible in one partition after the other."""
+    """A committed transaction becomes visible in one partition at a time."""
     from txn.core.commit_protocol import CommitProtocol
 
     expose = CommitProtocol.expose
@@ -233,7 +233,7 @@ def _partitions_shown_one_by_one() -> list[Change]:
 
 
 def _offsets_of_aborted() -> list[Change]:
-    """The offsets of a transaction are committed when it aborts, too."""
+    """An aborted transaction commits its consumer offsets."""
     from txn.core.commit_protocol import CommitProtocol
     from txn.transaction import State
 

@@ -35,7 +35,7 @@ FEATURES = (
     "groups of KIP-848",
     "offsets in transactions",
     "exactly-once loop",
-    "riding over a kill",
+    "survives a broker kill",
 )
 PASSED, LACKS, FAILED, ABSENT = "passed", "lacks", "failed", "absent"
 CANNOT = "left out: a client cannot do this"

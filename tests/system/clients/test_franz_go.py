@@ -212,7 +212,7 @@ def test_two_sessions_share_and_lose_nothing_when_one_leaves(
     check_output(clients, output, 60)
 
 
-@shows("riding over a kill")
+@shows("survives a broker kill")
 def test_a_session_rides_over_kills(
     opened: Opened, stack: ExitStack, server: ServerProcess, unique: Unique
 ) -> None:

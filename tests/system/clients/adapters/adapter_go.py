@@ -28,7 +28,7 @@ class FranzGo(GoClient):
     }
     elsewhere = frozenset(
         (feature, "send_offsets")
-        for feature in ("offsets in transactions", "exactly-once loop", "riding over a kill")
+        for feature in ("offsets in transactions", "exactly-once loop", "survives a broker kill")
     )
 
 
