@@ -3,10 +3,13 @@
 import os
 from collections.abc import Callable
 from pathlib import Path
+from typing import TypeVar
 
 from pyspark.errors import StreamingQueryException
 from pyspark.sql import SparkSession
 from pyspark.sql.streaming import StreamingQuery
+
+T = TypeVar("T")
 
 
 def make_session(master: str, folder: Path, **conf: str) -> SparkSession:
@@ -32,14 +35,25 @@ def make_session(master: str, folder: Path, **conf: str) -> SparkSession:
     return session
 
 
-def run_to_end(start: Callable[[], StreamingQuery]) -> StreamingQuery:
-    """Start a query and wait until it terminates. Raises the query's error if it fails."""
+def retry_slow_start(run: Callable[[], T]) -> T:
+    """Call `run` again if its streaming query fails because a Python process took too long to start.
+
+    Spark gives the process ten seconds to connect, which a busy machine can exceed.
+    """
     while True:
-        query = start()
         try:
-            query.awaitTermination()
-            return query
+            return run()
         except StreamingQueryException as error:
-            # Spark gives a new Python process ten seconds to connect, which a busy machine can exceed.
             if "failed to connect back" not in str(error):
                 raise
+
+
+def run_to_end(start: Callable[[], StreamingQuery]) -> StreamingQuery:
+    """Start a query and wait until it terminates. Raises the query's error if it fails."""
+
+    def run() -> StreamingQuery:
+        query = start()
+        query.awaitTermination()
+        return query
+
+    return retry_slow_start(run)

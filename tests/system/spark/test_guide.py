@@ -1,11 +1,13 @@
 """Runs the Python examples of docs/guides/spark.md, in order."""
 
 import re
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from tests.support.broker_process import CHECKOUT, BrokerProcess
+from tests.system.spark.session import retry_slow_start
 from tests.system.spark.topics import seal
 
 GUIDE = CHECKOUT / "docs" / "guides" / "spark.md"
@@ -24,4 +26,4 @@ def test_the_examples_run(broker: BrokerProcess, tmp_path: Path) -> None:
         if "sealog seal orders" in example:
             seal(broker, "orders")
         code = example.replace("127.0.0.1:9092", broker.address)
-        exec(compile(code, f"{GUIDE.name}, example {number}", "exec"), names)
+        retry_slow_start(partial(exec, compile(code, f"{GUIDE.name}, example {number}", "exec"), names))

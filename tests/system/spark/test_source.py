@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
+from pyspark.sql.streaming import StreamingQuery
 
-from tests.system.spark.session import run_to_end
+from tests.system.spark.session import retry_slow_start, run_to_end
 from tests.system.spark.topics import Topics, wait_until
 from wire.records.encoding import Record
 
@@ -110,11 +111,16 @@ def test_a_stream_with_default_options_follows_a_busy_producer(
 
     frame = spark.readStream.format("sealog").options(**sealog(subscribe=topic)).load()
     writer = frame.writeStream.foreachBatch(lambda batch, _: received.extend(numbers(batch)))
+
+    def start() -> StreamingQuery:
+        query = writer.option("checkpointLocation", str(tmp_path)).start()
+        wait_until("records arrive", lambda: bool(received) or query.awaitTermination(0.05), 300)
+        return query
+
     with ThreadPoolExecutor(1) as pool:
         producer = pool.submit(produce)
         try:
-            query = writer.option("checkpointLocation", str(tmp_path)).start()
-            wait_until("records arrive", lambda: bool(received) or not query.isActive, 300)
+            query = retry_slow_start(start)
         finally:
             stop.set()
         producer.result()
