@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import re
 import subprocess
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Any, Self, TypeVar
+from unittest.mock import patch
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Message, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
@@ -110,6 +112,34 @@ def broker_with_power_switch(directory: Path) -> Iterator[tuple[BrokerProcess, C
         power.switch_off()
 
 
+class ClusterWithPowerSwitch(Brokers):
+    """Three nodes that can lose power together."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self._power = {node: shim.PowerCut(directory / str(node)) for node in self.nodes}
+        for power in self._power.values():
+            power.switch_on()
+
+    def launch(self, node: int, **options: Any) -> None:
+        with patch.dict(os.environ, self._power[node].env, LD_PRELOAD=str(shim.require("powerloss"))):
+            super().launch(node, **options)
+
+    def cut_power(self) -> None:
+        """Kill all nodes, discard their unflushed data, and start them under new boot ids."""
+        for node in self.nodes:
+            self.kill(node)
+        for power in self._power.values():
+            power.cut()
+            power.switch_on()
+        restart_after_kill(self, self.nodes)
+
+    def __exit__(self, *exception: object) -> None:
+        super().__exit__(*exception)
+        for power in self._power.values():
+            power.switch_off()
+
+
 def restart_after_kill(cluster: Brokers, nodes: Iterable[int]) -> None:
     """Start nodes that were killed, and wait until every node reaches the controller."""
     for node in nodes:
@@ -120,8 +150,17 @@ def restart_after_kill(cluster: Brokers, nodes: Iterable[int]) -> None:
 def create_topic(
     bootstrap: str, name: str, partitions: int, replicas: int, config: Mapping[str, str]
 ) -> None:
-    admin = AdminClient({"bootstrap.servers": bootstrap})
-    admin.create_topics([NewTopic(name, partitions, replicas, config=dict(config))])[name].result(DEADLINE_S)
+    """Create a topic. Retry if the controller changes meanwhile, which librdkafka's admin client does not do."""
+    admin = AdminClient({"bootstrap.servers": bootstrap, "log_level": 0})
+    topic = NewTopic(name, partitions, replicas, config=dict(config))
+    deadline = time.monotonic() + DEADLINE_S
+    while error := admin.create_topics([topic])[name].exception(DEADLINE_S):
+        code = error.args[0].code()
+        if code == KafkaError.TOPIC_ALREADY_EXISTS:
+            return
+        if code not in (KafkaError._TRANSPORT, KafkaError.NOT_CONTROLLER) or time.monotonic() > deadline:
+            raise error
+        time.sleep(0.25)
 
 
 def topic_settings(bootstrap: str, name: str) -> dict[str, str]:

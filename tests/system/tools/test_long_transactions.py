@@ -6,12 +6,13 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
 from confluent_kafka import Producer
 
-from tests.system.cluster.harness.brokers import Brokers
 from tests.system.tools.harness import (
     DEADLINE_S,
     REPLICATED,
+    ClusterWithPowerSwitch,
     broker_with_power_switch,
     create_topic,
     read_values,
@@ -46,10 +47,15 @@ def test_a_single_broker_loses_power(tmp_path: Path) -> None:
         assert sorted(read_values(broker.address, "orders")) == VALUES
 
 
-def test_the_controller_is_killed(tmp_path: Path) -> None:
-    with Brokers(tmp_path) as cluster:
+@pytest.mark.parametrize("failure", ["controller killed", "power cut"])
+def test_a_cluster_fails(tmp_path: Path, failure: str) -> None:
+    with ClusterWithPowerSwitch(tmp_path) as cluster:
         create_topic(cluster.bootstrap, "orders", PARTITIONS, 3, REPLICATED)
-        commit_after(lambda: cluster.kill(cluster.leader()), cluster.bootstrap)
+        failures = {
+            "controller killed": lambda: cluster.kill(cluster.leader()),
+            "power cut": cluster.cut_power,
+        }
+        commit_after(failures[failure], cluster.bootstrap)
         # On a cluster, the leaders of the partitions learn the outcome shortly after the producer.
         deadline = time.monotonic() + DEADLINE_S
         while (values := sorted(read_values(cluster.bootstrap, "orders"))) != VALUES:
