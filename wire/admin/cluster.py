@@ -73,6 +73,8 @@ class Range(Struct, frozen=True, kw_only=True):
     lag: dict[int, int] = {}
     out_of_sync: tuple[int, ...] = ()
     """Replicas that are far behind or do not answer their leader."""
+    wanted: int | None = None
+    """The replication factor, or None if the group has no fixed one, like the metadata group."""
 
 
 class Response(Answer, frozen=True, kw_only=True):

@@ -159,6 +159,7 @@ def describe_range(one: RangeStatus) -> messages.Range:
         learners=one.learners,
         lag=dict(one.lag),
         out_of_sync=tuple(sorted(one.out_of_sync)),
+        wanted=one.wanted,
     )
 
 
