@@ -1,8 +1,6 @@
-"""Small blocking clients for what Kafka's own cannot say.
+"""Blocking clients for sealog's own APIs: multi-producer transactions, layouts and cluster membership.
 
-Group transactions (design T10), layouts (section 5) and clusters (section 7).
-
-One connection, one call at a time.
+Each client has one connection and makes one call at a time.
 """
 
 from __future__ import annotations
@@ -59,7 +57,7 @@ class PrivateClient:
 
 
 class GroupTransactionClient(PrivateClient):
-    """Enlists members and ends groups. Members write with any Kafka client."""
+    """Enlists members in multi-producer transactions and ends them (T10). Members write with any Kafka client."""
 
     api_key = ApiKey.SEALOG_GROUP_TRANSACTION
 
@@ -73,9 +71,9 @@ class GroupTransactionClient(PrivateClient):
         timeout_ms: int,
         generation: int = 0,
     ) -> messages.Response:
-        """Make the member's transaction part of the attempt, before or after its first write.
+        """Add the member's transaction to the attempt, before or after its first write.
 
-        `repeated` in the answer: the batch is done, there is nothing to write.
+        If `repeated` is set in the response, the batch is already done and the member must not write.
         """
         return self._group(
             messages.Enlist(
@@ -96,7 +94,7 @@ class GroupTransactionClient(PrivateClient):
         members: Sequence[messages.Member],
         offsets: Sequence[messages.Offset] = (),
     ) -> messages.Response:
-        """Commit exactly these members (all have voted) and discard every other, in one write."""
+        """Atomically commit these members, which must all have voted, and abort all others."""
         return self._group(
             messages.Commit(
                 sink=sink, batch=batch, attempt=attempt, members=tuple(members), offsets=tuple(offsets)
@@ -104,15 +102,15 @@ class GroupTransactionClient(PrivateClient):
         )
 
     def abort(self, sink: str, batch: int, attempt: str) -> messages.Response:
-        """Discard the attempt. Of a batch that is done: its outcome, and nothing changes."""
+        """Abort the attempt. If the batch is already done, return its outcome and change nothing."""
         return self._group(messages.Abort(sink=sink, batch=batch, attempt=attempt))
 
     def extend(self, sink: str, batch: int, attempt: str, *, timeout_ms: int) -> messages.Response:
-        """Give an undecided attempt this much time from now on."""
+        """Move the deadline of an undecided attempt to `timeout_ms` from now."""
         return self._group(messages.Extend(sink=sink, batch=batch, attempt=attempt, timeout_ms=timeout_ms))
 
     def describe(self, sink: str) -> messages.Response:
-        """The sink's last committed batch, and its batches that are not decided."""
+        """Return the sink's last committed batch and its undecided batches."""
         return self._group(messages.Describe(sink=sink))
 
     def _group(self, request: messages.Request) -> messages.Response:
@@ -121,7 +119,7 @@ class GroupTransactionClient(PrivateClient):
 
 
 class LayoutClient(PrivateClient):
-    """Sees and changes the ranges of topics."""
+    """Describes, splits, merges and seals the ranges of topics."""
 
     api_key = ApiKey.SEALOG_LAYOUT
 
@@ -129,15 +127,15 @@ class LayoutClient(PrivateClient):
         return self._layout(layouts.Describe(topic=topic))
 
     def split(self, topic: str, at: Sequence[int]) -> layouts.Response:
-        """Let a range begin at each of these partitions."""
+        """Split ranges so that one begins at each partition in `at`."""
         return self._layout(layouts.Split(topic=topic, at=tuple(at)))
 
     def merge(self, topic: str, first: int, last: int) -> layouts.Response:
-        """One range for partitions `first`..`last`, which must be whole ranges."""
+        """Merge the ranges of partitions `first` to `last`, which must be range boundaries."""
         return self._layout(layouts.Merge(topic=topic, first=first, last=last))
 
     def seal(self, topic: str, partition: int) -> layouts.Response:
-        """Seal the active segment of the range of this partition and go on in a new one."""
+        """Seal the active segment of the partition's range, and start a new one."""
         return self._layout(layouts.Seal(topic=topic, partition=partition))
 
     def _layout(self, request: layouts.Request) -> layouts.Response:
@@ -146,31 +144,31 @@ class LayoutClient(PrivateClient):
 
 
 class ClusterClient(PrivateClient):
-    """Sees and changes the nodes of a cluster. Changes go to the node that takes them, wherever the client is."""
+    """Describes and changes the nodes of a cluster. Changes follow a redirect to the controller."""
 
     api_key = ApiKey.SEALOG_CLUSTER
 
     def status(self) -> cluster.Response:
-        """As this node sees it."""
+        """Return the cluster's status as the connected node sees it."""
         response: cluster.Response = self._ask(cluster.Status())
         return response
 
     def add(self, node: int, peer: str, rack: str = "", *, dry_run: bool = False) -> cluster.Response:
-        """Let a node come in when it starts; `peer` is where the others reach it, HOST:PORT."""
+        """Allow a node to join. `peer` is the HOST:PORT of its peer listener."""
         return self._change(cluster.Add(node=node, peer=peer, rack=rack, dry_run=dry_run))
 
     def drain(self, node: int, *, undo: bool = False, dry_run: bool = False) -> cluster.Response:
-        """Move leaders, and those replicas that another node can take, off the node."""
+        """Move all leaderships off the node, and the replicas that another node can take."""
         return self._change(cluster.Drain(node=node, undo=undo, dry_run=dry_run))
 
     def remove(self, node: int, *, dry_run: bool = False) -> cluster.Response:
-        """Take the node out for good."""
+        """Remove the node permanently."""
         return self._change(cluster.Remove(node=node, dry_run=dry_run))
 
     def _change(self, request: cluster.Request) -> cluster.Response:
         response: cluster.Response = self._exchange(request)
         if response.error == ErrorCode.not_controller and response.redirect:
-            # Once: a node that was elected meanwhile is not chased.
+            # Follow only one redirect. If the controller has changed again, the call fails.
             with ClusterClient(
                 response.redirect, security=self.security, client_id=self.connection.client_id
             ) as there:

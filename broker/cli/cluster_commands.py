@@ -1,4 +1,4 @@
-"""`sealog cluster status`, `add`, `drain` and `remove`: the nodes of a cluster, seen and changed."""
+"""`sealog cluster`: status, add, drain, remove and recover-unsafe."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ from broker.cli.connect import ask, server_option
 from wire.admin.cluster import Response, Status
 from wire.apis import ApiKey
 
-PATIENCE_S = 10.0
-"""Elections are over by then."""
+RETRY_S = 10.0
+"""How long closed connections are retried. This is enough for an election."""
 node_argument = click.argument("node", type=click.IntRange(min=0))
 wait_option = click.option(
-    "--wait/--no-wait", default=True, show_default=True, help="Tell how far it is until it is done."
+    "--wait/--no-wait", default=True, show_default=True, help="Wait for completion and print the progress."
 )
 timeout_option = click.option(
     "--timeout", "timeout_s", type=float, default=3600.0, show_default=True, help="Seconds to wait at most."
 )
-dry_run_option = click.option("--dry-run", is_flag=True, help="Only say what would follow.")
+dry_run_option = click.option("--dry-run", is_flag=True, help="Print the plan without changing anything.")
 
 
 @click.group()
 def cluster() -> None:
-    """See and change the nodes of a cluster."""
+    """Inspect and change the nodes of a cluster."""
 
 
 @cluster.command()
@@ -65,17 +65,17 @@ async def status(client: AdminClient, every_range: bool, show_plan: bool, as_jso
 @cluster.command()
 @server_option
 @node_argument
-@click.option("--peer", metavar="HOST:PORT", required=True, help="Where the other nodes reach it.")
-@click.option("--rack", default="", help="Where it stands.")
+@click.option("--peer", metavar="HOST:PORT", required=True, help="The address of the node's peer listener.")
+@click.option("--rack", default="", help="The node's rack.")
 @wait_option
 @timeout_option
 @dry_run_option
 def add(
     bootstrap_server: str, node: int, peer: str, rack: str, wait: bool, timeout_s: float, dry_run: bool
 ) -> None:
-    """Let NODE, a number that none has, come in when it is started.
+    """Add a node with the unused id NODE. It joins when it is started.
 
-    It gets what the others have, and counts in the majority when it has nearly all of it.
+    The node first replicates the metadata as a learner, and becomes a voter when it has caught up.
     """
     _change(
         bootstrap_server,
@@ -89,11 +89,11 @@ def add(
 @cluster.command()
 @server_option
 @node_argument
-@click.option("--undo", is_flag=True, help="Let it lead and take replicas again.")
+@click.option("--undo", is_flag=True, help="Let the node lead and take replicas again.")
 @dry_run_option
 def drain(bootstrap_server: str, node: int, undo: bool, dry_run: bool) -> None:
-    """Move what NODE leads, and the replicas that another node can take, off it: before it is stopped for long."""
-    said = f"node {node} takes part again" if undo else f"node {node} is being drained"
+    """Move leaderships off NODE, and the replicas that another node can take. Use this before a long downtime."""
+    said = f"node {node} is no longer drained" if undo else f"node {node} is being drained"
     _change(bootstrap_server, lambda client: client.drain(node, undo=undo, dry_run=dry_run), said)
 
 
@@ -105,9 +105,10 @@ def drain(bootstrap_server: str, node: int, undo: bool, dry_run: bool) -> None:
 @dry_run_option
 @click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
 def remove(bootstrap_server: str, node: int, wait: bool, timeout_s: float, dry_run: bool, yes: bool) -> None:
-    """Take NODE out of the cluster for good, whether it is there or not; if it leads, it hands over first.
+    """Remove NODE permanently, whether it is up or down. Its leaderships are transferred first.
 
-    Its process ends when it hears that it is out. To come back it needs an empty folder, and to be added.
+    The node's process exits when it learns of the removal. To reuse the machine, add it under a new node id with an
+    empty data directory.
     """
     if not (yes or dry_run):
         click.confirm(
@@ -119,24 +120,24 @@ def remove(bootstrap_server: str, node: int, wait: bool, timeout_s: float, dry_r
 
 
 @cluster.command("recover-unsafe")
-@click.option("--data", metavar="DIR", required=True, help="The folder of a node that is stopped.")
+@click.option("--data", metavar="DIR", required=True, help="The data directory of a stopped node.")
 @click.option(
     "--accept-data-loss",
     is_flag=True,
-    help="Do it. Without this option it is only said what would be done, and what may be lost.",
+    help="Perform the recovery. Without this option, only report the plan and what may be lost.",
 )
 @click.option(
     "--replace-lost-ranges",
     is_flag=True,
-    help="Ranges of which the node has no replica begin anew, empty. Without it they stay without a leader.",
+    help="Replace ranges that have no replica on this node with empty ones. Otherwise they stay without a leader.",
 )
 def recover_unsafe(data: str, accept_data_loss: bool, replace_lost_ranges: bool) -> None:
-    """LOSES DATA. Let a stopped node go on alone when a majority of the nodes is gone for good.
+    """LOSES DATA. Make a stopped node the only member after a majority of the nodes is permanently lost.
 
-    What the others acknowledged without this node is lost. Of several nodes that are left take the one whose log ends
-    highest, and no other; those that are gone must never start again with the folders that they had.
+    Writes that the other nodes acknowledged without this node are lost. If several nodes survive, recover only the
+    one with the most up-to-date log. The other nodes must never start again with their old data directories.
     """
-    # Only an operator in need imports it.
+    # Imported here, so that the other commands start faster.
     from broker.cli.offline.recover_command import recover
 
     recover(data, click.echo, accept_data_loss=accept_data_loss, replace_lost=replace_lost_ranges)
@@ -144,11 +145,13 @@ def recover_unsafe(data: str, accept_data_loss: bool, replace_lost_ranges: bool)
 
 def _follow(server: str, stage: Callable[[int, Response], Stage], node: int, timeout_s: float) -> None:
     if not follow(server, stage, node, click.echo, timeout_s=timeout_s):
-        raise click.ClickException(f"not done after {timeout_s:g} s; it goes on: sealog cluster status")
+        raise click.ClickException(
+            f"not done after {timeout_s:g} s; the change continues, see `sealog cluster status`"
+        )
 
 
 def _change(server: str, call: Callable[[ClusterClient], Response], said: str) -> None:
-    response = ask(ClusterClient, server, call, patience_s=PATIENCE_S)
+    response = ask(ClusterClient, server, call, retry_s=RETRY_S)
     if response.changed:
         click.echo(said)
     for line in response.plan:

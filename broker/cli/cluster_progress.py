@@ -1,4 +1,4 @@
-"""How far a node has come on its way into a cluster, or out of it, told line by line until it is done."""
+"""Prints the progress of a node that is joining or leaving a cluster."""
 
 from __future__ import annotations
 
@@ -23,35 +23,37 @@ class Stage(NamedTuple):
 
 
 def coming_in(node: int, seen: Response) -> Stage:
-    """Of a node that was added, as a status shows it."""
+    """Return the stage of a joining node, given a status response."""
     record = next((one for one in seen.nodes if one.id == node), None)
     if record is None:
-        return Stage(f"node {node} was removed before it came in", True)
+        return Stage(f"node {node} was removed before it joined", True)
     for one in seen.ranges:
         if node in one.replicas:
-            # It votes before it is noted as up; until then no other node can come in.
+            # It becomes a voter before it is recorded as UP, and no other node can join until then.
             is_done = record.state != NodeState.JOINING
-            return Stage(f"node {node} takes part: the cluster has {_count(len(one.replicas))}", is_done)
+            return Stage(f"node {node} has joined: the cluster has {_count(len(one.replicas))}", is_done)
         if node in one.learners:
-            return Stage(f"node {node} gets what the others have, {one.lag.get(node, 0):,} entries are left")
+            return Stage(f"node {node} is catching up, {one.lag.get(node, 0):,} entries are left")
     return Stage(
-        f"node {node} is waited for: sealog serve --node-id {node} --peers {node}@{record.peer},... "
-        "with the other nodes behind it, an empty folder and the cluster's secret"
+        f"waiting for node {node}: run sealog serve --node-id {node} --peers {node}@{record.peer},... "
+        "with the other nodes appended, an empty data directory and the cluster secret"
     )
 
 
 def going_out(node: int, seen: Response) -> Stage:
-    """Of a node that is being removed."""
+    """Return the stage of a leaving node, given a status response."""
     if all(one.id != node for one in seen.nodes):
         left = max((len(one.replicas) for one in seen.ranges), default=0)
-        return Stage(f"node {node} is out: the cluster has {_count(left)}. Its process ends by itself", True)
+        return Stage(
+            f"node {node} is removed: the cluster has {_count(left)}. Its process exits by itself", True
+        )
     of_ranges = any(one.name == METADATA for one in seen.ranges)
     held = sum(node in (*one.replicas, *one.learners) for one in seen.ranges if one.name != METADATA)
     if of_ranges and held:
-        return Stage(f"node {node} gives its replicas away, {held} are left")
+        return Stage(f"moving replicas off node {node}, {held} are left")
     if any(one.leader == node for one in seen.ranges):
-        return Stage(f"node {node} hands its leadership over")
-    return Stage(f"node {node} is being taken out")
+        return Stage(f"node {node} is transferring its leadership")
+    return Stage(f"node {node} is being removed")
 
 
 def _count(nodes: int) -> str:
@@ -66,7 +68,7 @@ def follow(
     *,
     timeout_s: float,
 ) -> bool:
-    """Tell every stage until the last one; False: it did not come in time. Asks whichever node answers."""
+    """Poll any reachable node and print each new stage. Returns False if the last is not reached in time."""
     ends = time.monotonic() + timeout_s
     servers = given = split_servers(server)
     told = ""
@@ -86,7 +88,7 @@ def follow(
 
 
 def status_of(server: str, *, timeout_s: float) -> Response | None:
-    """As this node sees it; None where it does not say."""
+    """Return the status as `server` sees it, or None if the request fails."""
     try:
         with ClusterClient(server, security=client_security(), timeout_s=timeout_s) as client:
             return client.status()

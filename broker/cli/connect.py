@@ -1,4 +1,4 @@
-"""What the commands that talk to a broker have in common."""
+"""Connection options and error handling for the commands that talk to a broker."""
 
 from __future__ import annotations
 
@@ -97,14 +97,14 @@ def _connect(client_type: type[Client], servers: str) -> Client:
 
 
 def ask(
-    client_type: type[Client], server: str, call: Callable[[Client], Answer], *, patience_s: float = 0.0
+    client_type: type[Client], server: str, call: Callable[[Client], Answer], *, retry_s: float = 0.0
 ) -> Answer:
-    """One call; what goes wrong is said as a command says it.
+    """Make one call, and convert failures to `click.ClickException`.
 
-    With `patience_s` a connection that the broker closes is tried again for so long, for calls that may be repeated:
-    a node of a cluster closes it while it knows no leader, and when the leader changes.
+    If the broker closes the connection, the call is retried for `retry_s` seconds, so it must be idempotent. A
+    cluster node closes connections while it knows no controller, and when the controller changes.
     """
-    until = time.monotonic() + patience_s
+    until = time.monotonic() + retry_s
     while True:
         try:
             with _connect(client_type, server) as client:

@@ -1,4 +1,4 @@
-"""`sealog layout`, `split`, `merge` and `seal`: the ranges of a topic, seen and changed by hand."""
+"""`sealog layout`, `split`, `merge` and `seal`: inspect and change the ranges of a topic."""
 
 from __future__ import annotations
 
@@ -13,21 +13,22 @@ from broker.cli.layout_render import draw, plan
 from wire.admin.layouts import Response
 from wire.errors import ErrorCode, KafkaError
 
-PATIENCE_S: Final = 10.0
-"""So long a connection that a node of a cluster closes is tried again: all of this may be asked twice."""
+RETRY_S: Final = 10.0
+"""How long closed connections are retried. All of these requests are idempotent."""
 
 
 @click.command()
 @server_option
 @click.argument("topic")
 @click.option(
-    "--plan", "show_plan", is_flag=True, help="Only what the policy would change now, and why: a dry run."
+    "--plan",
+    "show_plan",
+    is_flag=True,
+    help="Show only the splits and merges that the policy recommends, and why.",
 )
 def layout(bootstrap_server: str, topic: str, show_plan: bool) -> None:
     """Draw the segments of TOPIC: its ranges over time, with states, sizes and open transactions."""
-    response = ask(
-        LayoutClient, bootstrap_server, lambda client: client.describe(topic), patience_s=PATIENCE_S
-    )
+    response = ask(LayoutClient, bootstrap_server, lambda client: client.describe(topic), retry_s=RETRY_S)
     width = shutil.get_terminal_size((120, 40)).columns
     for line in plan(response) if show_plan else draw(topic, response, width):
         click.echo(line)
@@ -36,12 +37,12 @@ def layout(bootstrap_server: str, topic: str, show_plan: bool) -> None:
 @click.command()
 @server_option
 @click.argument("topic")
-@click.option("--at", metavar="P[,P...]", help="Partitions at which a range shall begin.")
+@click.option("--at", metavar="P[,P...]", help="The partitions at which new ranges begin.")
 @click.option(
     "--into", metavar="N", type=click.IntRange(min=2), help="Split every range of the topic into N."
 )
 def split(bootstrap_server: str, topic: str, at: str | None, into: int | None) -> None:
-    """Split ranges of TOPIC while it is in use. Nobody notices but the next flush."""
+    """Split ranges of TOPIC while it is in use. Clients keep running; their writes may be delayed briefly."""
     if (at is None) == (into is None):
         raise click.UsageError("give either --at or --into")
 
@@ -55,7 +56,7 @@ def split(bootstrap_server: str, topic: str, at: str | None, into: int | None) -
             starts += [first + part * count // into for part in range(1, into) if part * count // into]
         return client.split(topic, sorted(set(starts)) or [0])
 
-    click.echo(_outcome(ask(LayoutClient, bootstrap_server, call, patience_s=PATIENCE_S)))
+    click.echo(_outcome(ask(LayoutClient, bootstrap_server, call, retry_s=RETRY_S)))
 
 
 @click.command()
@@ -67,24 +68,24 @@ def split(bootstrap_server: str, topic: str, at: str | None, into: int | None) -
 def merge(bootstrap_server: str, topic: str, span: str) -> None:
     """Merge neighbouring ranges of TOPIC into one while it is in use.
 
-    Where they are on different nodes of a cluster their replicas are moved first. That goes on, also when this command
-    is left; a split at one of its partitions ends it.
+    If the ranges are on different nodes, their replicas are moved first. The merge continues if this command is
+    interrupted. To cancel it, split at one of its partitions.
     """
     first, dash, last = span.partition("-")
     if not dash or not first.isdigit() or not last.isdigit():
         raise click.BadParameter(f"{span!r} is not FIRST-LAST", param_hint="--range")
 
     def call(client: LayoutClient) -> Response:
-        """Replicas may have to move first, for as long as it takes."""
+        """Repeat the request until the merge is done, since moving replicas may take long."""
         while True:
             try:
                 return client.merge(topic, int(first), int(last))
             except KafkaError as error:
                 if error.code is not ErrorCode.request_timed_out:
                     raise
-                click.echo(f"it goes on: {error.message}", err=True)
+                click.echo(f"still in progress: {error.message}", err=True)
 
-    click.echo(_outcome(ask(LayoutClient, bootstrap_server, call, patience_s=PATIENCE_S)))
+    click.echo(_outcome(ask(LayoutClient, bootstrap_server, call, retry_s=RETRY_S)))
 
 
 @click.command()
@@ -94,7 +95,7 @@ def merge(bootstrap_server: str, topic: str, span: str) -> None:
     "--partition", metavar="P", type=click.IntRange(min=0), help="Only the range of this partition."
 )
 def seal(bootstrap_server: str, topic: str, partition: int | None) -> None:
-    """Seal the active segments of TOPIC and go on in new ones. Open transactions are not in the way."""
+    """Seal the active segments of TOPIC and start new ones. Open transactions are not affected."""
 
     def call(client: LayoutClient) -> Response:
         partitions = (
@@ -103,7 +104,7 @@ def seal(bootstrap_server: str, topic: str, partition: int | None) -> None:
         responses = [client.seal(topic, one) for one in partitions]
         return next((one for one in responses if one.changed), responses[0])
 
-    response = ask(LayoutClient, bootstrap_server, call, patience_s=PATIENCE_S)
+    response = ask(LayoutClient, bootstrap_server, call, retry_s=RETRY_S)
     click.echo("sealed" if response.changed else "nothing to seal: the active segments are empty")
 
 

@@ -1,7 +1,7 @@
-"""The segments of a topic drawn for a terminal: partitions from left to right, time from top to bottom.
+"""Draws a topic's segments for a terminal: partitions from left to right, time from top to bottom.
 
-A segment is a bar over its partitions; it continues those above it in the same columns. So a roll is a bar below a bar
-of the same width, a split several bars below one, a merge one below several.
+Each segment is a bar over its partitions, below its parents. A roll shows as a bar below one of the same width, a
+split as several bars below one, and a merge as one bar below several.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from datetime import UTC, datetime
 
 from wire.admin.layouts import Response, Segment
 
-SEALED, ACTIVE, HANDED_OVER = "░", "█", "▒"
+SEALED, ACTIVE, FULL = "░", "█", "▒"
 MIN_BAR, MAX_BAR = 24, 64
 
 
 def draw(topic: str, response: Response, width: int = 100) -> list[str]:
-    """Lines of text."""
+    """Return the lines of the diagram, for a terminal of `width` columns."""
     segments = response.segments
     partitions = max(last for _, last in response.ranges) + 1
     continued = {parent for segment in segments for parent in segment.parents}
@@ -28,8 +28,8 @@ def draw(topic: str, response: Response, width: int = 100) -> list[str]:
     title = f"{'segment':>8}  {_scale(partitions, bar)}  {'state':<7} {'size':>9} {'records':>10} {'open':>5}  since"
     lines = [head, "", title]
     lines += [_line(segment, segment.id in continued, partitions, bar) for segment in segments]
-    lines += ["", f"{ACTIVE} active   {HANDED_OVER} handed over, not sealed yet   {SEALED} sealed"]
-    lines.append("open: transactions with records there that have no outcome yet")
+    lines += ["", f"{ACTIVE} active   {FULL} full, not sealed yet   {SEALED} sealed"]
+    lines.append("open: undecided transactions that have records in the segment")
     if response.progress:
         lines += ["", *response.progress]
     return lines
@@ -40,7 +40,7 @@ def _line(segment: Segment, continued: bool, partitions: int, bar: int) -> str:
     if segment.state == "SEALED":
         fill, state = SEALED, "sealed"
     elif continued:
-        fill, state = HANDED_OVER, "full"
+        fill, state = FULL, "full"
     else:
         fill, state = ACTIVE, "active"
     label = f"{segment.first}" if segment.first == segment.last else f"{segment.first}-{segment.last}"
@@ -73,7 +73,7 @@ def _count(number: int, word: str) -> str:
 
 
 def plan(response: Response) -> Sequence[str]:
-    """What the policy would do, a line per range or change."""
+    """Return the policy's recommendations, one line per range or change."""
     lines = []
     for one in response.advice:
         where = f"{one.first}" if one.first == one.last else f"{one.first}-{one.last}"

@@ -12,7 +12,7 @@ import click
 
 from broker.config.broker_config import ConfigError, load
 
-LATER = {
+LAZY_COMMANDS = {
     "acl": ("broker.cli.security.acls", "acl"),
     "init": ("broker.cli.security.init", "init"),
     "quota": ("broker.cli.security.quotas", "quota"),
@@ -28,19 +28,19 @@ LATER = {
     "seal": ("broker.cli.layout_commands", "seal"),
     "split": ("broker.cli.layout_commands", "split"),
 }
-"""Commands that are not needed to serve, and where they are."""
+"""The (module, attribute) of each command that is imported on demand."""
 
 
 class Commands(click.Group):
-    """Imports what a command needs when it is called: `serve` shall be up soon."""
+    """Imports a command only when it is called, so that `serve` starts quickly."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return sorted([*super().list_commands(ctx), *LATER])
+        return sorted([*super().list_commands(ctx), *LAZY_COMMANDS])
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name not in LATER:
+        if cmd_name not in LAZY_COMMANDS:
             return super().get_command(ctx, cmd_name)
-        module, name = LATER[cmd_name]
+        module, name = LAZY_COMMANDS[cmd_name]
         command: click.Command = getattr(importlib.import_module(module), name)
         return command
 
@@ -52,23 +52,26 @@ def main() -> None:
 
 
 @main.command()
-@click.option("--data", metavar="DIR", help="Where the log is kept; made if need be.  [default: sealog-data]")
+@click.option("--data", metavar="DIR", help="The data directory; created if missing.  [default: sealog-data]")
 @click.option(
     "--listen", metavar="HOST:PORT", help="Address to serve Kafka clients on.  [default: 127.0.0.1:9092]"
 )
 @click.option(
-    "--config", "config_file", metavar="FILE", help="Settings in TOML; options given here win over it."
+    "--config",
+    "config_file",
+    metavar="FILE",
+    help="A TOML configuration file. Command-line options override it.",
 )
-@click.option("--node-id", type=int, help="This node's number.  [default: 1]")
+@click.option("--node-id", type=int, help="This node's id.  [default: 1]")
 @click.option(
     "--peers",
     metavar="ID@HOST:PORT,...",
-    help="All nodes of the cluster, this one too, where they reach each other.  [default: none, a broker alone]",
+    help="The peer listeners of all cluster nodes, including this one.  [default: none, a single broker]",
 )
 @click.option(
     "--cluster-secret-file",
     metavar="FILE",
-    help="What only the nodes know.  [default: $SEALOG_CLUSTER_SECRET]",
+    help="A file with the secret that all nodes share.  [default: $SEALOG_CLUSTER_SECRET]",
 )
 @click.option(
     "--admin-listen",
@@ -91,11 +94,10 @@ def serve(
     verbose: bool,
 ) -> None:
     """Serve Kafka clients until SIGTERM or Ctrl-C."""
-    # The message schemas import this testing library when it is installed, for a second and 20 MB of nothing.
+    # The message schemas import this testing library if it is installed, which wastes a second and 20 MB.
     cast(dict[str, object], sys.modules).setdefault("hypothesis", None)
 
-    # Nearly all that the modules make lives on: the collector would walk it again and again, in vain. It begins when
-    # the node is there.
+    # Imports create long-lived objects that the collector would only rescan. It is enabled again after startup.
     gc.disable()
 
     from broker.app.serve import serve as run
@@ -123,11 +125,13 @@ def serve(
     except ConfigError as error:
         raise click.ClickException(str(error)) from error
     except LockHeld as error:
-        raise click.ClickException(f"{config.data}: another sealog serves this folder ({error})") from error
-    except _found_in_the_folder() as error:
+        raise click.ClickException(
+            f"{config.data}: another sealog process uses this data directory ({error})"
+        ) from error
+    except _data_directory_errors() as error:
         raise click.ClickException(f"{config.data}: {error}") from error
     except KafkaError as error:
-        # Damage that was met by a reader: where the transactions of a log are looked for.
+        # Recovery found damage while it scanned a log for transactions.
         raise click.ClickException(f"{config.data}: {error.message}") from error
     except OSError as error:
         raise click.ClickException(str(error)) from error
@@ -135,9 +139,8 @@ def serve(
         gc.enable()
 
 
-def _found_in_the_folder() -> tuple[type[Exception], ...]:
-    """What says that a folder is not one to serve from. Half of it is a cluster's: a broker alone imports none of that
-    to be up."""
+def _data_directory_errors() -> tuple[type[Exception], ...]:
+    """Return the errors that mean an unusable data directory. They are imported late to keep startup fast."""
     from broker.metadata.data_directory import ForeignDataDirectory
     from broker.metadata.fatal import Fatal
     from broker.replicas.raft.raft_log import CorruptRaftLog
@@ -151,13 +154,13 @@ def _found_in_the_folder() -> tuple[type[Exception], ...]:
 @main.command()
 @click.argument("directory", metavar="DIR")
 def check(directory: str) -> None:
-    """Inspect a data folder without changing it; exits with 1 if something in it is damaged."""
+    """Check a data directory without changing it. Exits with 1 if a file is damaged."""
     from broker.cli.offline.check import check_node
     from storage.io.real_disk import RealDisk
     from storage.recovery.check import check_directory
 
     if not Path(directory).is_dir():
-        raise click.ClickException(f"{directory} is not a folder")
+        raise click.ClickException(f"{directory} is not a directory")
     disk = RealDisk(directory, lambda callback, *args: callback(*args))
     damaged = 0
     for finding in check_directory(disk):

@@ -1,4 +1,4 @@
-"""`sealog group-transactions`: see and end batches that many producers write together."""
+"""`sealog group-transactions`: inspect, commit and abort multi-producer transactions."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from wire.admin.multi_producer import Member, Response
 
 @click.group("group-transactions")
 def group_transactions() -> None:
-    """See and end batches that many producers write as one."""
+    """Inspect, commit and abort multi-producer transactions."""
 
 
 @group_transactions.command()
 @server_option
 @click.argument("sink")
 def describe(bootstrap_server: str, sink: str) -> None:
-    """The last committed batch of SINK, and the batches that are not decided."""
+    """Show the last committed batch of SINK and its undecided batches."""
     response = ask(GroupTransactionClient, bootstrap_server, lambda client: client.describe(sink))
     if response.batch >= 0:
         click.echo(
@@ -46,10 +46,10 @@ def describe(bootstrap_server: str, sink: str) -> None:
     "members",
     multiple=True,
     metavar="TXID,PID,EPOCH",
-    help="A winner, as it wrote; every member that is not named is discarded.",
+    help="A member to commit, with the producer id and epoch that it wrote with. All others are aborted.",
 )
 def commit(bootstrap_server: str, sink: str, batch: int, attempt: str, members: tuple[str, ...]) -> None:
-    """Commit BATCH of SINK with the members named."""
+    """Commit BATCH of SINK with the given members."""
     winners = [_member(text) for text in members]
     response = ask(
         GroupTransactionClient, bootstrap_server, lambda client: client.commit(sink, batch, attempt, winners)

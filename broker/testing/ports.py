@@ -1,7 +1,8 @@
-"""Ports on 127.0.0.1 for servers that are ended and started again at the same place.
+"""Allocates ports on 127.0.0.1 for servers that are stopped and restarted on the same port.
 
-They lie below those that the kernel gives to outgoing connections: one of these could take the port of a server that is
-down for a moment. Nor can another process that asks here: each has blocks of its own, of which it holds the first port.
+The ports lie below the kernel's ephemeral range, so an outgoing connection cannot take one while its server is
+down. Each process reserves whole blocks of ports by holding the first port of the block, so processes that use this
+module do not collide.
 """
 
 from __future__ import annotations
@@ -19,14 +20,14 @@ BLOCK: Final = 32
 
 _held: list[socket.socket] = []
 _left: list[int] = []
-_random = random.Random()  # not the one that a program may have seeded: two would look for the same ports
+_random = random.Random()  # Not the global one: two programs with the same seed would try the same ports.
 
 
 def free_port() -> int:
-    """A port, of TCP and UDP, that was free a moment ago, and that no living process has been given before.
+    """Return a port that was just free for TCP and UDP, and that no running process has been given.
 
     Raises:
-        OSError: none was found.
+        OSError: No free port was found.
     """
     for _ in range(TRIES):
         if not _left:
@@ -39,7 +40,7 @@ def free_port() -> int:
 def _try_a_block() -> None:
     high = _lowest_ephemeral()
     if high <= LOWEST + BLOCK:
-        high = USUAL_EPHEMERAL  # all of them are given to connections here
+        high = USUAL_EPHEMERAL  # The ephemeral range covers all candidates on this machine.
     first = _random.randrange(LOWEST, high - BLOCK, BLOCK)
     holder = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     try:

@@ -1,4 +1,4 @@
-"""`sealog dump`: what the files of a data folder hold, or one copied out of it. Reads only, without a broker."""
+"""`sealog dump`: prints the files of a data directory, or copies of them. It is read-only and needs no broker."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import click
 
 from broker.cli.dump import metadata_files, segment_files, text_output
 from broker.cli.dump.segment_files import Item, Outcomes, Wanted
-from broker.cli.offline.stopped_node import Metadata, is_of_a_cluster
+from broker.cli.offline.stopped_node import Metadata, is_cluster_node
 from broker.replicas.raft.raft_log import CorruptRaftLog
 from storage.io.disk import Disk
 from storage.io.real_disk import RealDisk
@@ -28,13 +28,13 @@ _METADATA_FILE = re.compile(r"(log|snapshot)-\d{10}")
 
 @click.command()
 @click.argument("paths", metavar="FILE|DIR/TOPIC|DIR/metadata...", nargs=-1, required=True)
-@click.option("--json", "as_json", is_flag=True, help="An object per line, complete.")
-@click.option("--records", is_flag=True, help="The records of the batches, too.")
-@click.option("--partition", metavar="P", type=click.IntRange(min=0), help="Of this partition alone.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line, with all fields.")
+@click.option("--records", is_flag=True, help="Also print the records of each batch.")
+@click.option("--partition", metavar="P", type=click.IntRange(min=0), help="Print only this partition.")
 @click.option(
-    "--from-offset", metavar="N", type=click.IntRange(min=0), default=0, help="From this offset on."
+    "--from-offset", metavar="N", type=click.IntRange(min=0), default=0, help="Start at this offset."
 )
-@click.option("--limit", metavar="N", type=click.IntRange(min=0), help="At most so many batches.")
+@click.option("--limit", metavar="N", type=click.IntRange(min=0), help="Print at most N batches.")
 def dump(
     paths: tuple[str, ...],
     as_json: bool,
@@ -43,9 +43,10 @@ def dump(
     from_offset: int,
     limit: int | None,
 ) -> None:
-    """Show what segment files, sidecars and files of the metadata store hold; exits with 1 if one is damaged.
+    """Print segment files, sidecars and metadata store files. Exits with 1 if one is damaged.
 
-    DIR is a data folder. Files of a running broker can be looked at, too, and so can a file that was copied elsewhere.
+    DIR is a data directory. This also works on the files of a running broker, and on a file that was copied
+    elsewhere.
     """
     wanted = Wanted(partition, from_offset, limit, records)
     damaged = False
@@ -57,7 +58,7 @@ def dump(
                 damaged = damaged or (problem and item["damaged"])
                 click.echo(shown, err=problem and not as_json)
         except BrokenPipeError:
-            raise  # whoever reads has seen enough
+            raise  # The reader closed the pipe, which is not an error of the file.
         except OSError as error:
             raise click.ClickException(f"{path}: {error.strerror or error}") from error
     if damaged:
@@ -65,7 +66,7 @@ def dump(
 
 
 def _files(given: Path) -> list[Path]:
-    """The files that are meant, segments by their ids: parents before children."""
+    """Expand a path into files. Segments are sorted by id, so parents come before children."""
     folder = given
     if given.is_file():
         return [given]
@@ -77,7 +78,7 @@ def _files(given: Path) -> list[Path]:
             if (match := _TOPIC_FOLDER.fullmatch(one.name)) is not None and match[1] == given.name
         ]
         if not named:
-            raise click.ClickException(f"{given} is no file, and no topic of a data folder")
+            raise click.ClickException(f"{given} is neither a file nor a topic in a data directory")
         folder = named[0]
     found = []
     for one in sorted(folder.iterdir()):
@@ -113,9 +114,9 @@ def _items(path: Path, wanted: Wanted) -> Iterator[Item]:
 
 @cache
 def _of_cluster(root: Path) -> Metadata | None:
-    """The metadata of a cluster's node, as its log has them; None where they cannot be read."""
+    """Load a cluster node's metadata from its log. Returns None for a single broker, or if it is unreadable."""
     disk: Disk = RealDisk(str(root), lambda callback, *args: callback(*args), make=False)
-    if not is_of_a_cluster(disk):
+    if not is_cluster_node(disk):
         return None
     try:
         return Metadata(disk)
@@ -124,7 +125,7 @@ def _of_cluster(root: Path) -> Metadata | None:
 
 
 def _topic(path: Path) -> str | None:
-    """Of the range in whose folder the segment lies."""
+    """Return the topic of the range whose directory holds the segment."""
     folder = path.resolve().parent
     metadata = _of_cluster(folder.parent.parent)
     record = metadata.ranges.get(int(folder.name)) if metadata is not None and folder.name.isdigit() else None
@@ -132,7 +133,7 @@ def _topic(path: Path) -> str | None:
 
 
 def _outcomes(path: Path) -> Outcomes:
-    """What the metadata store says, where the file lies in a data folder; read when it is asked for, and once."""
+    """Return the outcome lookup for a file, if it is in a data directory. The metadata is read at most once."""
     root = path.resolve().parent.parent.parent
     metadata = _of_cluster(root)
     if metadata is not None:

@@ -1,4 +1,4 @@
-"""What `sealog dump` shows of the metadata store's files, and what they say of a transaction's outcome."""
+"""Dumps the files of the metadata store, and looks up transaction outcomes in it."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def dump_metadata_file(disk: Disk, path: str) -> Iterator[Item]:
             position += len(data)
         tail = reader.finish()
         if tail.dropped_bytes:
-            reason = f"{tail.dropped_bytes} bytes are no batches: {tail.reason}"
+            reason = f"{tail.dropped_bytes} bytes are not valid batches: {tail.reason}"
             yield problem(
                 path, tail.position, reason, damaged=kind == frames.SNAPSHOT or tail.claimed_lsn > 0
             )
@@ -77,7 +77,7 @@ def _unpack(frame: frames.Frame) -> Any:
 
 
 def plain(value: Any) -> Any:
-    """The same with nothing that JSON cannot hold."""
+    """Convert a value to types that JSON supports."""
     if isinstance(value, bytes):
         return as_text(value)
     if isinstance(value, dict):
@@ -92,7 +92,7 @@ def no_outcomes(entry: ScannedEntry, segment_id: int) -> str:
 
 
 def outcomes_of(disk: Disk, folder: str) -> Outcomes:
-    """What the store in this folder says; "unknown" of all where it cannot be read, or has changed meanwhile."""
+    """Return the outcome lookup of the store in `folder`. All outcomes are "unknown" if it cannot be loaded."""
     try:
         image = load(Folder(disk, folder))
     except (MetaStoreError, CorruptStore, OSError):
@@ -103,7 +103,7 @@ def outcomes_of(disk: Disk, folder: str) -> Outcomes:
 
 
 def outcomes_by(records: Mapping[str, Any]) -> Outcomes:
-    """By these records of the metadata."""
+    """Return an outcome lookup over these metadata records."""
     aborted: dict[tuple[int, int, int], list[tuple[int, int]]] = {}
     for key, value in records.items():
         if key.startswith(keys.ABORTED):
@@ -112,7 +112,7 @@ def outcomes_by(records: Mapping[str, Any]) -> Outcomes:
             aborted.setdefault((segment_id, partition, producer_id), []).append((first, last))
 
     def outcome(entry: ScannedEntry, segment_id: int) -> str:
-        """As a reader is told (design, T8)."""
+        """Return the outcome that a consumer would see (T8)."""
         header = entry.header
         resolved = records.get(keys.resolved(segment_id), {})
         if header.base_offset < resolved.get(entry.partition, 0):

@@ -1,4 +1,4 @@
-"""What `sealog dump` shows of a replicated range's log besides batches: numbers, and what the group says to itself."""
+"""Dumps the Raft parts of a replicated range's log: entry indexes and control entries."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Item = dict[str, Any]
 
 
 def numbers(segment: Segment) -> Item | None:
-    """Where the segment stands in its range's log; None in a range that is not replicated by a group."""
+    """Return the segment's position in its Raft log, or None if the range is not replicated."""
     numbered, numbering = segment.header.numbered, segment.numbering
     if numbered is None or numbering is None:
         return None
@@ -29,7 +29,7 @@ def numbers(segment: Segment) -> Item | None:
 
 
 def indexed(segment: Segment, scanner: Scanner) -> Iterator[tuple[int | None, ScannedEntry | BareEntry]]:
-    """The entries, each with its number in the range's log. Of what compaction has written only the roll has one."""
+    """Yield each entry with its Raft index. In a compacted segment, only the roll entry has one."""
     numbered, numbering = segment.header.numbered, segment.numbering
     index = numbered.first_index if numbered is not None else None
     if segment.header.generation:
@@ -44,7 +44,7 @@ def indexed(segment: Segment, scanner: Scanner) -> Iterator[tuple[int | None, Sc
 
 
 def bare(entry: BareEntry, index: int | None) -> Item:
-    """An entry of no partition."""
+    """Describe a control entry."""
     return {
         "kind": "entry",
         "position": entry.position,
@@ -68,7 +68,7 @@ def _content(entry: BareEntry) -> Item:
 
 
 def members(packed: bytes) -> Item | None:
-    """None for what no group writes."""
+    """Decode a membership, or return None if it is invalid."""
     try:
         found = membership.decode(packed)
     except ValueError:

@@ -1,8 +1,8 @@
-"""What `sealog dump` shows of a segment file, sealed or active, or of a sidecar: plain objects, one per line of output.
+"""Dumps segment files and sidecars as plain objects, one per line of output.
 
-Every object has a "kind": segment, partition, batch, record, entry, outcomes, problem. Offsets are records, positions
-and sizes bytes, times ms since the epoch. Nothing here needs a broker, and nothing raises for what is in a file: what
-is damaged comes as a problem with its position.
+Every object has a "kind": segment, partition, batch, record, entry, outcomes or problem. Positions and sizes are in
+bytes, and times in milliseconds since the epoch. Damage raises no exception: it is reported as a problem with its
+position.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ Item = dict[str, Any]
 COMPRESSIONS = {0: "none", 1: "gzip", 2: "snappy", 3: "lz4", 4: "zstd"}
 
 Outcomes = Callable[[ScannedEntry, int], str]
-"""What became of the transaction of an entry in that segment, by its id."""
+"""Takes an entry and its segment's id, and returns the outcome of the entry's transaction."""
 
 
 @dataclass(slots=True)
 class Wanted:
-    """What to show. `left` counts the batches that may still be shown; None: all."""
+    """The output filter. `left` is the number of batches still to show, or None for no limit."""
 
     partition: int | None = None
     from_offset: int = 0
@@ -49,7 +49,7 @@ def problem(path: str, position: int, reason: str, *, damaged: bool = True) -> I
 
 
 def dump_segment(disk: Disk, path: str, wanted: Wanted, outcomes: Outcomes) -> Iterator[Item]:
-    """The header, what the footer says, and the entries. Raises OSError."""
+    """Yield a segment's header, footer and entries. Raises OSError."""
     try:
         segment = Segment.open_path(disk, path, SegmentCache())
     except CorruptLog as error:
@@ -156,10 +156,12 @@ def _entries(segment: Segment, settled: Settled | None, wanted: Wanted, outcomes
             f"{rest.reason}; the entry at byte {rest.proof} was written after this was durable",
         )
     elif rest.ended:
-        yield problem(segment.path, scanner.position, "complete, but its footer is not", damaged=False)
+        yield problem(
+            segment.path, scanner.position, "the entries are complete, but the footer is not", damaged=False
+        )
     elif rest.dropped:
-        # Of a broker that is running: what it writes just now.
-        reason = f"{rest.dropped} bytes are no entries: {rest.reason}"
+        # On a running broker, this may be a write in progress.
+        reason = f"{rest.dropped} bytes are not valid entries: {rest.reason}"
         yield problem(segment.path, scanner.position, reason, damaged=False)
 
 
@@ -222,7 +224,7 @@ def _records(segment: Segment, entry: ScannedEntry, wanted: Wanted) -> Iterator[
 
 
 def as_text(data: bytes | None) -> Any:
-    """Text where the bytes are UTF-8, else {"base64": ...}: what JSON can hold, without loss."""
+    """Return UTF-8 data as text and other data as {"base64": ...}, so that JSON can hold it without loss."""
     if data is None:
         return None
     try:
@@ -232,7 +234,7 @@ def as_text(data: bytes | None) -> Any:
 
 
 def dump_settled(path: str, data: bytes) -> Iterator[Item]:
-    """A sidecar by itself."""
+    """Yield the content of a sidecar file."""
     try:
         settled = decode_settled(data, path, None)
     except CorruptLog as error:

@@ -1,4 +1,4 @@
-"""Objects of `sealog dump` as lines for people. Nothing that was in a file reaches the terminal unescaped."""
+"""Formats the objects of `sealog dump` as text. Keys, values and headers are escaped for the terminal."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ LISTED_RANGES = 10
 
 
 def line(item: Item) -> str:
-    """One object as one line."""
+    """Format one object."""
     return _LINES[item["kind"]](item)
 
 
@@ -24,7 +24,7 @@ def _time(ms: int) -> str:
 
 
 def safe(value: Any) -> str:
-    """Bytes or text as it can be printed: quoted, escaped, and not longer than a line or two."""
+    """Quote and escape a value from `as_text`, and cut it to `SHOWN_CHARACTERS`."""
     if value is None:
         return "null"
     text = json.dumps(value if isinstance(value, str) else value.get("base64", ""))
@@ -41,13 +41,13 @@ def _segment(item: Item) -> str:
     place = f", {_place(item)}" if item["log"] is not None else ""
     return (
         f"{item['path']}: {name}, segment {item['segment']}{generation}, partitions {item['first']}-{item['last']}, "
-        f"{state}, {item['size_bytes']} bytes, term {item['term']}, made {_time(item['created_ms'])}, "
+        f"{state}, {item['size_bytes']} bytes, term {item['term']}, created {_time(item['created_ms'])}, "
         f"parents {parents}{place}"
     )
 
 
 def _place(item: Item) -> str:
-    """In the log of a replicated range."""
+    """Describe a segment's position in its Raft log."""
     log = item["log"]
     last = f" to {log['last_index']}" if log["last_index"] is not None else " on"
     of = f"of segments from {log['first_segment']} on, " if log["first_segment"] < item["segment"] else ""
@@ -66,7 +66,7 @@ def _entry(item: Item) -> str:
     if says == "members":
         says = _members(item["members"])
     elif says == "roll":
-        says = f"goes on in segment {item['child']}"
+        says = f"roll to segment {item['child']}"
     return f"  @{item['position']} entry {item['index']} term {item['term']}: {says}"
 
 

@@ -1,8 +1,7 @@
-"""Inspecting what the folder of a cluster's node has besides segments, without changing a byte: the metadata's log and
-snapshot, the promises, and that ranges on record and ranges that are here are the same.
+"""Read-only checks of a cluster node's metadata log and snapshot, its hard states, and its set of replicas.
 
-What a crash leaves, or a moment in which one has not caught up with the other, is no damage: a start mends it, and says
-so here in another word.
+States that a crash or a lagging replica can leave behind are not damage. They get a status other than "corrupt",
+and the next start repairs them.
 """
 
 from __future__ import annotations
@@ -17,11 +16,11 @@ from broker.cli.offline.stopped_node import (
     Metadata,
     Unreadable,
     has_files,
-    is_of_a_cluster,
+    inspect_replica,
+    is_cluster_node,
     is_range,
-    look_at,
     node_of,
-    open_places,
+    open_hard_states,
 )
 from broker.metadata.fatal import Fatal
 from broker.metadata.node_marker import HARD_STATES, METADATA_DIRECTORY
@@ -45,7 +44,7 @@ class Finding:
 
     @property
     def damaged(self) -> bool:
-        """Whether this is what no crash leaves."""
+        """Whether a crash cannot explain this finding."""
         return self.status == "corrupt"
 
     def __str__(self) -> str:
@@ -53,54 +52,52 @@ class Finding:
 
 
 def check_node(disk: Disk) -> Iterator[Finding]:
-    """Nothing where the folder is of another make, or has never taken part. Raises OSError."""
-    if not is_of_a_cluster(disk):
+    """Yield the findings; none unless the directory belongs to a node that has joined a cluster. Raises OSError."""
+    if not is_cluster_node(disk):
         return
     if disk.exists(RECOVERING):
-        yield Finding(RECOVERING, "corrupt", "a recovery without a majority was cut short: run it again")
+        yield Finding(RECOVERING, "corrupt", "an unsafe recovery was interrupted: run it again")
     try:
-        places = open_places(disk)
+        table = open_hard_states(disk)
     except Unreadable:
         return
     except Fatal as error:
         yield Finding(HARD_STATES, "corrupt", str(error))
         return
     try:
-        yield Finding(HARD_STATES, "ok", f"promises of {len(places.groups)} groups")
+        yield Finding(HARD_STATES, "ok", f"hard states of {len(table.groups)} Raft groups")
         try:
             metadata = Metadata(disk)
         except (CorruptRaftLog, MetaStoreError, ValueError, TypeError) as error:
             yield Finding(METADATA_DIRECTORY, "corrupt", str(error))
             return
-        yield from _check_metadata(metadata, places)
-        yield from _check_ranges(disk, node_of(disk), metadata, places)
+        yield from _check_metadata(metadata, table)
+        yield from _check_ranges(disk, node_of(disk), metadata, table)
     finally:
-        places.close()
+        table.close()
 
 
-def _check_metadata(metadata: Metadata, places: HardStateTable) -> Iterator[Finding]:
+def _check_metadata(metadata: Metadata, table: HardStateTable) -> Iterator[Finding]:
     terms = metadata.terms
     if metadata.torn is not None:
         path, position = metadata.torn
-        yield Finding(path, "torn tail", f"what lies behind byte {position} is no entry")
+        yield Finding(path, "torn tail", f"the data after byte {position} is not a valid entry")
     if not metadata.log_goes_on:
-        yield Finding(_LOG, "left over", "the snapshot does not continue in it, and takes its place")
+        yield Finding(_LOG, "left over", "the log does not continue the snapshot, which replaces it")
     fallen = next((one for one in pairwise(terms) if one[0] > one[1]), None)
     if fallen is not None:
         yield Finding(_LOG, "corrupt", f"an entry of term {fallen[1]} follows one of term {fallen[0]}")
-    if METADATA_GROUP not in places:
+    if METADATA_GROUP not in table:
         if metadata.last_index:
-            yield Finding(
-                HARD_STATES, "corrupt", "it has no promise in the metadata's group, which has a log here"
-            )
+            yield Finding(HARD_STATES, "corrupt", "the metadata group has a log but no hard state")
         return
-    promised = places.state(METADATA_GROUP).term
+    promised = table.state(METADATA_GROUP).term
     newest = max([metadata.last_term, *terms])
     if promised < newest:
         yield Finding(
             HARD_STATES,
             "corrupt",
-            f"it promised in term {promised} of the metadata, and the log has term {newest}",
+            f"the metadata group has term {promised} in its hard state, but term {newest} in its log",
         )
         return
     yield Finding(
@@ -111,58 +108,60 @@ def _check_metadata(metadata: Metadata, places: HardStateTable) -> Iterator[Find
     )
 
 
-def _check_ranges(disk: Disk, node: int, metadata: Metadata, places: HardStateTable) -> Iterator[Finding]:
+def _check_ranges(disk: Disk, node: int, metadata: Metadata, table: HardStateTable) -> Iterator[Finding]:
     ranges = metadata.ranges
     for group, record in ranges.items():
-        yield from _check_range(disk, node, group, record, places)
-    for group in places.groups:
-        if is_range(group) and group not in ranges and not places.has_left(group):
-            yield Finding(
-                directory(group), "left over", "the metadata of this node do not name it, or not yet"
-            )
-    known = {directory(group) for group in places.groups if not places.has_left(group)}
+        yield from _check_range(disk, node, group, record, table)
+    for group in table.groups:
+        if is_range(group) and group not in ranges and not table.has_left(group):
+            yield Finding(directory(group), "left over", "this node's metadata has no record of the range")
+    known = {directory(group) for group in table.groups if not table.has_left(group)}
     for name in disk.list("ranges"):
         if f"ranges/{name}" not in known:
-            yield Finding(f"ranges/{name}", "left over", "nothing was promised in it: a start removes it")
+            yield Finding(f"ranges/{name}", "left over", "it has no hard state; the next start removes it")
 
 
 def _check_range(
-    disk: Disk, node: int, group: int, record: RangeRecord, places: HardStateTable
+    disk: Disk, node: int, group: int, record: RangeRecord, table: HardStateTable
 ) -> Iterator[Finding]:
     folder = directory(group)
     name = f"{record.topic} {record.first}-{record.last}"
-    if group not in places or places.has_left(group):
+    if group not in table or table.has_left(group):
         if node in record.replicas and not record.lost:
-            # Of one that it began with it may not have heard. It was not added to another without its promise.
+            # A founder may not have seen the record yet. A later replica is recorded only after it has a hard
+            # state.
             status: Status = "corrupt" if node not in record.founders else "not here yet"
-            yield Finding(folder, status, f"{name} is on record with node {node}, and nothing of it is here")
+            yield Finding(folder, status, f"{name} is assigned to node {node}, which has no replica of it")
         return
-    state = places.state(group)
+    state = table.state(group)
     if not has_files(disk, group, record):
-        is_new = state.is_initial(record.base_term) or places.is_coming(group)
+        is_new = state.is_initial(record.base_term) or table.is_coming(group)
         if node not in record.holders:
-            yield Finding(
-                folder, "left over", f"{name} is not on record with node {node}, and is being removed"
-            )
+            yield Finding(folder, "left over", f"{name} is not assigned to node {node}, and is being removed")
         elif is_new:
-            yield Finding(folder, "not here yet", f"{name} is about to be made")
+            yield Finding(folder, "not here yet", f"{name} is about to be created")
         else:
             yield Finding(
-                folder, "corrupt", f"the files of {name} are gone, in which it promised term {state.term}"
+                folder, "corrupt", f"the files of {name} are gone, but its hard state has term {state.term}"
             )
         return
     try:
-        replica = look_at(disk, group, record)
+        replica = inspect_replica(disk, group, record)
     except CorruptLog:
-        return  # it is said of the segment
+        return  # The segment check reports this.
     if replica.last_term > state.term:
-        yield _promised_late(name, state.term, replica.last_term, is_sound=replica.known_term <= state.term)
+        yield _log_ahead_of_hard_state(
+            name, state.term, replica.last_term, is_sound=replica.known_term <= state.term
+        )
     elif node not in record.holders:
-        yield Finding(folder, "left over", f"{name} is not on record with node {node}: it leaves when it may")
+        yield Finding(folder, "left over", f"{name} is not assigned to node {node}, and will be removed")
 
 
-def _promised_late(what: str, promised: int, term: int, *, is_sound: bool) -> Finding:
-    """The first entries of a term and the promise of it are flushed beside each other, and nothing is answered before
-    both are on the device. So a power cut may have taken the promise alone, of entries that are the newest."""
-    detail = f"it promised in term {promised} of {what}, and the log has term {term}"
+def _log_ahead_of_hard_state(what: str, promised: int, term: int, *, is_sound: bool) -> Finding:
+    """Report a log that is ahead of its hard state.
+
+    A term's hard state and first entries are flushed in parallel, and nothing is acknowledged before both are
+    durable. A power cut can therefore lose only the hard state, provided that those entries are uncommitted.
+    """
+    detail = f"{what} has term {promised} in its hard state, but term {term} in its log"
     return Finding(HARD_STATES, "torn tail" if is_sound else "corrupt", detail)

@@ -1,4 +1,4 @@
-"""`sealog cluster recover-unsafe`: on the folder of a node that is stopped."""
+"""`sealog cluster recover-unsafe`: prints the plan for a stopped node and, if confirmed, carries it out."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from storage.segment.format import CorruptLog
 from txn.store import MetaStoreError
 
 SHOWN: Final = 10
-"""Of each kind, at most so many are named."""
+"""The most items that each list in the report shows."""
 
 
 def recover(data: str, say: Callable[[str], None], *, accept_data_loss: bool, replace_lost: bool) -> None:
-    """Raises ClickException for what cannot be, or was not confirmed."""
+    """Run the command. Raises ClickException if the recovery is impossible or not confirmed."""
     if not Path(data).is_dir():
-        raise click.ClickException(f"{data} is not a folder")
+        raise click.ClickException(f"{data} is not a directory")
     disk = RealDisk(data, lambda callback, *args: None)
     try:
         lock = disk.lock("lock")
@@ -35,10 +35,10 @@ def recover(data: str, say: Callable[[str], None], *, accept_data_loss: bool, re
             for line in warning(recovery, replace_lost=replace_lost):
                 say(line)
             if not accept_data_loss:
-                raise click.ClickException("nothing was changed. To do it: --accept-data-loss")
+                raise click.ClickException("nothing was changed. To recover, pass --accept-data-loss")
             say(recovery.carry_out(now.strftime("%Y-%m-%d %H:%M:%SZ")))
             say(
-                "Start it as before; it leads. Then add nodes with empty folders and new numbers: sealog cluster add"
+                "Start the node as before. Then add nodes with new ids and empty data directories: sealog cluster add"
             )
         finally:
             lock.release()
@@ -51,64 +51,66 @@ def recover(data: str, say: Callable[[str], None], *, accept_data_loss: bool, re
 
 
 def warning(recovery: Recovery, *, replace_lost: bool) -> Iterator[str]:
-    """What is here, what would be done, and what may be lost."""
+    """Yield the report: the node's state, the plan, and what may be lost."""
     found, plan = recovery.found, recovery.plan
     others = ", ".join(str(node) for node in sorted(plan.out)) or "none"
     if recovery.is_cut_short:
-        yield "a recovery was begun here and cut short; it goes on"
-    yield f"node {found.node}: the metadata end with entry {found.last_index} of term {found.last_term}"
+        yield "an earlier recovery was interrupted; this run continues it"
+    yield f"node {found.node}: the metadata log ends with entry {found.last_index} of term {found.last_term}"
     members = ", ".join(str(node) for node in found.members)
-    yield f"the members are {members}; without {others} it will be alone"
+    yield f"the members are {members}; the recovery removes {others}"
     entries = sum(one.last_index for one in found.replicas.values())
-    yield f"ranges: {len(found.ranges)} on record, {len(plan.alone)} here with {entries} entries"
+    yield f"ranges: {len(found.ranges)} in the metadata, {len(plan.alone)} on this node with {entries} entries"
     yield from _worst(recovery)
     yield from _some(
-        "begin here, empty or from the ranges before them",
+        "will be created on this node, empty or from their parents",
         [name_of(found.ranges[group]) for group in plan.fresh],
     )
     yield from _some(
-        "were being replaced by fetched ones, which are gone on with",
+        "have an unfinished snapshot installation, which will be completed",
         [name_of(found.ranges[group]) for group in found.replaced],
     )
     if plan.lost:
         what = (
-            "EMPTY RANGES take their place"
+            "EMPTY RANGES replace them"
             if replace_lost
-            else "NOBODY LEADS THEM (--replace-lost-ranges: empty)"
+            else "THEY STAY WITHOUT A LEADER (--replace-lost-ranges creates empty ones)"
         )
         yield from _some(f"ARE LOST, with all records; {what}", recovery.lost_names())
     yield from _some(
-        "are shorter here than the metadata say; transactions that wrote there may be seen by halves",
+        "are shorter than the metadata says; transactions that wrote to them may be partly visible",
         [f"{topic} {index} (ends at {end}, not {last})" for (topic, index), (end, last) in plan.cut.items()],
         "partitions",
     )
     yield from _some(
-        "are aborted, as a part of them is lost",
+        "will be aborted because some of their writes are lost",
         [f"{producer}/{epoch}/{seq}" for producer, epoch, seq in plan.halves],
         "committed transactions",
     )
-    yield from _some("have no record, and go", [str(group) for group in found.unnamed], "range groups")
-    yield "WHAT MAY BE LOST: every record, commit and abort that the others acknowledged and these logs do not have;"
-    yield "  transactions that were committed there may be aborted here, and offsets are given again."
-    yield "  What these logs have and nobody had acknowledged yet becomes committed."
-    yield f"Nodes {others} must NEVER start again with the folders that they had: they could go on as another cluster."
-    yield "If more nodes are left, run this without --accept-data-loss on each: the one whose metadata end highest, by"
-    yield "  (term, entry), knows most; of such that are alike in that, the one with more ranges and entries here."
+    yield from _some(
+        "have no record and will be deleted", [str(group) for group in found.unnamed], "range groups"
+    )
+    yield "WHAT MAY BE LOST: every acknowledged record, commit and abort that is not in this node's logs."
+    yield "  Committed transactions may become aborted, and offsets will be reused."
+    yield "  Entries in this node's logs that were never acknowledged become committed."
+    yield f"Nodes {others} must NEVER start again with their old data directories: they could form a second cluster."
+    yield "If several nodes survive, run this without --accept-data-loss on each. Recover the one whose metadata log"
+    yield "  ends with the highest (term, entry); on a tie, the one with more ranges and entries."
 
 
 def _worst(recovery: Recovery) -> Iterator[str]:
-    """Those of the ranges of which others may have most."""
+    """List the ranges in which this node is most likely to be behind the others."""
     found = recovery.found
     behind: list[tuple[int, str]] = []
     for group, replica in found.replicas.items():
         record, promised = found.ranges[group], found.promised[group]
         what = f"{name_of(record)}: entry {replica.last_index} of term {replica.last_term}"
         if found.node not in replica.members.voters:
-            behind.append((2, f"{what}, and this node was no voter"))
+            behind.append((2, f"{what}, and this node was not a voter"))
         elif promised > replica.last_term:
-            behind.append((1, f"{what}, and term {promised} has begun without a word of it here"))
+            behind.append((1, f"{what}, and this node has no entry of the later term {promised}"))
     behind.sort(key=lambda one: -one[0])
-    yield from _some("may lack most", [what for _, what in behind])
+    yield from _some("are most likely to be behind", [what for _, what in behind])
 
 
 def _some(what: str, names: list[str], kind: str = "ranges") -> Iterator[str]:

@@ -1,16 +1,18 @@
-"""What one node makes of the metadata when it goes on alone (docs/raft.md, section 8, "Unsafe recovery"). Pure.
+"""Plans the metadata changes of an unsafe recovery. No I/O. See docs/raft.md, "Unsafe recovery".
 
-    the replica is here     the node is its only member; the others have left, and never come back
-    nothing is here yet     the record names the node, and nobody has begun: it begins here, empty or from its parents
-    neither                 the range is lost: nobody leads it, or an empty one takes its place (`replace_lost`)
+Each range falls into one of three cases:
 
-The metadata and the ranges' logs are of different moments. Guarantees, of what a client is shown then:
+- This node has a replica. It becomes the only member.
+- The range is assigned to this node but has not started here. It is created, empty or from its parents.
+- Otherwise the range is lost. It stays without a leader, or an empty range replaces it (`replace_lost`).
 
-- What the metadata say of offsets that are not here any more (`/resolved`, `/aborted`, `/log-start`) is cut off where
-  the log ends: the same offsets will be other records'.
-- A COMMITTED transaction, or group of them, of which some is known to be lost is aborted as a whole. A PREPARING one is
-  decided by the next coordinator, which asks the ranges (T1).
-- Numbers that others may have given out meanwhile are not given out again: producer ids, groups of ranges.
+The metadata and the range logs may be from different moments, so the plan restores these invariants:
+
+- `/resolved`, `/aborted` and `/log-start` do not reach beyond the end of a log, because those offsets will be
+  reused.
+- A committed transaction, single or multi-producer, is aborted as a whole if one of its writes is known to be lost.
+  The next coordinator decides PREPARING transactions (T1).
+- Producer ids and Raft group ids that the other nodes may have allocated are skipped.
 """
 
 from __future__ import annotations
@@ -26,49 +28,49 @@ from txn import keys
 from txn.transaction import State
 
 TERMS_BETWEEN: Final = 1000
-"""So far above all that is known here a recovered group goes on. What the others did without this node is not known:
-they may have been in terms in which it never was, and clients have heard of those."""
+"""How far a recovered group's term jumps. The other nodes may have used later terms, which clients have seen as
+leader epochs.
+"""
 NUMBERS_BETWEEN: Final = 1_000_000
-"""So many numbers are passed by, for the same reason."""
+"""How many producer ids and Raft group ids are skipped, for the same reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class Here:
-    """What this node has. `replicas` by group; `coming`: groups that have promised nothing here yet."""
+    """This node's replicas by Raft group. `coming` lists the groups that have not started on this node."""
 
     node: int
     replicas: Mapping[int, Replica]
     coming: Collection[int]
     base_term: int
-    """Above all terms that are known here, and those that the groups are recovered in: a range that begins here begins
-    in it."""
+    """The first term of new ranges. It is above all known terms and those of the recovered groups."""
     highest_group: int
 
 
 @dataclass(slots=True)
 class Plan:
-    """`puts` and `deletes` are for the metadata, in one batch."""
+    """The result of planning. `puts` and `deletes` are the changes to the metadata."""
 
     puts: Records = field(default_factory=dict)
     deletes: set[str] = field(default_factory=set)
     alone: list[int] = field(default_factory=list)
-    """Groups of which a replica is here."""
+    """Groups that have a replica on this node."""
     fresh: list[int] = field(default_factory=list)
-    """Groups that begin here."""
+    """Groups that will be created on this node."""
     lost: list[int] = field(default_factory=list)
     """Groups whose partitions are lost."""
     replaced: list[int] = field(default_factory=list)
-    """Those of them that empty ranges take over from."""
+    """The lost groups that empty ranges replace."""
     cut: dict[tuple[str, int], tuple[int, int]] = field(default_factory=dict)
-    """(topic, partition) -> (the end here, an offset above it that outcomes or log starts speak of)."""
+    """By (topic, partition): the local end offset, and the higher offset that the metadata refers to."""
     halves: list[keys.TxnKey] = field(default_factory=list)
-    """Committed transactions that are aborted, as some of them is lost."""
+    """Committed transactions that are aborted because some of their writes are lost."""
     out: set[int] = field(default_factory=set)
-    """All other nodes that are known."""
+    """All other known nodes."""
 
 
 def positions_of(*records: Records) -> dict[int, tuple[Position, ...]]:
-    """By group, where transactions that are committed, or about to be, say that they wrote."""
+    """Return the positions of all recorded transaction writes, by Raft group."""
     found: dict[int, list[Position]] = {}
     for some in records:
         for key, op in _writes(some):
@@ -78,7 +80,7 @@ def positions_of(*records: Records) -> dict[int, tuple[Position, ...]]:
 
 
 def _writes(records: Records) -> Iterator[tuple[keys.TxnKey, dict[str, Any]]]:
-    """(key, op) of all that transactions wrote."""
+    """Yield (transaction key, operation) for each write whose transaction has a record."""
     for path, op in records.items():
         if path.startswith(keys.TXN_OPS) and op["kind"] == "write":
             key = keys.parse_txn(path)
@@ -87,8 +89,11 @@ def _writes(records: Records) -> Iterator[tuple[keys.TxnKey, dict[str, Any]]]:
 
 
 class Planner:
-    """`make` gives the plan; `records` are the metadata at the end of this node's log, `settled` what is known of
-    transactions that are gone from there; `now_ms` is wall-clock time."""
+    """Builds a `Plan`.
+
+    `records` is the metadata at the end of this node's log. `settled` holds the deleted transaction records that
+    the log still has. `now_ms` is wall-clock time.
+    """
 
     def __init__(
         self, records: Records, settled: Records, here: Here, now_ms: int, *, replace_lost: bool
@@ -109,7 +114,7 @@ class Planner:
         self._next_group += NUMBERS_BETWEEN
 
     def make(self, members: Collection[int]) -> Plan:
-        """`members`: of the metadata's group, so far as it is known."""
+        """Return the plan. `members` are the known members of the metadata group."""
         plan, here = self._plan, self._here
         known = {keys.parse_cluster_node(key) for key in self._records if key.startswith(keys.NODES)}
         known |= {one for record in self._ranges.values() for one in (*record.founders, *record.goal)}
@@ -135,7 +140,7 @@ class Planner:
             before = NodeRecord(**self._records[key]) if key in self._records else None
             node_state = NodeState.UP if node == self._here.node else NodeState.REMOVED
             if before is None and node_state is NodeState.UP:
-                continue  # it says so itself
+                continue  # The node registers itself when it starts.
             if before is None or before.node_state is not node_state:
                 changed = replace(
                     before or NodeRecord(node_state.value), state=node_state.value, since_ms=self._now_ms
@@ -153,7 +158,7 @@ class Planner:
             self._plan.fresh.append(group)
             self._put(key, self._fresh(record).value())
         elif record.retired and not record.lost:
-            # Others have its partitions, here or not.
+            # Its children hold its partitions, so they decide whether data is lost.
             self._put(key, replace(record, lost=True, target=()).value())
         elif not record.retired:
             self._is_lost(key, group, record)
@@ -175,7 +180,7 @@ class Planner:
             )
         alone = replace(alone, lost=False)
         if self._here.replicas[group].has_ended and not record.becomes:
-            # Others were to succeed it, and the metadata here have not heard of it.
+            # The log ends with a split or merge that this node's metadata has not seen.
             alone = replace(alone, becomes=((self._new_group(), record.first, record.last),))
         return alone
 
@@ -227,10 +232,10 @@ class Planner:
         self._next_group += 1
         return self._next_group - 1
 
-    # What the metadata say of offsets.
+    # Offsets in the metadata.
 
     def _ends(self) -> dict[tuple[str, int], int]:
-        """Of the partitions that are here, where they end."""
+        """Return the end offset of each partition that this node will serve."""
         ends: dict[tuple[str, int], int] = {}
         for group in self._plan.fresh:
             record = self._ranges[group]
@@ -246,7 +251,7 @@ class Planner:
         return ends
 
     def _topics_of_segments(self) -> dict[int, str]:
-        """By the group that a segment's number names: whose logs are here, or begin here."""
+        """Map each Raft group whose segments this node will serve, ancestors included, to its topic."""
         topics: dict[int, str] = {}
         for group in (*self._plan.alone, *self._plan.fresh):
             record = self._ranges[group]
@@ -301,7 +306,7 @@ class Planner:
     # Transactions.
 
     def _transactions(self) -> None:
-        """Those of which some is lost for certain. What is decided together is aborted together."""
+        """Abort committed transactions that have lost a write. A multi-producer transaction is aborted as a whole."""
         units: dict[Any, list[keys.TxnKey]] = {}
         writes: dict[keys.TxnKey, list[dict[str, Any]]] = {}
         for records in (self._records, self._settled):
@@ -327,21 +332,21 @@ class Planner:
         return group is not None and group["state"] == State.COMMITTED.value
 
     def _is_half(self, key: keys.TxnKey, op: dict[str, Any]) -> bool:
-        """Whether something that it wrote there is not here."""
+        """Whether one of the writes in `op` is missing on this node."""
         group = keys.range_of(op["segment"])
         record = self._ranges.get(group)
         if keys.topic(op["topic"]) not in self._records:
-            return False  # deleted, the transaction's records too
+            return False  # The topic was deleted, and these writes with it.
         starts = self._records.get(keys.log_starts(op["topic"]), {})
         wanted = [(index, key, last) for index, _, last in op["writes"] if last >= starts.get(index, 0)]
         replica = self._here.replicas.get(group)
         if replica is not None:
             return any(one in replica.lost for one in wanted)
-        # Without a record it lies in what came before other ranges, which is here as a whole or not at all.
+        # A group without a record is an ancestor of other ranges, and is present either completely or not at all.
         return bool(wanted) and record is not None and (not record.retired or self._is_fresh(record))
 
     def _is_fresh(self, record: RangeRecord) -> bool:
-        """Whether nothing of its successors is here either."""
+        """Whether none of the range's children has a replica on this node."""
         return not any(child in self._here.replicas for child, _, _ in record.becomes)
 
     def _abort(self, key: keys.TxnKey, ops: Collection[dict[str, Any]]) -> None:
@@ -356,10 +361,11 @@ class Planner:
             for index, first, last in op["writes"]:
                 end = ends.get((op["topic"], index), 0)
                 if op["segment"] in segments and first < end:
-                    # What is below /resolved would be shown otherwise, when the header is gone.
+                    # Without this, batches below `/resolved` would be visible once the transaction's record is
+                    # deleted.
                     self._put(keys.aborted(op["segment"], index, first), [min(last, end - 1), key[0]])
 
-    # Numbers.
+    # Id counters.
 
     def _numbers(self) -> None:
         self._put(keys.PRODUCER_IDS, self._records.get(keys.PRODUCER_IDS, 1) + NUMBERS_BETWEEN)

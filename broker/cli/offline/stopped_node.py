@@ -1,7 +1,6 @@
-"""What the folder of a cluster's node holds, read without changing a byte: for `recover-unsafe`, `check` and `dump`.
+"""Read-only access to a cluster node's data directory, for `recover-unsafe`, `check` and `dump`.
 
-The metadata are those at the end of the node's log, committed or not: what a start begins with is no more than the
-snapshot, and what the group commits behind it is a prefix of this.
+The metadata is replayed to the end of the node's log, so it may include uncommitted entries.
 """
 
 from __future__ import annotations
@@ -38,8 +37,8 @@ _READ_BYTES: Final = 4 << 20
 Records = dict[str, Any]
 
 
-class Still:
-    """The scheduler of a folder that nobody serves: nothing comes later."""
+class NullScheduler:
+    """A scheduler for offline tools. It never runs a callback."""
 
     def now_ms(self) -> int:
         return 0
@@ -50,19 +49,19 @@ class Still:
     def call_soon(self, callback: Callable[..., Any], *args: Any) -> None:
         pass
 
-    def call_later(self, delay_ms: float, callback: Callable[..., Any], *args: Any) -> Still:
+    def call_later(self, delay_ms: float, callback: Callable[..., Any], *args: Any) -> NullScheduler:
         return self
 
     def cancel(self) -> None:
-        """As the timer that it gives out."""
+        """`call_later` returns the scheduler itself as the timer."""
 
 
 class Unreadable(Exception):
-    """The folder is not that of a cluster's node, or has never taken part; says why."""
+    """The directory does not belong to a node that has joined a cluster."""
 
 
 def node_of(disk: Disk) -> int:
-    """By the folder's marker. Raises Unreadable."""
+    """Return the node id from the directory's marker. Raises Unreadable."""
     words = _marker(disk)
     if (
         words[:4] == ["sealog", "cluster", "of", "ranges"]
@@ -70,10 +69,10 @@ def node_of(disk: Disk) -> int:
         and words[-1].isdigit()
     ):
         return int(words[-1])
-    raise Unreadable("it is no folder of a cluster's node")
+    raise Unreadable("it is not the data directory of a cluster node")
 
 
-def is_of_a_cluster(disk: Disk) -> bool:
+def is_cluster_node(disk: Disk) -> bool:
     return _marker(disk)[:4] == ["sealog", "cluster", "of", "ranges"]
 
 
@@ -88,8 +87,12 @@ def _marker(disk: Disk) -> list[str]:
 
 
 class Metadata:
-    """The metadata's log and snapshot. Raises OSError, `CorruptRaftLog`, `txn.store.CorruptStore`, ValueError (a
-    batch that cannot be decoded)."""
+    """The metadata, loaded from its snapshot and log.
+
+    Raises:
+        OSError, CorruptRaftLog, txn.store.CorruptStore: A file cannot be read or is damaged.
+        ValueError: A batch cannot be decoded.
+    """
 
     def __init__(self, disk: Disk) -> None:
         image = Image()
@@ -102,20 +105,20 @@ class Metadata:
         self.next_sequence = image.next_sequence
         self.records: Records = {key: record.value for key, record in image.records.items()}
         self.members: Membership | None = None
-        """None: it is not known from here; those with whom the cluster began."""
+        """None if neither snapshot nor log has a membership; the founders are then the members."""
         if image.note is not None:
             self.snapshot_term, _, packed = image.note
             self.last_term = self.snapshot_term
             self.members = membership.decode(packed) if packed else None
         self.log_goes_on = False
-        """Whether the log continues the snapshot. Otherwise a fetched one has taken its place, or is about to."""
+        """Whether the log continues the snapshot. If not, a snapshot installation was interrupted."""
         self.settled: Records = {}
-        """What the log has of records of transactions that are gone from the metadata: headers and what they wrote."""
+        """The `/txn/` and `/txn-op/` records that are deleted from the metadata but still in the log."""
         self.terms: list[int] = []
-        """Of the log's entries, the one before the first first."""
+        """The term of each log entry, starting at `first_index - 1`."""
         self.torn: tuple[str, int] | None = None
         try:
-            log = FileLog(disk, Still(), f"{METADATA_DIRECTORY}/log", readonly=True)
+            log = FileLog(disk, NullScheduler(), f"{METADATA_DIRECTORY}/log", readonly=True)
         except NoRaftLog:
             return
         try:
@@ -158,7 +161,7 @@ class Metadata:
 
     @property
     def ranges(self) -> dict[int, RangeRecord]:
-        """By group."""
+        """The range records by Raft group."""
         return {
             keys.parse_range(key): RangeRecord.of(value)
             for key, value in sorted(self.records.items())
@@ -166,11 +169,11 @@ class Metadata:
         }
 
 
-def open_places(disk: Disk) -> HardStateTable:
-    """To look at. Raises Unreadable, OSError, `Fatal`."""
+def open_hard_states(disk: Disk) -> HardStateTable:
+    """Open the hard state table read-only. Raises Unreadable, OSError or `Fatal`."""
     if not disk.exists(HARD_STATES):
         raise Unreadable("the node has never taken part in a group")
-    return HardStateTable(disk, Still(), HARD_STATES, readonly=True)
+    return HardStateTable(disk, NullScheduler(), HARD_STATES, readonly=True)
 
 
 def is_range(group: int) -> bool:
@@ -178,7 +181,7 @@ def is_range(group: int) -> bool:
 
 
 def has_files(disk: Disk, group: int, record: RangeRecord) -> bool:
-    """Whether a start would open what is in the range's folder."""
+    """Whether a start would find a log in the range's directory."""
     folder = directory(group)
     if record.parents:
         return ancestry.is_whole(disk, folder)
@@ -186,31 +189,33 @@ def has_files(disk: Disk, group: int, record: RangeRecord) -> bool:
 
 
 Position = tuple[int, keys.TxnKey, int]
-"""(partition, transaction, the last offset that it wrote there)"""
+"""(partition, transaction, last offset that the transaction wrote to the partition)"""
 
 
 @dataclass(frozen=True, slots=True)
 class Replica:
-    """What is here of one range's log."""
+    """A summary of this node's log of one range."""
 
     last_index: int
     last_term: int
     known_commit: int
-    """Up to there it was committed for certain."""
+    """The highest index that is known to be committed."""
     known_term: int
-    """Of that entry."""
+    """The term at `known_commit`."""
     members: Membership
     ends: dict[int, int]
-    """By partition."""
+    """The end offset of each partition."""
     segments: frozenset[int]
     has_ended: bool
-    """Its last words are that others take its partitions over."""
+    """The log ends with the final roll of a split or merge."""
     lost: frozenset[Position] = frozenset()
-    """Of the positions that were asked for, those that are not in it."""
+    """The requested positions that are not in the log."""
 
 
-def look_at(disk: Disk, group: int, record: RangeRecord, positions: tuple[Position, ...] = ()) -> Replica:
-    """As a start would, changing nothing. Raises CorruptLog, OSError."""
+def inspect_replica(
+    disk: Disk, group: int, record: RangeRecord, positions: tuple[Position, ...] = ()
+) -> Replica:
+    """Scan a replica as recovery would, without changing it. Raises CorruptLog or OSError."""
     folder = directory(group)
     identity = RangeIdentity(folder, record.id, record.first, record.last, ANY_TERM)
     scan = ReplicaRecovery(disk, identity, LogConfig(), SegmentCache(), 0, readonly=True)
@@ -219,12 +224,12 @@ def look_at(disk: Disk, group: int, record: RangeRecord, positions: tuple[Positi
         own = [found.segment for found in scan.found]
         numbering, header = own[-1].numbering, own[-1].header.numbered
         if numbering is None or header is None:
-            raise CorruptLog(own[-1].path, 0, "it is no segment of a replicated range")
+            raise CorruptLog(own[-1].path, 0, "it is not a segment of a replicated range")
         members = numbering.members[-1][1] if numbering.members else header.members
         logs = {log.partition: log for log in scan.partitions}
         certain = {log.partition: log.high_watermark for log in scan.partitions}
         for log in scan.partitions:
-            log.high_watermark = log.end_offset  # all that is here is going to be committed
+            log.high_watermark = log.end_offset  # The recovery will commit every entry.
         lost = set()
         for position in positions:
             partition, key, last = position
@@ -232,7 +237,7 @@ def look_at(disk: Disk, group: int, record: RangeRecord, positions: tuple[Positi
             if last < certain[partition]:
                 continue
             found = batch_at(log, last) if last < log.end_offset else None
-            # Where there is no batch, compaction or a log start has passed by.
+            # A missing batch below the end was removed by compaction or retention.
             is_other = found is not None and (found.producer_id, found.producer_epoch, found.txn_seq) != key
             if last >= log.end_offset or is_other:
                 lost.add(position)
@@ -252,6 +257,6 @@ def look_at(disk: Disk, group: int, record: RangeRecord, positions: tuple[Positi
 
 
 def _term_at(segments: list[Segment], index: int) -> int:
-    """0: it is before the log's begin."""
+    """Return the term at `index`, or 0 if it is before the start of the log."""
     found = [one.numbering.term_at(index) for one in segments if one.numbering is not None]
     return next((term for term in found if term is not None), 0)

@@ -1,18 +1,19 @@
-"""After the loss of a majority: one node goes on alone with what it has. Nothing else gives up what was acknowledged.
+"""Makes one stopped node the only member of its cluster. See docs/raft.md, "Unsafe recovery".
 
-The folder of a node that is stopped gets, at the end of the metadata's log and of every range's that it has a replica
-of, an entry that makes it the only member, in a term above all that it knows. When it starts it leads, and what its
-logs hold, committed before or not, becomes committed. What becomes of the metadata is
-`broker.cli.offline.recovery_plan`'s.
+This is the only operation that can lose acknowledged data. It appends a membership entry, in a much higher term, to
+the metadata log and to each local range. The node then elects itself and commits everything in its logs.
+`broker.cli.offline.recovery_plan` plans the changes to the metadata.
 
-    RECOVERING       durable first: from here on no start takes the folder before this has ended (`cut_off`)
-    cut off          whom the node does not listen to any more
-    promises         above all terms, of all groups: never below a term of a log
-    ranges           one after the other: mended as by a start, the entry at the end, flushed
-    metadata         the changes and then the entry, flushed
-    RECOVERED        and RECOVERING goes
+Each step is durable before the next:
 
-Cut short anywhere, it is run again: what has been done is found and left as it is, or done once more.
+1. Write RECOVERING, which blocks a start until the recovery has finished (`broker.app.fenced_nodes`).
+2. Record the fenced nodes.
+3. Raise the term in every hard state, so that no log is ever ahead of its hard state.
+4. Recover each range as a start would, and append the membership entry.
+5. Append the metadata changes, then the membership entry.
+6. Write RECOVERED and remove RECOVERING.
+
+Every step can be repeated, so an interrupted recovery is simply run again.
 """
 
 from __future__ import annotations
@@ -27,15 +28,15 @@ from broker.app import fenced_nodes
 from broker.cli.offline.recovery_plan import TERMS_BETWEEN, Here, Plan, Planner, positions_of
 from broker.cli.offline.stopped_node import (
     Metadata,
+    NullScheduler,
     Position,
     Replica,
-    Still,
     Unreadable,
     has_files,
+    inspect_replica,
     is_range,
-    look_at,
     node_of,
-    open_places,
+    open_hard_states,
 )
 from broker.controller.bootstrap import ClusterBootstrap
 from broker.metadata.node_marker import HARD_STATES, METADATA_DIRECTORY, REMOVED
@@ -60,30 +61,30 @@ OPS_IN_BATCH: Final = 1000
 
 
 class CannotRecover(Exception):
-    """The folder is not one with which a node can go on; says why."""
+    """The node cannot be recovered. The message gives the reason."""
 
 
 @dataclass(slots=True)
 class Found:
-    """What a stopped node's folder has."""
+    """The state found in a stopped node's data directory."""
 
     node: int
     members: Membership
-    """Of the metadata's group, so far as the node knows."""
+    """The last known membership of the metadata group."""
     last_term: int
     last_index: int
-    """Of the metadata's last entry."""
+    """The term and index of the last entry of the metadata log."""
     promised_term: int
-    """Of the metadata's group."""
+    """The term in the metadata group's hard state."""
     ranges: dict[int, RangeRecord]
     replicas: dict[int, Replica] = field(default_factory=dict)
-    """By group."""
+    """By Raft group."""
     promised: dict[int, int] = field(default_factory=dict)
-    """The highest term that it has promised in, by group."""
+    """The term in each Raft group's hard state."""
     replaced: list[int] = field(default_factory=list)
-    """Groups whose log is being replaced by one that was fetched: a start goes on with that, and so does recovery."""
+    """Groups with an unfinished snapshot installation, which the recovery completes."""
     unnamed: list[int] = field(default_factory=list)
-    """Groups that have a place here and no record: they go."""
+    """Groups that have a hard state slot but no record. They are deleted."""
     coming: set[int] = field(default_factory=set)
     highest_term: int = 0
     highest_group: int = 0
@@ -94,14 +95,14 @@ class Found:
 
 
 class Recovery:
-    """Looks at a folder that nobody serves, without changing it; `carry_out` changes it. `plan` is what would be done.
+    """The constructor reads the data directory and builds `plan`. Only `carry_out` changes files.
 
     Raises:
         CannotRecover, OSError, Fatal, CorruptRaftLog, txn.store.MetaStoreError.
     """
 
     def __init__(self, disk: Disk, now_ms: int, number: int, *, replace_lost: bool = False) -> None:
-        """`number`: made by chance, of at most 63 bits. Nobody but the recovered cluster knows it."""
+        """`number` is a random id of at most 63 bits for this recovery, known only to the recovered cluster."""
         self._disk = disk
         self._now_ms = now_ms
         self._number = number
@@ -111,15 +112,15 @@ class Recovery:
             self._node = node_of(disk)
             if disk.exists(REMOVED):
                 raise CannotRecover(
-                    f"node {self._node} was removed from its cluster: the others went on without it"
+                    f"node {self._node} was removed from its cluster, so its data is out of date"
                 )
-            self.found, self._metadata = self._look()
+            self.found, self._metadata = self._inspect()
         except (Unreadable, ValueError) as error:
             raise CannotRecover(str(error)) from error
         found = self.found
         if self._node not in found.members.voters:
             raise CannotRecover(
-                f"node {self._node} was no voter in the metadata's group: it may lack what was acknowledged long ago"
+                f"node {self._node} was not a voter in the metadata group, so it may lack long-acknowledged data"
             )
         is_waited_for = replace_lost and any(one.lost and not one.retired for one in found.ranges.values())
         if found.is_alone and not self.is_cut_short and not is_waited_for:
@@ -127,14 +128,14 @@ class Recovery:
         self._base_term = found.highest_term + 2 * TERMS_BETWEEN
         self.plan = self._planned()
         self._terms: dict[int, int] = {}
-        """The promises that `carry_out` has made."""
+        """The terms that `carry_out` has written to the hard states."""
 
-    # Looking.
+    # Inspection.
 
-    def _look(self) -> tuple[Found, Metadata]:
-        places = open_places(self._disk)
+    def _inspect(self) -> tuple[Found, Metadata]:
+        table = open_hard_states(self._disk)
         try:
-            if METADATA_GROUP not in places:
+            if METADATA_GROUP not in table:
                 raise Unreadable("the node has never taken part in a group")
             metadata = Metadata(self._disk)
             found = Found(
@@ -142,65 +143,65 @@ class Recovery:
                 metadata.members or Membership(frozenset(self._founders())),
                 metadata.last_term,
                 metadata.last_index,
-                places.state(METADATA_GROUP).term,
+                table.state(METADATA_GROUP).term,
                 metadata.ranges,
             )
-            self._look_at_ranges(found, metadata, places)
+            self._inspect_ranges(found, metadata, table)
         finally:
-            places.close()
+            table.close()
         return found, metadata
 
     def _founders(self) -> tuple[int, ...]:
         if not self._disk.exists(FOUNDING):
-            raise Unreadable("it is not known who the members were")
+            raise Unreadable(f"the cluster's members are unknown because {FOUNDING} is missing")
         file = self._disk.open_readonly(FOUNDING)
         try:
             return ClusterBootstrap.unpacked(self._node, file.pread(file.size(), 0)).founders
         finally:
             file.close()
 
-    def _look_at_ranges(self, found: Found, metadata: Metadata, places: HardStateTable) -> None:
+    def _inspect_ranges(self, found: Found, metadata: Metadata, table: HardStateTable) -> None:
         asked = positions_of(metadata.records, metadata.settled)
         for group, record in found.ranges.items():
-            if self._is_here(places, group, record):
-                found.promised[group] = places.state(group).term
+            if self._is_here(table, group, record):
+                found.promised[group] = table.state(group).term
                 if is_taking_over(self._disk, directory(group)):
                     found.replaced.append(group)
                 else:
-                    found.replicas[group] = self._look_at(group, record, asked.get(group, ()))
-            elif group not in places or places.is_coming(group) or self._is_new(places, group, record):
+                    found.replicas[group] = self._inspect_replica(group, record, asked.get(group, ()))
+            elif group not in table or table.is_coming(group) or self._is_new(table, group, record):
                 found.coming.add(group)
-        known = [group for group in places.groups if is_range(group)]
+        known = [group for group in table.groups if is_range(group)]
         found.unnamed = [group for group in known if group not in found.ranges]
-        terms = [places.state(group).term for group in (*known, METADATA_GROUP)]
+        terms = [table.state(group).term for group in (*known, METADATA_GROUP)]
         logs = [replica.last_term for replica in found.replicas.values()]
         found.highest_term = max(
             [found.last_term, *terms, *logs, *(one.base_term for one in found.ranges.values())]
         )
         found.highest_group = max([*known, *found.ranges, 0])
 
-    def _look_at(self, group: int, record: RangeRecord, asked: tuple[Position, ...]) -> Replica:
+    def _inspect_replica(self, group: int, record: RangeRecord, asked: tuple[Position, ...]) -> Replica:
         try:
-            return look_at(self._disk, group, record, asked)
+            return inspect_replica(self._disk, group, record, asked)
         except CorruptLog as error:
             raise CannotRecover(
-                f"{record.topic} {record.first}-{record.last} is damaged: {error}. With its folder moved away it "
-                "counts as lost"
+                f"{record.topic} {record.first}-{record.last} is damaged: {error}. Move its directory away "
+                "to treat it as lost"
             ) from error
 
-    def _is_here(self, places: HardStateTable, group: int, record: RangeRecord) -> bool:
-        if group not in places or places.has_left(group) or places.is_coming(group):
+    def _is_here(self, table: HardStateTable, group: int, record: RangeRecord) -> bool:
+        if group not in table or table.has_left(group) or table.is_coming(group):
             return False
-        # What was being made may be half of a file. A child's folder is whole or of no use.
-        is_made = bool(record.parents) or not self._is_new(places, group, record)
+        # A replica that was being created may have a partial file. `has_files` checks that a child is complete.
+        is_made = bool(record.parents) or not self._is_new(table, group, record)
         return is_made and has_files(self._disk, group, record)
 
-    def _is_new(self, places: HardStateTable, group: int, record: RangeRecord) -> bool:
-        """Whether it has promised nothing here, and did not leave."""
-        if places.has_left(group):
+    def _is_new(self, table: HardStateTable, group: int, record: RangeRecord) -> bool:
+        """Whether the replica is still in its initial state and was not removed."""
+        if table.has_left(group):
             return False
-        state = places.state(group)
-        # A recovery that is under way, or was cut short, may have given it a term that is not on record yet.
+        state = table.state(group)
+        # A running or interrupted recovery may have given it a term that its record does not have yet.
         is_under_way = self._disk.exists(fenced_nodes.RECOVERING)
         was_given = is_under_way and state.vote is None and not has_files(self._disk, group, record)
         return was_given or state.is_initial(record.base_term)
@@ -220,32 +221,32 @@ class Recovery:
         )
         return planner.make(found.members.voters | found.members.learners)
 
-    # Doing.
+    # Changes.
 
     def carry_out(self, when: str) -> str:
-        """What was done, as it is written into the folder. Blocks until all is durable. Raises as the class does."""
+        """Perform the recovery, and return the line that it adds to the history. Blocks until all is durable."""
         disk = self._disk
         before = self.found
         fenced_nodes.begin(disk)
         fenced_nodes.record_fenced_nodes(disk, self.plan.out, self._number)
-        self._promise(self.plan)
+        self._write_hard_states(self.plan)
         for group in (*before.replicas, *before.replaced):
             self._make_alone(group, before.ranges[group])
-        # As they are now, mended: what was torn is cut, and what was fetched has taken its place.
-        self.found, self._metadata = self._look()
+        # Plan again, because opening the replicas has cut torn tails and completed snapshot installations.
+        self.found, self._metadata = self._inspect()
         self.plan = plan = self._planned()
         self._write_metadata(plan)
         lost = ", ".join(sorted(self.lost_names())) or "none"
         line = (
-            f"{when}: node {before.node} goes on alone, without {_names(plan.out)}, from entry {before.last_index} of "
-            f"term {before.last_term} of the metadata and with {len(plan.alone)} ranges; lost ranges: {lost}; what "
-            "others had acknowledged without it is lost"
+            f"{when}: node {before.node} was recovered without {_names(plan.out)}, from metadata entry "
+            f"{before.last_index} of term {before.last_term} and with {len(plan.alone)} ranges; lost ranges: {lost}; "
+            "writes that were acknowledged without this node are lost"
         )
         fenced_nodes.end(disk, line)
         return line
 
     def lost_names(self) -> list[str]:
-        """The ranges that are lost, by topic and partitions."""
+        """Return the topic and partitions of each lost range."""
         return [name_of(self.found.ranges[group]) for group in self.plan.lost]
 
     def _recovered_state(self, last_term: int) -> HardState:
@@ -253,40 +254,40 @@ class Recovery:
         term = last_term + TERMS_BETWEEN
         return HardState(term, self._node, loss_term=term)
 
-    def _promise(self, plan: Plan) -> None:
-        """Above all terms, and as of the batch that follows: no record of before counts."""
-        places = HardStateTable(self._disk, Still(), HARD_STATES)
+    def _write_hard_states(self, plan: Plan) -> None:
+        """Write the new hard states. They date from the next metadata entry, so older range records are ignored."""
+        table = HardStateTable(self._disk, NullScheduler(), HARD_STATES)
         try:
             since = self.found.last_index + 1
             for group in plan.fresh:
-                if group not in places:
-                    places.add(group, since)
-            for group in [one for one in places.groups if is_range(one)]:
-                key, state = keys.replicated_range(group), places.state(group)
+                if group not in table:
+                    table.add(group, since)
+            for group in [one for one in table.groups if is_range(one)]:
+                key, state = keys.replicated_range(group), table.state(group)
                 if group in self.found.replicas or group in self.found.replaced:
                     replica = self.found.replicas.get(group)
                     term = max(state.term, replica.last_term if replica is not None else 0)
-                    places.recover(group, since, self._recovered_state(term))
+                    table.recover(group, since, self._recovered_state(term))
                 elif group in plan.fresh:
                     record = RangeRecord.of(plan.puts.get(key, self._metadata.records[key]))
-                    places.recover(group, since, HardState(record.base_term, None))
+                    table.recover(group, since, HardState(record.base_term, None))
                 elif group not in self.found.ranges:
-                    places.remove(group)
-                elif places.has_left(group):
-                    places.leave(group, since)
+                    table.remove(group)
+                elif table.has_left(group):
+                    table.leave(group, since)
                 else:
-                    places.recover(group, since, state)
-            term = max(places.state(METADATA_GROUP).term, self.found.last_term)
-            places.recover(METADATA_GROUP, 0, self._recovered_state(term))
-            places.flush()
-            self._terms = {group: places.state(group).term for group in places.groups}
+                    table.recover(group, since, state)
+            term = max(table.state(METADATA_GROUP).term, self.found.last_term)
+            table.recover(METADATA_GROUP, 0, self._recovered_state(term))
+            table.flush()
+            self._terms = {group: table.state(group).term for group in table.groups}
         finally:
-            places.close()
+            table.close()
 
     def _make_alone(self, group: int, record: RangeRecord) -> None:
         replica, _ = open_replica(
             self._disk,
-            Still(),
+            NullScheduler(),
             directory=directory(group),
             topic_id=record.id,
             first=record.first,
@@ -305,7 +306,7 @@ class Recovery:
         return membership.encode(Membership(frozenset({self._node})))
 
     def _write_metadata(self, plan: Plan) -> None:
-        log = FileLog(self._disk, Still(), f"{METADATA_DIRECTORY}/log")
+        log = FileLog(self._disk, NullScheduler(), f"{METADATA_DIRECTORY}/log")
         try:
             if not self._metadata.log_goes_on:
                 log.restart_at(self._metadata.snapshot_lsn, self._metadata.snapshot_term)
@@ -321,7 +322,7 @@ class Recovery:
             log.close()
 
     def _batches(self, plan: Plan) -> list[bytes]:
-        """As `txn.store` packs them. The membership comes behind the last one: without all, it is run again."""
+        """Encode the plan in the batch format of `txn.store`. The membership entry follows, and marks completion."""
         known = self._metadata.records.get(keys.RECOVERIES, [])
         puts, deletes = list(plan.puts.items()), sorted(plan.deletes)
         puts.append((keys.RECOVERIES, [*known, self._number]))
@@ -336,7 +337,7 @@ class Recovery:
 
 
 _UNKNOWN: Final = Replica(0, 0, 0, 0, Membership(frozenset({0})), {}, frozenset(), False)
-"""Of a replica that is being replaced, before it is."""
+"""A placeholder for a replica whose snapshot installation is unfinished."""
 
 
 def name_of(record: RangeRecord) -> str:
@@ -349,7 +350,7 @@ def _names(nodes: set[int]) -> str:
 
 
 def _no_segment() -> int:
-    raise AssertionError("nothing is rolled while nobody leads")
+    raise AssertionError("an offline replica does not roll")
 
 
 def _no_layout(event: RollEvent, done: Callable[[OSError | None], None]) -> None:

@@ -20,7 +20,7 @@ def request(server: str, key: ApiKey, /, **fields: Any) -> Any:
     """Send the newest version of a request. The command fails on a top-level error."""
     version = APIS[key].max_version
     response = ask(
-        PrivateClient, server, lambda one: one.connection.call(key, version, **fields), patience_s=RETRY_S
+        PrivateClient, server, lambda one: one.connection.call(key, version, **fields), retry_s=RETRY_S
     )
     if hasattr(response, "error_code"):
         check([response])

@@ -144,7 +144,7 @@ class RangeGroup:
 
     def restore(self, request: SnapshotRequest, done: Done) -> None:
         if self._restore is None:
-            raise AssertionError("nobody drops this range's begin")
+            raise AssertionError("this range has no snapshot installer")
         self._restore(request, done)
 
     def replaced(self, replica: RangeReplica) -> None:

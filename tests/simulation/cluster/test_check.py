@@ -41,7 +41,7 @@ def test_a_sound_folder_is_sound():
     _, disk = stopped()
     assert not damage(disk)
     assert [one.status for one in findings(disk)] == ["ok", "ok"]
-    assert "promises of 4 groups" in str(findings(disk)[0])
+    assert "hard states of 4 Raft groups" in str(findings(disk)[0])
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -95,9 +95,9 @@ def test_damage_is_named():
         ),
         (lambda one: one.overwrite(HARD_STATES, SLOT_BYTES + 4, b"\xff"), "damaged at byte"),
         (lambda one: delete_files(one, directory(group)), "are gone"),
-        (lambda one: _promise(one, METADATA_GROUP), "of the metadata, and the log has term"),
-        (lambda one: _promise(one, group), "and the log has term"),
-        (lambda one: one.open("RECOVERING", create=True).close(), "cut short"),
+        (lambda one: _promise(one, METADATA_GROUP), "the metadata group has term"),
+        (lambda one: _promise(one, group), "in its hard state, but term"),
+        (lambda one: one.open("RECOVERING", create=True).close(), "was interrupted"),
     ):
         harmed, disk = disk.crash(1, keep="all"), disk.crash(1, keep="all")
         harm(harmed)

@@ -304,7 +304,9 @@ def test_folders_with_which_nobody_can_go_on():
             Recovery(disk, NOW_MS, 1)
         return str(error.value)
 
-    assert "no folder of a cluster's node" in refused(SimDisk(cluster.scheduler, flush_delay_ms=1.0))
+    assert "not the data directory of a cluster node" in refused(
+        SimDisk(cluster.scheduler, flush_delay_ms=1.0)
+    )
     empty = SimDisk(cluster.scheduler, flush_delay_ms=1.0)
     claim(empty, 7)
     assert "never taken part" in refused(empty)

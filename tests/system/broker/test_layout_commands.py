@@ -90,8 +90,8 @@ def test_the_picture() -> None:
         "       3              ▒▒▒ 2-3 ▒▒▒▒  full      1.9 MiB     12,345        1970-01-01 00:00:00Z",
         "       4              ███ 2-3 ████  active      100 B          0        1970-01-01 00:00:00Z",
         "",
-        "█ active   ▒ handed over, not sealed yet   ░ sealed",
-        "open: transactions with records there that have no outcome yet",
+        "█ active   ▒ full, not sealed yet   ░ sealed",
+        "open: undecided transactions that have records in the segment",
     ]
 
 
@@ -120,8 +120,8 @@ def test_a_merge_is_asked_for_until_it_is_done(
     monkeypatch.setattr(LayoutClient, "merge", merge)
     result = run(server, "merge", "t", "--range", "0-3")
     assert result.output.splitlines() == [
-        "it goes on: merge of 0-3: 2-3 on 1, 2",
-        "it goes on: merge of 0-3: 2-3 on 0, 1, 2",
+        "still in progress: merge of 0-3: 2-3 on 1, 2",
+        "still in progress: merge of 0-3: 2-3 on 0, 1, 2",
         "now: 0-3",
     ]
     answers.append(KafkaError(ErrorCode.invalid_replica_assignment, "the merge was given up: node 3 is away"))

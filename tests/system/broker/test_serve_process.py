@@ -63,7 +63,7 @@ def test_a_free_port_is_found_and_told(tmp_path: Path) -> None:
 def test_a_second_server_on_the_same_folder_is_refused(broker: BrokerProcess) -> None:
     second = run("serve", "--data", str(broker.data), "--listen", f"127.0.0.1:{free_port()}")
     assert second.returncode != 0
-    assert "another sealog serves this folder" in second.stderr
+    assert "another sealog process uses this data directory" in second.stderr
     assert broker.process is not None
     assert str(broker.process.pid) in second.stderr
     assert "Traceback" not in second.stderr

@@ -81,7 +81,7 @@ def come_in(brokers, told):
     brokers.launch(node)
     added = command(brokers, told[0], "add", str(node), "--peer", brokers.places[node], "--timeout", "60")
     assert added.exit_code == 0, f"{added.output}\n{brokers.logs()}"
-    assert f"node {node} takes part" in added.output
+    assert f"node {node} has joined" in added.output
     return node
 
 
@@ -104,7 +104,7 @@ def test_three_nodes_become_five_and_two_of_the_first_go_under_load(tmp_path):
         for node in gone:
             removed = command(brokers, stays, "remove", str(node), "--yes", "--timeout", "60")
             assert removed.exit_code == 0, f"{removed.output}\n{brokers.logs()}"
-            assert f"node {node} is out" in removed.output
+            assert f"node {node} is removed" in removed.output
             assert brokers.ended(node) == 1
             assert "was removed from its cluster" in brokers.log(node)
             assert (tmp_path / str(node) / REMOVED).exists()

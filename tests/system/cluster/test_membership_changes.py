@@ -83,7 +83,7 @@ def through_changes(folder):
         brokers.launch(node)
         added = command(brokers, 0, "add", str(node), "--peer", brokers.places[node], "--timeout", "60")
         assert added.exit_code == 0, f"{added.output}\n{brokers.logs()}"
-        assert f"node {node} takes part" in added.output
+        assert f"node {node} has joined" in added.output
         until(lambda: held(brokers, 0, node) == 2, f"it gets no replicas\n{brokers.logs()}")
         load.goes_on(brokers)
         # Killed and started again it has what it had, and finds the others, though it was told of one alone.
@@ -97,8 +97,8 @@ def through_changes(folder):
         # One of the first goes: the one that it was told of. Its replicas go first.
         removed = command(brokers, 1, "remove", "0", "--yes", "--timeout", "120")
         assert removed.exit_code == 0, f"{removed.output}\n{brokers.logs()}"
-        assert "node 0 gives its replicas away" in removed.output
-        assert "node 0 is out" in removed.output
+        assert "moving replicas off node 0" in removed.output
+        assert "node 0 is removed" in removed.output
         assert brokers.ended(0) == 1
         assert "was removed from its cluster" in brokers.log(0)
         assert (folder / "0" / REMOVED).exists()

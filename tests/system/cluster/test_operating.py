@@ -145,7 +145,7 @@ def test_it_is_seen_from_any_node_and_drained_under_load(brokers, work):
     assert {one.id: one.state for one in moved.nodes}[leader] == "DRAINING"
     before = work.delivered
     until(lambda: work.delivered > before + 20, "no work goes on under the new leader")
-    assert "takes part again" in command(brokers, leader, "drain", str(leader), "--undo").output
+    assert "is no longer drained" in command(brokers, leader, "drain", str(leader), "--undo").output
 
 
 def test_who_does_not_lead_names_the_leader(brokers):

@@ -138,7 +138,7 @@ def through_recovery(folder):
         for words in (
             "WHAT MAY BE LOST",
             "nothing was changed",
-            "the metadata end with entry",
+            "the metadata log ends with entry",
             "must NEVER start",
         ):
             assert words in asked.output
@@ -146,7 +146,7 @@ def through_recovery(folder):
         assert sealog("check", data).exit_code == 0
         done = sealog("cluster", "recover-unsafe", "--data", data, "--accept-data-loss")
         assert done.exit_code == 0, done.output
-        assert "node 2 goes on alone, without 0, 1" in (data / RECOVERED).read_text()
+        assert "node 2 was recovered without 0, 1" in (data / RECOVERED).read_text()
         checked = sealog("check", data)
         assert checked.exit_code == 0, checked.output
         assert "raft/metadata: ok" in checked.output

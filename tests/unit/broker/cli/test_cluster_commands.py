@@ -284,7 +284,7 @@ def test_commands_follow_the_node_that_takes_changes():
     there = Server(controller)
     here = Server(lambda request: Response(error=int(ErrorCode.not_controller), redirect=there.address))
     assert run(here, "drain", "3").output == "node 3 is being drained\n  metadata: move ...\n"
-    assert run(here, "drain", "3", "--undo").output.startswith("node 3 takes part again")
+    assert run(here, "drain", "3", "--undo").output.startswith("node 3 is no longer drained")
     assert run(here, "add", "4", "--peer", "h:1", "--rack", "r", "--no-wait").output.startswith(
         "node 4 may start"
     )
@@ -303,7 +303,7 @@ def test_a_node_that_knows_no_leader_for_a_moment_is_asked_again(monkeypatch):
     answers = iter([None, None, Response(changed=True)])
     server = Server(lambda request: next(answers))
     assert run(server, "drain", "3").output == "node 3 is being drained\n"
-    monkeypatch.setattr(cluster_commands, "PATIENCE_S", 0.5)
+    monkeypatch.setattr(cluster_commands, "RETRY_S", 0.5)
     given_up = run(Server(lambda request: None), "drain", "3")
     assert given_up.exit_code == 1
     assert "the broker closed the connection" in given_up.output

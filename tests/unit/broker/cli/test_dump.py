@@ -186,8 +186,8 @@ def test_what_is_no_file_of_ours(data: Path, tmp_path: Path) -> None:
     stranger.write_bytes(b"hello" * 2_000)
     for path, said in (
         (stranger, "at byte 0: this is not a segment file"),
-        (tmp_path / "absent", "no file, and no topic"),
-        (data / "nosuchtopic", "no file, and no topic"),
+        (tmp_path / "absent", "neither a file nor a topic"),
+        (data / "nosuchtopic", "neither a file nor a topic"),
         (tmp_path, "has no segments"),
     ):
         result = run(path)
@@ -253,7 +253,7 @@ def test_a_segment_of_a_replicated_range_shows_its_numbers_and_what_its_group_sa
     assert found[1]["members"] == {"voters": [1, 2], "learners": [9]}
     text = run(*paths).output
     assert "entries 6 to 10 after term 1, members unknown" in text
-    assert "entry 10 term 1: goes on in segment 3" in text
+    assert "entry 10 term 1: roll to segment 3" in text
     assert "entry 14 term 2: voters [1, 2] and learners [9]" in text
     assert "entry 13 term 2: noop" in text
     shown = items(tmp_path)

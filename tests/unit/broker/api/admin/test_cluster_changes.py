@@ -81,19 +81,19 @@ def seen(*nodes, voters=(1, 2, 3), learners=(), leader=1, lag=None, joining=None
 
 
 def test_the_stages_of_coming_and_going():
-    assert coming_in(4, seen(1, 2, 3)) == ("node 4 was removed before it came in", True)
+    assert coming_in(4, seen(1, 2, 3)) == ("node 4 was removed before it joined", True)
     assert "--peers 4@n4:1," in coming_in(4, seen(1, 2, 3, 4)).said
     learner = coming_in(4, seen(1, 2, 3, 4, learners=(4,), lag={4: 1234}))
-    assert learner == ("node 4 gets what the others have, 1,234 entries are left", False)
+    assert learner == ("node 4 is catching up, 1,234 entries are left", False)
     assert not coming_in(4, seen(1, 2, 3, 4, voters=(1, 2, 3, 4), joining=4)).is_done, (
         "the next one is refused yet"
     )
     assert coming_in(4, seen(1, 2, 3, 4, voters=(1, 2, 3, 4))) == (
-        "node 4 takes part: the cluster has 4 nodes",
+        "node 4 has joined: the cluster has 4 nodes",
         True,
     )
-    assert going_out(1, seen(1, 2, 3)) == ("node 1 hands its leadership over", False)
-    assert going_out(2, seen(1, 2, 3)) == ("node 2 is being taken out", False)
+    assert going_out(1, seen(1, 2, 3)) == ("node 1 is transferring its leadership", False)
+    assert going_out(2, seen(1, 2, 3)) == ("node 2 is being removed", False)
     gone = going_out(2, seen(1, voters=(1,)))
     assert gone.is_done
     assert "the cluster has 1 node." in gone.said
