@@ -155,6 +155,13 @@ class RangesView:
         return self._topics.group_of(partition) in self._replica_manager.handed_over
 
     def led_lately(self, partition: Partition) -> bool:
+        return self._took_over_within(partition, LATELY_MS)
+
+    def goes_on(self, partition: Partition) -> bool:
+        return self._took_over_within(partition, GOES_ON_MS)
+
+    def _took_over_within(self, partition: Partition, period_ms: int) -> bool:
+        """Return whether this node succeeded another leader of the partition less than `period_ms` ago."""
         hosted = self._hosted(partition)
         if hosted is None:
             return False
@@ -162,7 +169,7 @@ class RangesView:
             # Nobody led a new range before, so no earlier batch can be in flight elsewhere. A producer that continues
             # with the sequence numbers of a deleted topic of the same name must not be made to wait for one.
             return False
-        return self._clock.monotonic_ms() - hosted.led_since_monotonic_ms < LATELY_MS
+        return self._clock.monotonic_ms() - hosted.led_since_monotonic_ms < period_ms
 
     def replica_wait(self, partition: Partition, min_insync_replicas: int) -> ReplicaWait | None:
         hosted = self._hosted(partition)
@@ -178,12 +185,6 @@ class RangesView:
         if hosted.replica_waiters is None:
             hosted.replica_waiters = ReplicaWaiters(group, partial(self._in_sync, group))
         return partial(hosted.replica_waiters.add, min_insync_replicas)
-
-    def goes_on(self, partition: Partition) -> bool:
-        hosted = self._hosted(partition)
-        if hosted is None:
-            return False
-        return self._clock.monotonic_ms() - hosted.led_since_monotonic_ms < GOES_ON_MS
 
     def _hosted(self, partition: Partition) -> HostedReplica | None:
         """Return the local replica that serves the partition, if any."""
