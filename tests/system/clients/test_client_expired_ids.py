@@ -14,7 +14,7 @@ import pytest
 from tests.support.broker_process import BrokerProcess
 from tests.support.raw_kafka import RawKafka
 from tests.system.clients.adapters.adapter_base import CALL_TIMEOUT_S
-from tests.system.clients.adapters.client_adapters import CLIENTS
+from tests.system.clients.adapters.client_adapters import MAIN_CLIENTS_BY_DEFAULT
 from tests.system.clients.fixtures import Opened
 from tests.system.clients.scenario_tools import eventually, send_all, take, transaction, values
 
@@ -34,7 +34,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerProcess]:
         yield process
 
 
-@pytest.fixture(params=CLIENTS, ids=lambda client: client.name)
+@pytest.fixture(params=MAIN_CLIENTS_BY_DEFAULT)
 def opened(request: pytest.FixtureRequest, server: BrokerProcess) -> Iterator[Opened]:
     with ExitStack() as stack:
         yield Opened(request.param(server.address), stack)

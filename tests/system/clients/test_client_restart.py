@@ -13,7 +13,7 @@ from kio.schema.errors import ErrorCode
 
 from tests.support.broker_process import BrokerProcess, ServerProcess
 from tests.support.raw_kafka import RawKafka
-from tests.system.clients.adapters.client_adapters import CLIENTS
+from tests.system.clients.adapters.client_adapters import CLIENTS, MAIN_CLIENTS_BY_DEFAULT
 from tests.system.clients.features import shows
 from tests.system.clients.fixtures import Opened
 from tests.system.clients.scenario_tools import eventually, send_all, take, take_rest, transaction, values
@@ -107,6 +107,7 @@ def test_an_open_transaction_outlives_a_kill(opened: Opened, server: ServerProce
 
 
 @shows("survives a broker kill")
+@pytest.mark.parametrize("opened", MAIN_CLIENTS_BY_DEFAULT, indirect=True)
 def test_what_was_decided_stays_decided(opened: Opened, server: ServerProcess, unique: Unique) -> None:
     name = create(server, unique("topic"), 1)
     partition, group = (name, 0), unique("group")

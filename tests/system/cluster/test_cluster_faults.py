@@ -1,6 +1,6 @@
 """Clusters of real processes under faults: nothing acknowledged is lost, and service comes back each time.
 
-SEALOG_CLUSTER_FAULTS: how many faults brokers get, 100 by default. SEALOG_CLUSTER_SEED: repeats a plan.
+SEALOG_CLUSTER_FAULTS: how many faults the brokers get, by default one of each kind. SEALOG_CLUSTER_SEED: repeats a plan.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tests.system.cluster.harness.machines import RaftishCluster
 from tests.system.cluster.harness.times import ServiceTimes
 from tests.system.crash.isolated import isolated
 
-FAULTS = campaign_size("SEALOG_CLUSTER_FAULTS", 25, soak=100)
+FAULTS = campaign_size("SEALOG_CLUSTER_FAULTS", len(KINDS), soak=100)
 FAULTS_AT_A_TIME = 25
 NODES = (1, 2, 3)
 

@@ -12,8 +12,8 @@ from tests.system.crash.isolated import isolated
 from tests.system.crash.rounds import CrashRun, Plan, PoweredMachine, chosen_seed
 from tests.system.crash.shaker import Shaker
 
-ROUNDS = campaign_size("SEALOG_SHAKING_ROUNDS", 16, soak=48)
-CHANGES = 200
+ROUNDS = campaign_size("SEALOG_SHAKING_ROUNDS", 6, soak=48)
+CHANGES_PER_ROUND = 12.5
 
 
 @pytest.mark.parametrize("crash", ["kill", "power cut"])
@@ -51,5 +51,5 @@ def shake(folder, crash):
     print(f"  changes of layouts: {dict(counts)}")
     assert not violations, run.told(violations)
     assert not [what for what in counts if what.startswith("refused")], counts
-    assert shakers[0].changes >= CHANGES or ROUNDS < 16, counts
+    assert shakers[0].changes >= CHANGES_PER_ROUND * ROUNDS, counts
     assert min(counts[what] for what in ("split", "merge", "seal")) > 0
