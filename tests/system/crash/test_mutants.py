@@ -10,13 +10,20 @@ from tests.system.crash.rounds import CrashRun, Plan, PoweredMachine, chosen_see
 ROUNDS = 60
 
 
+class SlowDiskMachine(PoweredMachine):
+    """Both mutants fail only if the power is cut during a flush. On a busy machine, a short flush is rarely hit."""
+
+    flush_us = 100_000
+    commit_delay_s = (0.02, 0.1)
+
+
 @pytest.mark.parametrize("name", sorted(MUTANTS))
 def test_power_cuts_find_the_mutant(tmp_path, name):
     isolated(find_the_mutant, tmp_path, name)
 
 
 def find_the_mutant(folder, name):
-    machine = PoweredMachine(folder / "data", module="tests.system.crash.mutants", module_args=[name])
+    machine = SlowDiskMachine(folder / "data", module="tests.system.crash.mutants", module_args=[name])
     plan = Plan(
         chosen_seed(),
         ROUNDS,
