@@ -31,6 +31,12 @@ def isolated(body: Callable[..., Any], root: Path, *args: Any) -> Any:
             failure, result = receiver.recv()
         except EOFError:
             failure, result = None, None
+        except BaseException:
+            # A timeout or Ctrl-C. The child would otherwise go on starting brokers during the next tests.
+            child.kill()
+            child.join()
+            _end_brokers(folder)
+            raise
         child.join()
         if child.exitcode == 0:
             assert failure is None, failure
