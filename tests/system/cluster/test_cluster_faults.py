@@ -1,6 +1,7 @@
 """Clusters of real processes under faults: nothing acknowledged is lost, and service comes back each time.
 
-SEALOG_CLUSTER_FAULTS: how many faults the brokers get, by default one of each kind. SEALOG_CLUSTER_SEED: repeats a plan.
+SEALOG_CLUSTER_FAULTS: how many faults the brokers get, by default one of each kind.
+SEALOG_CLUSTER_SEED: repeats a plan.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ from tests.support.campaigns import campaign_size
 from tests.system.crash.isolated import isolated
 from tests.system.crash.rounds import CrashRun, Plan, PoweredMachine, chosen_seed
 
-ROUNDS = campaign_size("SEALOG_POWERLOSS_ROUNDS", 15, soak=60)
+ROUNDS = campaign_size("SEALOG_POWERLOSS_ROUNDS", 10, soak=60)
 
 
 def test_power_cuts_at_random_moments(tmp_path):

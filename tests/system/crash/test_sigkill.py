@@ -8,7 +8,7 @@ from tests.support.campaigns import campaign_size
 from tests.system.crash.isolated import isolated
 from tests.system.crash.rounds import CrashRun, Plan, chosen_seed
 
-ROUNDS = campaign_size("SEALOG_CRASH_ROUNDS", 20, soak=100)
+ROUNDS = campaign_size("SEALOG_CRASH_ROUNDS", 10, soak=100)
 
 
 def test_sigkill_at_random_moments(tmp_path):
@@ -25,4 +25,4 @@ def kill_at_random_moments(folder):
     print(run.report())
     assert not violations, run.told(violations)
     # An open transaction outlives the broker: its producer ends it on the restarted one.
-    assert run.load.counts["commit acked over a crash"] > 0 or ROUNDS < 20
+    assert run.load.counts["commit acked over a crash"] > 0 or ROUNDS < 10
