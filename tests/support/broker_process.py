@@ -1,11 +1,11 @@
-"""A broker in a process of its own, which tests start, kill, stop and start again on the same port and data.
+"""A broker process that tests can start, kill, stop and restart with the same port and data directory.
 
     with BrokerProcess(tmp_path / "data") as broker:
         client(broker.address)
         broker.sigkill()
         broker.start()
 
-However a test ends, the process has ended when the `with` block is left.
+Leaving the `with` block always ends the process.
 """
 
 import sys
@@ -24,10 +24,13 @@ __all__ = ("CHECKOUT", "BrokerDied", "BrokerProcess", "ServerProcess", "answers_
 
 
 class BrokerProcess(ServerProcess):
-    """`sealog serve` from this checkout.
+    """Runs `sealog serve` from this checkout.
 
-    `args` follow the data directory and address; `module` is run instead of the broker's (the mutants are),
-    with `module_args` before `serve`; `preload` are shims, outermost first, whose own variables are in `env`.
+    Args:
+        preload: LD_PRELOAD shims, outermost first. Pass their environment variables in `env`.
+        args: Extra arguments for `serve`.
+        module: The module to run. Tests with planted faults replace it.
+        module_args: Arguments that go before `serve`.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Code that a measurement of coverage leaves alone."""
+"""Excludes code from coverage measurement."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 @contextlib.contextmanager
 def untraced() -> Iterator[None]:
-    """A measurement would make long simulations three to four times as long, and other tests cover what they run."""
+    """Suspend tracing, which slows long simulations three- to fourfold. Other tests cover the same code."""
     trace = sys.gettrace()
     sys.settrace(None)
     try:

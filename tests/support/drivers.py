@@ -1,4 +1,4 @@
-"""Drivers of clients in Go and in JavaScript, each made once from what this repository holds and kept in .cache."""
+"""Builds the Go and JavaScript client drivers from their sources, and caches them in .cache."""
 
 import hashlib
 import os
@@ -14,7 +14,7 @@ CACHE = CHECKOUT / ".cache" / "drivers"
 
 
 def made_once(name: str, sources: Sequence[Path], make: Callable[[Path], None]) -> Path:
-    """The folder that `make` fills, made anew when one of the sources changes."""
+    """Return the directory that `make` fills. It is rebuilt only when one of the sources changes."""
     content = hashlib.sha256()
     for file in sorted(sources):
         content.update(f"{file.name} {file.stat().st_size}\n".encode() + file.read_bytes())
@@ -27,7 +27,7 @@ def made_once(name: str, sources: Sequence[Path], make: Callable[[Path], None]) 
         try:
             made.replace(target)
         except OSError:
-            # Another test run was quicker with the same.
+            # A concurrent test run may have finished the same build first.
             if not target.is_dir():
                 raise
             shutil.rmtree(made)
@@ -35,13 +35,13 @@ def made_once(name: str, sources: Sequence[Path], make: Callable[[Path], None]) 
 
 
 def go_programs(module: Path) -> Path:
-    """The folder with the programs of a Go module."""
+    """Build a Go module and return the directory with its executables."""
     go = require_program("go", "the clients in Go cannot be tested")
     sources = [file for file in module.rglob("*") if file.suffix in (".go", ".mod", ".sum")]
 
     def build(target: Path) -> None:
         subprocess.run([go, "vet", "./..."], cwd=module, check=True)
-        # The version of this repository is of no use in them, and git may be missing.
+        # The drivers need no VCS stamp, and git may not be installed.
         command = [go, "build", "-buildvcs=false", "-o", f"{target}/", "./..."]
         subprocess.run(command, cwd=module, check=True)
 
@@ -49,7 +49,7 @@ def go_programs(module: Path) -> Path:
 
 
 def node_package(package: Path) -> Path:
-    """A folder with the package's files, and with what its lock file names installed beside them."""
+    """Return a directory with the package's files and the dependencies from its lock file."""
     require_program("node", "the clients in JavaScript cannot be tested")
     npm = require_program("npm", "the clients in JavaScript cannot be tested")
     sources = [file for file in package.iterdir() if file.suffix in (".js", ".json")]

@@ -1,4 +1,4 @@
-"""Logs of groups, and the hard states of a node, in files: as thin as can be and honest about flushes."""
+"""Minimal file-backed Raft logs and hard states that report durability only after a flush."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ FRAME = Struct(">II")
 
 
 class Journal:
-    """A file of checked records; `load` reads what is whole and cuts the rest. One flush serves all who wait."""
+    """A file of checksummed records. Opening it truncates a torn tail. Concurrent waiters share one flush."""
 
     def __init__(self, disk, scheduler, path):
         self._disk = disk
@@ -63,7 +63,7 @@ class Journal:
 
 
 class FileLog:
-    """A `raftish.host.interfaces.GroupLog`; its entries are in memory, too."""
+    """A `raftish.host.interfaces.GroupLog` that also keeps all its entries in memory."""
 
     first_index = 1
 
@@ -110,7 +110,7 @@ class FileLog:
 
 
 class FileHardStates:
-    """A `raftish.host.interfaces.HardStates`: the groups of a node share the flush."""
+    """A `raftish.host.interfaces.HardStates`. All Raft groups of a node share one file and its flushes."""
 
     def __init__(self, disk, scheduler, path):
         self._journal = Journal(disk, scheduler, path)

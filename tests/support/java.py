@@ -1,4 +1,4 @@
-"""Java for tests (bench/systems/java.py): where javac is missing they are left out."""
+"""Compiles Java drivers with bench/systems/java.py. Tests that use it are skipped if javac is missing."""
 
 from pathlib import Path
 
@@ -10,6 +10,6 @@ __all__ = ("class_path", "jars")
 
 
 def class_path(sources: Path, libraries: Path) -> str:
-    """The Java sources of a folder, compiled against the jars of another, and these jars."""
+    """Compile `sources` against the jars in `libraries`, and return a class path that contains both."""
     require_program("javac", "the Java clients cannot be tested")
     return java.class_path(sources, libraries)

@@ -1,4 +1,4 @@
-"""Apache Kafka for tests (bench/systems/kafka.py): where java or mvn is missing they are left out."""
+"""Runs Apache Kafka with bench/systems/kafka.py. Tests that use it are skipped if java or mvn is missing."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -11,14 +11,14 @@ __all__ = ("CACHE", "KafkaProcess", "kafka_jars", "require_kafka")
 
 
 def require_kafka() -> Path:
-    """The folder with Kafka's jars; the test that is running does not go on without it."""
+    """Return the directory with Kafka's jars. Skips the current test if Kafka cannot be run."""
     for program in ("java", "mvn"):
         require_program(program, "Apache Kafka cannot be run")
     return kafka_jars()
 
 
 class KafkaProcess(kafka.KafkaProcess):
-    """One Kafka node, broker and controller, on its default flush settings; `settings` override them."""
+    """One Kafka node that is both broker and controller. It uses Kafka's flush defaults unless `settings` differ."""
 
     def __init__(
         self,

@@ -28,17 +28,17 @@ TOOLS = {
 """The main class behind kafka-<name>.sh."""
 
 NAMED_LATER = ("cluster",)
-"""Tools that take the broker's address behind their own words."""
+"""Tools that take the bootstrap address after their subcommand."""
 
 TIMEOUT_S = 60.0
 
 
-# Tools live for a second: nothing is gained by optimizing them, much by not loading each class anew.
+# The tools run for about a second, so JIT optimization does not pay off, but class data sharing does.
 JAVA = ("java", "-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Xlog:disable")
 
 
 class KafkaTools:
-    """Runs tools against one broker. The classes they have in common are archived once."""
+    """Runs the tools against one broker. Their common classes are archived once, for a faster start."""
 
     def __init__(self, bootstrap: str, *, options: Sequence[str] = ()) -> None:
         """`options` are what a tool needs to connect, such as `--command-config`."""
@@ -58,13 +58,17 @@ class KafkaTools:
         return [*JAVA, option, "-cp", f"{self._jars}/*", TOOLS[tool], *where, *args]
 
     def command(self, tool: str, *args: str) -> Sequence[str]:
-        """What kafka-<tool>.sh would run. The broker's address comes first, but for tools that want it last."""
+        """Return the command that kafka-<tool>.sh would run. The bootstrap address comes first, except for
+        `NAMED_LATER`.
+        """
         if tool in NAMED_LATER:
             args = (*args, "--bootstrap-server", self.bootstrap)
         return self._java(f"-XX:SharedArchiveFile={self._archive}", tool, *args)
 
     def run(self, tool: str, *args: str, stdin: str = "", fails: bool = False) -> str:
-        """What the tool printed, errors included. It must end well, or must not if it `fails`."""
+        """Run a tool and return its stdout and stderr. Asserts that it succeeds, or that it fails if `fails` is
+        set.
+        """
         done = subprocess.run(
             self.command(tool, *args), input=stdin, text=True, capture_output=True, timeout=TIMEOUT_S
         )
@@ -73,7 +77,7 @@ class KafkaTools:
         return text
 
     def start(self, tool: str, *args: str) -> "subprocess.Popen[str]":
-        """A tool that goes on until it is ended by the caller."""
+        """Start a long-running tool. The caller must stop it."""
         return subprocess.Popen(
             self.command(tool, *args),
             stdin=subprocess.DEVNULL,

@@ -1,6 +1,6 @@
-"""What a run leaves out, said aloud: skipped, never counted as passed, and listed at the end of the run.
+"""Skips that are listed by name at the end of the run, so that they are not overlooked in the summary line.
 
-`tests/conftest.py` prints the list. Skips that nobody would miss in a summary line use this.
+`tests/conftest.py` prints the list.
 """
 
 import os
@@ -9,11 +9,11 @@ from typing import NoReturn
 import pytest
 
 SECTIONS: dict[str, list[str]] = {}
-"""By heading: one line per test that was left out, and why."""
+"""One line for each skipped test with the reason, by heading."""
 
 
 def leave_out(heading: str, reason: str) -> NoReturn:
-    """Skip the test that is running."""
+    """Skip the current test and list it under `heading`."""
     test = os.environ.get("PYTEST_CURRENT_TEST", "before the first test").rsplit(" ", 1)[0]
     SECTIONS.setdefault(heading, []).append(f"{test}: {reason}")
     pytest.skip(f"{heading}: {reason}")

@@ -1,6 +1,6 @@
-"""Record batches of message format 2 (and the two before it), built and taken apart byte by byte.
+"""Builds and parses record batches of message format 2, and builds message sets of formats 0 and 1.
 
-Independent of the broker's own record code on purpose. Layout: KIP-98 and Kafka's DefaultRecordBatch.
+Deliberately independent of the broker's record code. The layout follows KIP-98 and Kafka's DefaultRecordBatch.
 """
 
 import gzip
@@ -88,11 +88,11 @@ def batch(
 
 
 def zip_bomb(size_mib: int) -> bytes:
-    """One gzip batch of one record whose value is that many MiB of zeros, a thousandth of it on the wire."""
+    """Build a gzip batch with one record whose value is `size_mib` MiB of zeros. It compresses about 1000:1."""
     size_bytes = size_mib << 20
     prefix = b"\x00" + _varint(0) + _varint(0) + _varint(-1) + _varint(size_bytes)
     start = _varint(len(prefix) + size_bytes + 1) + prefix
-    # Gzip members one after another unpack as one stream (RFC 1952), so a MiB needs packing only once.
+    # Concatenated gzip members decompress as one stream (RFC 1952), so one compressed MiB can be repeated.
     members = [gzip.compress(start), *[gzip.compress(bytes(1 << 20))] * size_mib, gzip.compress(_varint(0))]
     return batch_of(b"".join(members), 1, attributes=GZIP)
 
@@ -163,7 +163,7 @@ def _read_nullable(data: bytes, position: int) -> tuple[bytes | None, int]:
 
 
 def parse(records: bytes) -> Iterator[Batch]:
-    """The whole batches in a fetch response's records; a cut last batch (Kafka may send one) is left out."""
+    """Yield the complete batches in fetched records. A truncated last batch, which Kafka may send, is skipped."""
     position = 0
     while position + HEADER_SIZE <= len(records):
         fields = HEADER.unpack_from(records, position)

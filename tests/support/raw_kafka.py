@@ -39,7 +39,7 @@ def _hints(entity: type) -> Mapping[str, Any]:
 
 
 def _zero(kind: Any) -> Any:
-    """What Kafka's generated classes hold in a field nobody has set."""
+    """Return the value that an unset field has in Kafka's generated classes."""
     if kind is not _strip_optional(kind):
         return None
     if typing.get_origin(kind) is tuple:
@@ -156,7 +156,7 @@ class RawKafka:
         return self._read_exactly(size)
 
     def is_closed_by_peer(self) -> bool:
-        """Wait until the broker says something (False) or hangs up (True)."""
+        """Wait until the broker sends data (False) or closes the connection (True)."""
         try:
             self._read_exactly(1)
         except ConnectionClosed:
@@ -164,7 +164,7 @@ class RawKafka:
         return False
 
     def send(self, api: str, version: int, values: Mapping[str, Any]) -> Callable[[], Any]:
-        """Send a request now; the callable returned reads its response (call in the order of sending)."""
+        """Send a request, and return a function that reads its response. Read responses in request order."""
         self._correlation_id += 1
         expected = self._correlation_id
         self.send_frame(encode_request(api, version, expected, self.client_id, values))
@@ -185,7 +185,7 @@ class RawKafka:
         """One request and its response, as a kio entity."""
         return self.send(api, version, values)()
 
-    # Shorthands for what nearly every raw test does.
+    # Shortcuts for common requests.
 
     def create_topic(self, topic: str, partitions: int = 1, *, replicas: Sequence[int] = ()) -> None:
         """Create a topic with the default replication factor, or with these replicas for each partition."""
@@ -199,7 +199,7 @@ class RawKafka:
         }
         response = self.call("create_topics", 5, topics=[request], timeout=15_000)
         assert response.topics[0].error_code is ErrorCode.none, response
-        # Apache Kafka's leaders come up some time after that answer.
+        # Apache Kafka's partition leaders become available some time after the response.
         for partition in range(partitions):
             while self._list_offset(topic, partition, -1, False).error_code is not ErrorCode.none:
                 time.sleep(0.01)
@@ -207,7 +207,7 @@ class RawKafka:
     def init_producer(
         self, transactional_id: str | None, *, timeout_ms: int = 60_000, version: int = 5
     ) -> Any:
-        """InitProducerId, patient while a coordinator is still starting up."""
+        """Send InitProducerId, and retry while the coordinator is starting."""
         for _ in range(200):
             response = self.call(
                 "init_producer_id",
@@ -218,7 +218,7 @@ class RawKafka:
             )
             if response.error_code not in STARTING_UP:
                 return response
-            # Looking for the coordinator is also what makes Apache Kafka set one up.
+            # FindCoordinator also makes Apache Kafka create the coordinator's internal topic.
             self.call("find_coordinator", 4, key_type=1, coordinator_keys=[transactional_id or ""])
             time.sleep(0.05)
         return response
@@ -232,7 +232,7 @@ class RawKafka:
         version: int = 12,
         acks: int = -1,
     ) -> dict[int, Any]:
-        """Produce one batch per partition of one topic; the responses by partition."""
+        """Produce one batch to each given partition of a topic. Returns the responses by partition."""
         response = self.call(
             "produce",
             version,
@@ -259,7 +259,7 @@ class RawKafka:
         min_bytes: int = 1,
         version: int = 12,
     ) -> Any:
-        """Fetch one partition (without a fetch session); the partition's response."""
+        """Fetch one partition without a fetch session, and return its part of the response."""
         response = self.call(
             "fetch",
             version,

@@ -1,4 +1,4 @@
-"""Transactions spoken by hand, in either protocol, for the raw tests: what is sent is what the test says."""
+"""Transactions v1 and v2 as individual requests, for tests that control exactly what is sent."""
 
 import time
 from collections.abc import Sequence
@@ -13,7 +13,7 @@ HANG_S = 60.0
 
 
 class RawTransactions:
-    """A transactional producer's identity and its requests. `epoch` moves only when the test moves it."""
+    """Sends the requests of one transactional producer. The test decides when `epoch` changes."""
 
     def __init__(self, raw: RawKafka, transactional_id: str, *, timeout_ms: int = 60_000) -> None:
         self.raw = raw
@@ -35,7 +35,7 @@ class RawTransactions:
         epoch: int | None = None,
         transactional_id: str | None = "",
     ) -> Any:
-        """One batch to one partition; its PartitionProduceResponse."""
+        """Produce one batch to one partition, and return its PartitionProduceResponse."""
         data = batch(
             values,
             pid=self.pid,
@@ -106,7 +106,7 @@ class RawTransactions:
         return code
 
     def end(self, *, commit: bool, version: int = 5, epoch: int | None = None) -> Any:
-        """EndTxn, asked again while Apache Kafka, still writing markers, says CONCURRENT_TRANSACTIONS."""
+        """Send EndTxn. Retries on CONCURRENT_TRANSACTIONS, which Apache Kafka returns while it writes markers."""
         deadline = time.monotonic() + HANG_S
         while True:
             response = self.raw.end_txn(
@@ -122,7 +122,7 @@ class RawTransactions:
             time.sleep(0.005)
 
     def commit(self) -> None:
-        """End by commit in protocol 2 and take up the next epoch."""
+        """Commit with transactions v2 and adopt the next epoch."""
         response = self.end(commit=True)
         assert (response.error_code, response.producer_id) == (ErrorCode.none, self.pid), response
         self.epoch = response.producer_epoch
@@ -133,7 +133,7 @@ class RawTransactions:
         self.epoch = response.producer_epoch
 
     def init_again(self) -> Any:
-        """A new instance with the same id: the fencing InitProducerId, asked again while Kafka answers 51."""
+        """Fence this producer with a new InitProducerId for the same id. Retries on CONCURRENT_TRANSACTIONS."""
         deadline = time.monotonic() + HANG_S
         while True:
             response = self.raw.init_producer(self.transactional_id, timeout_ms=self.timeout_ms)
@@ -144,7 +144,7 @@ class RawTransactions:
 
 
 def committed_offset(raw: RawKafka, group: str, topic: str, *, stable: bool = True) -> tuple[int, ErrorCode]:
-    """OffsetFetch v8 of partition 0: (offset or -1, error)."""
+    """Send OffsetFetch v8 for partition 0. Returns (offset or -1, error)."""
     response = raw.call(
         "offset_fetch",
         8,
@@ -157,7 +157,7 @@ def committed_offset(raw: RawKafka, group: str, topic: str, *, stable: bool = Tr
 
 
 def settled_offset(raw: RawKafka, group: str, topic: str) -> int:
-    """The committed offset once no transaction holds it any more (Apache Kafka frees it after the commit)."""
+    """Return the committed offset once it is stable. In Apache Kafka that happens some time after the commit."""
     deadline = time.monotonic() + HANG_S
     while True:
         offset, error = committed_offset(raw, group, topic)
@@ -169,7 +169,7 @@ def settled_offset(raw: RawKafka, group: str, topic: str) -> int:
 
 
 def read_committed(raw: RawKafka, topic: str, count: int, partition: int = 0) -> list[bytes | None]:
-    """The first `count` committed values, following the log from its start; more of them are a failure."""
+    """Return the first `count` committed values of the log. Fails if it receives more."""
     deadline = time.monotonic() + HANG_S
     found: list[bytes | None] = []
     offset = 0

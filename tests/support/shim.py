@@ -1,12 +1,11 @@
-"""The LD_PRELOAD shims of tests/support/shims and bench/shim: built when needed, put around a process, and their
-traces read.
+"""Builds and controls the LD_PRELOAD shims in tests/support/shims and bench/shim.
 
-`powerloss` shows what a power cut leaves of a data directory (PowerCut), `slowflush` delays and counts flushes
-(slow_flushes, flush_counts), `faults` makes flushes and writes fail (Faults), `clock` sets the wall clock while the
-process runs (SetClock). Several shims may stand around one process: preload(powerloss, faults) puts the first
-outermost.
+- `powerloss` records what a power cut would leave of a data directory (`PowerCut`).
+- `slowflush` delays and counts flushes (`slow_flushes`, `flush_counts`).
+- `faults` makes flushes and writes fail (`Faults`).
+- `clock` shifts the wall clock of a running process (`SetClock`).
 
-Without a C compiler `require` skips the test with a message; under CI (environment variable CI) it fails.
+Shims can be combined: `preload(powerloss, faults)` makes the first one the outermost.
 """
 
 import contextlib
@@ -31,12 +30,12 @@ SOURCES = Path(__file__).resolve().parent / "shims"
 
 
 def build(name: str) -> Path:
-    """The shared library of a shim of tests/support/shims or bench/shim."""
+    """Build a shim and return the path of its shared library."""
     return shims.build(name, SOURCES if (SOURCES / f"{name}.c").exists() else shims.SOURCES)
 
 
 def require(name: str) -> Path:
-    """build(), for tests: where there is no C compiler they are skipped, but never in CI."""
+    """Like `build`, but without a C compiler the test is skipped, or fails if the variable CI is set."""
     if compiler() is None:
         message = f"no C compiler: the shim {name} cannot be built"
         if os.environ.get("CI"):
@@ -49,7 +48,7 @@ def require(name: str) -> Path:
 
 
 def flush_counts(log: Path) -> Counter[str]:
-    """The flushes per path in a log that `slowflush` wrote."""
+    """Return the number of flushes by path from a log that `slowflush` wrote."""
     return Counter(log.read_text(errors="surrogateescape").splitlines()) if log.exists() else Counter()
 
 
@@ -57,10 +56,10 @@ def flush_counts(log: Path) -> Counter[str]:
 
 
 class Faults:
-    """Disk faults in a process under `faults`, switched on and off while it runs.
+    """Switches disk faults on and off in a running process that has the `faults` shim.
 
-    Operations: flush, write, short (a write takes only its first half), allocate (no room can be reserved).
-    `part`: of the path of the files meant. `count`: how many calls fail, -1 all.
+    The operations are flush, write, short (only the first half of a write is accepted) and allocate. A rule applies
+    to files whose path contains its `part`, and fails `count` calls, or all calls if `count` is -1.
     """
 
     def __init__(self, control: Path) -> None:
@@ -68,11 +67,11 @@ class Faults:
 
     @property
     def env(self) -> dict[str, str]:
-        """The environment, without LD_PRELOAD."""
+        """The shim's environment variables, without LD_PRELOAD."""
         return {"FAULTS_CONTROL": str(self.control)}
 
     def set(self, *rules: tuple[str, int, int, str]) -> None:
-        """Replaces the rules by these: (operation, errno, count, part of the path)."""
+        """Replace all rules. Each rule is (operation, errno, count, part of the path)."""
         made = self.control.with_suffix(".new")
         made.write_text("".join(f"{op} {errno} {count} {part}\n" for op, errno, count, part in rules))
         made.replace(self.control)
@@ -85,18 +84,18 @@ class Faults:
 
 
 class SetClock:
-    """The wall clock of a process under `clock`."""
+    """Controls the wall clock of a process that has the `clock` shim."""
 
     def __init__(self, control: Path) -> None:
         self.control = control
 
     @property
     def env(self) -> dict[str, str]:
-        """The environment, without LD_PRELOAD."""
+        """The shim's environment variables, without LD_PRELOAD."""
         return {"CLOCK_CONTROL": str(self.control)}
 
     def ahead(self, offset_ms: int) -> None:
-        """So far ahead of the system's from now on; below 0: behind it."""
+        """Set the process's clock `offset_ms` ahead of the system clock. A negative offset sets it back."""
         made = self.control.with_suffix(".new")
         made.write_text(str(offset_ms))
         made.replace(self.control)
@@ -112,7 +111,7 @@ _SECTOR_BYTES = 512
 
 @dataclass(frozen=True, slots=True)
 class _Change:
-    """A write, truncation or extension that no flush has covered; `offset` of the latter two is the size."""
+    """An unflushed write, truncation or extension. For the last two, `offset` is the new file size."""
 
     kind: int
     pid: int
@@ -122,15 +121,17 @@ class _Change:
 
 
 class PowerCut:
-    """The shadow of one data directory, for processes under `powerloss`, and the cut itself.
+    """Simulates a power cut on the data directory of a process that has the `powerloss` shim.
+
+    The shim keeps the durable state in a shadow directory.
 
         power = PowerCut(data)
-        power.switch_on()                    # all that is on the disk now is durable
+        power.switch_on()                    # everything on the disk now counts as durable
         ... start the process with power.env, use it, SIGKILL it ...
-        power.cut(random.Random(seed))       # the data directory is what the power cut left
+        power.cut(random.Random(seed))       # the data directory now holds what survived
 
-    Between switch_on and cut the process may be killed and started again any number of times: its kernel
-    lived on, so the boot id stays. Each switch_on is another boot.
+    Between `switch_on` and `cut`, the process may be killed and restarted any number of times with the same boot
+    id. Each `switch_on` starts a new boot.
     """
 
     def __init__(self, data: Path) -> None:
@@ -141,7 +142,7 @@ class PowerCut:
 
     @property
     def env(self) -> dict[str, str]:
-        """The environment, without LD_PRELOAD."""
+        """The shim's environment variables, without LD_PRELOAD."""
         return {
             "POWERLOSS_ROOT": str(self.data),
             "POWERLOSS_SHADOW": str(self.shadow),
@@ -149,14 +150,14 @@ class PowerCut:
         }
 
     def switch_on(self) -> None:
-        """Lays out a new shadow: everything in the data directory is durable. No process may be running."""
+        """Create a new shadow in which the whole data directory is durable. No process may be running."""
         self.switch_off()
         self.boot_id = str(uuid.uuid4())
         self.data.mkdir(parents=True, exist_ok=True)
         for part in ("hold", "inodes", "dirs"):
             (self.shadow / part).mkdir(parents=True)
         for path, _, files in os.walk(self.data):
-            # Held open, so that a directory removed later keeps its inode number to itself.
+            # Keep the directory open, so that its inode number is not reused if it is removed.
             self._directories.append(os.open(path, os.O_PATH | os.O_DIRECTORY))
             for name in files:
                 held = self.shadow / "hold" / str(os.stat(f"{path}/{name}").st_ino)
@@ -169,18 +170,17 @@ class PowerCut:
             (self.shadow / "dirs" / str(os.stat(path).st_ino)).write_bytes(listing)
 
     def switch_off(self) -> None:
-        """Removes the shadow."""
+        """Remove the shadow."""
         for fd in self._directories:
             os.close(fd)
         self._directories.clear()
         shutil.rmtree(self.shadow, ignore_errors=True)
 
     def cut(self, rng: random.Random | None = None) -> None:
-        """Replaces the data directory by what a power cut leaves of it. No process may be running.
+        """Replace the data directory with what survives a power cut. No process may be running.
 
-        Without `rng` nothing that was not flushed is left. With it each unflushed change may have reached
-        the disk: a write whole, up to a torn end, or in some of its pages; a name change with those that
-        it was one rename with.
+        Without `rng`, all unflushed changes are lost. With `rng`, each of them may survive: a write completely,
+        with a torn end, or in some of its pages. The name changes of one rename survive or are lost together.
         """
         result = self.data.parent / f"{self.data.name}.after"
         shutil.rmtree(result, ignore_errors=True)
@@ -192,7 +192,7 @@ class PowerCut:
         result.rename(self.data)
 
     def unflushed_bytes(self) -> int:
-        """How many written bytes no flush has covered (an overwritten byte counts each time)."""
+        """Return the number of unflushed bytes. A byte that was overwritten counts once per write."""
         pending = self._pending()
         return sum(c.length for changes in pending.values() for c in changes if c.kind == _WRITTEN)
 
@@ -205,7 +205,7 @@ class PowerCut:
         rng: random.Random | None,
         done: dict[int, Path],
     ) -> None:
-        """Makes the directory `target` with the durable content of the directory `inode`."""
+        """Create the directory `target` with the durable content of the directory `inode`."""
         target.mkdir()
         names = self._durable_names(inode)
         now = _listing(real) if real is not None and real.is_dir() and real.stat().st_ino == inode else {}
@@ -228,9 +228,9 @@ class PowerCut:
         held = self.shadow / "hold" / str(inode)
         if not durable.exists():
             if held.exists():
-                os.link(held, target)  # there at the start and never changed
+                os.link(held, target)  # existed at switch_on and never changed
             else:
-                target.touch()  # came in a way that the shim doesn't see
+                target.touch()  # created by a call that the shim does not intercept
             return
         os.link(durable, target)
         if rng is None or not changes or rng.random() < 0.3:
@@ -264,7 +264,7 @@ class PowerCut:
             inode, sequence, offset, length, kind, pid = _RECORD.unpack_from(data, position)
             changes = pending.setdefault(inode, [])
             if kind == _FLUSHED:
-                # A later process flushes all that an earlier one left behind.
+                # A flush also covers all unflushed changes of earlier processes.
                 pending[inode] = [c for c in changes if c.pid == pid and c.sequence > sequence]
             else:
                 changes.append(_Change(kind, pid, sequence, offset, length))
@@ -277,7 +277,7 @@ def _listing(directory: Path) -> dict[str, tuple[bool, int]]:
 
 
 def _some_of(change: _Change, rng: random.Random) -> Iterator[tuple[int, int]]:
-    """The ranges of an unflushed write that reached the disk."""
+    """Choose the (start, size) ranges of an unflushed write that reach the disk."""
     start, end = change.offset, change.offset + change.length
     how = rng.random()
     if how < 0.4:
@@ -300,7 +300,7 @@ def _some_of(change: _Change, rng: random.Random) -> Iterator[tuple[int, int]]:
 def _some_name_changes(
     durable: dict[str, tuple[bool, int]], now: dict[str, tuple[bool, int]], rng: random.Random
 ) -> dict[str, tuple[bool, int]]:
-    """Some of the unflushed name changes of a directory; those of one rename stay together."""
+    """Apply a random subset of a directory's unflushed name changes, keeping each rename atomic."""
     changed = [name for name in durable.keys() | now.keys() if durable.get(name) != now.get(name)]
     groups: list[tuple[set[str], set[int]]] = []
     for name in sorted(changed):

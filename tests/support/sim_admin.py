@@ -1,4 +1,4 @@
-"""An administrator over a `SimClient`: each request with its fields, each answer as short as a test wants it."""
+"""Admin requests over a `SimClient`. Each helper returns only the parts of the response that tests check."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def grow(client: SimClient, name: str, count: int, version: int = 3, **options: 
 def delete_records(
     client: SimClient, topic: str, offsets: Mapping[int, int], version: int = 2
 ) -> dict[int, tuple[ErrorCode, int]]:
-    """(error, low watermark) per partition."""
+    """Send DeleteRecords. Returns (error, low watermark) by partition."""
     answer = client.ask(
         ApiKey.DELETE_RECORDS,
         version,
@@ -62,7 +62,7 @@ def change(
     validate_only: bool = False,
     version: int = 1,
 ) -> tuple[ErrorCode, str | None]:
-    """IncrementalAlterConfigs of one resource: (setting, operation, value)."""
+    """Send IncrementalAlterConfigs for one resource. Each change is (setting, operation, value)."""
     answer = client.ask(
         ApiKey.INCREMENTAL_ALTER_CONFIGS,
         version,
@@ -87,7 +87,7 @@ def replace(
     validate_only: bool = False,
     version: int = 2,
 ) -> ErrorCode:
-    """AlterConfigs of one resource."""
+    """Send AlterConfigs for one resource."""
     answer = client.ask(
         ApiKey.ALTER_CONFIGS,
         version,
@@ -104,7 +104,7 @@ def replace(
 
 
 def describe(client: SimClient, kind: int, name: str, *settings: str, version: int = 4) -> dict[str, Any]:
-    """DescribeConfigs of one resource: its settings by name, as answered."""
+    """Send DescribeConfigs for one resource. Returns the response's entries by setting name."""
     answer = client.ask(
         ApiKey.DESCRIBE_CONFIGS,
         version,
@@ -120,14 +120,14 @@ def describe(client: SimClient, kind: int, name: str, *settings: str, version: i
 def send(
     client: SimClient, topic: str, records: Mapping[int, list[bytes]], *, version: int = 9, **options: Any
 ) -> dict[int, Any]:
-    """Plain records; what Produce answers per partition."""
+    """Produce non-transactional records. Returns the Produce responses by partition."""
     data = {partition: batch(*values, **options) for partition, values in records.items()}
     answer = client.ask(ApiKey.PRODUCE, version, **produce_fields(topic, data))
     return {one.index: one for one in answer.responses[0].partition_responses}
 
 
 def run_turns(world: SimNode, turns: int) -> None:
-    """So many turns of the loop, time moving on where nothing is ready."""
+    """Run `turns` event-loop iterations, advancing time whenever no callback is ready."""
     for _ in range(turns):
         if not world.scheduler.run_turn():
             due = world.scheduler._next_due()

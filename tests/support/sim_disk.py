@@ -1,10 +1,9 @@
-"""A disk in memory that can lose, tear, delay and refuse.
+"""An in-memory disk that can lose, tear, delay and fail writes.
 
-It keeps two versions of everything: what the page cache shows and what the device holds. A power cut
-(`crash`) leaves, of what was written and never flushed, whatever a seed picks: per 512-byte sector an old or
-a newer version, per file an old or a newer size, per folder any subset of the entries' changes. A killed
-process (`kill`) loses nothing written. Memory that was allocated and never written reads as zeros, as
-`posix_fallocate` promises.
+The disk keeps two versions of everything: the page cache and the device. After a power cut (`crash`), a seed
+decides which unflushed changes survive: an old or a newer version of each 512-byte sector, an old or a newer size
+of each file, and any subset of the changes to each directory. A process kill (`kill`) loses no writes. Space that
+was allocated but never written reads as zeros, as `posix_fallocate` guarantees.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ TOTAL_BYTES = 1 << 40
 
 
 class PowerCut(BaseException):
-    """The machine stopped here. Not an Exception: nothing may catch it and go on."""
+    """The machine lost power. Derives from BaseException so that the code under test cannot catch it and continue."""
 
 
 class Content:
@@ -63,17 +62,16 @@ class Content:
 
 
 class Inode:
-    """One file: `cached` as processes see it, `durable` as the device holds it, and the changes between the
-    two."""
+    """One file: its content in the page cache (`cached`) and on the device (`durable`), and the unflushed changes."""
 
     __slots__ = ("cached", "durable", "flushing", "lost", "pending")
 
     def __init__(self, content: Content | None = None) -> None:
         self.cached = Content() if content is None else content.copy()
         self.durable = self.cached.copy()
-        # (position, data) for a write, (size, None) for a change of size; in order
+        # In order: (position, data) for a write, (size, None) for a size change.
         self.pending: list[tuple[int, bytes | None]] = []
-        # Of failed flushes: no later one writes it, unless it is written anew.
+        # Changes whose flush failed. A later flush does not write them; the caller has to write the data again.
         self.lost: list[tuple[int, bytes | None]] = []
         self.flushing = False
 
@@ -82,13 +80,13 @@ class Inode:
         self.pending.append((position, data))
 
     def settle(self, count: int) -> None:
-        """The first `count` pending changes are on the device."""
+        """Make the first `count` pending changes durable."""
         for position, data in self.pending[:count]:
             self.durable.apply(position, data)
         del self.pending[:count]
 
     def lose(self, count: int) -> None:
-        """The flush of the first `count` pending changes failed. As on Linux, the pages count as clean from here on."""
+        """Fail the flush of the first `count` pending changes. As on Linux, their pages then count as clean."""
         self.lost += self.pending[:count]
         del self.pending[:count]
 
@@ -142,7 +140,7 @@ class Inode:
 
 
 class Folder:
-    """Names as processes see them and as the device holds them; `None` in a change takes a name away."""
+    """One directory: its cached and its durable entries. In a pending change, `None` removes a name."""
 
     __slots__ = ("cached", "durable", "pending")
 
@@ -170,7 +168,7 @@ def rename_names(entries: dict[str, Inode | Folder], names: dict[str, Inode | Fo
 
 
 class SimFile:
-    """An open file of a `SimDisk`; lives on after its name is removed, as on a real disk."""
+    """An open file of a `SimDisk`. As in POSIX, it stays usable after its name is removed."""
 
     def __init__(self, disk: SimDisk, path: str, inode: Inode, *, writable: bool) -> None:
         self.path = path
@@ -233,10 +231,10 @@ class SimFile:
 
 
 class SimDisk:
-    """A `storage.io.disk.Disk` in memory.
+    """An in-memory `storage.io.disk.Disk`.
 
-    `flush_delay_ms` is virtual time, a number or a function of the path. `stop_after(n)` cuts the power at
-    the n-th change from now; `fail(kind, ...)` makes operations fail.
+    `flush_delay_ms` is in virtual time, and is a number or a function of the path. `stop_after` schedules a power
+    cut and `fail` injects I/O errors.
     """
 
     def __init__(
@@ -258,40 +256,53 @@ class SimDisk:
         self.free_bytes = TOTAL_BYTES
         """What `space` reports. Only tests change it."""
         self.changes = 0
-        """Changes, flush starts and flush ends so far: the places where `stop_after` can cut."""
+        """The number of changes, flush starts and flush completions so far. `stop_after` can cut the power at each."""
         self.flushes: Counter[str] = Counter()
-        """Completed flushes per path (folders too)."""
+        """Completed flushes by path, including directories."""
         self.writes: Counter[str] = Counter()
         self.reads: Counter[str] = Counter()
         self.hints: list[tuple[str, int, int]] = []
-        """Files, positions and sizes of what was said to be read soon."""
+        """(path, position, size) of each `will_read` call."""
         self.flushes_in_flight = 0
         self.most_flushes_in_flight = 0
         self.open_files: set[SimFile] = set()
 
-    # Faults, driven by the test.
+    # Fault injection.
 
     def stop_after(self, changes: int) -> None:
-        """Cut the power at the `changes`-th change from now: it does not happen, and `PowerCut` is raised."""
+        """Cut the power at the `changes`-th change from now. That change is not applied and raises `PowerCut`."""
         self._stop_at = self.changes + changes
 
     def fail(
         self, kind: str, path_part: str = "", *, error: int = errno.EIO, times: int = 1, after: int = 0
     ) -> None:
-        """Fail the next `times` operations of a kind ("write", "allocate", "truncate", "flush", "flush_dir", "create",
-        "rename", "link", "remove", "read") on paths that contain `path_part`, when `after` of them have passed."""
+        """Make operations fail with an OSError.
+
+        Args:
+            kind: "write", "allocate", "truncate", "flush", "flush_dir", "create", "rename", "link", "remove" or
+                "read".
+            path_part: Only paths that contain this string are affected.
+            error: The errno to raise.
+            times: How many matching operations fail.
+            after: How many matching operations succeed first.
+        """
         self._failures.append([kind, path_part, error, times, after])
 
     def stop_failing(self) -> None:
-        """Cancel what `fail` has arranged."""
+        """Cancel all failures that `fail` has scheduled."""
         self._failures.clear()
 
     def crash(
         self, seed: int, *, keep: str | Callable[[str], str] = "random", scheduler: Any = None
     ) -> SimDisk:
-        """Cut the power: the disk as the next start finds it. `keep`: "none" (only what was flushed), "all",
-        "prefix" (in order of writing, the last write torn), "sectors" (any mixture), or "random" per file; or
-        a function of the path that says which."""
+        """Cut the power, and return the disk as the next boot finds it.
+
+        Args:
+            seed: Seeds the choice of the surviving changes.
+            keep: Which unflushed changes survive: "none", "all", "prefix" (in write order, with the last write
+                torn), "sectors" (any mixture) or "random" (one of these per file). May be a function of the path.
+            scheduler: The scheduler of the returned disk.
+        """
         self._alive = False
         rng = random.Random(seed)
         return SimDisk(
@@ -302,13 +313,13 @@ class SimDisk:
         )
 
     def kill(self, scheduler: Any = None) -> SimDisk:
-        """Kill the process, not the kernel: nothing written is lost, nothing more is flushed than was."""
+        """Kill the process, and return the disk for the next one. Unflushed writes stay in the page cache."""
         self._alive = False
         self._forget_flushing(self._root)
         return SimDisk(scheduler, flush_delay_ms=self.flush_delay_ms, root=self._root, boots=self.boots)
 
     def overwrite(self, path: str, position: int, data: bytes) -> None:
-        """Damage a file behind everyone's back, in the cache and on the device."""
+        """Corrupt a file, both in the page cache and on the device."""
         inode = self._inode(path)
         for content in (inode.cached, inode.durable):
             content.apply(position, data)
@@ -320,19 +331,21 @@ class SimDisk:
         return bytes(self._inode(path).durable)
 
     def replace(self, path: str, data: bytes) -> None:
-        """Set a file's whole content, in the cache and on the device; creates it durably if it is absent."""
+        """Durably create or replace a file with this content."""
         parent, name = self._parent(path)
         inode = Inode(Content(data))
         for entries in (parent.cached, parent.durable):
             entries[name] = inode
 
     def unflushed(self) -> list[str]:
-        """Paths with changes that no flush has covered. Space reserved beyond what is durable changes no content."""
+        """Return the paths that have unflushed changes. Preallocation does not count, because it changes no
+        content.
+        """
         found: list[str] = []
         self._walk(self._root, "", found)
         return found
 
-    # Disk.
+    # The `Disk` interface.
 
     def open(self, path: str, *, create: bool = False) -> SimFile:
         self.check_alive()
@@ -484,14 +497,14 @@ class SimDisk:
         else:
             self.scheduler.call_soon(complete)
 
-    # For SimFile and the faults.
+    # Internals, shared with `SimFile`.
 
     def check_alive(self) -> None:
         if not self._alive:
             raise PowerCut
 
     def meet(self, kind: str, path: str) -> None:
-        """Count a change and meet the fault that waits for it, if any."""
+        """Count an operation, and raise the power cut or error that is scheduled for it, if any."""
         if kind != "read":
             self._count()
         for failure in self._failures:

@@ -1,4 +1,4 @@
-"""A consumer of the classic group protocol over a `SimClient`: as much of it as an administrator's tests need."""
+"""A minimal consumer of the classic group protocol on top of a `SimClient`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def subscription(*topics: str) -> bytes:
 
 
 class Member:
-    """One member; it leads its group."""
+    """A consumer group member that acts as the group leader."""
 
     def __init__(
         self,
@@ -47,7 +47,7 @@ class Member:
         }
 
     def join(self) -> Any:
-        """Join, with the id handed out first, and wait for the generation."""
+        """Join the group, retrying with the assigned id after MEMBER_ID_REQUIRED, and wait for the generation."""
         answer = self.client.ask(ApiKey.JOIN_GROUP, 5, **self.join_fields())
         if answer.error_code is ErrorCode.member_id_required:
             self.member_id = answer.member_id
@@ -112,7 +112,7 @@ def commit_offsets(
     generation_id: int = -1,
     member_id: str = "",
 ) -> ErrorCode:
-    """OffsetCommit; without a member it is a simple consumer's. The first partition's error."""
+    """Send OffsetCommit, by default as a simple consumer. Returns the error code of the first partition."""
     answer = client.ask(
         ApiKey.OFFSET_COMMIT,
         7,
@@ -140,7 +140,7 @@ def commit_offsets(
 
 
 def committed(client: SimClient, group_id: str) -> dict[tuple[str, int], int]:
-    """Every offset that a group has."""
+    """Return all committed offsets of a consumer group."""
     answer = client.ask(ApiKey.OFFSET_FETCH, 7, group_id=group_id, topics=None, require_stable=False)
     assert answer.error_code is ErrorCode.none
     return {

@@ -1,4 +1,4 @@
-"""The segments of a simulated node's topics: sealed by hand, and compared with what is on its disk."""
+"""Helpers that seal the segments of a simulated node and compare its layouts with the files on its disk."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from tests.support.sim_node import SimNode
 
 
 def seal(world: SimNode, partition: int = 0, *, topic: str = "t") -> None:
-    """Seal the active segment of a partition's range, and wait until no segment lacks its footer."""
+    """Seal the active segment of a partition's range, and wait until all earlier segments have their footers."""
     found = world.node.topics.get(topic)
     assert found is not None
     answers: list[object] = []
@@ -19,7 +19,7 @@ def seal(world: SimNode, partition: int = 0, *, topic: str = "t") -> None:
 
 
 def files_on_disk(world: SimNode) -> list[str]:
-    """The names of all segment files."""
+    """Return the names of all segment files on the disk."""
     return sorted(
         path
         for folder in world.disk.list("topics")
@@ -29,5 +29,5 @@ def files_on_disk(world: SimNode) -> list[str]:
 
 
 def files_named(world: SimNode) -> list[str]:
-    """The files that the layouts name, where nothing was compacted."""
+    """Return the segment file names that the layouts refer to, assuming that no segment was compacted."""
     return sorted(segment_name(segment_id) for segment_id in world.node.topics.segment_topics())

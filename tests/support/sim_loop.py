@@ -1,8 +1,8 @@
-"""A loop in virtual time: no thread, no real clock, the same run for the same seed.
+"""A deterministic event loop in virtual time, without threads or a real clock.
 
-`call_soon` keeps the order of calls and puts a callback into the NEXT turn, as asyncio does. Time moves only
-when nothing is ready: then it jumps to the next timer. With a seed, timers due at the same instant run in a
-seeded order.
+As in asyncio, `call_soon` preserves call order and runs the callback in the next iteration. Time advances only when
+no callback is ready, and then jumps to the next timer. With a seed, timers that are due at the same instant run in
+a pseudo-random order.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class SimTimer:
 
 
 class SimScheduler:
-    """A `storage.io.clock.Scheduler` that a test drives by hand."""
+    """A `storage.io.clock.Scheduler` that the test drives explicitly."""
 
     def __init__(self, *, start_ms: int = 1_700_000_000_000, seed: int | None = None) -> None:
         self._now_ms = float(start_ms)
@@ -39,7 +39,7 @@ class SimScheduler:
         self._random = random.Random(seed) if seed is not None else None
         self.turns = 0
 
-    # What the code under test sees.
+    # The `Scheduler` interface.
 
     def now_ms(self) -> int:
         return int(self._now_ms)
@@ -56,10 +56,10 @@ class SimScheduler:
         heapq.heappush(self._timers, (timer.due_ms, tie, next(self._counter), timer))
         return timer
 
-    # What the test drives.
+    # Controls for tests.
 
     def run_turn(self) -> int:
-        """Run what is ready now (not what becomes ready meanwhile); the number of callbacks run."""
+        """Run one iteration: only the callbacks that are ready now. Returns their number."""
         self._take_due()
         count = len(self._ready)
         for _ in range(count):
@@ -69,14 +69,14 @@ class SimScheduler:
         return count
 
     def run_ready(self, *, max_turns: int = 100_000) -> None:
-        """Run turns without moving time until nothing is ready."""
+        """Run iterations, without advancing time, until no callback is ready."""
         for _ in range(max_turns):
             if not self.run_turn():
                 return
         raise AssertionError(f"still busy after {max_turns} turns")
 
     def advance(self, delay_ms: float) -> None:
-        """Move time by `delay_ms`, running everything that falls due on the way, at its own instant."""
+        """Advance time by `delay_ms`, and run each timer on the way at its due time."""
         end = self._now_ms + delay_ms
         self.run_ready()
         while (due := self._next_due()) is not None and due <= end:
@@ -85,7 +85,7 @@ class SimScheduler:
         self._now_ms = end
 
     def run_until_idle(self, *, max_ms: float = 600_000.0) -> None:
-        """Run until nothing is ready and no timer is left; fails when that takes longer than `max_ms`."""
+        """Run until no callback or timer is left. Fails if that takes more than `max_ms` of virtual time."""
         end = self._now_ms + max_ms
         self.run_ready()
         while (due := self._next_due()) is not None:
@@ -95,7 +95,7 @@ class SimScheduler:
             self.run_ready()
 
     def run_until(self, condition: Callable[[], bool], *, max_ms: float = 600_000.0) -> None:
-        """Run turn by turn until the condition holds; fails when it never does."""
+        """Run until `condition` holds. Fails if it does not hold within `max_ms` of virtual time."""
         end = self._now_ms + max_ms
         while not condition():
             if self.run_turn():

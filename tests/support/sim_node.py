@@ -1,5 +1,4 @@
-"""A whole broker node on a simulated disk and loop, and a client that speaks real wire bytes to its
-sessions."""
+"""A complete broker node on a simulated disk and event loop, and a client that sends it real wire bytes."""
 
 from __future__ import annotations
 
@@ -24,7 +23,7 @@ from wire.records.encoding import Record, build_batch
 
 
 class SimClient:
-    """One connection: requests by fields, answers decoded. It is its session's transport."""
+    """One client connection, which encodes requests and decodes responses. It is the transport of its `Session`."""
 
     def __init__(self, node: Node, scheduler: SimScheduler, *, caller: Caller | None = None) -> None:
         self._scheduler = scheduler
@@ -37,7 +36,7 @@ class SimClient:
         self.reading = True
         self.session = Session(node, self, "sim", caller=caller)
 
-    # The session's transport.
+    # The transport interface, called by the session.
 
     def write(self, buffers: Sequence[Any]) -> None:
         size = 0
@@ -63,10 +62,10 @@ class SimClient:
     def set_reading(self, reading: bool) -> None:
         self.reading = reading
 
-    # The test's side.
+    # The interface for tests.
 
     def send(self, key: int, version: int, /, *, answered: bool = True, **fields: Any) -> int:
-        """Send a request; its number, to look its answer up with."""
+        """Send a request. Returns its correlation id, which is the key of its response in `answers`."""
         self._correlation_id += 1
         if answered:
             self._asked.append((key, version, self._correlation_id))
@@ -75,7 +74,7 @@ class SimClient:
         return self._correlation_id
 
     def ask(self, key: int, version: int, /, **fields: Any) -> Any:
-        """Send a request and run the loop until it is answered."""
+        """Send a request and run the event loop until the response arrives."""
         number = self.send(key, version, **fields)
         self._scheduler.run_until(lambda: number in self.answers or self.closed)
         assert not self.closed, "the broker closed the connection"
@@ -83,7 +82,7 @@ class SimClient:
 
 
 class InlineCompaction:
-    """Compacts on the loop itself, in a turn of its own. `job` is what it was last given."""
+    """A compaction worker that runs each job on the event loop, 1 ms after it is submitted."""
 
     def __init__(self, disk: SimDisk, scheduler: SimScheduler) -> None:
         self._disk = disk
@@ -102,7 +101,7 @@ class InlineCompaction:
 
 
 class SimNode:
-    """A node that can be killed, cut from power, and started again on what is left of its disk."""
+    """A single broker that can be killed or lose power, and then restart from what is left on its disk."""
 
     def __init__(self, *, seed: int = 0, flush_delay_ms: float = 1.0, **config: Any) -> None:
         self.scheduler = SimScheduler()
@@ -137,19 +136,18 @@ class SimNode:
         return SimClient(self.node, self.scheduler)
 
     def _new_loop(self) -> None:
-        """What the old process had planned never happens; time goes on."""
+        """Drop the callbacks and timers of the old process, and advance time by 10 ms."""
         now_ms = self.scheduler.now_ms()
         self.scheduler = SimScheduler(start_ms=now_ms + 10)
 
     def kill(self) -> None:
-        """SIGKILL and a new start: the kernel, and so everything written, lives on."""
+        """Simulate SIGKILL and restart. The kernel keeps running, so no write is lost."""
         self._new_loop()
         self.disk = self.disk.kill(self.scheduler)
         self.start()
 
     def cut_power(self, *, keep: str = "random") -> None:
-        """A power cut and a new start under another kernel boot: only what was flushed is sure to be
-        there."""
+        """Cut the power and restart with a new boot id. Only flushed data is guaranteed to survive."""
         self._new_loop()
         self._seed += 1
         self.disk = self.disk.crash(self._seed, keep=keep, scheduler=self.scheduler)
@@ -157,7 +155,7 @@ class SimNode:
         self.start()
 
     def restart(self) -> None:
-        """A clean stop and a new start under another kernel boot."""
+        """Stop cleanly and restart with a new boot id."""
         stopped: list[Exception | None] = []
         self.node.stop(stopped.append)
         self.scheduler.run_until(lambda: bool(stopped))
@@ -175,7 +173,7 @@ def batch(
     transactional: bool = False,
     timestamp: int = 1_700_000_000_000,
 ) -> bytes:
-    """A record batch as a producer sends it."""
+    """Build a record batch as a producer would send it."""
     return build_batch(
         [Record(None, value, timestamp=timestamp) for value in values],
         producer_id=producer_id,

@@ -1,5 +1,4 @@
-"""Small producers and readers over a `SimClient`: both transaction protocols, and reads as a consumer does
-them."""
+"""Minimal producers (transactions v1 and v2) and consumers on top of a `SimClient`."""
 
 from __future__ import annotations
 
@@ -52,7 +51,7 @@ def produce_fields(
 
 
 class Producer:
-    """A transactional producer. `v2`: transactions v2 (KIP-890); else the first protocol."""
+    """A transactional producer. It uses transactions v2 (KIP-890) if `v2` is set, and v1 otherwise."""
 
     def __init__(self, client: SimClient, name: str, *, v2: bool = True, timeout_ms: int = 60_000) -> None:
         self.client = client
@@ -88,8 +87,7 @@ class Producer:
         return answer.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code
 
     def send(self, topic: str, records: dict[int, list[bytes]], *, add: bool = True) -> dict[int, ErrorCode]:
-        """One produce request; under the first protocol the partitions are added before, unless told not
-        to."""
+        """Send one Produce request. With transactions v1, AddPartitionsToTxn goes first unless `add` is False."""
         if not self.v2 and add:
             assert self.add(topic, records) is ErrorCode.none
         data = {}
@@ -111,7 +109,7 @@ class Producer:
     def commit_offsets(
         self, group: str, offsets: dict[tuple[str, int], int], member: Member | None = None
     ) -> ErrorCode:
-        """With the metadata of a member of the group, or with none (KIP-447)."""
+        """Add offsets to the transaction, with the consumer group metadata of `member` if given (KIP-447)."""
         if not self.v2:
             added = self.client.ask(
                 ApiKey.ADD_OFFSETS_TO_TXN,
@@ -151,7 +149,7 @@ class Producer:
         return answer.topics[0].partitions[0].error_code
 
     def end_request(self, commit: bool) -> int:
-        """Send EndTxn without waiting; the request's number."""
+        """Send EndTxn without waiting. Returns the correlation id."""
         return self.client.send(
             ApiKey.END_TXN,
             5 if self.v2 else 3,
@@ -162,7 +160,7 @@ class Producer:
         )
 
     def take_end(self, answer: Any) -> ErrorCode:
-        """Go on with the identity that an EndTxn answered."""
+        """Adopt the producer id and epoch from an EndTxn response, and return its error code."""
         if self.v2 and answer.error_code is ErrorCode.none:
             self.producer_id, self.epoch = answer.producer_id, answer.producer_epoch
             self.sequences.clear()
@@ -231,7 +229,7 @@ def fetch_fields(
 
 
 def fetch_one(client: SimClient, topic: str, offset: int, partition: int = 0, **options: Any) -> Any:
-    """The partition's part of a Fetch v11 answer."""
+    """Send Fetch v11 and return the partition's part of the response."""
     return (
         client.ask(ApiKey.FETCH, 11, **fetch_fields(topic, offset, partition, **options))
         .responses[0]
@@ -251,7 +249,7 @@ def batches(records: bytes) -> list[bytes]:
 def read_all(
     client: SimClient, topic: str, partition: int = 0, *, committed: bool = True, start: int | None = None
 ) -> tuple[list[bytes], int]:
-    """(values, position) of a reader from the beginning, or `start`, to the end of what it may see."""
+    """Read from `start` (default: the log start) to the end of the visible records. Returns (values, position)."""
     values: list[bytes] = []
     position = list_offset(client, topic, partition, at=-2) if start is None else start
     end = list_offset(client, topic, partition, committed=committed)

@@ -1,4 +1,4 @@
-"""The sealed segments and sidecars of a simulated node's disk, read as a stranger would read them."""
+"""Reads the sealed segments and sidecars on a simulated node's disk, as an external reader would."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from wire.records.encoding import iterate_records
 
 
 def segment_paths(world: SimNode) -> list[str]:
-    """All segment files, by their ids."""
+    """Return the paths of all segment files, sorted."""
     return sorted(
         f"topics/{folder}/{name}"
         for folder in world.disk.list("topics")
@@ -21,7 +21,7 @@ def segment_paths(world: SimNode) -> list[str]:
 
 
 def sidecars(world: SimNode) -> list[str]:
-    """All files that a sidecar's name begins, unfinished ones included."""
+    """Return the paths of all sidecar files, including incomplete ones."""
     return sorted(
         f"topics/{folder}/{name}"
         for folder in world.disk.list("topics")
@@ -42,12 +42,12 @@ def sealed_paths(world: SimNode) -> list[str]:
 
 
 def all_settled(world: SimNode) -> bool:
-    """Whether every sealed segment has its sidecar, and there is none besides."""
+    """Whether every sealed segment has a sidecar and no other sidecar exists."""
     return sidecars(world) == [settled_path(path) for path in sealed_paths(world)]
 
 
 def committed_values(segment: SealedSegment, partition: int, start: int = 0) -> list[bytes]:
-    """The values of a partition that its sidecar calls committed."""
+    """Return the values of a partition that are committed according to the segment's sidecar."""
     return [
         record.value or b""
         for batch in (segment.committed(partition, start) if partition in segment.partitions else ())
@@ -57,7 +57,7 @@ def committed_values(segment: SealedSegment, partition: int, start: int = 0) -> 
 
 
 def committed_on_disk(world: SimNode, partition: int) -> list[bytes]:
-    """As `committed_values`, over all sealed segments in the order of offsets."""
+    """Return the `committed_values` of all sealed segments in offset order."""
     found: list[tuple[int, list[bytes]]] = []
     for path in sealed_paths(world):
         with SealedSegment(world.disk, path) as segment:
@@ -68,7 +68,7 @@ def committed_on_disk(world: SimNode, partition: int) -> list[bytes]:
 
 
 def export(world: SimNode, root: Path) -> Path:
-    """Write the simulated disk to a real folder, as it stands."""
+    """Copy the current content of the simulated disk to a real directory."""
 
     def walk(folder: str) -> None:
         (root / folder).mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""Every request of a transactional producer over a `SimClient`, in every version, under any identity."""
+"""Sends each request of a transactional producer over a `SimClient`, in any version and with any identity."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ TOPIC_ID_VERSION = 13
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """Asks as the holder of (name, producer id, epoch); every answer is its error code."""
+    """Sends requests as (transactional id, producer id, epoch). Most methods return the response's error code."""
 
     client: SimClient
     name: str
@@ -79,7 +79,7 @@ class Caller:
         member: str = "",
         instance: str | None = None,
     ) -> int:
-        """TxnOffsetCommit without waiting; the request's number."""
+        """Send TxnOffsetCommit without waiting. Returns the correlation id."""
         part = {
             "partition_index": partition,
             "committed_offset": offset,
@@ -96,7 +96,7 @@ class Caller:
         return self.client.send(ApiKey.TXN_OFFSET_COMMIT, version, **fields)
 
     def commit_offset(self, version: int, offset: int = 1, **options: Any) -> ErrorCode:
-        """The same, with its answer; `options` as of `send_offset`."""
+        """Like `send_offset`, but wait for the response and return its error code."""
         number = self.send_offset(version, offset, **options)
         self.client._scheduler.run_until(lambda: number in self.client.answers or self.client.closed)
         code: ErrorCode = self.client.answers[number].topics[0].partitions[0].error_code
@@ -105,7 +105,7 @@ class Caller:
     def produce_answer(
         self, version: int, *values: bytes, sequence: int = 0, topic: str = "t", partition: int = 0
     ) -> Any:
-        """The partition's part of the answer."""
+        """Send Produce and return the partition's part of the response."""
         data = batch(
             *(values or (b"x",)),
             producer_id=self.producer_id,
@@ -137,7 +137,7 @@ class Caller:
         return code
 
     def init_answer(self, version: int, *, timeout_ms: int = 60_000) -> Any:
-        """InitProducerId with this identity, where the version has one; -1, -1 names none."""
+        """Send InitProducerId with this producer id and epoch, if the version has them. (-1, -1) means none."""
         return self.client.ask(
             ApiKey.INIT_PRODUCER_ID,
             version,
@@ -160,7 +160,7 @@ class Caller:
 
 
 def set_epoch(world: SimNode, producer: Producer, epoch: int) -> None:
-    """Take a producer, with nothing open, to an epoch that it would take days to get to."""
+    """Set the epoch of a producer that has no open transaction, to reach high epochs quickly."""
     held = world.node.coordinator.get(producer.name)
     assert held is not None
     assert held.open is None

@@ -1,4 +1,4 @@
-"""A Kafka Streams application in a process of its own: tests/system/clients/drivers/streams/CountWords.java."""
+"""Runs the Kafka Streams application tests/system/clients/drivers/streams/CountWords.java as a process."""
 
 import os
 import signal
@@ -17,13 +17,13 @@ JAVA = ("java", "-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")
 
 
 def streams_jars() -> Path:
-    """The folder with what an application needs, fetched if need be; SEALOG_KAFKA_STREAMS_LIBS has it already."""
+    """Return the directory with the Kafka Streams jars: SEALOG_KAFKA_STREAMS_LIBS if set, otherwise a download."""
     given = os.environ.get("SEALOG_KAFKA_STREAMS_LIBS")
     return Path(given) if given else jars(POM, CACHE / "streams-libs")
 
 
 class CountWords:
-    """One instance of the application; it ends with the `with` block, if it has not been killed before."""
+    """One instance of the application. Leaving the `with` block stops it."""
 
     def __init__(
         self, bootstrap: str, application: str, source: str, sink: str, state: Path, *properties: Path
@@ -50,7 +50,7 @@ class CountWords:
         return self._process
 
     def pause(self) -> None:
-        """Stop all of its threads where they are, as a long garbage collection does."""
+        """Suspend all of its threads, as a long garbage collection pause would."""
         self.process.send_signal(signal.SIGSTOP)
 
     def go_on(self) -> None:

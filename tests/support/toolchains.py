@@ -1,6 +1,6 @@
-"""Programs of other languages that some tests need.
+"""Finds the external programs, such as compilers, that some tests need.
 
-Where one is missing its tests are left out, and listed as such; under SEALOG_REQUIRE_TOOLCHAINS=1 they fail.
+If a program is missing, its tests are skipped and listed. With SEALOG_REQUIRE_TOOLCHAINS=1 they fail instead.
 """
 
 import os
@@ -15,7 +15,7 @@ HEADING = "left out: a program is missing here"
 
 
 def require_program(name: str, purpose: str) -> str:
-    """The path of a program; the test that is running does not go on without it."""
+    """Return the path of a program. Skips or fails the current test if the program is missing."""
     found = shutil.which(name)
     if found is None:
         missing_toolchain(name, purpose)
@@ -23,7 +23,7 @@ def require_program(name: str, purpose: str) -> str:
 
 
 def missing_toolchain(name: str, purpose: str) -> NoReturn:
-    """The test that is running cannot go on: left out loudly, or a failure."""
+    """Skip the current test because a program is missing, or fail it if toolchains are required."""
     message = f"no {name}: {purpose}"
     if os.environ.get("SEALOG_REQUIRE_TOOLCHAINS") == "1":
         pytest.fail(message)

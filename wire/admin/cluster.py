@@ -1,4 +1,7 @@
-"""sealog's own API: the nodes of a cluster and what they hold, seen and changed (design, section 7)."""
+"""Messages of the SEALOG_CLUSTER API, which describes a cluster and adds, drains and removes nodes.
+
+See docs/raft.md, "Node membership".
+"""
 
 from __future__ import annotations
 
@@ -18,39 +21,45 @@ class _Request(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, ta
 
 
 class Status(_Request, frozen=True, kw_only=True, tag="status"):
-    """The nodes, and the ranges as the node that is asked sees them; lags only of those that it leads."""
+    """Ask for the nodes and ranges as the receiving node sees them. It reports lag only for ranges that it leads."""
 
 
 class _Change(_Request, frozen=True, kw_only=True):
-    """`dry_run`: only say what would follow."""
+    """A membership change. With `dry_run`, the response describes the effect and nothing is changed."""
 
     node: NodeId
     dry_run: bool = False
 
 
 class Add(_Change, frozen=True, kw_only=True, tag="add"):
-    """Let a node come in when it starts. `peer`: where the other nodes reach it, HOST:PORT."""
+    """Allow a node to join when it starts. `peer` is the HOST:PORT at which the other nodes reach it."""
 
     peer: Address
     rack: Rack = ""
 
 
 class Drain(_Change, frozen=True, kw_only=True, tag="drain"):
-    """Move leaders, and what can be moved of the replicas, off a node; with `undo`, let it have some again."""
+    """Move leadership, and the replicas that can be moved, off a node. `undo` makes the node eligible again."""
 
     undo: bool = False
 
 
 class Remove(_Change, frozen=True, kw_only=True, tag="remove"):
-    """Take a node out for good: its replicas go elsewhere, or just go."""
+    """Remove a node permanently. Its replicas are moved to other nodes where possible, and dropped otherwise."""
 
 
 Request = Status | Add | Drain | Remove
 
 
 class Node(Struct, frozen=True, kw_only=True):
-    """`address` for clients, `peer` for nodes, HOST:PORT; `away`: it does not answer the node that was asked;
-    `since_ms`: of its state, milliseconds since the epoch."""
+    """One node of the cluster.
+
+    Attributes:
+        address: HOST:PORT for clients.
+        peer: HOST:PORT for other nodes.
+        away: The responding node cannot reach this node.
+        since_ms: When the node entered `state`, in milliseconds since the Unix epoch.
+    """
 
     id: int
     address: str = ""
@@ -62,8 +71,12 @@ class Node(Struct, frozen=True, kw_only=True):
 
 
 class Range(Struct, frozen=True, kw_only=True):
-    """Whatever is replicated as one log. `leader` -1: none is known; `lag`: entries behind, by replica, where the node
-    that was asked leads."""
+    """One replicated log, that is, one Raft group.
+
+    Attributes:
+        leader: The leader's node id, or -1 if no leader is known.
+        lag: How many entries each replica is behind, by node id. Set only if the responding node is the leader.
+    """
 
     name: str
     replicas: tuple[int, ...]
@@ -72,14 +85,19 @@ class Range(Struct, frozen=True, kw_only=True):
     learners: tuple[int, ...] = ()
     lag: dict[int, int] = {}
     out_of_sync: tuple[int, ...] = ()
-    """Replicas that are far behind or do not answer their leader."""
+    """Replicas that are far behind or do not respond to their leader."""
     wanted: int | None = None
     """The replication factor, or None if the group has no fixed one, like the metadata group."""
 
 
 class Response(Answer, frozen=True, kw_only=True):
-    """`redirect`: where the node is that takes changes, with the error NOT_CONTROLLER. `plan`: the next moves in words.
-    `changed`: whether the call changed anything."""
+    """The response to every SEALOG_CLUSTER request.
+
+    Attributes:
+        redirect: With the error NOT_CONTROLLER, the address of the node that accepts changes.
+        plan: Human-readable descriptions of the next moves.
+        changed: Whether the request changed anything.
+    """
 
     redirect: str = ""
     cluster_id: str = ""

@@ -1,4 +1,7 @@
-"""sealog's own API: the ranges and segments of a topic, seen and changed (design, section 5)."""
+"""Messages of the SEALOG_LAYOUT API, which describes and changes the ranges and segments of a topic.
+
+See docs/design.md, "Splits and merges".
+"""
 
 from __future__ import annotations
 
@@ -17,34 +20,39 @@ class _Request(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, ta
 
 
 class Split(_Request, frozen=True, kw_only=True, tag="split"):
-    """Let a range begin at each of these partitions."""
+    """Split ranges so that a range starts at each partition in `at`."""
 
     at: Annotated[tuple[Index, ...], Meta(min_length=1, max_length=10_000)]
 
 
 class Merge(_Request, frozen=True, kw_only=True, tag="merge"):
-    """One range for partitions `first`..`last`, which must be whole ranges."""
+    """Merge partitions `first` to `last`, inclusive, into one range. They must cover whole ranges."""
 
     first: Index
     last: Index
 
 
 class Seal(_Request, frozen=True, kw_only=True, tag="seal"):
-    """Seal the active segment of the range of this partition and go on in a new one."""
+    """Seal the active segment of the range that holds `partition`, and start a new segment."""
 
     partition: Index
 
 
 class Describe(_Request, frozen=True, kw_only=True, tag="describe"):
-    """All segments of the topic, and what the policy would do now."""
+    """Ask for all segments of the topic, and for what the layout policy would do now."""
 
 
 Request = Split | Merge | Seal | Describe
 
 
 class Segment(Struct, frozen=True, kw_only=True):
-    """One segment. Sizes in bytes; `records` are offsets given out in it; `open` counts transactions with records here
-    that are open or ending; times in milliseconds since the epoch."""
+    """One segment, which holds partitions `first` to `last`, inclusive.
+
+    Attributes:
+        created_ms: Milliseconds since the Unix epoch.
+        records: The number of offsets assigned in the segment.
+        open: The number of open or ending transactions that have records in the segment.
+    """
 
     id: int
     first: int
@@ -59,7 +67,7 @@ class Segment(Struct, frozen=True, kw_only=True):
 
 
 class Advice(Struct, frozen=True, kw_only=True):
-    """What the policy would do, or why it does nothing."""
+    """What the layout policy would do with partitions `first` to `last`, or why it would do nothing."""
 
     action: Literal["split", "merge", "none"]
     first: int
@@ -68,7 +76,13 @@ class Advice(Struct, frozen=True, kw_only=True):
 
 
 class Response(Answer, frozen=True, kw_only=True):
-    """The ranges as (first, last) after the call; whether it changed them. The rest is Describe's."""
+    """The response to every SEALOG_LAYOUT request.
+
+    Attributes:
+        ranges: (first partition, last partition) of each range after the request.
+        changed: Whether the request changed the layout.
+        segments: Set for `Describe`, as is `advice`.
+    """
 
     ranges: tuple[tuple[int, int], ...] = ()
     changed: bool = False
@@ -76,4 +90,4 @@ class Response(Answer, frozen=True, kw_only=True):
     segments: tuple[Segment, ...] = ()
     advice: tuple[Advice, ...] = ()
     progress: tuple[str, ...] = ()
-    """Changes of ranges that are under way, or were given up, in words."""
+    """Human-readable descriptions of splits and merges that are in progress or were abandoned."""

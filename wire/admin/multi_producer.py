@@ -1,4 +1,7 @@
-"""sealog's own API: group transactions (design T10). `wire.admin.private_api` says how its messages travel."""
+"""Messages of the SEALOG_GROUP_TRANSACTION API for multi-producer transactions (T10).
+
+See docs/design.md, "Multi-producer transactions". `wire.admin.private_api` defines the encoding.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ Milliseconds = Annotated[int, Meta(ge=1, lt=1 << 53)]
 
 
 class Member(Struct, frozen=True, array_like=True):
-    """A producer's identity as it writes: what names a member."""
+    """Identifies a member by the transactional id, producer id and epoch with which it writes."""
 
     transactional_id: str
     producer_id: int
@@ -24,7 +27,7 @@ class Member(Struct, frozen=True, array_like=True):
 
 
 class Offset(Struct, frozen=True, array_like=True):
-    """One consumer offset that is committed with the group."""
+    """A consumer offset that is committed atomically with the multi-producer transaction."""
 
     group: str
     topic: str
@@ -49,7 +52,7 @@ class Enlist(_Request, frozen=True, kw_only=True, tag="enlist"):
 
 
 class Commit(_Request, frozen=True, kw_only=True, tag="commit"):
-    """Commit exactly these members, with these offsets, and discard every other."""
+    """Commit exactly these members and offsets, and abort all other members."""
 
     members: Annotated[tuple[Member, ...], Meta(max_length=MAX_ITEMS)]
     offsets: Annotated[tuple[Offset, ...], Meta(max_length=MAX_ITEMS)] = ()
@@ -58,24 +61,24 @@ class Commit(_Request, frozen=True, kw_only=True, tag="commit"):
 
 
 class Abort(_Request, frozen=True, kw_only=True, tag="abort"):
-    """Discard an attempt."""
+    """Abort an attempt."""
 
 
 class Extend(_Request, frozen=True, kw_only=True, tag="extend"):
-    """More time for an undecided attempt, from now on."""
+    """Extend the deadline of an undecided attempt. `timeout_ms` counts from now."""
 
     timeout_ms: Milliseconds
 
 
 class Describe(_Request, frozen=True, kw_only=True, tag="describe"):
-    """What is known of a sink: its last batch, and the batches that are not decided."""
+    """Ask for a sink's last committed batch and its undecided batches."""
 
 
 Request = Enlist | Commit | Abort | Extend | Describe
 
 
 class Undecided(Struct, frozen=True, kw_only=True):
-    """A batch that is not decided. `voted` of `members` have voted; `deadline_ms` is wall-clock time."""
+    """An undecided batch. `voted` of its `members` have voted. `deadline_ms` is wall-clock time."""
 
     batch: int
     attempt: str
@@ -85,7 +88,11 @@ class Undecided(Struct, frozen=True, kw_only=True):
 
 
 class Response(Answer, frozen=True, kw_only=True):
-    """`batch`, `attempt` and `members` are the recorded outcome's where `repeated`: decided before this call."""
+    """The response to every SEALOG_GROUP_TRANSACTION request.
+
+    `repeated` means that the batch was decided before this request. `batch`, `attempt` and `members` then describe
+    the recorded outcome.
+    """
 
     batch: int = -1
     attempt: str = ""

@@ -1,4 +1,4 @@
-"""What every answer of sealog's own APIs begins with."""
+"""The fields that all responses of sealog's own APIs share."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from wire.errors import ErrorCode
 
 
 class Answer(Struct, frozen=True, kw_only=True):
-    """`error` is a Kafka error code, 0 for none; `message` says more for people."""
+    """Base class of responses. `error` is a Kafka error code (0 for success); `message` explains it."""
 
     error: int = 0
     message: str | None = None

@@ -1,8 +1,7 @@
-"""sealog's own APIs: private API keys whose messages are tagged msgpack maps.
+"""Encoding of sealog's own APIs, which use private API keys and tagged msgpack maps as messages.
 
-Other clients never see them: they skip API keys that they do not know. Requests are decoded into the types of
-`wire.admin.multi_producer`, `wire.admin.layouts` and `wire.admin.cluster`, and checked; whatever does not fit is a
-MalformedRequest.
+Kafka clients are not affected, because they ignore API keys that they do not know. Requests are decoded into the
+message types of this package and validated against them.
 """
 
 from __future__ import annotations
@@ -37,9 +36,10 @@ _RESPONSE_HEADER: Final = struct.Struct(">ii")
 
 
 def decode_request(api_key: int, body: bytes | memoryview) -> Any:
-    """
+    """Decode and validate a request body.
+
     Raises:
-        MalformedRequest: it is not one of that API's requests; says what does not fit.
+        MalformedRequest: The body is not a valid request of this API. The message says why.
     """
     try:
         return _REQUESTS[api_key].decode(body)
@@ -48,19 +48,19 @@ def decode_request(api_key: int, body: bytes | memoryview) -> Any:
 
 
 def encode_response(correlation_id: int, response: Response) -> bytes:
-    """A whole response frame."""
+    """Return a complete response frame, including its length prefix."""
     body = _ENCODER.encode(response)
     return _RESPONSE_HEADER.pack(4 + len(body), correlation_id) + body
 
 
 def encode_request(api_key: int, correlation_id: int, client_id: str, request: Request) -> bytes:
-    """A whole request frame, for clients."""
+    """Return a complete request frame, including its length prefix."""
     name, body = client_id.encode(), _ENCODER.encode(request)
     size = _REQUEST_HEADER.size - 4 + len(name) + len(body)
     return _REQUEST_HEADER.pack(size, api_key, 0, correlation_id, len(name)) + name + body
 
 
 def decode_response(api_key: int, frame: bytes | memoryview) -> tuple[int, Any]:
-    """(correlation id, response) of a frame without its length prefix, for clients."""
+    """Decode a response frame without its length prefix. Returns (correlation id, response)."""
     (correlation_id,) = struct.unpack_from(">i", frame)
     return correlation_id, _RESPONSES[api_key].decode(memoryview(frame)[4:])
