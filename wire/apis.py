@@ -13,6 +13,10 @@ from enum import IntEnum
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
+MAX_ITEMS: Final = 60_000
+"""The limit for array items and tagged fields in one request; three bytes can decode to an object of a hundred. A
+request that names 20,000 topics with one partition each has 40,000."""
+
 
 class ApiKey(IntEnum):
     """Kafka's numbers for the APIs served."""

@@ -10,7 +10,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from wire.admin.private_answer import Answer
-from wire.codec.guard import MAX_ITEMS
+from wire.apis import MAX_ITEMS
 
 Name = Annotated[str, Meta(min_length=1, max_length=249)]
 Batch = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]

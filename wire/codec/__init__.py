@@ -18,10 +18,10 @@ from kio.serial import entity_reader
 from kio.serial.errors import SerialError
 
 from wire.admin import private_api
-from wire.apis import APIS, ApiKey
+from wire.apis import APIS, MAX_ITEMS, ApiKey
 from wire.codec import large_produce
 from wire.codec.building import build, build_request, timestamp_ms, to_ms
-from wire.codec.guard import MAX_ITEMS, Body, Guard, guard_for
+from wire.codec.guard import Body, Guard, guard_for
 from wire.codec.guard_produce import produce_guard
 from wire.codec.schema import Kind, UnknownMessage, message_class, message_module
 from wire.codec.writer import writer_for

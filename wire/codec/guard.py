@@ -17,15 +17,13 @@ from typing import Any, Final
 
 from kio.static.constants import EntityType
 
+from wire.apis import MAX_ITEMS
 from wire.codec.schema import EntityClass, FieldSchema, fields_of
 from wire.errors import MalformedRequest
 from wire.packing import VarintTooLong, pack_unsigned_varint, read_unsigned_varint
 
-MAX_ITEMS: Final = 60_000
-"""The limit for array items and tagged fields in one request; three bytes can decode to an object of a hundred. A
-request that names 20,000 topics with one partition each has 40,000."""
 MAX_RESPONSE_ITEMS: Final = 250_000
-"""The corresponding limit for a response, which clients and tools decode."""
+"""The equivalent of `MAX_ITEMS` for a response, which clients and tools decode."""
 
 Body = bytes | memoryview
 """A message's bytes. They must be read-only, because kio accepts no other buffers."""

@@ -15,8 +15,7 @@ from broker.net.large_requests import LargeRequests
 from broker.net.pacing import BUDGET_US
 from broker.net.session import Session
 from tests.support.sim_node import SimClient, SimNode, batch
-from wire.apis import ApiKey
-from wire.codec.guard import MAX_ITEMS
+from wire.apis import MAX_ITEMS, ApiKey
 from wire.framing import LARGE_FRAME_BYTES
 from wire.records.batch import BATCH_HEADER_SIZE
 
