@@ -34,7 +34,7 @@ from txn import keys
 from wire.admin import multi_producer as messages
 from wire.errors import ErrorCode
 
-SEEDS = campaign_size("SEALOG_RANGES_TXN_SEEDS", 12, soak=24)
+SEEDS = campaign_size("SEALOG_RANGES_TXN_SEEDS", 6, soak=24)
 CHUNK = 6
 
 

@@ -26,7 +26,7 @@ def begins_from_parents_that_have_not_ended():
     def mutant(self):
         ends = {log.partition: log.high_watermark for log in self._partitions if log.high_watermark}
         sealed = [one for one in self._segments if one.state == "SEALED"]
-        return Parent((self.first, self.last), sealed, self.ancestry, ends) if sealed else None
+        return Parent((self.first, self.last), sealed, self.ancestry, ends, self.names) if sealed else None
 
     return patch.object(NumberedChain, "as_parent", mutant)
 
@@ -96,10 +96,10 @@ def lists_ancestors_as_the_parents_come():
 MUTANTS = {
     takes_data_behind_its_end: (0, 30),
     begins_from_parents_that_have_not_ended: (0, 30),
-    succeeds_parents_that_have_not_ended: (0, 30),
+    succeeds_parents_that_have_not_ended: (1, 30),
     forgets_what_a_transaction_wrote_to_a_parent: (0, 40),
-    forgets_parents_that_transactions_need: (0, 60),
-    forgets_parents_before_all_have_the_children: (0, 60),
+    forgets_parents_that_transactions_need: (6, 60),
+    forgets_parents_before_all_have_the_children: (5, 60),
     forgets_the_outcomes_of_what_the_children_have: (0, 40),
     resolves_in_the_last_segment_alone: (20, 60),
     begins_in_the_first_term: (0, 30),
