@@ -19,7 +19,7 @@ Mutant = Callable[[], AbstractContextManager[Any]]
 Run = Callable[[int], Any]
 """Runs one seed of a simulation, and raises if a check fails."""
 
-_STALE_PATCH = re.compile(r"\b(AttributeError|TypeError|NameError|ImportError)\b")
+_STALE_PATCH = re.compile(r"\b(AttributeError|TypeError|NameError|ImportError)\b|values to unpack")
 
 
 @dataclass(frozen=True)

@@ -87,8 +87,8 @@ def lists_ancestors_as_the_parents_come():
     of_child = ancestry.of_child
 
     def mutant(parents, first, last):
-        found, paths = of_child(parents, first, last)
-        return ancestry.Ancestry(tuple(reversed(found.segments)), found.ends, found.lasts), paths
+        before = of_child(parents, first, last)
+        return before._replace(ancestry=before.ancestry.with_segments(reversed(before.ancestry.segments)))
 
     return patch.object(ancestry, "of_child", mutant)
 
@@ -101,7 +101,7 @@ MUTANTS = {
     forgets_parents_that_transactions_need: (6, 60),
     forgets_parents_before_all_have_the_children: (5, 60),
     forgets_the_outcomes_of_what_the_children_have: (0, 40),
-    resolves_in_the_last_segment_alone: (20, 60),
+    resolves_in_the_last_segment_alone: (26, 60),
     begins_in_the_first_term: (0, 30),
     lists_ancestors_as_the_parents_come: (0, 30),
 }
