@@ -1,1 +1,1 @@
-"""Benchmarks. Figures come from here alone, each with the command that repeats it."""
+"""Benchmarks. All published performance numbers come from this package, each with the command that reproduces it."""

@@ -1,4 +1,4 @@
-"""`./run bench`: sealog beside Apache Kafka, and figures of sealog alone."""
+"""`./run bench`: compares sealog with Apache Kafka, and runs the sealog-only benchmarks ("figures")."""
 
 from __future__ import annotations
 
@@ -23,48 +23,50 @@ PAGE = "sealog beside Apache Kafka"
 folder_option = click.option(
     "--data",
     type=click.Path(path_type=Path, file_okay=False, exists=True),
-    help="Where the brokers' folders are made: the disk that is measured. Temporary files' place by default.",
+    help="Parent of the brokers' data directories, on the disk to measure.  [default: the temporary directory]",
 )
 markdown_option = click.option(
     "--markdown",
     "markdown_file",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="Write the tables there as well; a section that is there already is replaced.",
+    help="Also write the tables to this Markdown file, replacing the benchmark's existing section.",
 )
 keep_option = click.option(
     "--keep",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Write the data to this folder and leave it there; what is there already is not written again.",
+    help="Keep the generated data in this directory, and reuse data that is already there.",
 )
 
 
 @click.group(invoke_without_command=True)
 @click.pass_context
 def main(context: click.Context) -> None:
-    """Benchmarks. Without a command: the whole comparison."""
-    # Ended by SIGTERM, too, a run stops the systems that it has started.
+    """Run benchmarks. Without a command, run the full comparison with Apache Kafka."""
+    # Exit through the cleanup handlers, so that SIGTERM also stops the brokers.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     if context.invoked_subcommand is None:
         context.invoke(compare)
 
 
 @main.command()
-@click.option("--quick", is_flag=True, help="Smaller and less sure; the full one takes over an hour.")
+@click.option(
+    "--quick", is_flag=True, help="Smaller sizes, noisier results. The full run takes over an hour."
+)
 @click.option("--tiny", is_flag=True, hidden=True)
 @click.option(
     "--only",
     metavar="NAME[,NAME...]",
     default=",".join(WORKLOADS),
     show_default=True,
-    help="These workloads alone.",
+    help="Run only these workloads.",
 )
-@click.option("--without-kafka", is_flag=True, help="sealog alone: no ratios.")
+@click.option("--without-kafka", is_flag=True, help="Measure only sealog; the report has no ratios.")
 @click.option(
     "--out",
     type=click.Path(path_type=Path, file_okay=False),
     default=Path("bench-report"),
     show_default=True,
-    help="Folder for report.html, report.md with its pictures, and report.json.",
+    help="Directory for report.html, report.md with its images, and report.json.",
 )
 @folder_option
 def compare(
@@ -75,7 +77,7 @@ def compare(
     out: Path = Path("bench-report"),
     data: Path | None = None,
 ) -> None:
-    """sealog beside Apache Kafka in one run on this machine, with stock clients."""
+    """Compare sealog with Apache Kafka in one run on this machine, with stock clients."""
     names = only.split(",")
     if unknown := set(names) - set(WORKLOADS):
         raise click.BadParameter(f"there is no workload {', '.join(sorted(unknown))}")
@@ -100,13 +102,13 @@ def compare(
             except Exception:  # noqa: BLE001 - the other workloads' figures are worth having
                 failed.append(name)
                 traceback.print_exc()
-            # After each, so that hours are not lost with the last one.
+            # Write the report after each workload, so that a late crash does not lose earlier results.
             _write(out, where, command, results, failed)
     for result in results:
         click.echo(render.markdown(result))
     click.echo(f"{out}/report.html, report.md and report.json")
     if failed:
-        raise click.ClickException(f"without figures, as they failed: {', '.join(failed)}")
+        raise click.ClickException(f"these workloads failed and have no results: {', '.join(failed)}")
 
 
 def _write(
@@ -125,11 +127,11 @@ def _write(
 
 @main.command("baseline")
 @click.argument("checkout", type=click.Path(path_type=Path, file_okay=False, exists=True, resolve_path=True))
-@click.option("--megabytes", default=150, show_default=True, help="Of each run.")
+@click.option("--megabytes", default=150, show_default=True, help="Megabytes to produce in each run.")
 @click.option("--rounds", default=5, show_default=True)
 @folder_option
 def against_baseline(checkout: Path, megabytes: int, rounds: int, data: Path | None) -> None:
-    """Bulk produce against another CHECKOUT of sealog, such as one made by `git worktree add`."""
+    """Compare bulk produce throughput with another CHECKOUT of sealog, such as one from `git worktree add`."""
     with tempfile.TemporaryDirectory(prefix="sealog-bench-", dir=data) as place:
         result = baseline.run(Path(place).resolve(), checkout, megabytes=megabytes, rounds=rounds)
     click.echo(render.markdown(result))
@@ -174,7 +176,7 @@ def _take(name: str, folder: Path, quick: bool, markdown_file: Path | None) -> N
 @markdown_option
 @folder_option
 def figures(quick: bool, markdown_file: Path | None, data: Path | None) -> None:
-    """All figures of sealog alone, one after the other, but for those that take half an hour."""
+    """Run all sealog-only benchmarks. Those that take half an hour are included only with --quick."""
     for name, figure in FIGURES.items():
         if getattr(figure, "KEEPS", False) and not quick:
             continue

@@ -1,4 +1,6 @@
-"""The Java client in one JVM for a whole workload (bench/java): both systems meet the same warmed-up program."""
+"""Drives the Java client in bench/java. One JVM serves a whole workload, so all systems get the same warmed-up
+client.
+"""
 
 from __future__ import annotations
 
@@ -14,15 +16,15 @@ from bench.systems.kafka import kafka_jars
 from bench.systems.server_process import CHECKOUT, ServerProcess
 
 SOURCES = CHECKOUT / "bench" / "java"
-PATIENCE_S = 1800.0
+RESPONSE_TIMEOUT_S = 1800.0
 
 
 class LoadFailed(RuntimeError):
-    """A request failed in the client; the message has the end of what it printed."""
+    """A request to the Java client failed. The message includes the tail of its stderr."""
 
 
 class JavaLoad:
-    """One JVM; requests one at a time."""
+    """A JVM that runs bench/java/Load.java and handles one request at a time."""
 
     def __init__(self, heap: str = "1g") -> None:
         self._asked = ""
@@ -48,12 +50,12 @@ class JavaLoad:
         return self._process.pid
 
     def ask(self, op: str, system: ServerProcess | str, **values: Any) -> dict[str, Any]:
-        """One request of bench/java/Load.java and its answer."""
+        """Send a request to the JVM and return its response. See bench/java/Load.java for the operations."""
         self.send(op, system, **values)
         return self.receive()
 
     def send(self, op: str, system: ServerProcess | str, **values: Any) -> None:
-        """The request alone; `receive` its answer before the next one."""
+        """Send a request without waiting. Call `receive` before sending the next one."""
         address = system if isinstance(system, str) else system.address
         self._asked = f"{op} on {system}"
         if not isinstance(system, str) and system.process is not None:
@@ -63,15 +65,15 @@ class JavaLoad:
         self._process.stdin.flush()
 
     def receive(self) -> dict[str, Any]:
-        """Raises LoadFailed; the JVM is ended where no answer comes in time."""
+        """Return the next response. Raises LoadFailed on an error, or on a timeout, which also kills the JVM."""
         assert self._process.stdout is not None
         answer: dict[str, Any]
-        if select.select([self._process.stdout], [], [], PATIENCE_S)[0]:
+        if select.select([self._process.stdout], [], [], RESPONSE_TIMEOUT_S)[0]:
             line = self._process.stdout.readline()
-            answer = json.loads(line) if line else {"error": "the JVM ended"}
+            answer = json.loads(line) if line else {"error": "the JVM exited"}
         else:
             self._process.kill()
-            answer = {"error": f"no answer in {PATIENCE_S:g} s"}
+            answer = {"error": f"no response within {RESPONSE_TIMEOUT_S:g} s"}
         if "error" in answer:
             self._errors.seek(0)
             tail = self._errors.read()[-3000:].decode(errors="replace")

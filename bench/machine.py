@@ -1,4 +1,4 @@
-"""Where a figure was taken: machine, disk, versions. Part of every report."""
+"""Describes the machine, disk and software versions of a run. Every report includes this description."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from bench.systems.server_process import CHECKOUT
 
 
 def describe(folder: Path) -> dict[str, str]:
-    """By name, in the order of a report. `folder` is where the brokers keep their data."""
+    """Return the environment's properties in report order. `folder` is where the brokers keep their data."""
     found = {
         "date": datetime.datetime.now(datetime.UTC).strftime("%Y-%m-%d %H:%M UTC"),
         "CPU": f"{_cpu_model()}, {os.cpu_count()} cores",
@@ -36,7 +36,7 @@ def describe(folder: Path) -> dict[str, str]:
 
 
 def flush_us(folder: Path, count: int = 100) -> float:
-    """The median time of an fdatasync after 4 KiB were appended."""
+    """Return the median time, in microseconds, of an fdatasync after a 4 KiB append."""
     file = folder / f"flush-{os.getpid()}"
     fd = os.open(file, os.O_CREAT | os.O_WRONLY, 0o600)
     times = []

@@ -1,7 +1,6 @@
-"""A link with a delay: a proxy in a process of its own that hands every byte, and every datagram to the same port, on
-half a round trip later.
+"""A proxy process that simulates network latency by delaying TCP bytes and UDP datagrams by half a round trip.
 
-Threads and blocking sockets, since event loops round their timers to milliseconds.
+It uses threads and blocking sockets, because event loops round their timers to milliseconds.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ CHUNK_BYTES = 1 << 18
 
 @contextmanager
 def delayed_link(target: str, listen_port: int, rtt_ms: float) -> Iterator[str]:
-    """The address at which `target` is reached with that round trip time."""
+    """Run a proxy to `target` that adds `rtt_ms` of round-trip time, and yield its address."""
     process = subprocess.Popen(
         [sys.executable, "-m", "bench.proxy", target, str(listen_port), str(rtt_ms)],
         stdout=subprocess.PIPE,
@@ -66,7 +65,7 @@ def _pump(source: socket.socket, sink: socket.socket, delay_s: float) -> None:
 
 
 def _datagrams(target: tuple[str, int], port: int, delay_s: float) -> None:
-    """One way: whoever answers sends to a proxy of its own."""
+    """Forward datagrams in one direction. Replies go through the proxy of the original sender."""
     queue: SimpleQueue[tuple[float, bytes]] = SimpleQueue()
     udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     udp.bind(("127.0.0.1", port))
@@ -80,14 +79,14 @@ def _datagrams(target: tuple[str, int], port: int, delay_s: float) -> None:
 
     threading.Thread(target=deliver, daemon=True).start()
     while True:
-        # An error is of an earlier datagram: nobody listened there.
+        # An error here only means that an earlier datagram had no listener.
         with suppress(OSError):
             data = udp.recv(1 << 16)
             queue.put((time.monotonic() + delay_s, data))
 
 
 def serve(target: str, port: int, rtt_ms: float) -> None:
-    """Until the process is killed."""
+    """Forward traffic from `port` to `target` until the process is killed."""
     host, _, number = target.rpartition(":")
     delay_s = rtt_ms / 2000
     threading.Thread(target=_datagrams, args=((host, int(number)), port, delay_s), daemon=True).start()

@@ -1,4 +1,4 @@
-"""Transactions that stay open, by the protocol itself: ten thousand clients with threads of their own would not fit."""
+"""Opens transactions with raw protocol requests, because 10,000 real clients with their threads would not fit."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ TRANSACTIONAL = 0x10
 
 
 class RawConnection:
-    """One request, one answer."""
+    """A blocking Kafka connection with one request in flight at a time."""
 
     def __init__(self, address: str) -> None:
         host, _, port = address.rpartition(":")
@@ -51,7 +51,7 @@ class RawConnection:
 
 
 def open_transaction(connection: RawConnection, transactional_id: str, topic: str, partition: int) -> None:
-    """Begin a transaction (first protocol) with one record, and leave it open. Raises RuntimeError."""
+    """Begin a v1 transaction, write one record and leave it open. Raises RuntimeError on an error response."""
     for _ in range(100):
         producer = connection.call(
             ApiKey.INIT_PRODUCER_ID,
@@ -62,7 +62,7 @@ def open_transaction(connection: RawConnection, transactional_id: str, topic: st
         )
         if not producer.error_code:
             break
-        # Looking for the coordinator is also what makes Apache Kafka set one up.
+        # FindCoordinator also makes Apache Kafka create its transaction state topic.
         connection.call(ApiKey.FIND_COORDINATOR, "find_coordinator", 3, key=transactional_id, key_type=1)
     _check(producer.error_code)
     added = connection.call(
@@ -96,4 +96,4 @@ def open_transaction(connection: RawConnection, transactional_id: str, topic: st
 
 def _check(code: Any) -> None:
     if code:
-        raise RuntimeError(f"the broker refused: {code!r}")
+        raise RuntimeError(f"the broker returned error {code!r}")

@@ -1,4 +1,4 @@
-"""Pages of results: Markdown, and HTML with plots drawn as SVG (matplotlib, extra `bench`)."""
+"""Renders results as Markdown, or as HTML with SVG plots. Plots need matplotlib, from the `bench` extra."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def markdown_table(table: Table) -> str:
 
 
 def markdown(result: Result, level: int = 2) -> str:
-    """One result as a section."""
+    """Render one result as a Markdown section."""
     parts = [f"{'#' * level} {result.title}", result.text]
     parts += [markdown_table(table) for table in result.tables]
     if result.targets:
@@ -37,7 +37,7 @@ def markdown(result: Result, level: int = 2) -> str:
 
 
 def pictures(result: Result) -> dict[str, Plot]:
-    """By the names of the files that its Markdown expects beside it."""
+    """Return the result's plots, keyed by the file names that its Markdown links to."""
     return {f"{result.name}-{number}.png": plot for number, plot in enumerate(result.plots, 1)}
 
 
@@ -64,7 +64,7 @@ def markdown_page(title: str, machine: Mapping[str, str], command: str, results:
 
 
 def html_page(title: str, machine: Mapping[str, str], command: str, results: Sequence[Result]) -> str:
-    """One file without references to others."""
+    """Render a self-contained HTML report."""
     body = [f"<h1>{escape(title)}</h1><p><code>{escape(command)}</code></p><ul>"]
     body += [f"<li>{escape(name)}: {escape(value)}</li>" for name, value in machine.items()]
     body += ["</ul>", _html_table(_summary(results))]
@@ -92,7 +92,7 @@ def _html_table(table: Table) -> str:
 
 
 def svg(plot: Plot) -> str:
-    """The picture as an <svg> element."""
+    """Render the plot as an <svg> element."""
     drawn = _draw(plot, "svg").decode()
     return drawn[drawn.index("<svg") :]
 
@@ -127,7 +127,7 @@ def _draw(plot: Plot, kind: str) -> bytes:
 
 
 def put_section(file: Path, name: str, text: str) -> None:
-    """Replace what stands between this section's marks in a Markdown file, or add it at the end."""
+    """Replace the text between a section's markers in a Markdown file, or append the section if it is missing."""
     begin, end = f"<!-- begin {name} -->", f"<!-- end {name} -->"
     section = f"{begin}\n{text.strip()}\n{end}"
     old = file.read_text(encoding="utf-8") if file.exists() else ""

@@ -1,4 +1,4 @@
-"""What a benchmark found: tables, targets reached or not, plots. Plain data; bench/render.py makes pages of it."""
+"""Data classes for benchmark results: tables, targets and plots. bench/render.py turns them into reports."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Cell = str | float | int | None
 
 @dataclass(slots=True)
 class Table:
-    """Rows of cells below their columns. Numbers are rounded only when shown."""
+    """A table of results. Numbers are rounded only for display."""
 
     title: str
     columns: list[str]
@@ -22,7 +22,7 @@ class Table:
 
 @dataclass(slots=True)
 class Target:
-    """What was to be reached, and what was measured: at least or at most the limit."""
+    """A measured value and its limit, which is a lower bound if `at_least` is set and an upper bound otherwise."""
 
     text: str
     value: float
@@ -47,12 +47,12 @@ class Plot:
     log_x: bool = False
     log_y: bool = False
     points: bool = False
-    """Single points, not lines."""
+    """Whether to draw unconnected points instead of lines."""
 
 
 @dataclass(slots=True)
 class Result:
-    """One workload or figure. `raw` is whatever the page leaves out, for the JSON file."""
+    """The result of one workload or figure. `raw` holds data that appears only in the JSON report."""
 
     name: str
     title: str
@@ -70,7 +70,7 @@ class Result:
 
 
 def percentile(values: Sequence[float], percent: float) -> float:
-    """The nearest rank; NaN of nothing."""
+    """Return the nearest-rank percentile, or NaN if there are no values."""
     if not values:
         return math.nan
     ordered = sorted(values)
@@ -78,7 +78,7 @@ def percentile(values: Sequence[float], percent: float) -> float:
 
 
 def shown(cell: Cell) -> str:
-    """A cell as people read it: three significant digits."""
+    """Format a cell for display, with about three significant digits for floats."""
     if cell is None:
         return "-"
     if isinstance(cell, float):

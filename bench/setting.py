@@ -1,4 +1,4 @@
-"""What workloads have in common: where they run, the systems they compare, and turns that alternate."""
+"""Code shared by all workloads: the systems under test, sample statistics, and alternating measurement rounds."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ KAFKA = "Kafka"
 KAFKA_FLUSH = "Kafka, flush"
 KAFKA_TUNED = "Kafka, tuned"
 SYSTEMS: Mapping[str, str] = {
-    SEALOG: "every acknowledged record and commit is on the disk",
-    KAFKA: "its default: nothing is flushed before an answer",
-    KAFKA_FLUSH: "log.flush.interval.messages=1: a flush before each answer, the durability that sealog gives",
-    KAFKA_TUNED: "as its default; add.partitions.to.txn.retry.backoff.ms=1, not 20, for a transaction that meets the "
-    "last one's markers",
+    SEALOG: "every acknowledged record and commit is on disk",
+    KAFKA: "default settings: no flush before a response",
+    KAFKA_FLUSH: "log.flush.interval.messages=1: a flush before each response, which matches sealog's durability",
+    KAFKA_TUNED: "default durability; add.partitions.to.txn.retry.backoff.ms=1 instead of 20, for transactions that "
+    "must wait for the previous transaction's markers",
 }
 
 _KAFKA_SETTINGS = {
     "log.segment.bytes": str(1 << 30),
-    # Or a deleted topic's files would go a minute later, while another system is measured.
+    # Otherwise a deleted topic's files would be removed a minute later, while another system is being measured.
     "log.segment.delete.delay.ms": "100",
     "log.initial.task.delay.ms": "100",
-    # As Kafka has them; tests use shorter ones.
+    # Kafka's defaults. KafkaProcess shortens them for tests.
     "broker.session.timeout.ms": "9000",
     "broker.heartbeat.interval.ms": "2000",
 }
@@ -44,7 +44,7 @@ _KAFKA_SETTINGS = {
 
 @dataclass(slots=True)
 class Setting:
-    """`folder` is where brokers keep their data; `say` prints a line of progress."""
+    """The environment of a workload. `folder` holds the brokers' data, and `say` prints a progress line."""
 
     folder: Path
     systems: Sequence[str] = tuple(SYSTEMS)
@@ -52,7 +52,7 @@ class Setting:
     _numbers: Iterator[int] = field(default_factory=itertools.count)
 
     def without(self, name: str) -> Setting:
-        """For a workload that has no question to that system."""
+        """Return a copy that omits the system `name`."""
         return replace(self, systems=[one for one in self.systems if one != name])
 
     def new_folder(self, name: str) -> Path:
@@ -66,7 +66,7 @@ class Setting:
         settings: Mapping[str, object] | None = None,
         kafka_settings: Mapping[str, str] | None = None,
     ) -> ServerProcess:
-        """A system with a new folder, not started."""
+        """Create the named system with a new data directory, without starting it."""
         env = {}
         if flush_delay_ms:
             env = shims.preload(shims.build("slowflush")) | shims.slow_flushes(int(flush_delay_ms * 1000))
@@ -82,7 +82,7 @@ class Setting:
 
     @contextmanager
     def running(self, *, flush_delay_ms: float = 0) -> Iterator[dict[str, ServerProcess]]:
-        """All systems, fresh, side by side; idle ones cost next to nothing while another is measured."""
+        """Run fresh instances of all systems at once. Idle ones use almost no CPU while another is measured."""
         with ExitStack() as stack:
             yield {
                 name: stack.enter_context(self.system(name, flush_delay_ms=flush_delay_ms))
@@ -92,16 +92,16 @@ class Setting:
 
 @dataclass(slots=True)
 class Samples:
-    """Measured values of one thing, round by round."""
+    """The measured values of one metric, grouped by round."""
 
     rounds: list[list[float]] = field(default_factory=list)
     client_cpu_ms: float = math.nan
     broker_cpu_ms: float = math.nan
-    """Processor time for each value."""
+    """CPU time per measured value."""
 
     @classmethod
     def of_times(cls, answers: Sequence[Mapping[str, Any]], name: str) -> Samples:
-        """In milliseconds, of what the Java client has answered under that name in each round."""
+        """Build samples in milliseconds from the microsecond timings under `name` in each round's response."""
         rounds = [[micros / 1000 for micros in answer[name]] for answer in answers]
         client, broker = (
             percentile([ratio(answer.get(whose, math.nan), len(answer[name])) for answer in answers], 50)
@@ -111,7 +111,7 @@ class Samples:
 
     @classmethod
     def of_rates(cls, rates: Iterable[float]) -> Samples:
-        """One value of each round."""
+        """Build samples that have one value per round."""
         return cls([[rate] for rate in rates])
 
     @property
@@ -135,7 +135,7 @@ class Samples:
 
     @property
     def spread(self) -> str:
-        """The lowest and the highest median of a round."""
+        """The range of the per-round medians, formatted for display."""
         medians = [percentile(round_, 50) for round_ in self.rounds if round_]
         if not medians:
             return "-"
@@ -143,9 +143,9 @@ class Samples:
 
 
 def alternate(names: Sequence[str], rounds: int, measure: Callable[[str], Found]) -> dict[str, list[Found]]:
-    """`measure` each of them `rounds` times, another one first in each round; by name, in order of rounds.
+    """Call `measure` for each name in each round, rotating the order, and return each name's results by round.
 
-    Before each measurement what others left unwritten goes to the disk, so that nobody pays for it in flushes.
+    Dirty pages are synced before each measurement, so that one system's flushes do not pay for another's writes.
     """
     found: dict[str, list[Found]] = {name: [] for name in names}
     for number in range(rounds):

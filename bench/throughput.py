@@ -1,6 +1,6 @@
-"""Records as fast as they go: in by Apache Kafka's ProducerPerformance, out by a Java consumer.
+"""Measures peak throughput: produce with Apache Kafka's ProducerPerformance, consume with a Java consumer.
 
-Both run in the workload's one JVM. In a new one for each run a third of the machine would go to its compilers.
+Both run in the workload's shared JVM. With a new JVM per run, JIT compilation would take a third of the machine.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ PRODUCER = ("acks=all", "batch.size=65536", "linger.ms=5")
 
 @dataclass(frozen=True, slots=True)
 class Throughput:
-    """Of one run. A megabyte is 10^6 bytes of values; processor times are for each of them."""
+    """The result of one run. A megabyte is 10^6 bytes of record values, and CPU times are per megabyte."""
 
     megabytes_per_s: float
     client_cpu_ms: float
     broker_cpu_ms: float
-    """NaN where the system is not one process."""
+    """NaN if the system is not a single process."""
 
     @classmethod
     def of(cls, answer: Mapping[str, Any], megabytes: float, megabytes_per_s: float) -> Throughput:
@@ -44,7 +44,11 @@ def produce(
     transaction_ms: int = 0,
     config: Mapping[str, str] | None = None,
 ) -> Throughput:
-    """The rate is that of the last three quarters. Raises LoadFailed, also where a record was not acknowledged."""
+    """Produce `records` records and return the throughput of the last three quarters; the first is warm-up.
+
+    Raises:
+        LoadFailed: The client failed, or a record was not acknowledged.
+    """
     address = system if isinstance(system, str) else system.address
     config = config or {}
     address = config.get("bootstrap.servers", address)
@@ -59,14 +63,14 @@ def produce(
         file.writelines(f"{name}={value}\n" for name, value in config.items())
         file.flush()
         answer = load.ask("produce", system, args=[*args, "--command-config", file.name] if config else args)
-    # "12345 records sent, 987.6 records/sec (0.94 MB/sec), ...", and last the same of "steady state records".
+    # The tool prints "12345 records sent, 987.6 records/sec (0.94 MB/sec), ...", then a "steady state" line.
     printed = answer["printed"]
     rate = re.search(
         rf"^{records} records sent.*\n.*steady state records sent, ([\d.]+) ", printed, re.MULTILINE
     )
     if rate is None:
         raise LoadFailed(
-            f"ProducerPerformance does not say that it sent {records} records to {system}:\n{printed[-2000:]}"
+            f"ProducerPerformance did not report {records} records sent to {system}:\n{printed[-2000:]}"
         )
     return Throughput.of(answer, records * record_bytes / 1e6, float(rate[1]) * record_bytes / 1e6)
 
@@ -80,7 +84,7 @@ def consume(
     records: int,
     config: Mapping[str, str] | None = None,
 ) -> Throughput:
-    """From the beginning, read_committed. Raises LoadFailed."""
+    """Read a topic from the start with read_committed and return the throughput. Raises LoadFailed on failure."""
     answer = load.ask(
         "consume", system, topic=topic, read=list(range(partitions)), records=records, config=config or {}
     )

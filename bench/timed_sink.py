@@ -1,4 +1,4 @@
-"""`format("sealog_timed")`: the sink, unchanged, which also writes down how long its commits take."""
+"""`format("sealog_timed")`: the regular Spark sink, extended to record how long each commit takes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pyspark_sealog.sink.writers import BatchWriter
 
 
 class TimedSink(DefaultSource):
-    """Option `times`: the file to which a line is added for each commit, its milliseconds."""
+    """Appends the duration of each commit, in milliseconds, to the file named by the option `times`."""
 
     @classmethod
     def name(cls) -> str:

@@ -1,4 +1,4 @@
-"""Three nodes as one system, of sealog and of Apache Kafka, all on this machine."""
+"""Multi-node clusters of sealog and of Apache Kafka, with all nodes on this machine."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SECRET = "the secret of a cluster on a bench"
 
 
 class Cluster:
-    """`nodes` by number. However a `with` block is left, all processes have ended."""
+    """A set of server processes, keyed by node id. Leaving the `with` block kills all of them."""
 
     def __init__(self, nodes: Mapping[int, ServerProcess]) -> None:
         self.nodes = dict(nodes)
@@ -33,11 +33,11 @@ class Cluster:
         return ",".join(node.address for node in self.nodes.values())
 
     def logs(self) -> str:
-        """The ends of what the nodes said."""
+        """Return the tail of each node's log."""
         return "\n".join(node.log_tail(1500) for node in self.nodes.values())
 
     def start(self) -> Self:
-        # At once: a node of Kafka answers only when a majority of the controllers is there.
+        # Start in parallel: a Kafka node responds only once a majority of the controllers is up.
         with ThreadPoolExecutor(len(self.nodes)) as threads:
             list(threads.map(_start, self.nodes.values()))
         return self
@@ -62,7 +62,7 @@ def _start(node: ServerProcess) -> None:
 
 
 class SealogCluster(Cluster):
-    """`env` is all nodes' (shims); `rtt_ms` the round trip time between any two of them, not to clients."""
+    """A sealog cluster. `env` applies to all nodes; `rtt_ms` delays traffic between nodes, but not to clients."""
 
     def __init__(
         self,
@@ -102,11 +102,11 @@ class SealogCluster(Cluster):
         return self
 
     def leader(self, *, after: int = -1) -> tuple[int, int]:
-        """(node, epoch) that leads, in an epoch above `after`."""
+        """Wait for a leader with an epoch above `after`, and return (node id, epoch)."""
         return _until(lambda: max(self._led(after), default=None), self.logs)[::-1]
 
     def _led(self, after: int) -> list[tuple[int, int]]:
-        """(epoch, node) of those that say so and run."""
+        """Return (epoch, node id) for each election above `after` that a running node has logged."""
         found = [
             (int(epoch), number)
             for number, node in self.nodes.items()
@@ -126,7 +126,7 @@ def _until(condition: Callable[[], tuple[int, int] | None], explain: Callable[[]
 
 
 class KafkaCluster(Cluster):
-    """Brokers and controllers in one process each; every topic on all of them, two must have a record."""
+    """A Kafka cluster of combined broker and controller nodes, with min.insync.replicas set to a majority."""
 
     def __init__(
         self, folder: Path, size: int = 3, *, settings: Mapping[str, str] | None = None, heap: str = "1g"

@@ -1,4 +1,4 @@
-"""Jars from Maven and classes from sources of this repository, each made once and kept in .cache."""
+"""Fetches Maven dependencies and compiles this repository's Java sources, caching both in .cache."""
 
 import hashlib
 import os
@@ -12,8 +12,7 @@ CACHE = CHECKOUT / ".cache"
 
 
 def jars(pom: Path, target: Path) -> Path:
-    """The folder with everything that a pom depends on, fetched into `target` plus a name for its content."""
-    # Another version in the pom means another folder.
+    """Fetch a POM's dependencies once and return their directory, named `target` plus a hash of the POM."""
     target = target.with_name(f"{target.name}-{hashlib.sha256(pom.read_bytes()).hexdigest()[:12]}")
     if not target.exists():
         made = target.with_suffix(f".{os.getpid()}")
@@ -27,7 +26,7 @@ def jars(pom: Path, target: Path) -> Path:
 
 
 def _keep(made: Path, target: Path) -> None:
-    """Move a folder to its place, unless another test run was quicker with the same."""
+    """Move a directory into place, unless a concurrent run has already done so."""
     try:
         made.replace(target)
     except OSError:
@@ -37,7 +36,7 @@ def _keep(made: Path, target: Path) -> None:
 
 
 def class_path(sources: Path, libraries: Path) -> str:
-    """The Java sources of a folder, compiled against the jars of another, and these jars."""
+    """Compile the Java files in `sources` against the jars in `libraries`, and return a class path with both."""
     content = hashlib.sha256(repr(sorted(jar.name for jar in libraries.glob("*.jar"))).encode())
     files = sorted(sources.glob("*.java"))
     for file in files:

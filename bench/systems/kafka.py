@@ -1,7 +1,8 @@
-"""Apache Kafka, one KRaft node in a process of its own, to compare with.
+"""Runs a single Apache Kafka KRaft node as a subprocess, for comparison with sealog.
 
-Its jars come from Maven by kafka-pom.xml into .cache/kafka, once (SEALOG_KAFKA_LIBS: a folder that already has them).
-Needs java and mvn.
+Maven fetches the jars listed in kafka-pom.xml into .cache/kafka on first use. Set SEALOG_KAFKA_LIBS to use a
+directory
+that already has them. Requires java and mvn.
 """
 
 import os
@@ -19,7 +20,7 @@ CLUSTER_ID = "c2VhbG9nLWNvbXBhcmlzb24"[:22]
 
 
 def kafka_jars() -> Path:
-    """The folder with Kafka's jars, fetched if need be."""
+    """Return the directory with Kafka's jars, fetching them if necessary."""
     given = os.environ.get("SEALOG_KAFKA_LIBS")
     if given:
         return Path(given)
@@ -87,7 +88,7 @@ class KafkaProcess(ServerProcess):
             "transaction.state.log.min.isr": "1",
             "transaction.state.log.num.partitions": "4",
             "group.initial.rebalance.delay.ms": "0",
-            # A killed broker is let in again only when its last session has run out.
+            # A killed broker can register again only after its previous session has expired.
             "broker.session.timeout.ms": "1000",
             "broker.heartbeat.interval.ms": "200",
             "auto.create.topics.enable": "false",

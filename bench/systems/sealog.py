@@ -1,4 +1,4 @@
-"""`sealog serve` from this checkout, in a process of its own."""
+"""Runs `sealog serve` from this checkout as a subprocess."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ from bench.systems.server_process import ServerProcess
 
 
 class SealogProcess(ServerProcess):
-    """`settings` are those of the configuration file; `program` stands in front of the command (a profiler)."""
+    """A sealog broker. `settings` go into its configuration file; `program` is a command prefix, such as a
+    profiler.
+    """
 
     start_timeout_s = 120.0
     stop_timeout_s = 120.0

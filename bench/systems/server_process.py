@@ -1,6 +1,6 @@
-"""A server in a process of its own, which is started, killed, stopped and started again on the same port and data.
+"""A server subprocess that can be stopped, killed and restarted on the same port and data directory.
 
-However a `with` block of one is left, the process has ended.
+Leaving its `with` block always kills the process.
 """
 
 import contextlib
@@ -21,11 +21,11 @@ API_VERSIONS = 18
 
 
 class BrokerDied(AssertionError):
-    """The process ended when it should have served; the end of its log is in the message."""
+    """The process exited or hung unexpectedly. The message includes the tail of its log."""
 
 
 def answers_api_versions(port: int, timeout_s: float = 1.0) -> bool:
-    """Whether something at the port answers ApiVersions v0 without an error."""
+    """Return whether a server on `port` responds to ApiVersions v0 without an error."""
     body = struct.pack(">hhih", API_VERSIONS, 0, 7, -1)
     with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout_s) as connection:
         connection.sendall(struct.pack(">i", len(body)) + body)
@@ -41,7 +41,7 @@ def answers_api_versions(port: int, timeout_s: float = 1.0) -> bool:
 
 
 class ServerProcess:
-    """What sealog and Apache Kafka have in common. Subclasses say how to start one."""
+    """Base class for sealog and Apache Kafka processes. Subclasses implement `command`."""
 
     start_timeout_s = 20.0
     stop_timeout_s = 20.0
@@ -73,7 +73,7 @@ class ServerProcess:
         raise NotImplementedError
 
     def launch(self) -> None:
-        """Starts the process without waiting for anything."""
+        """Start the process without waiting for it to become ready."""
         assert self.process is None, "the process is running"
         with open(self.log, "ab") as log:
             self.process = subprocess.Popen(
@@ -87,7 +87,7 @@ class ServerProcess:
             )
 
     def start(self) -> Self:
-        """Starts the process and waits until it answers ApiVersions."""
+        """Start the process and wait until it responds to ApiVersions."""
         self.launch()
         try:
             self.wait_until_ready()
@@ -105,14 +105,14 @@ class ServerProcess:
             time.sleep(0.01)
 
     def cpu_s(self) -> float:
-        """Processor time of the process until now, of all its threads."""
+        """Return the CPU time that the process has used so far, over all threads."""
         assert self.process is not None, "the process was not started"
         stat = Path(f"/proc/{self.process.pid}/stat").read_text()
         user, system = stat.rpartition(")")[2].split()[11:13]
         return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
 
     def check_alive(self) -> None:
-        """Raises BrokerDied when the process has ended by itself."""
+        """Raise BrokerDied if the process has exited."""
         assert self.process is not None, "the process was not started"
         code = self.process.poll()
         if code is not None:
@@ -120,12 +120,12 @@ class ServerProcess:
             raise BrokerDied(f"ended with exit code {code}; its log:\n{self.log_tail()}")
 
     def sigkill(self) -> None:
-        """Kills the process at once; what it wrote stays in the kernel."""
+        """Kill the process with SIGKILL. Its unflushed writes survive in the page cache."""
         self.check_alive()
         self.end()
 
     def sigterm(self) -> None:
-        """Asks the process to stop and expects a clean exit."""
+        """Stop the process with SIGTERM and assert that it exits cleanly."""
         self.check_alive()
         process = self.process
         assert process is not None
@@ -141,19 +141,19 @@ class ServerProcess:
         assert code in self.clean_exit_codes, f"exit code {code} after SIGTERM; its log:\n{self.log_tail()}"
 
     def restart(self) -> None:
-        """A clean stop and a start."""
+        """Stop the process cleanly and start it again."""
         self.sigterm()
         self.start()
 
     def end(self) -> None:
-        """Kills the process if it is there."""
+        """Kill the process if it is running."""
         if self.process is not None:
             self.process.kill()
             self.process.wait()
             self.process = None
 
     def log_tail(self, size_bytes: int = 6000) -> str:
-        """The end of what the process wrote to its output."""
+        """Return the last `size_bytes` of the process's output."""
         text = self.log.read_bytes()[-size_bytes:] if self.log.exists() else b""
         return text.decode(errors="replace")
 

@@ -1,4 +1,4 @@
-"""LD_PRELOAD shims: built when needed and put around a process. `slowflush` delays every flush."""
+"""Builds and configures LD_PRELOAD shims, such as `slowflush`, which delays every flush."""
 
 import hashlib
 import os
@@ -18,7 +18,7 @@ def compiler() -> str | None:
 
 
 def build(name: str, folder: Path = SOURCES) -> Path:
-    """The shared library of a shim, built unless one of these very sources is in the cache."""
+    """Return the shared library of a shim, compiling it unless the cache has a build of the same sources."""
     source = folder / f"{name}.c"
     sources = source.read_bytes() + b"".join(part.read_bytes() for part in sorted(SOURCES.glob("*.h")))
     target = CACHE / f"{name}-{hashlib.sha256(sources).hexdigest()[:16]}.so"
@@ -35,11 +35,11 @@ def build(name: str, folder: Path = SOURCES) -> Path:
 
 
 def preload(*libraries: Path) -> dict[str, str]:
-    """The environment that puts shims around a process, the first one outermost."""
+    """Return the environment that preloads `libraries`. The first one intercepts calls first."""
     return {"LD_PRELOAD": ":".join(str(library) for library in libraries)}
 
 
 def slow_flushes(delay_us: int, log: Path | None = None, *, jitter_us: int = 0) -> dict[str, str]:
-    """The environment of `slowflush`, without LD_PRELOAD."""
+    """Return the environment variables that configure `slowflush`, without LD_PRELOAD."""
     delays = {"SLOWFLUSH_US": str(delay_us), "SLOWFLUSH_JITTER_US": str(jitter_us)}
     return delays | ({"SLOWFLUSH_LOG": str(log)} if log else {})

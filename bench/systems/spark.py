@@ -1,4 +1,4 @@
-"""A Spark session to measure in, and what Spark's own Kafka connector needs. Needs the extra `spark`, java and mvn."""
+"""A Spark session for benchmarks, with Spark's own Kafka connector. Requires the `spark` extra, java and mvn."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ if TYPE_CHECKING:
 
 MASTER = "local[2]"
 SETTINGS = {"spark.driver.memory": "2g", "spark.ui.enabled": "false", "spark.sql.session.timeZone": "UTC"}
-"""All else is Spark's default."""
+"""All other settings keep Spark's defaults."""
 
 
 def connector_jars() -> list[Path]:
-    """Spark's Kafka connector and what it needs beside PySpark, fetched once."""
+    """Return the jars of Spark's Kafka connector and its dependencies, fetching them on first use."""
     pom = CHECKOUT / "tests" / "support" / "spark" / "pom.xml"
     return sorted(jars(pom, CACHE / "spark-kafka").glob("*.jar"))
 
 
 @contextmanager
 def session() -> Iterator[SparkSession]:
-    """A session with the Kafka connector, whose Python workers find this checkout."""
+    """Yield a session that has the Kafka connector and whose Python workers import from this checkout."""
     from pyspark.sql import SparkSession
 
     os.environ["PYSPARK_PYTHON"] = sys.executable

@@ -1,4 +1,4 @@
-"""What a process uses, by /proc: memory, CPU, threads, files."""
+"""Measures the resource usage of a process through /proc: memory, CPU, threads and files."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """Of one process at one moment. Sizes in MiB, CPU in seconds since its start."""
+    """A snapshot of one process. Sizes are in MiB, and CPU time is in seconds since the process started."""
 
     resident_mib: float
     peak_mib: float
@@ -22,17 +22,14 @@ class Usage:
 
 
 def usage(pid: int) -> Usage:
-    """
-    Raises:
-        FileNotFoundError: there is no such process.
-    """
+    """Return the current usage of a process. Raises FileNotFoundError if it does not exist."""
     proc = Path("/proc") / str(pid)
     status = dict(
         line.split(":", 1)
         for line in (proc / "status").read_text(encoding="ascii").splitlines()
         if ":" in line
     )
-    # The name, in brackets, may hold spaces.
+    # The process name, in parentheses, may contain spaces.
     after_name = (proc / "stat").read_text(encoding="utf-8", errors="replace").rsplit(")", 1)[1].split()
     return Usage(
         int(status["VmRSS"].split()[0]) / 1024,
@@ -44,14 +41,14 @@ def usage(pid: int) -> Usage:
 
 
 def idle_cpu_percent(pid: int, seconds: float) -> float:
-    """Of one core, while nobody asks anything."""
+    """Return the CPU usage of an idle process over `seconds`, as a percentage of one core."""
     before, began = usage(pid).cpu_s, time.monotonic()
     time.sleep(seconds)
     return 100 * (usage(pid).cpu_s - before) / (time.monotonic() - began)
 
 
 def disk_mib(folder: Path) -> tuple[float, float]:
-    """(what the files below a folder take on the disk, what they would take at their full lengths), in MiB."""
+    """Return the allocated size and the apparent size of the files under `folder`, in MiB."""
     blocks = length = 0
     for path, _, names in os.walk(folder):
         for name in names:
@@ -62,7 +59,7 @@ def disk_mib(folder: Path) -> tuple[float, float]:
 
 
 def drop_cached(folder: Path) -> None:
-    """Put the files below a folder out of the page cache, so that the next read comes from the disk."""
+    """Evict the files under `folder` from the page cache, so that the next read comes from disk."""
     os.sync()
     for path, _, names in os.walk(folder):
         for name in names:

@@ -1,4 +1,4 @@
-"""`python -m examples.demo`: exactly once over 336,776 real flights, the broker killed twice. Exit code 1 if not so."""
+"""Entry point of `python -m examples.demo`. Exits with code 1 if an exactly-once check fails."""
 
 import contextlib
 import logging
@@ -18,13 +18,13 @@ from examples.demo.run import DemoFailed, Run, free_suffix
 from examples.demo.screen import Screen
 from examples.demo.server import BrokerFailed, Server
 
-LEAST_FLIGHTS = 1_000
-"""Fewer would not fill the transactions that the broker is killed in."""
+MIN_FLIGHTS = 1_000
+"""With fewer flights, the transactions in which the broker is killed would not fill up."""
 
 
 @contextlib.contextmanager
 def own_server(data: Path | None, keep: bool) -> Iterator[Server]:
-    """A broker of our own, ended however the block is left; its folder goes unless it was given or is kept."""
+    """Run a broker for the duration of the block. Its directory is removed unless `data` or `keep` is set."""
     folder = data or Path(tempfile.mkdtemp(prefix="sealog-demo-"))
     server = Server(folder)
     try:
@@ -37,13 +37,13 @@ def own_server(data: Path | None, keep: bool) -> Iterator[Server]:
 
 
 @click.command()
-@click.option("--bootstrap-server", metavar="HOST:PORT", help="Use a running broker; it is not killed then.")
+@click.option("--bootstrap-server", metavar="HOST:PORT", help="Use a running broker, and do not kill it.")
 @click.option(
-    "--data", type=click.Path(path_type=Path), help="Folder for the broker's data, kept afterwards."
+    "--data", type=click.Path(path_type=Path), help="Directory for the broker's data, kept afterwards."
 )
 @click.option(
     "--flights",
-    type=click.IntRange(LEAST_FLIGHTS, FLIGHTS_IN_FILE),
+    type=click.IntRange(MIN_FLIGHTS, FLIGHTS_IN_FILE),
     default=FLIGHTS_IN_FILE,
     show_default=True,
     help="How many of the flights to stream.",
@@ -54,7 +54,7 @@ def own_server(data: Path | None, keep: bool) -> Iterator[Server]:
 def main(bootstrap_server: str | None, data: Path | None, flights: int, keep: bool) -> None:
     """Stream the flights of 2013 through two topics in transactions, and count what comes out."""
     logging.getLogger("kafka").setLevel(logging.CRITICAL + 1)
-    # So that the broker and the workers are ended then too.
+    # Exit through the cleanup handlers, so that SIGTERM also stops the broker and the workers.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     try:
         data_file()
@@ -73,7 +73,7 @@ def main(bootstrap_server: str | None, data: Path | None, flights: int, keep: bo
 
 
 def serve_until_interrupted(server: Server) -> None:
-    """Say how to reach the broker, and wait for Ctrl-C or for the broker to exit."""
+    """Print the broker's addresses, then wait for Ctrl-C or for the broker to exit."""
     with contextlib.suppress(KeyboardInterrupt):
         click.echo(
             f"\nConsole:  http://{server.admin_address}\n"

@@ -1,7 +1,6 @@
-"""The readers' side of the account: both topics from start to end, read_committed, by new consumers.
+"""Reads both topics from start to end with new read_committed consumers, and compares the result with the ledger.
 
-What they saw is held against the ledger. A record of an aborted transaction, one seen twice or one not seen is
-counted here, and every count that should be zero and isn't makes the audit fail.
+The audit fails if a record is lost or duplicated, or if a record of an aborted transaction is visible.
 """
 
 import json
@@ -25,7 +24,7 @@ READERS = 2
 
 @dataclass
 class Seen:
-    """What a reader found in its partitions."""
+    """Counts of what a consumer read from its partitions."""
 
     numbers: Counter[int] = field(default_factory=Counter)
     transactions: Counter[str] = field(default_factory=Counter)
@@ -35,7 +34,7 @@ class Seen:
     arrivals: Counter[str] = field(default_factory=Counter)
     wrong_keys: int = 0
     lag: int = 0
-    """End offset less the reader's position, when it had read all."""
+    """The end offset minus the consumer's position when it stopped reading."""
 
     def add(self, other: "Seen") -> None:
         self.numbers.update(other.numbers)
@@ -74,7 +73,7 @@ def read_totals_topic(plan: Plan, partitions: list[int]) -> Seen:
 
 
 def _read(plan: Plan, topic: str, partitions: list[int], seen: Seen) -> Iterator[Any]:
-    """Every committed record of the partitions. Raises TimeoutError when the reader does not get to the end."""
+    """Yield every committed record. After STUCK_S without progress, stop and record the rest in `seen.lag`."""
     consumer = KafkaConsumer(
         **client_settings(plan),
         isolation_level="read_committed",
@@ -102,7 +101,7 @@ def _read(plan: Plan, topic: str, partitions: list[int], seen: Seen) -> Iterator
 
 
 def group_lag(plan: Plan) -> int:
-    """What a monitor shows for stage 2: end offset less committed offset, over all partitions of `flights`."""
+    """Return the consumer lag of stage 2: end offset minus committed offset, summed over all partitions."""
     consumer = KafkaConsumer(
         **client_settings(plan),
         group_id=plan.totals_group,
@@ -117,7 +116,7 @@ def group_lag(plan: Plan) -> int:
 
 
 class Row(NamedTuple):
-    """One topic's figures, in records. `lag` is that of its reader: stage 2's group, and the audit's own."""
+    """One topic's record counts. `lag` is that of stage 2 for flights, and that of the audit for airport-totals."""
 
     topic: str
     committed: int
@@ -157,7 +156,7 @@ def audit(plan: Plan, ledger: Ledger, expected: Totals, context: SpawnContext) -
 def judge(
     plan: Plan, ledger: Ledger, expected: Totals, flights: Seen, totals: Seen, lag_of_group: int
 ) -> Verdict:
-    """Pure: the two sides of the account against each other and against the plain computation."""
+    """Compare what consumers saw with the ledger and with the expected totals. Does no I/O."""
     of_flights, of_totals = ledger.stages["flights"], ledger.stages["airport-totals"]
     doubled_flights = sum(count - 1 for count in flights.numbers.values())
     rows = [
@@ -167,7 +166,7 @@ def judge(
     missing = plan.flights - len(flights.numbers)
     shown = _of_aborted(of_flights, flights) + _of_aborted(of_totals, totals)
     parts = _parts(of_flights, flights) + _parts(of_totals, totals)
-    strangers = _strangers(of_flights, flights) + _strangers(of_totals, totals)
+    unknown = _count_unknown(of_flights, flights) + _count_unknown(of_totals, totals)
     counted = sum(totals.departures.values())
     checks = [
         Check(not any(row.lost for row in rows), "no acknowledged record is lost"),
@@ -175,7 +174,7 @@ def judge(
         Check(missing == 0, f"every flight of the file is there ({plan.flights:,} less {missing:,})"),
         Check(shown == 0, f"no record of an aborted transaction is seen ({shown:,})"),
         Check(parts == 0, f"every transaction is seen whole or not at all ({parts:,} in part)"),
-        Check(strangers == 0, f"no record is of an unknown transaction ({strangers:,})"),
+        Check(unknown == 0, f"no record is of an unknown transaction ({unknown:,})"),
         Check(not any(row.lag for row in rows), "lag is 0"),
         Check(
             flights.by_carrier == expected.by_carrier and flights.wrong_keys == 0,
@@ -191,7 +190,7 @@ def judge(
 
 
 def _row(topic: str, ledger: StageLedger, seen: Seen, doubled: int, lag: int) -> Row:
-    """Transactions that got no answer count as what the readers found them to be."""
+    """Build one topic's row. An undecided transaction counts as committed if consumers saw any of its records."""
     found = {name: records for name, records in ledger.undecided.items() if seen.transactions[name]}
     not_found = sum(records for name, records in ledger.undecided.items() if name not in found)
     committed = ledger.committed | found
@@ -212,11 +211,11 @@ def _of_aborted(ledger: StageLedger, seen: Seen) -> int:
 
 
 def _parts(ledger: StageLedger, seen: Seen) -> int:
-    """Transactions of which some records are seen and some are not."""
+    """Count the transactions that are only partly visible."""
     everything = ledger.committed | ledger.aborted | ledger.undecided
     return sum(seen.transactions[name] not in (0, records) for name, records in everything.items())
 
 
-def _strangers(ledger: StageLedger, seen: Seen) -> int:
+def _count_unknown(ledger: StageLedger, seen: Seen) -> int:
     known = ledger.committed.keys() | ledger.aborted.keys() | ledger.undecided.keys()
     return sum(count for name, count in seen.transactions.items() if name not in known)

@@ -1,7 +1,8 @@
-"""Stage 1: the file into the topic `flights`, keyed by carrier, a few thousand flights per transaction.
+"""Stage 1: writes the file to the topic `flights`, keyed by carrier, with up to 2,000 flights per transaction.
 
-Exactly once because the position in the file is committed as a group offset inside the same transaction as the
-flights before it: after an error the feeder asks for that offset and goes on from there, whatever it believed.
+Each transaction also commits the position in the file as a consumer group offset. After an error the feeder resumes
+from
+the committed offset, so each flight is written exactly once.
 """
 
 from kafka import KafkaConsumer, TopicPartition
@@ -10,7 +11,7 @@ from kafka.structs import ConsumerGroupMetadata
 
 from examples.demo.flights import Flight, encode, read_flights
 from examples.demo.plan import FEEDERS, KillOrder, Plan, Report, Stage, Wires, client_settings
-from examples.demo.transactions import Transactions, patiently
+from examples.demo.transactions import Transactions, with_retries
 
 STAGE: Stage = "flights"
 
@@ -25,7 +26,7 @@ class Feeder:
         wires.go.wait()
         self._slot = TopicPartition(plan.source_topic, worker)
         self._transactions = Transactions(plan, STAGE, worker)
-        self._offsets = patiently(self._open)
+        self._offsets = with_retries(self._open)
 
     def _open(self) -> KafkaConsumer:
         return KafkaConsumer(
@@ -36,8 +37,8 @@ class Feeder:
         )
 
     def _committed_position(self) -> int:
-        """Where to go on. Nothing of ours is open when this is asked, so the answer is final."""
-        return patiently(lambda: self._offsets.committed(self._slot, timeout_ms=5_000)) or 0
+        """Return the position to resume from. The feeder has no open transaction here, so the value is final."""
+        return with_retries(lambda: self._offsets.committed(self._slot, timeout_ms=5_000)) or 0
 
     def run(self) -> None:
         position = self._committed_position()
@@ -48,7 +49,7 @@ class Feeder:
         self._offsets.close()
 
     def _write(self, chunk: list[Flight], position: int) -> int:
-        """One transaction, committed or aborted; where to go on."""
+        """Write `chunk` in one transaction, commit or abort it, and return the position to continue from."""
         end = position + len(chunk)
         transactions = self._transactions
         name = transactions.next_name()
@@ -61,7 +62,7 @@ class Feeder:
             order = self._kill_order
             if order and half and not transactions.is_to_abort() and order.is_due(position):
                 transactions.flush()
-                order.carry_out(self._wires, report._replace(kind="kill-me"))
+                order.request_kill(self._wires, report._replace(kind="kill-me"))
             self._send(chunk[half:], name)
             transactions.send_offsets(
                 {self._slot: end}, ConsumerGroupMetadata(group_id=self._plan.feeder_group), name
@@ -73,7 +74,7 @@ class Feeder:
                 return position
             transactions.commit()
         except KafkaError as error:
-            transactions.start_over()
+            transactions.replace_producer()
             position = self._committed_position()
             self._wires.reports.put(
                 report._replace(kind="in-doubt", resolved=position >= end, message=repr(error))

@@ -1,4 +1,4 @@
-"""The clients' side of the account: which transactions were acknowledged, aborted, or never answered."""
+"""The producers' view: which transactions were committed, aborted, or left without a known outcome."""
 
 from dataclasses import dataclass, field
 
@@ -7,12 +7,12 @@ from examples.demo.plan import Report, Stage
 
 @dataclass
 class StageLedger:
-    """Records per transaction, by what the workers know of its end."""
+    """The record count of each transaction, grouped by the outcome that the worker saw."""
 
     committed: dict[str, int] = field(default_factory=dict)
     aborted: dict[str, int] = field(default_factory=dict)
     undecided: dict[str, int] = field(default_factory=dict)
-    """No answer, and the committed offsets no longer tell: only the readers can."""
+    """Transactions whose outcome neither a response nor the committed offsets revealed. The audit decides them."""
     in_doubt: int = 0
     flights: int = 0
     """Flights in committed transactions."""

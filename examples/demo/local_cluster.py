@@ -1,6 +1,6 @@
-"""`./run cluster`: a cluster of brokers on this machine, to look at; Ctrl-C ends it.
+"""`./run cluster`: runs a cluster of brokers on this machine until Ctrl-C.
 
-Data and logs of the nodes are in a temporary folder, which goes with it, or in the one that is named.
+Data and logs go to the directory given with --data, or to a temporary directory that is removed on exit.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ STOP_TIMEOUT_S = 20.0
 
 
 class LocalCluster:
-    """Nodes 1 to `size` as processes. Whatever happens in a `with` block, they have ended when it is left."""
+    """Nodes 1 to `size`, each in its own process. Leaving the `with` block stops all of them."""
 
     def __init__(self, folder: Path, size: int) -> None:
         self.folder = folder
@@ -44,13 +44,13 @@ class LocalCluster:
 
     def command(self, node: int) -> list[str]:
         data = str(self.folder / f"node-{node}")
-        words = [sys.executable, "-m", "broker", "serve", "--data", data, "--listen", self.addresses[node]]
-        words += ["--admin-listen", self.admin[node]]
+        args = [sys.executable, "-m", "broker", "serve", "--data", data, "--listen", self.addresses[node]]
+        args += ["--admin-listen", self.admin[node]]
         if len(self.nodes) == 1:
-            return words
+            return args
         peers = ",".join(f"{peer}={address}" for peer, address in self.peers.items())
         secret = str(self.folder / "cluster-secret")
-        return [*words, "--node-id", str(node), "--peers", peers, "--cluster-secret-file", secret]
+        return [*args, "--node-id", str(node), "--peers", peers, "--cluster-secret-file", secret]
 
     def log(self, node: int) -> Path:
         return self.folder / f"node-{node}.log"
@@ -62,16 +62,16 @@ class LocalCluster:
             secret.chmod(0o600)
         for node in self.nodes:
             with self.log(node).open("ab") as log:
-                # Ctrl-C goes to this process, which ends them in order.
+                # A new session keeps Ctrl-C from reaching the nodes; this process stops them with SIGTERM.
                 self.processes[node] = subprocess.Popen(
                     self.command(node), stdout=log, stderr=log, start_new_session=True
                 )
 
     def wait(self) -> Overview:
-        """The overview of the cluster, once all nodes are ready.
+        """Wait until all nodes are ready and return the cluster overview.
 
         Raises:
-            click.ClickException: a node has ended, or they do not come together in time.
+            click.ClickException: A node exited, or the cluster was not ready within START_TIMEOUT_S.
         """
         deadline = time.monotonic() + START_TIMEOUT_S
         while True:
@@ -81,15 +81,15 @@ class LocalCluster:
                 if [node.status for node in seen.nodes] == ["ready"] * len(self.nodes):
                     return seen
             if time.monotonic() > deadline:
-                raise click.ClickException(f"the nodes do not come together; their logs are in {self.folder}")
+                raise click.ClickException(f"the cluster did not become ready; see the logs in {self.folder}")
             time.sleep(0.1)
 
     def check(self) -> None:
-        """Raises click.ClickException with the end of its log where a node has ended by itself."""
+        """Raise click.ClickException, with the tail of the node's log, if a node has exited."""
         for node, process in self.processes.items():
             if process.poll() is not None:
                 text = self.log(node).read_text(errors="replace")[-1500:]
-                raise click.ClickException(f"node {node} ended with {process.returncode}:\n{text}")
+                raise click.ClickException(f"node {node} exited with code {process.returncode}:\n{text}")
 
     def stop(self) -> None:
         for process in self.processes.values():
@@ -129,17 +129,19 @@ def _next_steps(cluster: LocalCluster) -> list[str]:
     if len(cluster.nodes) > 1:
         steps += [
             f"  ./run cluster drain {last} --bootstrap-server {first}",
-            f"  kill -9 {cluster.processes[last].pid}        # node {last}; the others go on",
+            f"  kill -9 {cluster.processes[last].pid}        # node {last}; the others keep running",
         ]
-    return [*steps, "", f"Data and logs: {cluster.folder}", "Ctrl-C ends it."]
+    return [*steps, "", f"Data and logs: {cluster.folder}", "Ctrl-C stops the cluster."]
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--nodes", default=3, show_default=True, type=click.IntRange(min=1, max=9), help="How many.")
-@click.option("--data", metavar="DIR", help="Where data and logs go.  [default: a temporary folder]")
+@click.option(
+    "--nodes", default=3, show_default=True, type=click.IntRange(min=1, max=9), help="Number of nodes."
+)
+@click.option("--data", metavar="DIR", help="Directory for data and logs.  [default: a temporary directory]")
 def main(nodes: int, data: str | None) -> None:
-    """Start a cluster of brokers on this machine, show it, and end it by Ctrl-C."""
-    # Ctrl-C by hand as well: started in a shell's background it would be ignored.
+    """Start a cluster of brokers on this machine, print its status, and run until Ctrl-C."""
+    # SIGINT needs an explicit handler too, because a shell starts background jobs with SIGINT ignored.
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, _interrupt)
     with tempfile.TemporaryDirectory(prefix="sealog-cluster-") as scratch:
@@ -154,7 +156,7 @@ def main(nodes: int, data: str | None) -> None:
                 for node, process in cluster.processes.items():
                     if node not in ended and process.poll() is not None:
                         ended.add(node)
-                        click.echo(f"node {node} has ended")
+                        click.echo(f"node {node} has exited")
         click.echo("ended")
 
 

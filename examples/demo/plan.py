@@ -1,4 +1,4 @@
-"""What main and the worker processes agree on: names, sizes, and the events that workers report."""
+"""Definitions shared by the main process and the workers: names, sizes and worker reports."""
 
 from dataclasses import dataclass
 from multiprocessing.queues import Queue
@@ -16,7 +16,7 @@ Stage = Literal["flights", "airport-totals"]
 
 @dataclass(frozen=True)
 class Plan:
-    """One run. Topics, groups and transactional ids end in the suffix, so that runs can share a broker."""
+    """The parameters of one run. Topic, group and transactional ids end in `suffix`, so runs can share a broker."""
 
     bootstrap: str
     flights: int
@@ -25,8 +25,10 @@ class Plan:
 
     @property
     def source_topic(self) -> str:
-        """Holds nothing: partition n stands for the n-th shard of the file, so that a position in the shard
-        can be committed like any offset, inside the transaction that wrote the flights before it."""
+        """An empty topic whose partition n represents shard n of the file.
+
+        It lets a feeder commit its file position as an ordinary offset, in the transaction that writes the flights.
+        """
         return f"flights-file{self.suffix}"
 
     @property
@@ -57,13 +59,14 @@ Kind = Literal["committed", "aborted", "in-doubt", "kill-me", "idle", "done", "f
 
 
 class Report(NamedTuple):
-    """What a worker tells main.
+    """A message from a worker to the main process. `kind` is one of:
 
-    committed, aborted: the broker acknowledged this end of the transaction.
-    in-doubt: an error came instead; `resolved` says what the broker said afterwards, None when only the readers
-        can tell.
-    kill-me: a transaction is open with acknowledged records in it; the worker waits until the broker is dead.
-    idle: nothing left to read in `partitions`.
+    committed, aborted: The broker acknowledged this outcome.
+    in-doubt: The transaction failed with an error. `resolved` says whether it committed, or is None if that is
+    unknown.
+    kill-me: A transaction with acknowledged records is open, and the worker waits until the broker has been killed.
+    idle: The worker has read `partitions` to the end.
+    done, failed: The worker is exiting.
     """
 
     kind: Kind
@@ -83,32 +86,31 @@ class Wires:
 
     reports: "Queue[Report]"
     go: Event
-    """The topics are there."""
+    """Set once the topics exist."""
     stop: Event
-    """Everything is read: leave."""
+    """Set once all input is processed, to make the workers exit."""
 
 
 @dataclass(frozen=True)
 class KillOrder:
-    """One stage's order to have the broker killed: once, by whichever of its workers gets so far first."""
+    """Makes the first worker of a stage that has processed `at` flights request one broker kill."""
 
     at: int
-    """Flights that a worker has behind it by then."""
     permit: Semaphore
     killed: Event
 
     def is_due(self, done: int) -> bool:
-        """Whether the asking worker is the one; True only once."""
+        """Return whether the calling worker should request the kill. True at most once across all workers."""
         return done >= self.at and self.permit.acquire(block=False)
 
-    def carry_out(self, wires: Wires, report: Report) -> None:
-        """Have the broker killed, and go on only when it is dead."""
+    def request_kill(self, wires: Wires, report: Report) -> None:
+        """Ask the main process to kill the broker, and wait until it has."""
         wires.reports.put(report)
         self.killed.wait()
 
 
 def client_settings(plan: Plan) -> dict[str, Any]:
-    """Settings of every client: a broker that was killed is looked for again at once, not after seconds."""
+    """Return the settings common to all clients. Short backoffs make them reconnect quickly after a kill."""
     return {
         "bootstrap_servers": plan.bootstrap,
         "reconnect_backoff_ms": 20,

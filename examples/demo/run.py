@@ -1,4 +1,4 @@
-"""The course of the demo: start, stream, kill, go on, stop, count."""
+"""Drives one run of the demo: starts the workers, kills and restarts the broker, and audits the result."""
 
 import multiprocessing
 import queue
@@ -30,12 +30,12 @@ SILENCE_S = 120.0
 
 
 class DemoFailed(RuntimeError):
-    """A worker failed or nothing moves any more: there is nothing to count."""
+    """A worker failed or the run stalled, so there is no result to audit."""
 
 
 @dataclass
 class Run:
-    """One run against `plan.bootstrap`; `server` is the broker's process when it is the demo's own."""
+    """One run against `plan.bootstrap`. `server` is the broker process if the demo started it."""
 
     plan: Plan
     screen: Screen
@@ -66,13 +66,13 @@ class Run:
         return verdict
 
     def _stream(self, wires: Wires, orders: dict[Stage, KillOrder]) -> None:
-        """Follow the workers' reports until all flights are through both stages and all workers have left."""
+        """Handle worker reports until all flights have passed both stages and all workers have exited."""
         left = FEEDERS + TOTALLERS
         while left:
             try:
                 report = wires.reports.get(timeout=SILENCE_S)
             except queue.Empty:
-                raise DemoFailed(f"nothing has moved for {SILENCE_S:.0f} s") from None
+                raise DemoFailed(f"no worker reported progress for {SILENCE_S:.0f} s") from None
             if report.kind == "failed":
                 raise DemoFailed(f"{LABELS[report.stage]}, worker {report.worker}: {report.message}")
             if report.kind == "done":
@@ -95,7 +95,7 @@ class Run:
         self._idle.clear()
         self.ledger.enter(report)
         if report.kind == "in-doubt":
-            outcome = {True: "it was committed", False: "it is done again", None: "the readers will tell"}
+            outcome = {True: "it was committed", False: "it will be retried", None: "the audit will decide"}
             self.screen.tell(
                 f"{LABELS[report.stage]}: transaction {report.transaction} got no answer;"
                 f" {outcome[report.resolved]} ({report.message})"
@@ -118,7 +118,7 @@ class Run:
 
 
 def free_suffix(bootstrap: str) -> str:
-    """The first of '', '-2', '-3', ... that no topic of an earlier run on this broker uses."""
+    """Return the first topic suffix out of '', '-2', '-3', ... that no earlier run on this broker has used."""
     number = 1
     plan = Plan(bootstrap, 0, "", False)
     admin = KafkaAdminClient(**client_settings(plan))

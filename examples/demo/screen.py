@@ -1,4 +1,4 @@
-"""What the demo shows: a progress bar on a terminal, plain lines anywhere else, the same table on both."""
+"""The demo's output: progress bars on a terminal or plain lines elsewhere, followed by the result table."""
 
 from types import TracebackType
 from typing import Self
@@ -16,7 +16,7 @@ LABELS: dict[Stage, str] = {"flights": "stage 1: flights", "airport-totals": "st
 
 
 class Screen:
-    """Use it as a context manager around the work; tell() and advance() are for main's thread only."""
+    """A context manager that displays progress. Call `tell` and `advance` from the main thread only."""
 
     def __init__(self, flights: int) -> None:
         self._console = Console(highlight=False, soft_wrap=True)
@@ -51,7 +51,7 @@ class Screen:
         self._console.print(text, markup=False)
 
     def advance(self, stage: Stage, flights: int) -> None:
-        """More flights have been committed in this stage."""
+        """Add `flights` newly committed flights to the progress of `stage`."""
         before = self._done[stage] * PLAIN_STEPS // self._flights
         self._done[stage] += flights
         if self._progress:

@@ -1,4 +1,4 @@
-"""The broker of the demo, in a process of its own: started, killed without warning, started again on its data."""
+"""The demo's broker process, which can be killed and restarted on the same data."""
 
 import socket
 import subprocess
@@ -14,11 +14,11 @@ START_TIMEOUT_S = 60.0
 
 
 class BrokerFailed(RuntimeError):
-    """The broker ended by itself or never answered."""
+    """The broker exited unexpectedly or did not start accepting connections."""
 
 
 class Server:
-    """`sealog serve` on one folder and one port. Its output goes to a file beside the data."""
+    """A `sealog serve` process with a fixed directory and port. Its output goes to broker.log in that directory."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -37,7 +37,7 @@ class Server:
         return [sys.executable, "-m", "broker", "serve", "--data", str(data), *addresses]
 
     def start(self) -> None:
-        """Start and wait until it accepts connections. Raises BrokerFailed."""
+        """Start the broker and wait until it accepts connections. Raises BrokerFailed if it does not."""
         self.folder.mkdir(parents=True, exist_ok=True)
         with open(self.log, "ab") as log:
             self._process = subprocess.Popen(
@@ -51,7 +51,9 @@ class Server:
         deadline = time.monotonic() + START_TIMEOUT_S
         while True:
             if self._process.poll() is not None:
-                raise BrokerFailed(f"the broker ended with {self._process.returncode}:\n{self.log_tail()}")
+                raise BrokerFailed(
+                    f"the broker exited with code {self._process.returncode}:\n{self.log_tail()}"
+                )
             try:
                 socket.create_connection(("127.0.0.1", self.port), timeout=1).close()
                 return
@@ -61,7 +63,7 @@ class Server:
                 time.sleep(0.02)
 
     def kill(self) -> None:
-        """SIGKILL: no warning, no last words."""
+        """Kill the broker with SIGKILL."""
         assert self._process is not None
         self._process.kill()
         self._process.wait()
@@ -70,7 +72,7 @@ class Server:
         return self._process is not None and self._process.poll() is None
 
     def end(self) -> None:
-        """Stop it in order, or by force after a while; harmless when it isn't running."""
+        """Stop the broker with SIGTERM, or with SIGKILL after 20 s. Does nothing if it is not running."""
         if self._process is None or self._process.poll() is not None:
             return
         self._process.terminate()

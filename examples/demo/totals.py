@@ -1,8 +1,10 @@
-"""Stage 2: from `flights` to `airport-totals`, consume-transform-produce, what read_committed shows and no more.
+"""Stage 2: a read_committed consume-transform-produce loop from `flights` to `airport-totals`.
 
-Each transaction takes what one poll gave, writes one record per airport in it (how many departures and arrivals
-it adds) and commits the offsets of its input with the generation of its consumer (KIP-447). After an error the
-consumer goes back to the committed offsets, which say whether the transaction counted.
+Each transaction processes the records of one poll. It writes one record per airport, with the departures and
+arrivals to
+add, and commits the input offsets with the consumer's group metadata (KIP-447). After an error the consumer rewinds
+to
+the committed offsets, which show whether the transaction committed.
 """
 
 import json
@@ -15,7 +17,7 @@ from kafka.structs import OffsetAndMetadata
 
 from examples.demo.flights import FlightRecord, decode
 from examples.demo.plan import KillOrder, Plan, Report, Stage, Wires, client_settings
-from examples.demo.transactions import Transactions, patiently
+from examples.demo.transactions import Transactions, with_retries
 
 STAGE: Stage = "airport-totals"
 
@@ -33,11 +35,11 @@ class Totaller:
         self._done = 0
         wires.go.wait()
         self._transactions = Transactions(plan, STAGE, worker)
-        # The other stage's kill may fall into any of this.
-        self._consumer = patiently(self._open)
-        # A poll that runs out while kafka-python 3.0.12 rejoins for news of its topics' partitions loses the
-        # assignment for good. So let there be no news: learn of the partitions before the first join.
-        patiently(lambda: self._consumer.partitions_for_topic(plan.flights_topic))
+        # The other stage may have the broker killed at any point during this setup.
+        self._consumer = with_retries(self._open)
+        # kafka-python 3.0.12 loses its assignment permanently if a poll times out during a rejoin caused by new
+        # partition metadata. Fetching the metadata before the first join avoids that rejoin.
+        with_retries(lambda: self._consumer.partitions_for_topic(plan.flights_topic))
 
     def _open(self) -> KafkaConsumer:
         plan = self._plan
@@ -58,7 +60,7 @@ class Totaller:
             try:
                 batches = self._consumer.poll(timeout_ms=300)
             except KafkaError:
-                # The broker is away. Whatever the poll may have taken was not processed: back to what was.
+                # The broker is down. The poll may have advanced past unprocessed records, so rewind.
                 self._rewind()
                 continue
             if batches:
@@ -75,8 +77,8 @@ class Totaller:
             positions = {each: self._consumer.position(each, timeout_ms=1_000) for each in partitions}
             if any((positions[each] or 0) < end for each, end in ends.items()):
                 return
-            # Aborted records may lie behind the offset that the last transaction committed. Not left to the end: the
-            # first worker that leaves begins a rebalance, in which no other can commit.
+            # Aborted records may follow the last committed offset, so commit the position. This cannot wait until
+            # shutdown: the first worker to leave starts a rebalance, during which the others cannot commit.
             self._consumer.commit(timeout_ms=1_000)
         except KafkaError:
             return
@@ -84,7 +86,7 @@ class Totaller:
         self._wires.reports.put(Report("idle", STAGE, self._worker, partitions=numbers))
 
     def _process(self, batches: dict[TopicPartition, list[Any]]) -> None:
-        """One transaction, committed or aborted."""
+        """Process the records of one poll in one transaction, and commit or abort it."""
         offsets = {partition: records[-1].offset + 1 for partition, records in batches.items()}
         flights = [decode(record.value) for records in batches.values() for record in records]
         totals = add_up(flights)
@@ -99,7 +101,7 @@ class Totaller:
             for index, (airport, (departures, arrivals)) in enumerate(totals.items()):
                 if order and is_due and index == half:
                     transactions.flush()
-                    order.carry_out(self._wires, report._replace(kind="kill-me"))
+                    order.request_kill(self._wires, report._replace(kind="kill-me"))
                 value = encode_total(name, departures, arrivals)
                 transactions.send(self._plan.totals_topic, airport.encode(), value)
             transactions.send_offsets(offsets, self._consumer.group_metadata(), name)
@@ -111,7 +113,7 @@ class Totaller:
                 return
             transactions.commit()
         except KafkaError as error:
-            transactions.start_over()
+            transactions.replace_producer()
             resolved = self._was_committed(name, offsets)
             self._rewind()
             self._wires.reports.put(report._replace(kind="in-doubt", resolved=resolved, message=repr(error)))
@@ -120,7 +122,7 @@ class Totaller:
         self._wires.reports.put(report)
 
     def _was_committed(self, name: str, offsets: dict[TopicPartition, int]) -> bool | None:
-        """What the committed offsets say of an ended transaction. None when another member took over meanwhile."""
+        """Infer from the committed offsets whether a transaction committed. None if a later one overwrote them."""
         for partition, offset in offsets.items():
             found = self._committed(partition)
             if found is None or found.offset < offset:
@@ -135,7 +137,7 @@ class Totaller:
             self._consumer.seek(partition, found.offset if found else 0)
 
     def _committed(self, partition: TopicPartition) -> OffsetAndMetadata | None:
-        return patiently(lambda: self._consumer.committed(partition, metadata=True, timeout_ms=5_000))
+        return with_retries(lambda: self._consumer.committed(partition, metadata=True, timeout_ms=5_000))
 
 
 def add_up(flights: list[FlightRecord]) -> dict[str, tuple[int, int]]:

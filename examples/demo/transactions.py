@@ -1,12 +1,15 @@
-"""One transactional producer that outlives errors, the same for both stages.
+"""A transactional producer that recovers from errors, used by both stages.
 
-Any error leaves a transaction in doubt: the commit may or may not have reached the broker. So the next producer
-is made with the same transactional.id: its init_transactions() fences the old one and returns when the open
-transaction, if there was one, has its outcome. Only then does the stage ask how far the committed offsets are.
-They were part of the transaction, so they say which way it ended, and what to do (again) next.
+After any error the outcome of the transaction is unknown, because the commit may or may not have reached the
+broker. The
+stage creates a new producer with the same transactional.id. Its init_transactions() fences the old producer and
+returns
+once any open transaction has ended. Only then does the stage read the committed offsets. They were part of the
+transaction, so they show whether it committed and where to resume.
 
-A transactional request that kafka-python 3.0.12 makes while the broker is away is lost, and the call waits for
-ever: hence a deadline around every call, and a new producer when it has passed.
+kafka-python 3.0.12 drops a transactional request made while the broker is down, and the call then blocks forever.
+Such
+calls therefore have a deadline, after which the producer is replaced.
 """
 
 import contextlib
@@ -28,7 +31,7 @@ BROKER_MISSING_S = 60.0
 
 
 def within_deadline(call: Callable[[], None]) -> None:
-    """Make a blocking call; raises KafkaTimeoutError when it is not back in time (its thread is left behind)."""
+    """Run a blocking call in a thread. After CALL_DEADLINE_S, abandon the thread and raise KafkaTimeoutError."""
     outcome: queue.SimpleQueue[BaseException | None] = queue.SimpleQueue()
 
     def run() -> None:
@@ -48,8 +51,8 @@ def within_deadline(call: Callable[[], None]) -> None:
         raise error
 
 
-def patiently(call: Callable[[], Result]) -> Result:
-    """Repeat a call that may be repeated until there is a broker to answer it, for up to a minute."""
+def with_retries(call: Callable[[], Result]) -> Result:
+    """Retry an idempotent call on KafkaError, for up to BROKER_MISSING_S."""
     deadline = time.monotonic() + BROKER_MISSING_S
     while True:
         try:
@@ -61,17 +64,17 @@ def patiently(call: Callable[[], Result]) -> Result:
 
 
 class Transactions:
-    """A transactional producer and the numbers of its transactions."""
+    """A transactional producer that numbers its transactions."""
 
     def __init__(self, plan: Plan, stage: Stage, worker: int) -> None:
         self._plan = plan
         self._transactional_id = plan.transactional_id(stage, worker)
         self._worker = worker
         self._count = 0
-        self._producer = patiently(self._open)
+        self._producer = with_retries(self._open)
 
     def _open(self) -> KafkaProducer:
-        """A new producer with our id. It fences whatever went before."""
+        """Create a producer with this worker's transactional id, which fences all earlier ones."""
         producer = KafkaProducer(
             **client_settings(self._plan),
             transactional_id=self._transactional_id,
@@ -82,23 +85,23 @@ class Transactions:
         try:
             within_deadline(producer.init_transactions)
         except KafkaError:
-            self._let_go(producer)
+            self._discard(producer)
             raise
         return producer
 
     @staticmethod
-    def _let_go(producer: KafkaProducer) -> None:
-        """Close it if it lets itself be closed. Records it still holds may keep it: fencing is what stops it."""
+    def _discard(producer: KafkaProducer) -> None:
+        """Try to close the producer. Buffered records can block the close; fencing stops the producer regardless."""
         with contextlib.suppress(KafkaError):
             within_deadline(lambda: producer.close(timeout=0.1))
 
     def next_name(self) -> str:
-        """The name of the transaction to begin next, unique in its stage; its records carry it."""
+        """Return a name for the next transaction, unique within the stage. Its records carry this name."""
         self._count += 1
         return f"{self._worker}:{self._count}"
 
     def is_to_abort(self) -> bool:
-        """Whether the transaction named last is one of those that are aborted on purpose."""
+        """Return whether the current transaction is one of those that the demo aborts on purpose."""
         return self._count % ABORT_EVERY == ABORT_EVERY // 2
 
     def begin(self) -> None:
@@ -113,7 +116,7 @@ class Transactions:
     def send_offsets(
         self, offsets: Mapping[TopicPartition, int], group: ConsumerGroupMetadata, transaction: str
     ) -> None:
-        """The transaction's name goes along as the offsets' metadata: it tells later whose they are."""
+        """Add offsets to the transaction, with its name as metadata so that their writer can be identified later."""
         wanted = {
             partition: OffsetAndMetadata(offset, transaction, -1) for partition, offset in offsets.items()
         }
@@ -125,10 +128,10 @@ class Transactions:
     def abort(self) -> None:
         within_deadline(self._producer.abort_transaction)
 
-    def start_over(self) -> None:
-        """After an error: let go of the producer and fence it with a new one."""
-        self._let_go(self._producer)
-        self._producer = patiently(self._open)
+    def replace_producer(self) -> None:
+        """Replace the producer after an error. The new producer fences the old one."""
+        self._discard(self._producer)
+        self._producer = with_retries(self._open)
 
     def close(self) -> None:
-        self._let_go(self._producer)
+        self._discard(self._producer)

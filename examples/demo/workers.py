@@ -1,4 +1,4 @@
-"""The worker processes. Each runs one stage's loop and, if it fails, says so before it ends."""
+"""The worker processes. Each runs one stage's loop and reports success or failure before it exits."""
 
 import contextlib
 import logging
@@ -12,13 +12,13 @@ from examples.demo.totals import Totaller
 
 WORKERS: dict[Stage, int] = {"flights": FEEDERS, "airport-totals": TOTALLERS}
 KILL_AT: dict[Stage, float] = {"flights": 0.15, "airport-totals": 0.2}
-"""The part of all flights that one worker has behind it when it has the broker killed: each can get so far."""
+"""The fraction of all flights after which a worker requests the kill. Every worker can reach it."""
 
 
 def work(plan: Plan, wires: Wires, stage: Stage, worker: int, order: KillOrder | None) -> None:
-    # Ctrl-C reaches the whole group of processes; main ends the workers.
+    # Ctrl-C reaches the whole process group, but the main process stops the workers.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    # kafka-python tells at length of every connection that a killed broker refuses.
+    # kafka-python would log every connection that the killed broker refuses.
     logging.getLogger("kafka").setLevel(logging.CRITICAL + 1)
     try:
         kind = Feeder if stage == "flights" else Totaller
@@ -29,7 +29,7 @@ def work(plan: Plan, wires: Wires, stage: Stage, worker: int, order: KillOrder |
 
 
 def kill_orders(context: SpawnContext, plan: Plan) -> dict[Stage, KillOrder]:
-    """One per stage, if the plan has kills."""
+    """Return one kill order per stage, or none if the plan has no kills."""
     if not plan.kills:
         return {}
     return {

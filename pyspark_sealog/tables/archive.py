@@ -1,9 +1,10 @@
-"""`python -m pyspark_sealog.tables.archive`: moves sealed, settled segments to a Parquet table, each offset once.
+"""Copy sealed, settled segments to a Parquet table, each offset exactly once.
 
-The job reads segment files, so it runs where the broker's data folder can be read, and asks the broker for no record.
-It may be killed at any point and run again: it goes on behind what the table has. With --delete-archived the log may
-then drop what the table holds: every file was read back, and its count, offsets and checksum compared, before
-DeleteRecords names its offsets.
+The job reads segment files directly, so it must run where the broker's data directory is readable. It can be killed
+at
+any point: the next run resumes after the last archived offset. With --delete-archived it also calls DeleteRecords
+for
+the archived offsets, but only after it has read each file back and checked its record count, offsets and checksum.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from wire.errors import KafkaError
 
 
 class Progress(NamedTuple):
-    """How far one partition is, as next offsets; `log_end` is None where no broker was asked."""
+    """Archiving progress of one partition. All offsets are exclusive ends; `log_end` is None without a broker."""
 
     part: TopicPartition
     archived: int
@@ -35,12 +36,12 @@ class Progress(NamedTuple):
 
     @property
     def lag(self) -> int:
-        """Offsets that are not in the table: all of the log where it is known, or else of what could be archived."""
+        """The number of offsets not yet archived, up to the log end if it is known, else up to the settled end."""
         return (self.settled if self.log_end is None else self.log_end) - self.archived
 
 
 class Archiver:
-    """One run after another over the same files and table."""
+    """Archives the segment files under `segments` into `table`. `run` can be called repeatedly."""
 
     def __init__(
         self,
@@ -57,10 +58,15 @@ class Archiver:
         self._cluster = cluster
         self._fail_on_data_loss = fail_on_data_loss
         self._verified: set[OffsetRange] = set()
-        """By this process: written, or read through."""
+        """The files that this process has written or verified."""
 
     def run(self) -> list[Progress]:
-        """Archive what is settled by now. Raises SealogError, OSError."""
+        """Archive all settled offsets that the table does not have yet, and return each partition's progress.
+
+        Raises:
+            DataLossError: Offsets were deleted before they were archived, and `fail_on_data_loss` is set.
+            SealogError: A file is damaged, or the table holds a different topic with the same name.
+        """
         progress = []
         for topic in self._find():
             for partition, pieces in topic.parts.items():
@@ -73,7 +79,7 @@ class Archiver:
         return progress
 
     def _find(self) -> list[Topic]:
-        # What is missing between two files matters only where the table does not have it.
+        # A gap between two segment files is no loss if the table already has those offsets; `_archive` checks that.
         found = find_topics(self._segments, fail_on_data_loss=False)
         return [topic for topic in found if not self._topics or topic.name in self._topics]
 
@@ -81,7 +87,7 @@ class Archiver:
         files = self._table.files(part)
         if files and self._table.about(files[-1].path).get("topicId") != str(topic.topic_id):
             raise SealogError(
-                f"archive: the table's {part} is of another topic of that name, which was deleted since"
+                f"archive: {part} in the table belongs to a deleted topic of the same name. Use a new --table"
             )
         end = files[-1].range.end if files else None
         for piece in pieces:
@@ -93,8 +99,8 @@ class Archiver:
                 and self._fail_on_data_loss
             ):
                 raise DataLossError(
-                    f"archive: {part}: offsets {end or 0} to {start - 1} are in no file any more. "
-                    "With --skip-lost the job goes on behind them."
+                    f"archive: {part}: offsets {end or 0} to {start - 1} were deleted before they were archived. "
+                    "Use --skip-lost to continue after them."
                 )
             wanted = OffsetRange(part, start, piece.range.end)
             file = self._table.write(wanted, topic.topic_id, _records(SegmentRange(piece.path, wanted)))
@@ -105,7 +111,12 @@ class Archiver:
         return end if end is not None else topic.starts.get(part.partition, 0)
 
     def delete_archived(self) -> None:
-        """Let the log drop what the table holds. Raises SealogError, KafkaError; nothing unverified is dropped."""
+        """Delete archived offsets from the log with DeleteRecords, verifying each archive file first.
+
+        Raises:
+            SealogError: An archive file is damaged or belongs to a different topic with the same name.
+            KafkaError: The broker rejected a request.
+        """
         assert self._cluster is not None
         ids = {topic.name: topic.topic_id for topic in self._find()}
         parts = [part for part in self._table.partitions() if part.topic in ids]
@@ -119,7 +130,7 @@ class Archiver:
                 if file.range.start > end or file.range.end > ends[part]:
                     break
                 if self._table.about(file.path).get("topicId") != str(ids[part.topic]):
-                    raise SealogError(f"archive: {file.path} is of another topic of that name")
+                    raise SealogError(f"archive: {file.path} belongs to a different topic of the same name")
                 if file.range not in self._verified:
                     self._table.verify(file)
                     self._verified.add(file.range)
@@ -129,7 +140,7 @@ class Archiver:
                 say(f"{part}: the log begins at {end} now")
 
     def verify(self) -> int:
-        """Read the whole table; how many records it has. Raises SealogError for the first file that is damaged."""
+        """Verify every file of the table and return the record count. Raises SealogError at the first damaged file."""
         rows = 0
         for part in self._table.partitions():
             for file in self._table.files(part):
@@ -138,7 +149,7 @@ class Archiver:
 
 
 def _records(one: SegmentRange) -> Iterator[Records]:
-    """What is committed, with the number of records checked against the batches' own."""
+    """Yield the committed records of a range, checking the decoded count against the batch headers."""
     for batches in committed_batches(one):
         inside = all(
             batch.header.base_offset >= one.range.start and batch.header.last_offset < one.range.end
@@ -150,7 +161,9 @@ def _records(one: SegmentRange) -> Iterator[Records]:
             yield records
         counted = sum(batch.header.record_count for batch in batches)
         if inside and rows != counted:
-            raise SealogError(f"{one.path}: {counted} records, of which {rows} were read")
+            raise SealogError(
+                f"{one.path}: the batch headers count {counted} records, but {rows} were decoded"
+            )
 
 
 def say(text: str) -> None:
@@ -158,27 +171,25 @@ def say(text: str) -> None:
 
 
 @click.command(help=__doc__)
-@click.option("--table", required=True, help="Folder of the Parquet table; made if need be.")
+@click.option("--table", required=True, help="Directory of the Parquet table; created if missing.")
 @click.option(
     "--segments",
     multiple=True,
-    help="The broker's data folder, a topic's folder in it, or copies of files; may be given several times.",
+    help="The broker's data directory, a topic directory in it, or copies of segment files. Repeatable.",
+)
+@click.option("--topic", "topics", multiple=True, help="Archive only this topic. Repeatable.  [default: all]")
+@click.option(
+    "--bootstrap-server", help="HOST:PORT of a broker, used to report the table's lag and to delete records."
 )
 @click.option(
-    "--topic", "topics", multiple=True, help="This topic alone; may be given several times.  [default: all]"
+    "--delete-archived", is_flag=True, help="Delete records from the log once they are archived and verified."
 )
-@click.option(
-    "--bootstrap-server", help="HOST:PORT of the broker: to show how far behind the log the table is."
-)
-@click.option(
-    "--delete-archived", is_flag=True, help="Then let the log drop what is verified to be in the table."
-)
-@click.option("--every", type=float, help="Look for more every so many seconds, until killed.")
-@click.option("--skip-lost", is_flag=True, help="Go on where offsets were deleted before they were archived.")
+@click.option("--every", type=float, help="Repeat at this interval, in seconds, until killed.")
+@click.option("--skip-lost", is_flag=True, help="Skip offsets that were deleted before they were archived.")
 @click.option(
     "--verify",
     is_flag=True,
-    help="Read the whole table and compare it with what its files say; nothing else.",
+    help="Only check every file of the table against its stored record count and checksum.",
 )
 def main(
     table: str,

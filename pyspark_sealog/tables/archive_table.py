@@ -1,10 +1,12 @@
-"""The archive: a Parquet table of what was committed, by topic, partition and range of offsets.
+"""The archive: a Parquet table of committed records, with one file per topic, partition and offset range.
 
     TABLE/topic=orders/partition=0/00000000000000000000-00000000000000001500.parquet
 
-Guarantees: a file has its name only when it is whole, on the device, and was read back and found equal to what it was
-made of; so whatever is killed at any point leaves no half file and no range twice. The names alone say what is there.
-Offsets that hold no committed record (an aborted transaction's) belong to a file's range all the same.
+A file gets its final name only after it has been flushed, read back and verified. A crash therefore leaves no
+partial
+file and no duplicate range, and the file names alone say which offsets are archived. A file's range also covers
+offsets
+without a committed record, such as those of an aborted transaction.
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ class ArchiveFile(NamedTuple):
 
 
 class Checksum:
-    """Of the content of records, however they are cut into pieces: one hash per column, and their number."""
+    """A row count and one running hash per column over a sequence of records."""
 
     def __init__(self) -> None:
         self.rows = 0
@@ -92,7 +94,7 @@ def _add_binary(hash_: Any, column: pa.Array) -> None:
 
 
 class ArchiveTable:
-    """A folder that every task and the job can reach under one path."""
+    """An archive table in a directory that the job and all Spark tasks can reach under the same path."""
 
     def __init__(self, folder: str | Path) -> None:
         self.folder = Path(folder)
@@ -100,10 +102,10 @@ class ArchiveTable:
     def _folder_of(self, part: TopicPartition) -> Path:
         return self.folder / f"topic={part.topic}" / f"partition={part.partition}"
 
-    # -- looking
+    # -- listing
 
     def partitions(self) -> list[TopicPartition]:
-        """What the table has something of."""
+        """Return the partitions that have a directory in the table."""
         return sorted(
             TopicPartition(path.parent.name.removeprefix("topic="), int(path.name.removeprefix("partition=")))
             for path in self.folder.glob("topic=*/partition=*")
@@ -111,7 +113,7 @@ class ArchiveTable:
         )
 
     def files(self, part: TopicPartition) -> list[ArchiveFile]:
-        """In the order of offsets. Raises SealogError where two hold the same offset: other hands were at work."""
+        """Return a partition's files in offset order. Raises SealogError if two files overlap."""
         found = []
         with contextlib.suppress(FileNotFoundError):
             for name in sorted(os.listdir(self._folder_of(part))):
@@ -125,7 +127,7 @@ class ArchiveTable:
         return found
 
     def cut(self, wanted: OffsetRange) -> list[tuple[Path | None, OffsetRange]]:
-        """The range in pieces, in order: with the file that has them, or None where no file has."""
+        """Split `wanted` into consecutive ranges, each paired with the file that holds it, or None if no file does."""
         out: list[tuple[Path | None, OffsetRange]] = []
         position = wanted.start
         for file in self.files(wanted.part):
@@ -141,7 +143,7 @@ class ArchiveTable:
         return out
 
     def offset_by_time(self, part: TopicPartition, time_ms: int) -> int | None:
-        """Of the first record that is not older."""
+        """Return the offset of the first record with a timestamp of at least `time_ms`, or None."""
         for file in self.files(part):
             with pq.ParquetFile(file.path) as parquet:
                 for group in range(parquet.num_row_groups):
@@ -158,7 +160,7 @@ class ArchiveTable:
 
     @staticmethod
     def read(path: Path, wanted: OffsetRange) -> Iterator[Records]:
-        """The records of these offsets. Raises SealogError where the file is damaged or gone."""
+        """Yield the file's records within `wanted`. Raises SealogError if the file is damaged or missing."""
         try:
             with pq.ParquetFile(path) as parquet:
                 groups = []
@@ -176,7 +178,11 @@ class ArchiveTable:
 
     @staticmethod
     def about(path: Path) -> dict[str, str]:
-        """What a file says of itself: topic, topicId, partition, first, end, rows, checksum. Raises SealogError."""
+        """Return a file's metadata: topic, topicId, partition, first, end, rows and checksum.
+
+        Raises:
+            SealogError: The file is damaged or missing.
+        """
         try:
             found = pq.read_metadata(path).metadata or {}
         except (OSError, pa.ArrowException) as error:
@@ -188,7 +194,7 @@ class ArchiveTable:
         }
 
     def verify(self, file: ArchiveFile) -> Checksum:
-        """Read a file as a whole. Raises SealogError where it is not what it says of itself, or its name does not."""
+        """Read a whole file and return its checksum. Raises SealogError if content, metadata and name disagree."""
         found, last = Checksum(), file.range.start - 1
         try:
             with pq.ParquetFile(file.path) as parquet:
@@ -212,11 +218,11 @@ class ArchiveTable:
                 raise SealogError(f"archive: {file.path}: {name} is {value}, it says {about.get(name)}")
         return found
 
-    # -- writing, by one job at a time
+    # -- writing (one job at a time)
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
-        """Only one job writes; what a killed one left unfinished is removed. Raises SealogError."""
+        """Hold the writer lock and remove temporary files of killed jobs. Raises SealogError if the lock is taken."""
         self.folder.mkdir(parents=True, exist_ok=True)
         with open(self.folder / "_lock", "ab") as file:
             try:
@@ -228,7 +234,7 @@ class ArchiveTable:
             yield
 
     def write(self, wanted: OffsetRange, topic_id: uuid.UUID, groups: Iterator[Records]) -> ArchiveFile:
-        """One file of these offsets; verified, and durable. Raises SealogError, OSError."""
+        """Write `groups` durably as the file for `wanted`. Raises SealogError if the file fails verification."""
         folder = self._folder_of(wanted.part)
         missing = [path for path in (folder, *folder.parents) if not path.exists()]
         folder.mkdir(parents=True, exist_ok=True)

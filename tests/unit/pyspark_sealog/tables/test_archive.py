@@ -40,10 +40,10 @@ def test_damaged_files_recreated_topics_and_concurrent_jobs_are_refused(tmp_path
     table.write(
         OffsetRange(TopicPartition("t", 1), last.range.end, last.range.end + 5), uuid.uuid4(), iter(())
     )
-    with pytest.raises(Exception, match="another topic of that name"):
+    with pytest.raises(Exception, match="topic of the same name"):
         Archiver(table, (str(folder),)).run()
     # Records that were deleted before they were archived are an error by default.
     (next(iter(sorted(folder.glob("*.seg"))))).unlink()
-    with pytest.raises(Exception, match="are in no file any more"):
+    with pytest.raises(Exception, match="were deleted before they were archived"):
         Archiver(ArchiveTable(tmp_path / "second"), (str(folder),)).run()
     Archiver(ArchiveTable(tmp_path / "second"), (str(folder),), fail_on_data_loss=False).run()
