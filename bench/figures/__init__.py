@@ -1,5 +1,8 @@
-"""Figures of sealog alone. Each module has `run(folder, **size)`, SHORT, and sizes TINY (smoke
-tests), QUICK and FULL."""
+"""Benchmarks of sealog without a comparison to Kafka.
+
+Each module defines `run(folder, **size)`, a one-line description SHORT, and the sizes TINY (smoke tests), QUICK and
+FULL.
+"""
 
 from __future__ import annotations
 

@@ -68,7 +68,7 @@ def _commit(partitions: Any) -> bytes:
 
 
 def _requests(items: int, megabytes: int) -> dict[str, bytes]:
-    """In the order of the runs: a look-up searches what the run before it has written."""
+    """Return the expensive requests in run order. Each ListOffsets searches the batch produced before it."""
     zeros = [Record(None, bytes(1 << 20), timestamp=1)]
     names = [f"unknown-{number}" for number in range(items)]
     many = build_batch([Record(None, b"", timestamp=1)] * (items * 3 // 2))

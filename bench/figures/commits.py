@@ -1,7 +1,8 @@
-"""A commit of one node and of three, in units of what a flush and a round trip take.
+"""Commit latency on one node and on three, in units of flush delay and round-trip time.
 
-On a cluster a record waits for one flush, which runs on all nodes at once, and one round trip between them; a commit
-for one flush and two round trips, unless the range's leader is the controller.
+On a cluster, a record waits for one flush, which runs on all nodes in parallel, and one round trip between nodes. A
+commit
+waits for one flush and two round trips, unless the range leader is also the controller.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from bench.systems import shims
 from bench.systems.cluster import SealogCluster
 from bench.workloads.turns import COMMIT, PLAIN, TXN
 
-SHORT = "Commits of one node and of three, with flushes and links that are delayed."
+SHORT = "Commit latency on one node and on three, with delayed flushes and links."
 TINY = {"cases": ((1, 0.0, 0.0), (3, 1.0, 1.0)), "turns": 3, "warmup": 1}
 QUICK = {
     "cases": ((1, 0.0, 0.0), (3, 0.0, 0.0), (1, 10.0, 0.0), (3, 10.0, 0.0), (3, 10.0, 10.0), (3, 0.0, 10.0)),
@@ -26,15 +27,15 @@ FULL = QUICK | {"turns": 400, "warmup": 200}
 
 
 def run(folder: Path, *, cases: tuple[tuple[int, float, float], ...], turns: int, warmup: int) -> Result:
-    """Clusters one after the other; the client is beside the nodes, without a delay."""
+    """Measure each case, given as (nodes, flush delay in ms, RTT in ms), on a new cluster."""
     result = Result(
         "commits",
         "A commit on one node and on three",
-        "One producer (Java client), one 1 KB record per turn to one partition; milliseconds, p50. Every flush takes "
-        "so much longer, and the links between the nodes have that round trip time; the client's have none. The last "
-        "column is what a plain record waits beyond that of the same number of nodes without delays, in units of "
-        "flush + round trip. A commit asks the range's leader before its record is written, and a transaction's first "
-        "write asks the controller: a round trip each, where these are different nodes.",
+        "One Java producer sends one 1 KB record per iteration to one partition. Times are p50, in milliseconds. "
+        "The flush delay is added to every flush. The RTT applies between nodes, not to the client. The last column "
+        "is the extra latency of a plain record over the same cluster size without delays, in units of flush + RTT. "
+        "A commit contacts the range leader, and a transaction's first write contacts the controller; each costs a "
+        "round trip when these are different nodes.",
     )
     table = Table(
         "",

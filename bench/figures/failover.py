@@ -1,4 +1,4 @@
-"""How long a producer waits when the leader of three nodes dies: killed, and stopped cleanly."""
+"""How long a producer stalls when its partition's leader in a three-node cluster is killed or stopped cleanly."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ TOPIC = "failover"
 
 
 def run(folder: Path, *, times: int, rest_s: float) -> Result:
-    """The gap between two deliveries of one idempotent producer around the end of a leader."""
+    """Measure the longest gap between acknowledgements around each of `times` leader failures per signal."""
     result = Result(
         "failover",
-        "When the leader goes",
-        "Three nodes, election_timeout_ms 1,000 (the default). An idempotent librdkafka producer sends without pause; "
-        "the longest time between two acknowledged records around the end of its partition's leader, in "
-        "milliseconds. SIGKILL: its "
-        "process dies; SIGTERM: it stops cleanly and hands over.",
+        "Leader failover",
+        "Three nodes with the default election_timeout_ms of 1,000. An idempotent librdkafka producer sends "
+        "continuously. The table shows the longest gap between two acknowledgements around the loss of the "
+        "partition's leader, in milliseconds. SIGKILL kills the leader; after SIGTERM it transfers leadership and "
+        "stops cleanly.",
     )
     table = Table("", ["the leader gets", "times", "shortest", "p50", "p90", "longest", "records failed"])
     with SealogCluster(folder / "cluster") as cluster:
@@ -58,7 +58,7 @@ class _Load:
                 "bootstrap.servers": address,
                 "enable.idempotence": True,
                 "linger.ms": 0,
-                # Every connection that breaks would be told of.
+                # Otherwise librdkafka logs every broken connection.
                 "log_level": 0,
                 "socket.timeout.ms": 2000,
                 "request.timeout.ms": 1500,
@@ -68,24 +68,24 @@ class _Load:
             }
         )
         self.times: list[float] = []
-        """When a record was acknowledged, in seconds."""
+        """The monotonic time of each acknowledgement, in seconds."""
         self.failed = 0
 
-    def _told(self, error: KafkaError | None, message: Message) -> None:
+    def _on_delivery(self, error: KafkaError | None, message: Message) -> None:
         if error is None:
             self.times.append(time.monotonic())
         else:
             self.failed += 1
 
-    def some_more(self, count: int = 20) -> None:
-        """Until so many more are acknowledged."""
+    def produce_more(self, count: int = 20) -> None:
+        """Produce until `count` more records are acknowledged."""
         wanted = len(self.times) + count
         ends = time.monotonic() + 120
         while len(self.times) < wanted:
             if time.monotonic() > ends:
-                raise TimeoutError("nothing is acknowledged any more")
+                raise TimeoutError(f"{count} more records were not acknowledged within 120 s")
             if len(self._producer) < 20:
-                self._producer.produce(TOPIC, b"x" * 100, on_delivery=self._told)
+                self._producer.produce(TOPIC, b"x" * 100, on_delivery=self._on_delivery)
             self._producer.poll(0.002)
 
     def leader(self) -> int:
@@ -93,31 +93,31 @@ class _Load:
         ends = time.monotonic() + 60
         while (found := self._producer.list_topics(TOPIC, 10).topics[TOPIC].partitions[0].leader) < 0:
             if time.monotonic() > ends:
-                raise TimeoutError("nobody leads")
+                raise TimeoutError("the partition had no leader for 60 s")
         return int(found)
 
     def finish(self) -> int:
-        """How many failed."""
+        """Flush the producer and return the number of failed records."""
         self._producer.flush(60)
         return self.failed
 
 
 def _gap(cluster: SealogCluster, load: _Load, number: int, rest_s: float) -> float:
-    """Milliseconds: the longest time between two acknowledgements around the end of the leader."""
-    load.some_more()
+    """Send signal `number` to the leader, and return the longest gap between acknowledgements in milliseconds."""
+    load.produce_more()
     node = cluster.nodes[load.leader()]
     assert node.process is not None
     first = len(load.times) - 1
     node.process.send_signal(number)
-    # What is acknowledged behind its end is so by another one.
+    # Records acknowledged after the process has exited must come from a new leader.
     while node.process.poll() is None:
-        load.some_more(1)
-    load.some_more()
+        load.produce_more(1)
+    load.produce_more()
     times = load.times[first:]
     node.process = None
     node.start()
-    # It is one of three again before the next one goes.
+    # Let the restarted node catch up before the next failure.
     ends = time.monotonic() + rest_s
     while time.monotonic() < ends:
-        load.some_more(1)
+        load.produce_more(1)
     return 1000 * max(after - before for before, after in itertools.pairwise(times))

@@ -30,11 +30,11 @@ FULL = {"widths": (1, 10, 100), "megabytes": 200, "batches": (16_384, 1_100)}
 
 TOPIC = "sealed"
 FETCH_BYTES = 1 << 20
-"""What a consumer asks of a partition at once (max.partition.fetch.bytes)."""
+"""The consumer's default max.partition.fetch.bytes."""
 
 
 class _CountingDisk(RealDisk):
-    """Counts what is read."""
+    """A disk that counts read calls and bytes read."""
 
     def __init__(self, root: Path) -> None:
         super().__init__(root, lambda call, *args: call(*args))
@@ -68,13 +68,14 @@ class _CountingFile:
 
 
 def run(folder: Path, *, widths: tuple[int, ...], megabytes: int, batches: tuple[int, ...]) -> Result:
-    """The same bytes over more and more partitions, by batches of a usual and of the smallest size."""
+    """Measure the same amount of data for each combination of partition count and batch size."""
     result = Result(
         "fetch-sealed",
         "Fetching from a sealed segment of many partitions",
-        f"{megabytes:,} MB of 1 KB records, spread over the partitions one by one, then sealed. The first columns "
-        "read one partition after the other with the broker's reader, 1 MiB at a time; the last two are a Java "
-        "consumer of all partitions. MB/s of what was asked for; cold: out of the page cache before.",
+        f"{megabytes:,} MB of 1 KB records are spread round-robin over the partitions, and the segment is sealed. "
+        "The first columns read one partition at a time with the broker's reader, in 1 MiB fetches; the last two use a "
+        "Java consumer of all partitions. MB/s counts returned bytes. Cold runs start with the files evicted from the "
+        "page cache.",
     )
     table = Table(
         "",
@@ -104,7 +105,7 @@ def _measure(folder: Path, load: JavaLoad, width: int, megabytes: int, batch_byt
     records = megabytes * 1_000_000 // 1024
     with SealogProcess(data) as broker:
         load.ask("topic", broker, topic=TOPIC, partitions=width)
-        # Batches of one record take their time on a slow disk.
+        # Single-record batches can take a long time on a slow disk.
         config = {"batch.size": str(batch_bytes), "linger.ms": "20", "delivery.timeout.ms": "1200000"}
         load.ask("stream", broker, topic=TOPIC, partitions=width, records=records, config=config)
         with LayoutClient(broker.address) as layout:
@@ -166,7 +167,7 @@ def _state(segment: Segment) -> Any:
 
 
 def _read_all(partitions: list[PartitionLog]) -> tuple[int, float]:
-    """(bytes returned, seconds)."""
+    """Read all partitions to the end, and return (bytes returned, seconds)."""
     returned = 0
     began = time.perf_counter()
     for log in partitions:

@@ -1,4 +1,4 @@
-"""Many topics of few partitions: what a broker with all of them uses, and how long it takes to start."""
+"""Resource usage and start time of a broker with many small topics."""
 
 from __future__ import annotations
 
@@ -22,13 +22,12 @@ AT_ONCE = 200
 
 
 def run(folder: Path, *, topics: int, partitions: int, idle_s: float) -> Result:
-    """A broker without topics beside one with `topics`, of `partitions` in all, each written to once."""
+    """Compare an empty broker with one that has `topics` topics and `partitions` partitions in total."""
     result = Result(
         "many-topics",
         f"{topics:,} topics, {partitions:,} partitions",
-        "One broker, its topics of as many partitions each; one 1 KB record is written to every partition. "
-        "A start is counted from the process's beginning to its first answer; an idle broker has clients connected "
-        "to it no more.",
+        "One broker whose topics all have the same number of partitions, with one 1 KB record in each partition. "
+        "Start time runs from process launch to the first response. Idle CPU is measured without connected clients.",
     )
     table = Table("", ["", "no topics", f"{topics:,} topics"])
     columns: list[dict[str, Cell]] = [
@@ -60,7 +59,7 @@ def _measure(data: Path, topics: int, partitions: int, idle_s: float) -> dict[st
         found["start after SIGKILL, s"] = _start(broker)
         assert broker.process is not None
         pid = broker.process.pid
-        time.sleep(2)  # what a start leaves to later turns
+        time.sleep(2)  # Let deferred startup work finish.
         found["idle CPU, % of a core"] = idle_cpu_percent(pid, idle_s)
         used = usage(pid)
         found["resident memory, MiB"] = used.resident_mib
@@ -91,4 +90,4 @@ def _write(address: str, names: list[str], partitions: int) -> None:
             producer.produce(name, b"x" * 1024, partition=partition)
         producer.poll(0)
     if producer.flush(300):
-        raise RuntimeError("records were left after five minutes")
+        raise RuntimeError("some records were still undelivered after five minutes")

@@ -1,4 +1,4 @@
-"""Where the broker's one thread spends its time under the comparison's loads, by py-spy."""
+"""Profiles the broker's event-loop thread with py-spy under the comparison's workloads."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ QUICK = {"seconds": 4.0, "megabytes": 200}
 FULL = {"seconds": 12.0, "megabytes": 500}
 
 SAMPLES_PER_S = 100
-"""Each stops the broker for a moment: with --nonblocking py-spy loses samples of it at work, and none of it waiting."""
+"""Each sample briefly pauses the broker. --nonblocking would bias the result, as it drops only busy samples."""
 WAITING, OTHER = "waiting, the loop", "other"
 PARTS: Mapping[str, tuple[str, ...]] = {
     "sockets": ("broker/net/server.py",),
@@ -38,28 +38,29 @@ PARTS: Mapping[str, tuple[str, ...]] = {
     "transactions": ("txn/",),
     WAITING: ("asyncio/runners.py",),
 }
-"""By how the paths of their files begin; the first that fits."""
+"""Source path prefixes of each part. The first match wins."""
 
 _TRACEABLE = (
     "import ctypes, os, sys; ctypes.CDLL(None).prctl(0x59616D61, os.getppid(), 0, 0, 0); "
     "os.execv(sys.argv[1], sys.argv[1:])"
 )
-"""PR_SET_PTRACER: under Yama a process is read by its ancestors alone, and py-spy is the broker's sibling."""
+"""Calls PR_SET_PTRACER. Under Yama only ancestors may trace a process, and py-spy is the broker's sibling."""
 
 Stacks = Counter[tuple[str, ...]]
-"""Samples by their frames, "function (path)", the innermost last."""
+"""Sample counts by stack. Each frame is "function (path)", innermost last."""
 
 
 def run(folder: Path, *, seconds: float, megabytes: int) -> Result:
     result = Result(
         "profile",
         "Where the broker's time goes",
-        f"In % of the time of its event loop's thread, {seconds:g} s or more of each load. A sample counts for the "
-        "innermost part that it is in, system calls included; the loop's own work, reading sockets among it, cannot be "
-        "told from waiting. The broker is held to one core, which the client may take from it, and py-spy to the rest.",
+        f"Percent of the event-loop thread's time, over at least {seconds:g} s of each load. A sample is attributed "
+        "to the innermost part on its stack, system calls included. The loop's own work, such as reading sockets, "
+        "cannot be distinguished from waiting. The broker is pinned to one core, which the client may also use, and "
+        "py-spy to the others.",
     )
     parts = Table("by part", ["load", "samples", *PARTS, OTHER])
-    functions = Table("the functions that take most by themselves", ["load", "first", "second", "third"])
+    functions = Table("functions with the most self time", ["load", "first", "second", "third"])
     result.tables = [parts, functions]
     program = [sys.executable, "-c", _TRACEABLE]
     with JavaLoad() as load, SealogProcess(folder / "data", program=program) as broker:
@@ -105,18 +106,18 @@ def _loads(
 
 @contextmanager
 def _sampled(pid: int, file: Path) -> Iterator[Stacks]:
-    """Of that process's main thread; filled when the block is left. Raises CalledProcessError."""
+    """Sample the main thread of `pid`. The yielded counter is filled when the block exits."""
     command = [str(Path(sys.executable).with_name("py-spy")), "record", f"--pid={pid}", f"--output={file}"]
     command += [f"--rate={SAMPLES_PER_S}", "--format=raw", "--nolineno", "--idle"]
     first, *others = sorted(os.sched_getaffinity(0))
     stacks: Stacks = Counter()
     with subprocess.Popen(command, stdout=subprocess.PIPE) as spy:
         assert spy.stdout is not None
-        # On the broker's core it would run when the broker does not, and see it waiting.
+        # On the broker's core, py-spy would run mostly while the broker is idle, which biases the samples.
         os.sched_setaffinity(pid, [first])
         os.sched_setaffinity(spy.pid, others or [first])
         try:
-            spy.stdout.readline()  # that it samples
+            spy.stdout.readline()  # py-spy prints a line once it is sampling.
             yield stacks
         finally:
             spy.send_signal(signal.SIGINT)
@@ -130,7 +131,7 @@ def _sampled(pid: int, file: Path) -> Iterator[Stacks]:
 
 
 def shares(stacks: Stacks) -> tuple[Counter[str], Counter[str]]:
-    """Whole percents of all samples: by part, and by innermost function where the loop does not wait."""
+    """Return whole percentages of all samples by part, and by innermost function within the named parts."""
     by_part: Counter[str] = Counter()
     by_function: Counter[str] = Counter()
     for frames, samples in stacks.items():

@@ -1,4 +1,4 @@
-"""Commits over a topic that is split in 1, 4 and 16 ranges: one flush delay, however many files."""
+"""Commit latency on a topic with 1, 4 and 16 ranges, which should cost one flush delay regardless of the count."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ DELAY_MS = 5.0
 
 
 def run(folder: Path, *, ranges: tuple[int, ...], turns: int, warmup: int, rounds: int) -> Result:
-    """Topics that differ only in their ranges, side by side on one broker, measured in turn."""
+    """Alternate between topics on one broker that differ only in their number of ranges."""
     result = Result(
         "ranges",
         "Commits over many ranges",
         f"A topic of {PARTITIONS} partitions, one 1 KB record to each per transaction (Java client, one producer); "
-        "milliseconds. Each range is a file with a flush of its own.",
+        "milliseconds. Each range has its own file, which is flushed separately.",
     )
     table = Table("", ["every flush delayed by", "ranges", "txn p50", "txn p99", "spread", "plain p50"])
     setting = Setting(folder, (SEALOG,))

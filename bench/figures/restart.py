@@ -1,7 +1,8 @@
-"""Restart with much data and many ended transactions: from the process's beginning to a client's first commit.
+"""Time from process launch to the first commit, with a large log and many completed transactions.
 
-Writing the full size takes half an hour. With `--keep FOLDER` it is written there once, goes on where it was
-interrupted, and is measured again by each later run.
+Generating the full data set takes half an hour. With `--keep DIR` it is generated once, resumed after an
+interruption,
+and reused by later runs.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from bench.systems.usage import disk_mib, usage
 
 SHORT = "Start to the first commit after 10 GB and 1,000,000 ended transactions."
 KEEPS = True
-"""What a run has written can be kept for the next one."""
+"""This benchmark supports `--keep`."""
 TINY = {"megabytes": 1, "transactions": 20, "starts": 1}
 QUICK = {"megabytes": 300, "transactions": 20_000, "starts": 5}
 FULL = {"megabytes": 10_000, "transactions": 1_000_000, "starts": 9}
@@ -32,11 +33,11 @@ ROUND_S = 20.0
 
 
 def run(folder: Path, *, megabytes: int, transactions: int, starts: int) -> Result:
-    """A broker without data beside one with all of it, by the same client."""
+    """Compare the restart time of an empty broker with that of a filled one."""
     result = Result(
         "restart",
         "Restart at full size",
-        f"A start is counted from the process's beginning to the first commit of a client that tries all the time; "
+        f"Start time runs from process launch to the first commit of a client that retries continuously; "
         f"seconds, p50 of {starts}. Load: {megabytes:,} MB of 1 KB records in {PARTITIONS} partitions, then "
         f"{transactions:,} transactions by {PRODUCERS} Java producers, of one record of 100 bytes each.",
     )
@@ -53,7 +54,7 @@ def run(folder: Path, *, megabytes: int, transactions: int, starts: int) -> Resu
 
 
 def _fill(data: Path, load: JavaLoad, megabytes: int, transactions: int) -> None:
-    """Go on from what the file beside the data says is there."""
+    """Generate the data set, resuming from the progress file next to `data`."""
     note = data.with_name(f"{data.name}.written.json")
     written = json.loads(note.read_text()) if note.exists() else {"megabytes": 0, "transactions": 0}
     if written["megabytes"] >= megabytes and written["transactions"] >= transactions:
@@ -93,7 +94,7 @@ def _measure(data: Path, load: JavaLoad, starts: int) -> dict[str, Cell]:
     with SealogProcess(data) as broker:
         if is_new:
             load.ask("topic", broker, topic=TOPIC, partitions=PARTITIONS)
-        _first_commit(broker, load)  # whatever is made once, is made
+        _first_commit(broker, load)  # Keep one-time initialization out of the measurement.
         found["files on the disk, MiB"] = disk_mib(data)[0]
         ways = (("a clean stop", broker.sigterm), ("SIGKILL", broker.sigkill))
         for how, stop in ways:
@@ -115,5 +116,5 @@ def _measure(data: Path, load: JavaLoad, starts: int) -> dict[str, Cell]:
 
 
 def _first_commit(broker: SealogProcess, load: JavaLoad) -> float:
-    """When it was answered, in seconds of the day."""
+    """Return the Unix time, in seconds, at which the first commit was acknowledged."""
     return float(load.ask("first", broker, topic=TOPIC, transaction=True)["at_ms"]) / 1000

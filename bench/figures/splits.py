@@ -1,4 +1,4 @@
-"""What a split or a merge costs a producer that is writing meanwhile."""
+"""The effect of splits and merges on the latency of a running producer."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ PARTITIONS = 8
 
 @dataclass(frozen=True, slots=True)
 class _Change:
-    """A split or merge: from the request to the answer, in milliseconds of the day."""
+    """A split or merge, with the Unix times of its request and response in milliseconds."""
 
     kind: str
     began_ms: float
@@ -33,16 +33,16 @@ class _Change:
 
 
 def run(folder: Path, *, changes: int, every_s: float, prelude_s: float, at_once: int) -> Result:
-    """One producer writes to all partitions; the topic goes from one range to two, to four, and back."""
+    """One producer writes to all partitions while the topic goes from one range to two, to four, and back."""
     result = Result(
         "splits",
         "What a split costs a producer",
         f"A producer sends a 1 KB record to each of {PARTITIONS} partitions and waits for all (acks=all), or does so "
-        f"in a transaction, again and again, while the topic is split and merged every {every_s:g} s, "
-        f"{changes} times. During: the turn overlaps the time from a change's request to its answer. Milliseconds.",
+        f"in a transaction, in a loop, while the topic is split or merged every {every_s:g} s, {changes} times. An "
+        "iteration counts as during a change if it overlaps the change's request. Times are in milliseconds.",
     )
-    turns = Table("turns", ["mode", "when", "turns", "p50", "p99", "max"])
-    took = Table("the changes themselves, from request to answer", ["mode", "change", "count", "p50", "max"])
+    turns = Table("producer iterations", ["mode", "when", "iterations", "p50", "p99", "max"])
+    took = Table("duration of splits and merges", ["mode", "change", "count", "p50", "max"])
     setting = Setting(folder, (SEALOG,))
     for mode in ("plain", "txn"):
         with setting.running() as systems, JavaLoad() as load:
@@ -66,7 +66,7 @@ def run(folder: Path, *, changes: int, every_s: float, prelude_s: float, at_once
                     modes=[mode],
                     pause_us=500,
                 )
-                # The first turns of a producer find out about the cluster: not of this figure.
+                # Skip a new producer's first iterations, which include metadata discovery.
                 pairs = zip(answer["began_ms"][5:], answer[mode][5:], strict=True)
                 found += [(float(began), micros / 1000) for began, micros in pairs]
             changer.join()
@@ -96,7 +96,7 @@ def run(folder: Path, *, changes: int, every_s: float, prelude_s: float, at_once
         start = found[0][0]
         result.plots.append(
             Plot(
-                f"{mode}: each turn of the producer",
+                f"{mode}: latency of each producer iteration",
                 "seconds",
                 "ms",
                 {
@@ -126,7 +126,7 @@ def _change(
     done: list[_Change],
     errors: list[Exception],
 ) -> None:
-    """One range to two, two to four, and back by two merges and one."""
+    """Cycle through two splits (to two ranges, then four) and three merges (back to one)."""
     half, quarter = PARTITIONS // 2, PARTITIONS // 4
     steps: list[tuple[str, Callable[[LayoutClient], Response]]] = [
         ("split", lambda layout: layout.split(TOPIC, [half])),
@@ -147,5 +147,5 @@ def _change(
                     raise RuntimeError(f"change {number} changed nothing: {response}")
                 done.append(_Change(kind, began, ended))
                 time.sleep(every_s)
-    except Exception as error:  # noqa: BLE001 - told by the thread that measures
+    except Exception as error:  # noqa: BLE001 - re-raised by the measuring thread
         errors.append(error)

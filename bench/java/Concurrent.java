@@ -11,7 +11,7 @@ import java.util.concurrent.TimeUnit;
 import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
 
-/** Many producers, each with a thread of its own, transactions back to back; those that end in the counted time count. */
+/** Runs back-to-back transactions with one thread per producer, and counts those that end in the timed window. */
 final class Concurrent {
     static void run(JsonNode request, ObjectNode answer) throws Exception {
         int producers = request.get("producers").asInt();
@@ -37,7 +37,7 @@ final class Concurrent {
                 int own = number;
                 running.add(threads.submit(() -> one(request, open.get(own), own, from, until)));
             }
-            // Over the counted time alone: to make producers and to close them is work, too.
+            // Measure CPU over the timed window only, to exclude creating and closing producers.
             TimeUnit.NANOSECONDS.sleep(from - System.nanoTime());
             ProcessorTime time = new ProcessorTime(request);
             TimeUnit.NANOSECONDS.sleep(until - System.nanoTime());

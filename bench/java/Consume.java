@@ -8,7 +8,7 @@ import org.apache.kafka.clients.consumer.ConsumerRecords;
 import org.apache.kafka.clients.consumer.KafkaConsumer;
 import org.apache.kafka.common.TopicPartition;
 
-/** All records of some partitions from the beginning; seconds, from the first poll, and bytes of their values. */
+/** Reads partitions from the start, and reports the value bytes and the seconds since the first poll. */
 final class Consume {
     static void run(JsonNode request, ObjectNode answer) throws Exception {
         String topic = request.get("topic").asText();

@@ -14,7 +14,7 @@ import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
 import org.apache.kafka.common.TopicPartition;
 
-/** From the commit call to the record in the hands of a waiting read_committed consumer, in microseconds. */
+/** Measures microseconds from the commit call until a waiting read_committed consumer receives the record. */
 final class EndToEnd {
     private record Seen(long turn, long nanos) {}
 

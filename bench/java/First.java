@@ -6,7 +6,7 @@ import java.util.concurrent.TimeUnit;
 import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
 
-/** A record, plain or in a transaction, as soon as a broker that is just starting takes it. */
+/** Writes one record, optionally in a transaction, as soon as a starting broker accepts it. */
 final class First {
     static void run(JsonNode request, ObjectNode answer) throws Exception {
         boolean inTransaction = request.get("transaction").asBoolean();
@@ -26,7 +26,7 @@ final class First {
             if (inTransaction) {
                 producer.commitTransaction();
             }
-            // Of the day, as the one who started the broker reads the same clock.
+            // Wall-clock time, because the caller compares it with the time at which it launched the broker.
             answer.put("at_ms", System.currentTimeMillis());
         }
     }

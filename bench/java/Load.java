@@ -20,8 +20,8 @@ import org.apache.kafka.common.serialization.ByteArrayDeserializer;
 import org.apache.kafka.common.serialization.ByteArraySerializer;
 
 /**
- * Puts load on brokers, in one JVM for a whole workload: a JSON request per line on stdin, a JSON answer per line on
- * stdout. Whichever system a request names meets the same warmed-up client.
+ * The load generator. Reads one JSON request per line from stdin and writes one JSON response per line to stdout.
+ * One JVM serves a whole workload, so every system gets the same warmed-up client.
  */
 public final class Load {
     static final ObjectMapper JSON = new ObjectMapper();
@@ -61,8 +61,8 @@ public final class Load {
     }
 
     /**
-     * A topic whose leaders have all answered when this returns. Kafka names them before they serve, and a producer that
-     * begins in between may never get its first batches in.
+     * Creates a topic and waits until all of its leaders respond. Kafka reports leaders before they serve requests, and
+     * a producer that starts in between may never get its first batches accepted.
      */
     private static void topic(JsonNode request, ObjectNode answer) throws Exception {
         String name = request.get("topic").asText();
@@ -99,7 +99,7 @@ public final class Load {
         return settings;
     }
 
-    /** Settings of a producer: as the client's defaults are, but nothing lingers unless the request says so. */
+    /** Producer settings: the client's defaults, but without lingering unless the request asks for it. */
     static Properties producer(JsonNode request, String transactionalId) {
         Properties settings = base(request);
         settings.put("key.serializer", ByteArraySerializer.class.getName());

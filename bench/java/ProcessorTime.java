@@ -3,7 +3,7 @@ import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.util.HashMap;
 import java.util.Map;
 
-/** What this JVM, and the broker if the request has its "pid", compute from now on: all threads, in milliseconds. */
+/** Measures CPU milliseconds, over all threads, of this JVM and of the broker if the request has its "pid". */
 final class ProcessorTime {
     private final Map<String, ProcessHandle> processes = new HashMap<>();
     private final Map<String, Long> before = new HashMap<>();

@@ -5,7 +5,7 @@ import java.io.PrintStream;
 import java.nio.charset.StandardCharsets;
 import org.apache.kafka.tools.ProducerPerformance;
 
-/** Kafka's own ProducerPerformance with the request's "args"; what it printed, and what it took. */
+/** Runs Kafka's ProducerPerformance with the request's "args", and returns its output and CPU time. */
 final class Produce {
     static void run(JsonNode request, ObjectNode answer) throws Exception {
         PrintStream before = System.out;

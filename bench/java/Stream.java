@@ -6,7 +6,7 @@ import java.util.concurrent.atomic.AtomicReference;
 import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
 
-/** Records one after the other, spread over all partitions, to fill topics; in transactions of so many if asked. */
+/** Fills a topic with records spread over all partitions, optionally in transactions of a given size. */
 final class Stream {
     static void run(JsonNode request, ObjectNode answer) throws Exception {
         String topic = request.get("topic").asText();

@@ -8,11 +8,11 @@ import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
 
 /**
- * One producer, one turn after the other, a record to each of some partitions; the time of each turn in microseconds.
+ * Times the turns of one producer, in microseconds. A turn writes one record to each of several partitions.
  *
  * <p>"plain": send and flush, idempotent. "txn": begin, send, commit. "commit": the commit call alone, after the
- * records of its transaction have been acknowledged. The modes take turns, so that the machine's moods meet all of them.
- * With "seconds" it ends after that time, if that comes before "turns" are done.
+ * records of its transaction have been acknowledged. The modes alternate, so that noise affects all of them alike.
+ * If "seconds" is given, the run ends after that time even if fewer than "turns" are done.
  */
 final class Turns {
     private final String topic;

@@ -1,7 +1,7 @@
 /*
- * Linux asynchronous I/O (io_setup .. io_submit by syscall(2)) as threads of this process that call fdatasync, so that
- * a shim around fdatasync stands around flushes of the kernel's own workers, too. As many threads as flushes at once,
- * of which the interpreter knows nothing; they stay, as the kernel's do. What is not a flush is refused.
+ * Emulates Linux asynchronous I/O (io_setup .. io_submit through syscall(2)) with threads that call fdatasync, so that
+ * a shim around fdatasync also intercepts flushes that kernel workers would perform. There is one thread per concurrent
+ * flush; the threads are invisible to the interpreter and never exit. Operations other than flushes are rejected.
  */
 #ifndef SEALOG_SHIM_AIO_H
 #define SEALOG_SHIM_AIO_H

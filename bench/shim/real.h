@@ -6,7 +6,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 
-/* Declares `real`, the function that the intercepted one stands in front of; looked up once per function. */
+/* Declares `real`, the original of the intercepted function. It is looked up once per function. */
 #define REAL(result, name, ...)                                                                              \
     static result (*real)(__VA_ARGS__);                                                                      \
     if (!real) {                                                                                             \

@@ -2,9 +2,9 @@
  * Every fsync and fdatasync takes SLOWFLUSH_US microseconds longer, as on a slower disk.
  *
  * SLOWFLUSH_US          the delay, before the real flush; absent or 0: none
- * SLOWFLUSH_JITTER_US   up to so much more, at random: flushes that run side by side end in any order
- * SLOWFLUSH_CONTROL     a file with a number of microseconds more, read at each flush: a disk that becomes slow while
- *                       the process runs. Absent: none
+ * SLOWFLUSH_JITTER_US   the maximum random extra delay, so that concurrent flushes finish in any order
+ * SLOWFLUSH_CONTROL     an optional file with an extra delay in microseconds. It is read at each flush, so a test can
+ *                       slow the disk down while the process runs
  * SLOWFLUSH_LOG         a file to which each flush appends the flushed file's path and a newline, so that a test
  *                       can count flushes per file
  */

@@ -1,5 +1,7 @@
-"""The workloads of the comparison, in the order of the report. Each has `run(setting, **size)` and sizes TINY (smoke
-tests), QUICK and FULL."""
+"""The workloads of the comparison with Apache Kafka, in report order.
+
+Each module defines `run(setting, **size)` and the sizes TINY (smoke tests), QUICK and FULL.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""5: bulk by Kafka's own ProducerPerformance, and by a Java consumer, cached and cold."""
+"""Workload 5: bulk throughput of Kafka's ProducerPerformance, and of a Java consumer with a warm and a cold cache."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from bench.throughput import Throughput
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """One way to send; `megabytes` of values in all, of which a quarter warms up."""
+    """One producer configuration. `transaction_ms` is the duration of each transaction, or 0 for none."""
 
     record_bytes: int
     partitions: int
@@ -33,7 +33,7 @@ class Case:
         return ", ".join(parts)
 
     def records(self, megabytes: int) -> int:
-        """Of small ones half the bytes, which take as long."""
+        """Return the record count of a run. Small records count as 200 bytes, so that runs take similar times."""
         return megabytes * 1_000_000 // max(self.record_bytes, 200)
 
     def produce(self, load: JavaLoad, system: ServerProcess, topic: str, megabytes: int) -> Throughput:
@@ -63,14 +63,15 @@ FULL = {"groups": (_ONE, _TWELVE, *_OTHERS), "megabytes": 500, "rounds": 3, "rea
 def run(
     setting: Setting, *, groups: tuple[tuple[Case, ...], ...], megabytes: int, rounds: int, reads: int
 ) -> Result:
-    """The cases of a group are compared with each other, so each round has all of them. The first one's is read."""
+    """Measure each group of cases. Every round runs all cases of a group; only the first case is also consumed."""
     setting = setting.without(KAFKA_TUNED)
     result = Result(
         "bulk",
         "5. Bulk",
-        f"{megabytes:,} MB of values per run (of 100 bytes: half), acks=all, batches of 64 KB, linger 5 ms; MB/s, "
-        f"median (worst .. best) of {rounds} runs, of {reads} when consuming. Cold: the files were put out of the page "
-        "cache before. CPU: milliseconds of processor time for a megabyte; the client's is that beside sealog.",
+        f"{megabytes:,} MB of values per run (half that for 100-byte records), acks=all, 64 KB batches, linger 5 ms. "
+        f"Rates are in MB/s: median (worst .. best) of {rounds} produce runs or {reads} consume runs. Cold runs start "
+        "with the files evicted from the page cache. CPU is in milliseconds per megabyte; the client's is measured "
+        "against sealog.",
     )
     columns = ["records", *setting.systems, "sealog / Kafka"]
     columns += [f"CPU, {whose}" for whose in ("client", *setting.systems)]
@@ -80,7 +81,7 @@ def run(
         for cases in groups:
             plain = cases[0]
             setting.say(f"bulk: {plain}")
-            alternate(setting.systems, 1, partial(systems.produce, cases[:2]))  # makes the JVMs' code
+            alternate(setting.systems, 1, partial(systems.produce, cases[:2]))  # JIT warm-up
             found = alternate(setting.systems, rounds, partial(systems.produce, cases))
             for case in cases:
                 _add(result, sent, str(case), {name: [one[case] for one in found[name]] for name in found})
@@ -92,8 +93,10 @@ def run(
                         ],
                         50,
                     )
-                    result.targets.append(Target(f"what they cost: {case}, %", 100 * (1 - kept), 5.0, False))
-            alternate(setting.systems, 1, partial(systems.consume, plain, False))  # likewise
+                    result.targets.append(
+                        Target(f"transaction overhead: {case}, %", 100 * (1 - kept), 5.0, False)
+                    )
+            alternate(setting.systems, 1, partial(systems.consume, plain, False))  # JIT warm-up
             for how in ("cached", "cold"):
                 rates = alternate(setting.systems, reads, partial(systems.consume, plain, how == "cold"))
                 _add(result, read, f"{plain}, {how}", rates)
@@ -113,8 +116,7 @@ def _add(result: Result, table: Table, what: str, runs: dict[str, list[Throughpu
 
 
 class _Systems:
-    """Each keeps the topics of its last round only: all of them would fill a disk, and push each other out of the
-    page cache."""
+    """The running systems. Each keeps only its last round's topics, to save disk space and page cache."""
 
     def __init__(self, load: JavaLoad, running: dict[str, ServerProcess], megabytes: int) -> None:
         self._load = load

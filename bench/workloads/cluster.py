@@ -1,4 +1,4 @@
-"""9: three nodes each on this machine: transactions of one and of several producers, and bulk."""
+"""Workload 9: transactions and bulk throughput on three-node clusters on this machine."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from bench.setting import KAFKA, SEALOG, Samples, Setting, alternate, ratio
 from bench.systems.cluster import Cluster, KafkaCluster, SealogCluster
 
 FACTOR = 10.0
-"""What sealog's rate of transactions must be of Kafka's, whose nodes flush nothing before an answer."""
+"""The target ratio of sealog's transaction rate to Kafka's, whose nodes do not flush before they respond."""
 TINY = {"widths": (1,), "producers": (1, 2), "seconds": 0.3, "warmup_s": 0.1, "megabytes": 1, "rounds": 1}
 QUICK = {
     "widths": (1, 4),
@@ -53,9 +53,9 @@ def run(
         "cluster",
         "9. Three nodes",
         "Three nodes of each system on this machine, replication 3, Java client, acks=all, 1 KB records. sealog "
-        "answers when a majority of a range's replicas has flushed; ranges have leaders on all nodes, as Kafka's "
-        "partitions have. Kafka (min.insync.replicas=2, its default flush) answers when all "
-        "replicas in sync have it in memory. Transactions back to back, one record to each partition; rates are "
+        "responds once a majority of a range's replicas has flushed; range leaders are spread over all nodes, like "
+        "Kafka's partition leaders. Kafka (min.insync.replicas=2, default flush settings) responds once all in-sync "
+        "replicas have the data in memory. Transactions run back to back, one record to each partition; rates are "
         "medians of the rounds, latencies in milliseconds. Bulk: ProducerPerformance, "
         f"{megabytes:,} MB, batches of 64 KB, linger 5 ms.",
     )
@@ -71,7 +71,7 @@ def run(
                 folder = setting.new_folder(f"cluster-{len(running)}")
                 running[name] = MAKERS[name](folder).__enter__()
                 load.ask("topic", running[name].address, topic="txn", partitions=PARTITIONS, replication=3)
-                # Not counted: three JVMs and the client's compile what this makes them do.
+                # Unmeasured JIT warm-up for the brokers' JVMs and the client's.
                 shape = {"topic": "txn", "partitions": PARTITIONS, "width": 4, "producers": 16}
                 _ask(result, load, running[name], "concurrent", **shape, seconds=10 * warmup_s, warmup_s=0)
             for count in producers:
@@ -116,7 +116,7 @@ def run(
 
 
 def _ask(result: Result, load: JavaLoad, cluster: Cluster, op: str, **values: object) -> dict[str, object]:
-    """A run that fails is noted, and repeated once: on few cores a leader may be replaced that only stalled."""
+    """Run a request; on failure, add a note and retry once. With few cores, a stalled leader can be deposed."""
     try:
         return load.ask(op, cluster.address, **values)
     except LoadFailed as error:

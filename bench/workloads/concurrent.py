@@ -1,4 +1,4 @@
-"""3: many producers at once, back to back, transactions over 4 partitions each."""
+"""Workload 3: concurrent producers that run back-to-back transactions over 4 partitions each."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from bench.workloads.turns import PARTITIONS, TOPIC, TXN, warm_up
 
 WIDTH = 4
 FACTORS = {1: 8.0, 16: 4.0, 64: 3.0}
-"""What sealog's rate must be of Kafka's default, by number of producers."""
+"""The target ratio of sealog's rate to that of Kafka with default settings, by number of producers."""
 TINY = {"producers": (1, 2), "seconds": 0.3, "warmup_s": 0.1, "rounds": 1}
 QUICK = {"producers": (1, 16, 64), "seconds": 4.0, "warmup_s": 8.0, "rounds": 1}
 FULL = {"producers": (1, 16, 64), "seconds": 5.0, "warmup_s": 30.0, "rounds": 3}

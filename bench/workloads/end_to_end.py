@@ -1,4 +1,4 @@
-"""4: from the commit call to the record in the hands of a waiting read_committed consumer."""
+"""Workload 4: latency from the commit call until a waiting read_committed consumer receives the record."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ def run(setting: Setting, *, turns: int, warmup: int, warmup_s: float, rounds: i
     result = Result(
         "end-to-end",
         "4. From commit to consumer",
-        "One producer and one consumer that waits, in one JVM; the next transaction begins when the record has "
-        "arrived. Milliseconds from the commit call, and of processor time for each turn (CPU).",
+        "One producer and one waiting consumer in the same JVM. Each transaction begins once the previous record has "
+        "arrived. Latency from the commit call and CPU time per transaction are in milliseconds.",
     )
     with JavaLoad() as load, setting.without(KAFKA_TUNED).running() as systems:
         setting.say("end to end")

@@ -1,4 +1,4 @@
-"""6: start to the first acknowledged record, memory, idle CPU, and restart after many transactions and much data."""
+"""Workload 6: start time, memory, idle CPU, and restart time after a large load."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ TOPIC = "footprint"
 PRODUCERS = 32
 PER_ROUND_S = 20.0
 KAFKA_PART = 50
-"""Nothing that is wanted depends on Kafka after the load, and all of it would take as long as the other workloads."""
+"""Kafka gets only 1/50 of the load: no target depends on its loaded results, and the full load is very slow."""
 
 
 def run(setting: Setting, *, starts: int, megabytes: int, transactions: int, idle_s: float) -> Result:
     result = Result(
         "footprint",
         "6. Start, memory, restart",
-        f"One system at a time. A start is counted from the process's beginning to the first acknowledged record of a "
-        f"client that tries all the time; medians of {starts}, after SIGKILL one. "
+        f"One system at a time. Start time runs from process launch to the first acknowledged record of a client "
+        f"that retries continuously; median of {starts} starts, or a single start after SIGKILL. "
         f"Load: {megabytes:,} MB of 1 KB records, and at least "
         f"{transactions:,} ended transactions by {PRODUCERS} producers; Kafka gets 1/{KAFKA_PART} of both.",
     )
@@ -86,7 +86,8 @@ def _one(
     found: dict[str, Cell] = {}
     with setting.system(name) as system:
         load.ask("topic", system, topic=TOPIC, partitions=12)
-        load.ask("first", system, topic=TOPIC, transaction=True)  # whatever is made once, is made
+        # Keep one-time initialization out of the measurement.
+        load.ask("first", system, topic=TOPIC, transaction=True)
         times = [_restart(system, load, transaction=False) for _ in range(starts)]
         found["start to first acknowledged record, s"] = percentile(times, 50)
         time.sleep(min(idle_s, 5))
@@ -110,7 +111,7 @@ def _one(
             ended += len(answer["txn"])
         found["ended transactions"] = ended
         found["resident memory after transactions, MiB"] = usage(_pid(system)).resident_mib
-        # First, and once: while all that a clean stop would have put in order is as the load has left it.
+        # Measure SIGKILL first, before a clean stop tidies up the state that the load left.
         killed = _restart(system, load, transaction=True, kill=True)
         times = [_restart(system, load, transaction=True) for _ in range(starts)]
         found["restart after load to first commit, s"] = percentile(times, 50)
@@ -124,13 +125,13 @@ def _pid(system: ServerProcess) -> int:
 
 
 def _restart(system: ServerProcess, load: JavaLoad, *, transaction: bool, kill: bool = False) -> float:
-    """Seconds from the start of the process to a record (or commit) that is acknowledged."""
+    """Restart the system, and return the seconds from launch to the first acknowledged record or commit."""
     if kill:
         system.sigkill()
     else:
         system.sigterm()
     began = time.time()
     system.launch()
-    # The client is there first, and tries every few milliseconds.
+    # The client is ready before the broker and retries every few milliseconds.
     answer = load.ask("first", system, topic=TOPIC, transaction=transaction)
     return float(answer["at_ms"]) / 1000 - began

@@ -1,5 +1,4 @@
-"""7: how the cost of a transaction grows with what there is already: past transactions, topics, partitions, open
-transactions, connections."""
+"""Workload 7: how transaction latency grows with past and open transactions, topics, partitions and connections."""
 
 from __future__ import annotations
 
@@ -37,7 +36,7 @@ QUICK = {
 FULL = {"steps": STEPS, "seconds": 0.6, "warmup_s": 15.0, "rounds": 5}
 
 FLAT = 1.5
-"""A transaction at the last step may cost so many times what it does on the broker without."""
+"""The largest acceptable ratio of latency at the last step to latency on an unloaded broker."""
 OTHER = "other"
 """The topic of the transactions that are not timed."""
 WITH, WITHOUT = "sealog with them", "sealog without"
@@ -49,14 +48,14 @@ def run(
     result = Result(
         "growth",
         "7. How cost grows",
-        "One producer, one record to one partition of a topic of its own per transaction, beside ever more of "
-        "something else; in turns with a broker that has none of it, since the machine's speed changes meanwhile. "
-        "Milliseconds. The mean is what counts: a median does not see work that comes now and then.",
+        "One producer writes one record per transaction to its own topic while one kind of broker state grows. Runs "
+        "alternate with an unloaded broker, because the machine's speed varies over time. Times are in milliseconds. "
+        "Targets use the mean, because a median hides occasional work.",
     )
     table = Table(
         "", ["sealog beside", "how many", "p50", "p99", "spread", "mean", "mean without", "with / without"]
     )
-    plot = Plot("a transaction beside ever more of", "how many", "mean, with / without", {}, log_x=True)
+    plot = Plot("transaction latency as state grows", "count", "mean, with / without", {}, log_x=True)
     _allow_files()
     with JavaLoad() as load:
         for number, (dimension, counts) in enumerate(steps.items()):
@@ -143,7 +142,7 @@ def _connect(load: JavaLoad, system: ServerProcess, held: ExitStack, before: int
 
 
 def _allow_files() -> None:
-    """As many open sockets as the system lets us have, for us and the processes that we start."""
+    """Raise the open-file limit to its maximum, for this process and its children."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 

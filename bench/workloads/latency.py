@@ -1,4 +1,7 @@
-"""1 and 2: begin..commit over 1, 10 and 50 partitions, and the same records plain; bare, and with slow flushes."""
+"""Workloads 1 and 2: transaction latency over 1, 10 and 50 partitions, compared with non-transactional writes.
+
+Both are measured on the plain disk and with delayed flushes.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +26,9 @@ def run(setting: Setting, *, widths: tuple[int, ...], seconds: float, warmup_s: 
         "latency",
         "1 and 2. Latency of a transaction, and its price",
         f"One producer: begin, one 1 KB record to each partition, commit, back to back; milliseconds, {rounds} rounds "
-        f"of {seconds:g} s. The spread is that of the rounds' medians. Plain: p50 of the same records by an idempotent "
-        "producer. Rested: p50 where such a plain turn lies between two transactions, in which Kafka can write its "
-        "markers. CPU: processor time for each transaction.",
+        f"of {seconds:g} s. Spread: the range of the rounds' medians. Plain: p50 of the same records from an "
+        "idempotent producer. Rested: p50 with a plain write between transactions, which gives Kafka time to write "
+        "its markers. CPU: processor time per transaction.",
     )
     for delay_ms, those in ((0.0, setting), (DELAY_MS, setting.without(KAFKA_TUNED))):
         title = f"every flush delayed by {delay_ms:g} ms" if delay_ms else "bare disk"

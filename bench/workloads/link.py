@@ -1,4 +1,4 @@
-"""8: over a link with a delay: a commit is one round trip and one flush."""
+"""Workload 8: commit latency over a delayed link, which should be one round trip plus one flush."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ def run(
         "8. Over a link",
         "The client reaches the broker through a proxy that delays each direction by half the round trip time. "
         f"Every flush is delayed by {DELAY_MS:g} ms. Milliseconds, p50. "
-        "The commit alone: after all records of the transaction have been acknowledged. The "
-        "smallest request: FindCoordinator, one after the other, which is what the link takes in fact.",
+        "Commit alone: the commit call, after all of the transaction's records are acknowledged. Smallest request: "
+        "sequential FindCoordinator requests, which show the link's actual round-trip time.",
     )
     columns = ["system", "RTT", "partitions", "plain", "transaction", "commit alone", "its p99", "its spread"]
     table = Table("", [*columns, "smallest request"])
@@ -75,12 +75,12 @@ def _smallest_request_ms(address: str) -> float:
             began = time.perf_counter()
             connection.call(ApiKey.FIND_COORDINATOR, "find_coordinator", 3, key="link", key_type=1)
             times.append(1000 * (time.perf_counter() - began))
-    # The first ones make what is made once.
+    # Skip the first requests, which include one-time initialization.
     return percentile(times[PINGS // 10 :], 50)
 
 
 def _behind_link(setting: Setting, stack: ExitStack, name: str, rtt_ms: float) -> str:
-    """Start a system that sends its clients to the proxy; the proxy's address."""
+    """Start a system behind a delaying proxy that it advertises to clients, and return the proxy's address."""
     port = free_port()
     address = f"127.0.0.1:{port}"
     system = setting.system(

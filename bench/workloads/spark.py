@@ -1,4 +1,4 @@
-"""10: Spark: sealog's own source and sink beside Spark's Kafka connector, and what a batch's commit costs."""
+"""Workload 10: sealog's Spark source and sink compared with Spark's Kafka connector, and batch commit latency."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
 
 Shape = tuple[int, int]
-"""Tasks of a batch, and partitions that each of them writes to."""
+"""(tasks per batch, partitions written by each task)."""
 
 PARTITIONS = 4
 FLUSH_DELAY_MS = 5.0
@@ -63,7 +63,7 @@ def run(
         f"defaults, pyarrow {version('pyarrow')}. {rows:,} rows of 1 KB, half of it random, {PARTITIONS} partitions, "
         f"read_committed, no compression; thousands of rows/s, medians of {rounds} rounds after {warmup} that warm up, "
         "worst and best in brackets. The connector's sink is at least once, sealog's exactly once. The rows to be "
-        "written come from a Parquet table; reading it to nowhere is the limit of any sink.",
+        "written come from a Parquet table; reading that table into the noop sink is the upper bound for any sink.",
     )
     with session() as spark:
         table = _make_input(spark, setting.folder / "input", rows)
@@ -98,7 +98,7 @@ def _create(system: ServerProcess, topic: str, partitions: int) -> None:
     from pyspark_sealog.client.settings import client_settings
 
     with Cluster(client_settings(_options(system))) as cluster:
-        cluster._checked = True  # Apache Kafka, too
+        cluster._checked = True  # Skip the check that the server is sealog, so that this works on Kafka too.
         cluster.create_topic(topic, partitions)
 
 

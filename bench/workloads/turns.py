@@ -1,4 +1,7 @@
-"""Turns of one producer on all systems, by the Java client: what several workloads are made of."""
+"""Single-producer latency measurements shared by several workloads.
+
+A turn is one timed iteration of bench/java/Turns.java, which writes one record to each of several partitions.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from bench.systems.server_process import ServerProcess
 
 TXN, PLAIN, COMMIT = "txn", "plain", "commit"
 RESTED = "rested"
-"""A transaction with a plain turn before it: the last one's markers have had that time. All others are back to back."""
+"""A transaction preceded by a plain write, so the previous markers have had time. Other modes run back to back."""
 TOPIC = "turns"
 PARTITIONS = 64
 
@@ -19,8 +22,11 @@ Systems = Mapping[str, ServerProcess | str]
 
 
 def warm_up(load: JavaLoad, systems: Systems, seconds: float) -> None:
-    """Make `TOPIC`, and transactions that nobody times, as long for each system. A JVM, the client's as well as
-    Kafka's, compiles what has run some thousand times: before that it is its compiler that would be measured."""
+    """Create `TOPIC` and run unmeasured transactions on each system for `seconds`.
+
+    The client's JVM and Kafka's compile code only after thousands of calls; without warm-up, results would measure
+    the JIT.
+    """
     shape = {"topic": TOPIC, "partitions": PARTITIONS}
     for system in systems.values():
         load.ask("topic", system, **shape)
@@ -30,9 +36,10 @@ def warm_up(load: JavaLoad, systems: Systems, seconds: float) -> None:
 def measure(
     load: JavaLoad, systems: Systems, shapes: Sequence[tuple[int, str]], *, seconds: float, rounds: int
 ) -> dict[tuple[str, int, str], Samples]:
-    """By system, and (partitions, mode) of `shapes`: turns of one 1 KB record to each partition, after `warm_up`.
+    """Return latency samples keyed by (system, partitions, mode). Call `warm_up` first.
 
-    Every round has every shape for `seconds`, so that what is compared met the machine in the same moods.
+    Each round runs every (partitions, mode) in `shapes` for `seconds`, so that machine noise affects all of them
+    alike.
     """
 
     def turns(name: str, partitions: int, mode: str) -> dict[str, Any]:
