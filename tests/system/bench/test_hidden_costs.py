@@ -19,7 +19,8 @@ def test_what_has_finished_behind_an_open_transaction_costs_nothing_until_that_e
     commit = client.leave_open()
 
     def cost_of_waiting() -> int:
-        return count(lambda: world.scheduler.advance(20)).total()
+        # A rare periodic task may fall into one window. Work that grows with the past shows in all of them.
+        return min(count(lambda: world.scheduler.advance(20)).total() for _ in range(3))
 
     client.transact()
     with_one = cost_of_waiting()

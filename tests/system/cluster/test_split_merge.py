@@ -43,6 +43,14 @@ class Load(threading.Thread):
         self.join(2 * PATIENCE_S)
         assert not self.is_alive()
 
+    def wait_for_progress(self):
+        """Wait until another write is acknowledged."""
+        before, deadline = len(self.acked), time.monotonic() + PATIENCE_S
+        while len(self.acked) == before:
+            assert not self.errors, self.errors[:3]
+            assert time.monotonic() < deadline, f"nothing is acknowledged:\n{self.brokers.logs()}"
+            time.sleep(0.02)
+
     def told(self, error, message):
         if error is not None:
             self.errors.append(error)
@@ -150,7 +158,9 @@ def asked(brokers, call):
         time.sleep(0.1)
 
 
-def change_again_and_again(brokers, between=lambda round_: None):
+def change_again_and_again(brokers, loads, between=lambda round_: None):
+    for load in loads:
+        load.wait_for_progress()
     for round_ in range(ROUNDS):
         if round_ % 2:
             answer = asked(brokers, lambda client: client.split("t", (1, 2, 4)))
@@ -160,6 +170,8 @@ def change_again_and_again(brokers, between=lambda round_: None):
             assert answer.ranges == ((0, PARTITIONS - 1),), answer
         between(round_)
         time.sleep(0.3)
+        for load in loads:
+            load.wait_for_progress()
 
 
 def judged(brokers, plain, transactional, reader):
@@ -183,7 +195,7 @@ def while_it_is_used(folder):
         admin = AdminClient({"bootstrap.servers": brokers.bootstrap})
         admin.create_topics([NewTopic("t", PARTITIONS, 3)])["t"].result(PATIENCE_S)
         plain, transactional, reader = Plain(brokers), Transactional(brokers), Reader(brokers)
-        change_again_and_again(brokers)
+        change_again_and_again(brokers, (plain, transactional))
         judged(brokers, plain, transactional, reader)
         assert not reader.errors, reader.errors[:3]
         # One, should a stalled machine have made the nodes elect another controller.
@@ -206,7 +218,7 @@ def while_nodes_are_killed(folder):
             brokers.launch(victim)
             brokers.leader()
 
-        change_again_and_again(brokers, kill)
+        change_again_and_again(brokers, (plain, transactional), kill)
         judged(brokers, plain, transactional, reader)
 
 

@@ -92,6 +92,9 @@ class Brokers:
         # A repair must not hide the damage that a bug has caused.
         for node in set(self.nodes).difference(self.damaged_nodes):
             assert "on this node is damaged" not in self.log(node), self.logs()
+            # A node survives an exception in a timer or a handler, so only its log shows one.
+            _, traceback, rest = self.log(node).partition("Traceback (most recent call last)")
+            assert not traceback, f"node {node} logged an exception{rest[:3000]}"
 
     def kill(self, node: int) -> None:
         process = self.processes.pop(node)
