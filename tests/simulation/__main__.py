@@ -1,4 +1,4 @@
-"""`./run simulate`: many seeds, each a whole broker, or a cluster, with its clients and faults in virtual time."""
+"""Simulate a single broker or a cluster, with clients and faults, in virtual time. Each seed is one run."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def main() -> int:
     total: Counter[str] = Counter()
     virtual_ms, done, failed = 0.0, 0, []
     seeds = range(options.first_seed, options.first_seed + options.seeds)
-    # Whoever stops a long run still gets its table.
+    # Print the statistics even if the run is interrupted.
     stopped: list[int] = []
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda number, _: stopped.append(number))

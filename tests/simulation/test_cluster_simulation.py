@@ -1,4 +1,4 @@
-"""Whole clusters of three and five nodes with all clients of the simulation, before the judge of histories.
+"""Simulates clusters of three and five nodes with all kinds of clients, and checks the histories.
 
 More seeds: `./run simulate --nodes 3 --seeds 10000 --jobs 2`.
 """
@@ -56,7 +56,6 @@ def test_no_seed_finds_anything(nodes: int) -> None:
     ],
 )
 def test_a_planted_fault_is_found(mutant) -> None:
-    """In seeds that find nothing without it."""
     must_be_found(lambda seed: run_seed(seed, 3), mutant, 0, 150)
 
 

@@ -1,4 +1,4 @@
-"""Two thousand runs of a whole broker in virtual time; and the simulation itself: one seed is one run."""
+"""Simulates a single broker for many seeds, and tests the simulator's determinism and shrinking."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def run_seeds(seeds: range) -> Counter[str]:
 
 @pytest.mark.parametrize("first", range(FIRST, SEEDS, AT_ONCE))
 def test_no_seed_finds_anything(first: int) -> None:
-    """In a process of its own, where nothing is measured that would make it slower."""
+    """Runs in a subprocess to avoid the overhead of coverage measurement."""
     run = subprocess.run(
         [
             sys.executable,
@@ -59,14 +59,13 @@ def test_no_seed_finds_anything(first: int) -> None:
 
 @pytest.mark.parametrize("seed", [109456, 113113, 117525, 117528, 119827, 121455, 144276])
 def test_seeds_of_the_long_run_that_found_something(seed: int) -> None:
-    """A sink forgot an attempt; a start met damage; a compacted file could not be opened; a topic
-    grew after the metadata store had failed; offsets of before were answered after it had."""
+    """Regression seeds from a soak run."""
     result = simulate(draw_plan(seed))
     assert not result.failed, result.violations[:10]
 
 
 def test_a_simulated_reader_checks_a_batch_before_it_leaves_it_out() -> None:
-    """Seed 182733 of the long run: a flipped byte made a batch of records look like a control batch."""
+    """A flipped bit can make a data batch look like a control batch, so the CRC is checked first."""
     good = batch(b"value", producer_id=1, epoch=0, sequence=0, transactional=True)
     assert decode(good, 0) == ([(0, "value")], 1)
     flipped = bytearray(good)
@@ -77,7 +76,7 @@ def test_a_simulated_reader_checks_a_batch_before_it_leaves_it_out() -> None:
 
 
 def test_the_seeds_do_what_they_are_for() -> None:
-    """The first hundred, which find nothing either: but all that should happen in them does."""
+    """The first hundred seeds pass, and exercise every kind of fault and client activity."""
     total = run_seeds(range(FIRST))
     wanted = [f"fault: {kind}" for kind in (*sorted(set(FAULT_KINDS)), "damage")]
     wanted += [

@@ -1,4 +1,4 @@
-"""What all clients in a simulation have in common: a process, randomness of their own, connections that break."""
+"""The base class of simulated clients, and helpers that build requests and decode responses."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PADDING = b"~"
 
 
 class Actor:
-    """A client. `run` is its life, until the world is `ending`."""
+    """A client with its own process and random generator. `run` continues until `World.ending` is set."""
 
     def __init__(self, world: World, name: str, options: dict[str, Any]) -> None:
         self.world = world
@@ -49,11 +49,11 @@ class Actor:
         return self.process.sleep(about_ms * (0.5 + self.random.random()))
 
     async def ask(self, key: int, version: int, /, **fields: Any) -> Any:
-        """One request and its answer, on the actor's own link. Raises Gone."""
+        """Send a request on the actor's link and return the response. Raises Gone."""
         return await self.link.ask(key, version, **fields)
 
     async def persist(self, call: Callable[[], Awaitable[T]], *, tries: int = 1_000) -> T:
-        """Again until it is answered. Raises Gone after so many tries."""
+        """Retry `call` with backoff while it raises Gone, at most `tries` times."""
         for number in range(tries):
             try:
                 return await call()
@@ -64,7 +64,7 @@ class Actor:
         raise Gone("never")
 
     def padded(self, value: str) -> bytes:
-        """A record's value: what the history knows, and some bytes."""
+        """Encode a record value with padding of random length, which `decode` strips."""
         draw = self.random.random()
         size = 0 if draw < 0.7 else self.random.randrange(40 if draw < 0.95 else 1_500)
         return value.encode() + PADDING * size
@@ -79,7 +79,7 @@ def batch_of(
     sequence: int = -1,
     transactional: bool = False,
 ) -> bytes:
-    """(key, value) records as a producer sends them."""
+    """Build a record batch from (key, value) pairs."""
     return build_batch(
         [
             Record(key.encode() if key is not None else None, value, timestamp=timestamp)
@@ -137,15 +137,16 @@ def fetch_fields(
 
 
 def decode(records: Any, offset: int) -> tuple[list[tuple[int, str]], int]:
-    """The (offset, value) records at or after an offset in what a fetch brought, and where a reader goes on.
+    """Return the fetched (offset, value) pairs at or after `offset`, and the next offset to fetch.
 
-    Raises KafkaError for a batch that is damaged, as a client would.
+    Raises:
+        KafkaError: A batch is corrupt.
     """
     found: list[tuple[int, str]] = []
     view = memoryview(records or b"")
     while len(view) >= BATCH_HEADER_SIZE:
         header = parse_header(view)
-        # Before anything of it counts, as the Java client does: a flipped bit can make it look like a control batch.
+        # Check the CRC first, as the Java client does: a flipped bit can make a batch look like a control batch.
         check_crc(view[: header.size_bytes], header)
         if not header.is_control:
             for record in iterate_records(view):
@@ -158,7 +159,7 @@ def decode(records: Any, offset: int) -> tuple[list[tuple[int, str]], int]:
 
 
 async def create_topic(actor: Actor, name: str, partitions: int, configs: dict[str, str]) -> ErrorCode:
-    """Again until it is there."""
+    """Send CreateTopics, retrying until a response arrives, and return its error code."""
 
     async def attempt() -> ErrorCode:
         answer = await actor.ask(

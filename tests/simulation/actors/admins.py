@@ -1,4 +1,4 @@
-"""Administrators: layouts, retention, deletions and settings change while everything else goes on."""
+"""Admin clients that change layouts, settings and topics while other clients are running."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class LayoutAdmin(Actor):
 
 
 class Truncator(Actor):
-    """Deletes records of one topic from the front, and changes its retention."""
+    """Sends DeleteRecords for one topic and changes its retention settings."""
 
     async def run(self) -> None:
         topic = self.options["topic"]
@@ -96,14 +96,14 @@ class Truncator(Actor):
 
 
 class TopicAdmin(Actor):
-    """Makes a topic, writes to it, gives it more partitions, deletes it, and makes one of the same name again."""
+    """Repeatedly creates a topic, writes to it, adds partitions and deletes it, reusing the names."""
 
     count = 0
 
     async def run(self) -> None:
         while not self.over:
             name = f"{self.name}-{self.random.randrange(2)}"
-            # What becomes of the records of such a topic nobody knows but this one; that nothing breaks is the test.
+            # The checker allows this topic's records to vanish. The test is that nothing else breaks.
             self.note(Deleted(name))
             try:
                 await create_topic(self, name, self.random.choice((1, 3)), {})

@@ -1,4 +1,4 @@
-"""Members of a group of the new protocol (KIP-848): the broker assigns, each heartbeat moves a member one step."""
+"""A consumer group member that uses the KIP-848 protocol, in which the broker assigns the partitions."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from wire.apis import ApiKey
 
 
 class NewMember(GroupMember):
-    """An exactly-once loop over the partitions that the broker gave it; its generation is its member epoch."""
+    """Runs an exactly-once loop over its assigned partitions. `generation` holds the member epoch."""
 
     topic_id: Any = None
 

@@ -1,4 +1,4 @@
-"""Group transactions (design T10): many producers' transactions that end as one, batch after batch."""
+"""A sink that commits each batch with a multi-producer transaction (T10)."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from wire.errors import ErrorCode
 @dataclass(slots=True)
 class _Attempt:
     number: int
-    """In the history: one transaction of the sink."""
+    """The transaction number in the history."""
     batch: int
     name: str
     members: list[messages.Member]
 
 
 class GroupSink(Actor):
-    """A coordinator and its writers. Each attempt at a batch is one transaction of the history, of all members."""
+    """A driver and its writers. The history records each attempt at a batch as one transaction."""
 
     count = 0
     attempts = 0
@@ -37,8 +37,8 @@ class GroupSink(Actor):
             if await self._end(attempt, commit=whole and self.random.random() < 0.8):
                 batch += 1
             await self.pause(60)
-        # An attempt without an outcome would hold readers back until its deadline. The broker may never have heard of
-        # the last ones: then it is an earlier one that is left.
+        # An undecided attempt would block readers until its deadline. Abort every attempt, because the latest ones
+        # may never have reached the broker.
         for number in range(1, self.attempts + 1):
             await self._answer(messages.Abort(sink=self.name, batch=batch, attempt=f"a{number}"))
         for number in range(self.options["members"]):
@@ -50,7 +50,7 @@ class GroupSink(Actor):
         return Instance(self, f"{self.name}-m{number}", self.count, v2=self.v2, timeout_ms=timeout_ms)
 
     async def _attempt(self, batch: int) -> tuple[_Attempt, bool]:
-        """Enlist, write, vote; whether all have voted, or there is an outcome already."""
+        """Enlist, write and vote for each member. The flag is true if all voted or the batch is already decided."""
         self.attempts += 1
         attempt = _Attempt(self.attempts, batch, f"a{self.attempts}", [])
         self.note(Begun(self.name, attempt.number))
@@ -75,7 +75,7 @@ class GroupSink(Actor):
                 if enlisted.error:
                     return attempt, False
                 if enlisted.repeated:
-                    # What another attempt did counts for this batch; this one writes nothing.
+                    # Another attempt has decided this batch, so this one writes nothing.
                     return attempt, True
                 for _ in range(self.random.choice((1, 2))):
                     self.count += 1
@@ -90,7 +90,7 @@ class GroupSink(Actor):
         return attempt, True
 
     async def _end(self, attempt: _Attempt, *, commit: bool) -> bool:
-        """Until it is answered; whether the batch is done."""
+        """Commit or abort the attempt, and return whether the batch is done."""
         self.note(EndCalled(self.name, attempt.number, commit))
         request: Any = messages.Abort(sink=self.name, batch=attempt.batch, attempt=attempt.name)
         if commit:
@@ -103,18 +103,18 @@ class GroupSink(Actor):
             lost = unanswered or answer.error == ErrorCode.coordinator_not_available
             outcome = "unknown" if lost else "failed"
         elif answer.repeated and (not commit or answer.attempt != attempt.name):
-            # A repeated outcome is that of the attempt it names, which may be another one than this.
+            # A repeated outcome belongs to the attempt that it names, which may be a different one.
             outcome = "failed"
         elif commit:
             self.world.count("group transactions committed")
         self.note(Ended(self.name, attempt.number, commit, outcome))
         if outcome == "unknown" and commit:
-            # Until somebody says what became of it the batch is tried again; who comes late hears that.
+            # Retry the batch. If it did commit, the next attempt learns that when it enlists.
             return False
         return not answer.error and (commit or answer.repeated)
 
     async def _answer(self, request: Any) -> tuple[messages.Response, bool]:
-        """The answer, and whether an earlier one may have been lost."""
+        """Retry until a response arrives. Return it, and whether an earlier response may have been lost."""
         unanswered = False
         while True:
             try:

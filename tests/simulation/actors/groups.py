@@ -1,4 +1,4 @@
-"""Consumer groups: exactly-once loops that commit their offsets in their transactions, with and without members."""
+"""Exactly-once loops that commit consumer offsets in their transactions, with or without group membership."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from wire.errors import ErrorCode
 
 
 class ExactlyOnce(Transactor):
-    """Reads its input partition from the group's offset, writes what it found there, commits the offset with it."""
+    """Consumes from the committed offset, then writes the output and the new offset in one transaction."""
 
     count = 0
 
@@ -51,7 +51,7 @@ class ExactlyOnce(Transactor):
         await instance.send_offsets(number, group, {(source, partition): (start, stop)}, **member)
 
     async def committed(self, instance: Instance, group: str, topic: str, partition: int) -> int:
-        """The group's offset, when nothing undecided holds it. Raises Gone."""
+        """Return the group's committed offset once it is stable. Raises Gone."""
         for _ in range(20):
             begun = len(self.world.events)
             part = await fetch_offset(instance.link, group, topic, partition)
@@ -70,9 +70,9 @@ def subscription(topic: str) -> bytes:
 
 
 class GroupMember(ExactlyOnce):
-    """The same, as a member of a classic group: partitions come and go, and a generation that is over commits nothing.
+    """An exactly-once loop that gets its partitions as a member of a classic consumer group.
 
-    Offsets are committed with the member's generation (KIP-447), so who lost its partitions is refused.
+    Offset commits carry the generation (KIP-447), so a member that lost its partitions is rejected.
     """
 
     member_id = ""
@@ -103,7 +103,7 @@ class GroupMember(ExactlyOnce):
             self.member_id = ""
 
     async def _join(self, instance: Instance) -> None:
-        """Raises Failed where it is to be tried again, Gone."""
+        """Join and sync the group. Raises Failed if the caller should retry, or Gone."""
         connection = await instance.link.connection()
         fields = {
             "group_id": self.options["group"],

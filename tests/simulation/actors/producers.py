@@ -1,4 +1,4 @@
-"""Producers outside of transactions: plain ones never repeat themselves, idempotent ones do until they know."""
+"""Non-transactional producers: a plain one that never retries, and an idempotent one that does."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ ABSENT = (ErrorCode.unknown_topic_or_partition, ErrorCode.unknown_topic_id)
 
 
 class Plain(Actor):
-    """acks=all, one record after another, none of them twice. Who got no answer goes on under another name."""
+    """Sends one record at a time with acks=all.
+
+    After a lost response it takes a new name in the history, because the unanswered record may arrive out of order.
+    """
 
     async def run(self) -> None:
         topic = self.options["topic"]
@@ -55,7 +58,7 @@ class _Batch:
 
 
 class Idempotent(Actor):
-    """Several batches in flight on one connection; after a failure what is not acknowledged is sent again, in order."""
+    """Keeps several batches in flight, and resends the unacknowledged ones in order after a failure."""
 
     async def run(self) -> None:
         self._count = 0
@@ -80,7 +83,7 @@ class Idempotent(Actor):
             await self.pause(50)
 
     async def _stream(self, name: str, producer_id: int) -> None:
-        """Until the producer id cannot go on."""
+        """Produce until the run ends or the producer id gets a fatal error."""
         topic = self.options["topic"]
         sequences: dict[int, int] = {}
         waiting: list[_Batch] = []
@@ -116,7 +119,7 @@ class Idempotent(Actor):
         return f"{self.name}.{self._count}"
 
     async def _send(self, topic: str, waiting: list[_Batch]) -> list[_Batch] | None:
-        """Send all; what is to be sent again. None: this producer id is at its end."""
+        """Send the batches and return those to retry, or None after a fatal error."""
         try:
             connections = {one.partition: await self.link.to_leader(topic, one.partition) for one in waiting}
         except Gone:
@@ -144,7 +147,7 @@ class Idempotent(Actor):
         return None if over else left
 
     def _take(self, batch: _Batch, part: Any, left: list[_Batch], failed: set[int]) -> bool:
-        """Whether this is the end of the producer id."""
+        """Handle one partition's response, and return whether the error is fatal for the producer id."""
         code = part.error_code
         if code is OK or code is ErrorCode.duplicate_sequence_number:
             self.world.count("records acknowledged", len(batch.values))

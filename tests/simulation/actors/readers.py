@@ -1,4 +1,4 @@
-"""Readers of both isolation levels: they follow a topic's partitions, and begin anew now and then."""
+"""Consumers of either isolation level that follow a topic and occasionally restart from the beginning."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def read_once(
     max_wait_ms: int,
     max_bytes: int = 1 << 20,
 ) -> dict[int, Read]:
-    """One fetch; `positions` move on. What came per partition that could be read. Raises Gone."""
+    """Fetch once and advance `positions`. Return a `Read` for each readable partition. Raises Gone."""
     begun = len(actor.world.events)
     found: dict[int, Read] = {}
     answer = await link.ask(
@@ -57,7 +57,7 @@ async def read_once(
         partition = part.partition_index
         first = positions[partition]
         if part.error_code is ErrorCode.offset_out_of_range:
-            # Before the log start: what was there is gone.
+            # Reset the position, as a client with `auto.offset.reset=earliest` does.
             positions[partition] = max(part.log_start_offset, 0) if first < part.log_start_offset else 0
             continue
         if part.error_code is not OK:

@@ -1,4 +1,4 @@
-"""Transactional producers: one instance of a transactional id after another, some of which go on as zombies."""
+"""Transactional producers. Each transactional id has successive instances, some of which continue as zombies."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ CLUSTER_RETRIES = 30
 """Enough to outlast an election."""
 AGAIN = (ErrorCode.concurrent_transactions, ErrorCode.coordinator_load_in_progress)
 ABORTABLE = (ErrorCode.transaction_abortable, ErrorCode.invalid_producer_id_mapping)
-"""Answers of EndTxn on which librdkafka and Java's client abort; the second in versions that lack the first."""
+"""EndTxn errors on which librdkafka and the Java client abort. The second is for versions that lack the first."""
 FENCED = (ErrorCode.producer_fenced, ErrorCode.invalid_producer_epoch)
 Records = Mapping[int, Iterable[tuple[str | None, str]]]
 """Per partition, (key, value)."""
 
 
 class Failed(Exception):
-    """A request of a transaction was refused: the transaction can only abort."""
+    """A transactional request was rejected, so the transaction can only abort."""
 
     def __init__(self, code: ErrorCode) -> None:
         super().__init__(code.name)
@@ -46,14 +46,14 @@ class Instance:
         self.epoch = -1
         self.order = -1
         self.history_name = name
-        """Under which its records stand in the history: those of a group's members under their group's."""
+        """The producer name in the history. Members of a multi-producer transaction use the name of their sink."""
         self._sequences: dict[tuple[str, int], int] = {}
         self._added: set[tuple[str, int]] = set()
         self._failed = False
         self._number: int | None = None
 
     async def init(self) -> None:
-        """Until it is initialised. Its predecessors are fenced then."""
+        """Retry InitProducerId until it succeeds, which fences all earlier instances."""
         while True:
             try:
                 answer = await self.link.ask(
@@ -71,7 +71,7 @@ class Instance:
                 break
             await self.actor.pause(40)
         self.producer_id, self.epoch = answer.producer_id, answer.producer_epoch
-        # The broker's own order: of two that asked at the same time the later one is the holder.
+        # Order instances as the broker does, because two of them may initialize concurrently.
         self.order = self.producer_id * (1 << 16) + self.epoch
         self.actor.note(Fenced(self.name, self.order))
 
@@ -91,7 +91,7 @@ class Instance:
         self._failed = False
 
     async def _again(self, key: int, version: int, **fields: Any) -> Any:
-        """The same request until it is answered. Raises Gone."""
+        """Retry a request until a response arrives. Raises Gone when the retries run out."""
         for left in reversed(range(self._tries)):
             try:
                 return await self.link.ask(key, version, **fields)
@@ -216,23 +216,23 @@ class Instance:
                     raise Failed(part.error_code)
 
     async def end(self, number: int, *, commit: bool) -> bool:
-        """EndTxn, again until it is answered. Whether this instance can go on."""
+        """Send EndTxn and record the outcome. Return whether this instance can continue."""
         self.actor.note(EndCalled(self.history_name, number, commit))
         outcome = await self.end_quietly(commit=commit)
         self.actor.note(
             Ended(self.history_name, number, commit, "failed" if outcome == "abortable" else outcome)
         )
         if outcome == "abortable" and commit:
-            # What the broker wants aborted has not committed, also where an answer was lost before.
+            # An abortable error means that the transaction did not commit, even if an earlier response was lost.
             self.actor.world.count("commits refused")
             return await self.end(number, commit=False)
         if outcome == "acked":
             self.actor.world.count("transactions committed" if commit else "transactions aborted")
-        # Under the first protocol what failed leaves a gap in the sequences: its clients take a new epoch.
+        # In transactions v1 a failed write leaves a gap in the sequence numbers, so the client needs a new epoch.
         return outcome == "acked" and (self.v2 or not self._failed)
 
     async def end_quietly(self, *, commit: bool) -> Any:
-        """ "acked", "abortable", "failed" or "unknown"."""
+        """Send EndTxn without recording its outcome. Return "acked", "abortable", "failed" or "unknown"."""
         unanswered = False
         for _ in range(self._tries):
             try:
@@ -267,7 +267,7 @@ class Instance:
 
 
 class Transactor(Actor):
-    """A transactional id and its instances, one after another and side by side. `transaction` is what each does."""
+    """Runs the instances of one transactional id, which may overlap. Subclasses implement `body`."""
 
     living = 0
     instances = 0
@@ -277,7 +277,7 @@ class Transactor(Actor):
         self._live()
         while self.living:
             await self.process.sleep(10)
-        # Whatever is left open is fenced, so that the end of the world finds nothing undecided.
+        # Fence the last instance, so that no transaction is open during the final checks.
         await self._new_instance().init()
 
     def _live(self) -> None:
@@ -295,7 +295,7 @@ class Transactor(Actor):
         )
 
     async def _life(self) -> None:
-        """Instances until the end, or, for a zombie, until it is noticed."""
+        """Run instances in turn until the run ends, or until one fails after it was replaced."""
         number = 0
         while not self.over and number in (0, self.instances):
             instance = self._new_instance()
@@ -310,16 +310,16 @@ class Transactor(Actor):
         self.living -= 1
 
     def started(self, instance: Instance) -> None:
-        """It was initialised."""
+        """Hook that is called after `instance` is initialized."""
 
     def maybe_replaced(self) -> None:
-        """Now and then another instance begins while this one goes on as if it knew nothing."""
+        """Occasionally start another instance, which turns the current one into a zombie."""
         if not self.over and self.random.random() < self.options.get("zombies", 0.02):
             self.world.count("zombies")
             self._live()
 
     async def transaction(self, instance: Instance, number: int) -> bool:
-        """One transaction; whether the instance can go on."""
+        """Run one transaction, and return whether the instance can continue."""
         instance.begin(number)
         try:
             await self.body(instance, number)

@@ -1,4 +1,4 @@
-"""A machine whose broker is a node of a cluster: what `broker.app.serve_cluster` wires together, in virtual time."""
+"""A simulated machine that runs a cluster node, wired as in `broker.app.serve_cluster`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ RAFT = Config(election_timeout_ms=300, heartbeat_ms=75, retry_ms=150)
 
 
 class ClusterMachine(Machine):
-    """It is its member's links and relay, too."""
+    """Also acts as the node's peer transport and request forwarder."""
 
     member: ClusterNode
 
@@ -33,7 +33,7 @@ class ClusterMachine(Machine):
         self._peers = peers
         self._known: set[int] = set()
 
-    # -- life
+    # -- lifecycle
 
     def _launch(self, process: Process) -> None:
         claim(self.disk, self.number)
@@ -65,7 +65,7 @@ class ClusterMachine(Machine):
         self.die("kill")
 
     def stop(self, stopped: Callable[[Exception | None], None]) -> None:
-        """Clients are served until others lead."""
+        """Stop cleanly, serving clients until the leaderships are transferred."""
 
         def handed_over() -> None:
             if self.serving:
@@ -77,7 +77,7 @@ class ClusterMachine(Machine):
         )
 
     def hand_over(self) -> None:
-        """About half of what it leads goes to other nodes, whether these are there or not."""
+        """Transfer about half of the leaderships to random nodes, which may be down."""
         for group in list(self.member.host.groups):
             if self.random.random() < 0.5:
                 self.member.leaderships.transfer_leadership(

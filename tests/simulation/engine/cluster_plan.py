@@ -1,4 +1,4 @@
-"""What a seed means for several nodes: the same clients, for longer, and what else can happen to a cluster."""
+"""Draws the plan of a cluster run: the same clients as on a single broker, a longer duration and more faults."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ CLUSTER_FAULT_KINDS = (
     *("slow_disk",) * 2,
 )
 LASTS_MS = (50, 400, 800, 1_500)
-"""From far less than an election timeout to several."""
+"""Fault durations, from much less than an election timeout to several timeouts."""
 RESTLESS = 0.15
-"""The share of plans in which leaderships are handed over all the time: the moments that matter there are short."""
+"""The share of plans with constant leadership transfers, whose race windows are otherwise rarely hit."""
 FIRST_DURABLE_SEED = 1_000_000
 """Seeds from here on have durable producers. The seeds below keep their meaning, because tests name some of them."""
 
 
 def draw_for(seed: int, nodes: int) -> Plan:
-    """Of a broker alone where `nodes` is 1."""
+    """Return the plan for `seed` on `nodes` nodes. One node means a single broker."""
     plan = draw_plan(seed)
     if seed >= FIRST_DURABLE_SEED:
         plan = with_durable_producers(plan)

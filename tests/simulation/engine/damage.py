@@ -1,4 +1,4 @@
-"""Bits flip in what was flushed long ago: the start or who reads it notices, and nothing wrong is served as right."""
+"""Flips bits in flushed data. The broker or a reader must detect the damage, or serve the original records."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from tests.simulation.history import FinalEnds, FinalOffset, FinalRead
 from tests.support.sim_disk import Folder, SimDisk
 
 OLD_SHARE = 0.6
-"""What lies in this share of a file from its beginning is followed by what says that it was durable."""
+"""The leading share of a file that may be damaged. Later entries prove that this part was durable."""
 
 
 def flip_bits(machine: Machine, rng: random.Random) -> str:
-    """Up to three bits of one file, on the device and in the cache. Says where."""
+    """Flip up to three bits of one byte, on the device and in the page cache. Return the location."""
     disk = machine.disk
     path = rng.choice(sorted(_files(disk._root, "")))
     used = len(disk.content(path).rstrip(b"\0"))
@@ -45,12 +45,12 @@ def _files(folder: Folder, path: str) -> list[str]:
 
 
 def _is_sealed(disk: SimDisk, path: str) -> bool:
-    """A file that nobody has open for writing."""
+    """Return whether the file is not open for writing."""
     return not any(file.path == path and file._writable for file in disk.open_files)
 
 
 def compare(before: list[Any], after: list[Any], leave_out: tuple[str, ...]) -> list[str]:
-    """What is wrong in the second reading and nobody was told of; errors and what was not read are no wrong."""
+    """Return the silent differences between two final reads. Reported errors and unread records do not count."""
     known = {_key(event): event for event in before}
     found = []
     for event in after:

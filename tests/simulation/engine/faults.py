@@ -1,4 +1,4 @@
-"""What happens to machines and networks, and when: one coroutine per fault of the plan."""
+"""Injects machine, network, clock and disk faults. Each fault of the plan runs as one coroutine."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.simulation.engine.world import World
 
 
 class Nemesis:
-    """Brings the faults of a plan about, and starts again what they stopped."""
+    """Injects the faults of a plan, and restarts the brokers that they stop."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -28,7 +28,7 @@ class Nemesis:
             self.process.spawn(self._bring(fault))
 
     def machine_down(self, machine: Machine) -> None:
-        """Somebody starts what is down, after a while."""
+        """Restart the machine after a random delay."""
         self.process.call_later(self.random.choice((1, 10, 200)), self._start_again, machine, machine.process)
 
     def _start_again(self, machine: Machine, died: Process) -> None:
@@ -55,7 +55,7 @@ class Nemesis:
         await getattr(self, f"_{fault.kind}")(machine, **fault.arguments)
 
     def heal(self) -> None:
-        """No more faults: clocks are right, disks work, and a broker that met an error of its own is started again."""
+        """End all faults: repair clocks, disks and networks, and restart brokers that had disk errors."""
         for machine in self.world.machines:
             machine.process.fuse = 0
             machine.process.go_on()
@@ -76,7 +76,7 @@ class Nemesis:
         self._die(machine, "kill", fuse)
 
     def _die(self, machine: Machine, how: str, fuse: int) -> None:
-        """Now, or so many callbacks of its process later."""
+        """Crash now, or after `fuse` more callbacks of the broker's process."""
         if not machine.up:
             if how == "power":
                 machine.die("power")
@@ -87,7 +87,7 @@ class Nemesis:
             machine.die(how)
 
     async def _cut_within(self, machine: Machine, changes: int) -> None:
-        """The power goes in the middle of a callback: with the n-th change of the disk from now."""
+        """Cut the power in the middle of a callback, after `changes` more disk changes."""
         machine.dies_by = "power"
         machine.disk.stop_after(changes)
 
@@ -120,7 +120,7 @@ class Nemesis:
         machine.jump_clock(by_ms)
 
     async def _io_error(self, machine: Machine, operation: str, metadata: bool, power_ms: int) -> None:
-        """What the device says once; later the machine is cut from power, as what the device lost is lost."""
+        """Fail one operation with EIO, then cut the power so that the page cache cannot hide the loss."""
         of_metadata, of_data = ("raft", "ranges") if self.world.is_cluster else ("metadata", "topics")
         machine.disk.fail(operation, of_metadata if metadata else of_data, error=errno.EIO)
         machine.disk.needs_power_cut = True
@@ -140,7 +140,7 @@ class Nemesis:
             one.die("power")
 
     async def _pause(self, machine: Machine, for_ms: float) -> None:
-        """When it goes on it may see requests before it sees that time has passed."""
+        """Suspend the process. When it resumes, it may handle requests before its expired timers."""
         process = machine.process
         process.stand_still()
         await self.process.sleep(for_ms)
@@ -148,7 +148,7 @@ class Nemesis:
         process.go_on(lambda timer: requests_first and is_delivery(timer))
 
     async def _busy(self, machine: Machine, for_ms: float) -> None:
-        """Its turns take time: what arrives during one is all handled in the next, before anything that it causes."""
+        """Make event-loop iterations slow, so that many events arrive in the same iteration."""
         process, loop = machine.process, self.world.loop
         until_ms = loop.now_ms + for_ms
         while loop.now_ms < until_ms and process.missed is None:
@@ -164,7 +164,7 @@ class Nemesis:
     async def _cut_off(
         self, machine: ClusterMachine, others: list[int], ways: str, for_ms: float, holds: bool
     ) -> None:
-        """Clients reach it still."""
+        """Partition the node from `others`. Clients can still reach it."""
         cut = [(machine.number, other) for other in others if ways != "in"]
         cut += [(other, machine.number) for other in others if ways != "out"]
         self.world.peers.cut(cut, for_ms, holds=holds)

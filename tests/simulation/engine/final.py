@@ -1,4 +1,4 @@
-"""The end of a run: nothing is open any more, and everything is read from the beginning."""
+"""The final reads of a run, made after all transactions have ended."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from wire.errors import ErrorCode, KafkaError
 
 
 class Auditor(Actor):
-    """Reads all partitions as both kinds of readers do, and the groups' offsets."""
+    """Reads every partition at both isolation levels, and the committed offsets of the consumer groups."""
 
     done = False
 
     def trouble(self, what: str) -> None:
-        """A client was told that something is wrong: which it must not be, unless something was damaged."""
+        """Report an error response as a violation, unless the run damaged files on purpose."""
         if self.options.get("damaged"):
             self.world.count("damage that a reader was told of")
         else:
@@ -36,7 +36,7 @@ class Auditor(Actor):
         self.done = True
 
     async def _ends(self, topic: str, partition: int) -> tuple[int, int, int] | None:
-        """(log start, last stable offset, high watermark); None: the partition is not there."""
+        """Return (log start, last stable offset, high watermark), or None after an error response."""
         found = []
         for isolation, timestamp in ((0, -2), (1, -1), (0, -1)):
             part = await list_offset(self, topic, partition, committed=isolation == 1, at=timestamp)
@@ -83,7 +83,7 @@ class Auditor(Actor):
 
 
 async def list_offset(actor: Actor, topic: str, partition: int, *, committed: bool, at: int) -> Any:
-    """The partition's part of a ListOffsets; `at`: -1 for the end, -2 for the start. Raises Gone."""
+    """Return the partition's ListOffsets response. `at` is -1 for the end or -2 for the start. Raises Gone."""
     answer = await actor.ask(
         ApiKey.LIST_OFFSETS,
         5,
@@ -105,7 +105,7 @@ class GroupOffset(NamedTuple):
 
 
 async def fetch_offset(actor: Actor, group: str, topic: str, partition: int) -> GroupOffset:
-    """What OffsetFetch says of the partition where only what is decided is wanted. Raises Gone."""
+    """Send OffsetFetch with `require_stable` for one partition. Raises Gone."""
     answer = await actor.ask(
         ApiKey.OFFSET_FETCH,
         7,

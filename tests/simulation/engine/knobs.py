@@ -1,4 +1,4 @@
-"""Sizes in the storage that no setting reaches, made small: a roll, a checkpoint or a snapshot every few records."""
+"""Overrides internal storage sizes, so that rolls, checkpoints and snapshots happen every few records."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from txn.store import Options
 
 @contextlib.contextmanager
 def turned(knobs: Mapping[str, Any]) -> Iterator[None]:
-    """In force for every broker of this process meanwhile."""
+    """Apply `knobs` to every broker that starts within the `with` block."""
     of_logs = {
         name: value for name, value in knobs.items() if name in {one.name for one in fields(LogConfig)}
     }

@@ -1,4 +1,4 @@
-"""Transactions that read lists and append to them, each list by one transactional id: Elle's histories over a log."""
+"""A list-append workload in the style of Jepsen's Elle. Each list belongs to one transactional id."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ KEYS = 3
 
 
 class Ledger(Transactor):
-    """Its partitions (`partitions`) are its own, so its lists are to be as if its transactions ran one by one.
+    """Reads and appends to lists in partitions that it owns, so its transactions must be serializable.
 
-    An instance reads after it fenced its predecessors: what is committed then is all that ever will be by them.
+    An instance reads only after it has fenced its predecessors, so they can commit nothing more.
     """
 
     count = 0
@@ -35,7 +35,7 @@ class Ledger(Transactor):
                 self.maybe_replaced()
 
     async def _read(self, instance: Instance, topic: str, partitions: list[int]) -> dict[str, list[str]]:
-        """All lists, up to a last stable offset that nothing holds back. Raises Failed, Gone."""
+        """Read all lists until the position reaches the high watermark. Raises Gone."""
         known: dict[int, int] = getattr(instance, "positions", None) or dict.fromkeys(partitions, 0)
         lists: dict[str, list[str]] = getattr(instance, "lists", None) or {}
         left = set(partitions)

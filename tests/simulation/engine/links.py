@@ -1,4 +1,4 @@
-"""How a client reaches brokers: one connection to a broker alone; in a cluster leaders are found as clients do."""
+"""Client-side connection management, with leader discovery on a cluster."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ ELSEWHERE = frozenset(
         ErrorCode.not_coordinator,
     }
 )
-"""On these a client looks again who leads, and repeats its request."""
+"""Errors on which a client refreshes its metadata and retries."""
 TIMEOUT_MS = 1_000.0
-"""In a cluster: so long a node that hangs is waited for."""
+"""The request timeout on a cluster."""
 
 
 class Link:
-    """The connections of an actor, which are made again when they broke."""
+    """An actor's connections to a single broker. Broken connections are reopened on demand."""
 
     def __init__(self, actor: Actor) -> None:
         self._actor = actor
@@ -45,23 +45,23 @@ class Link:
         return connection
 
     async def connection(self) -> Connection:
-        """For what is not a partition's. Raises Gone where no broker listens."""
+        """Return a connection for requests that need no partition leader. Raises Gone if the broker is down."""
         return await self._to(0)
 
     async def to_leader(self, topic: str, partition: int) -> Connection:
-        """Raises Gone."""
+        """Return a connection to the partition's leader. Raises Gone."""
         return await self._to(0)
 
     def forget_leaders(self) -> None:
-        """Something failed: they may be others by now."""
+        """Drop the cached leaders after a failure."""
 
     async def ask(self, key: int, version: int, /, **fields: Any) -> Any:
-        """One request and its answer. Raises Gone."""
+        """Send a request and return the response. Raises Gone."""
         return await (await self.connection()).ask(key, version, **fields)
 
 
 class _Names(NamedTuple):
-    """What a request for partitions, and its answer, call their parts."""
+    """The field names of a per-partition request and its response."""
 
     topics: str
     topic: str
@@ -82,9 +82,9 @@ _OF_LEADERS: dict[int, _Names] = {
 
 
 class ClusterLink(Link):
-    """It knows of the cluster what Metadata told it, and believes that until something fails.
+    """Caches the leaders from Metadata responses until a request fails.
 
-    An answer that sends it elsewhere is `Gone` to its actor: of a request to several leaders some may have happened.
+    An error in `ELSEWHERE` raises `Gone`, because a request to several leaders may have partly succeeded.
     """
 
     def __init__(self, actor: Actor) -> None:
@@ -94,7 +94,7 @@ class ClusterLink(Link):
         """(node, leader epoch)"""
 
     async def connection(self) -> Connection:
-        """Any node hands on what is the controller's."""
+        """Return a connection to any node. Nodes forward requests to the controller."""
         if self._home is None or not self._home.open:
             self._home = await self._to(self._actor.random.randrange(len(self._actor.world.machines)))
         return self._home
@@ -137,7 +137,7 @@ class ClusterLink(Link):
         return answer
 
     async def _ask_leaders(self, key: int, version: int, fields: dict[str, Any]) -> Any:
-        """Each leader its partitions, all at once; their answers as one."""
+        """Split a request by leader, send the parts concurrently, and merge the responses."""
         names = _OF_LEADERS[key]
         (topic,) = fields[names.topics]
         shares: dict[Connection, list[Any]] = {}

@@ -1,9 +1,10 @@
-"""Virtual time for many processes in one: who runs next, and when, from one seed.
+"""A deterministic event loop that runs many simulated processes in virtual time.
 
-A `Process` is what a broker gets for its `Scheduler` and what a client's coroutines run on. When it dies, whatever it
-had planned never happens. Callbacks of one process run in the order of their calls, as on an event loop; time moves
-only when nobody is ready, and timers that fall due at one instant go in a seeded order. Clocks of processes may jump;
-the loop's own time never does.
+A `Process` is a broker's `Scheduler`, and also runs the coroutines of clients.
+
+- The callbacks of a process run in the order in which they were scheduled, and never after the process dies.
+- Time advances only when no callback is ready. Timers that are due together fire in a seeded order.
+- The wall clock of a process may jump. The loop's time is monotonic.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ class Loop:
         return timer
 
     def run(self, until: Callable[[], bool], *, max_steps: int) -> bool:
-        """Run until the condition holds; False where it never can, or not within so many callbacks."""
+        """Run until the condition holds. Return False if the loop runs out of work or exceeds `max_steps`."""
         ready, timers = self._ready, self._timers
         limit = self.steps + max_steps
         while not until():
@@ -101,28 +102,28 @@ class Loop:
 
 
 class Process:
-    """One process: a `storage.io.clock.Scheduler`, and where coroutines run."""
+    """A simulated process. It implements `storage.io.clock.Scheduler` and runs coroutines."""
 
     def __init__(self, loop: Loop, name: str) -> None:
         self.loop = loop
         self.name = name
         self.alive = True
         self.fuse = 0
-        """So many callbacks from now `burnt` is called in place of the callback; 0: never."""
+        """Counts callbacks down. The one that reaches 0 is replaced by `burnt`. 0 disables the fuse."""
         self.burnt: Callable[[], None] = lambda: None
         self.cut: Callable[[], None] = self._unexpected_cut
         self.failed: Callable[[Exception], None] = self._raise
         self.wall_offset_ms = 0
-        """What the wall clock is wrong by."""
+        """The error of the wall clock."""
         self.missed: list[Timer] | None = None
-        """While it stands still (SIGSTOP): what has come for it meanwhile."""
+        """The timers that expired while the process was suspended (SIGSTOP), or None while it runs."""
 
     def stand_still(self) -> None:
         if self.missed is None:
             self.missed = []
 
     def go_on(self, first: Callable[[Timer], bool] = lambda _: False) -> None:
-        """It finds all at once that it missed, some of it `first`."""
+        """Resume and fire all missed timers, starting with those that `first` selects."""
         missed, self.missed = self.missed or [], None
         for timer in sorted(missed, key=first, reverse=True):
             self.call_soon(timer.fire)
@@ -158,7 +159,7 @@ class Process:
 
 
 class Future(Generic[T]):
-    """A value to come; one coroutine may wait for it. The first `set` or `fail` counts."""
+    """A result that at most one coroutine awaits. Only the first `set` or `fail` has an effect."""
 
     __slots__ = ("done", "error", "process", "value", "waiter")
 
@@ -192,7 +193,7 @@ class Future(Generic[T]):
 
 
 class Task:
-    """A coroutine on a process. What it raises ends the whole run: actors handle what they expect."""
+    """A coroutine on a process. An exception ends the whole run, so actors must catch expected errors."""
 
     __slots__ = ("_coroutine", "done", "process")
 
@@ -214,7 +215,7 @@ class Task:
             self.process.loop.soon(self.process, self.step, ())
 
     def cancel(self) -> None:
-        """It never runs on."""
+        """Close the coroutine, so that it never resumes."""
         if not self.done:
             self.done = True
             self._coroutine.close()

@@ -1,4 +1,4 @@
-"""A machine with a disk, a kernel and one broker that can be stopped, killed, or cut from power, at any callback."""
+"""A simulated machine with a disk and one broker. It can be stopped, killed or lose power at any callback."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from wire.errors import KafkaError
 
 
 class Refused(Exception):
-    """The broker will not serve this folder: it found out that something in it is gone or damaged."""
+    """The broker refused to start because its data directory is incomplete or damaged."""
 
 
 class Worker:
-    """Compaction as another process does it: over its files while the broker goes on, done some time later."""
+    """Simulates the compaction process: a job runs and completes after random delays."""
 
     def __init__(self, disk: SimDisk, process: Process, rng: random.Random) -> None:
         self._disk = disk
@@ -47,18 +47,21 @@ class Worker:
 
 
 class FaultyDisk(SimDisk):
-    """`needs_power_cut`: an error of it has left a broker unable to go on, or the page cache unlike the device."""
+    """A disk that tracks injected errors.
+
+    `needs_power_cut` is set when an error has stopped the broker or left the page cache different from the device.
+    """
 
     needs_power_cut = False
     has_failed = False
-    """It was told to fail while this process lived."""
+    """An error was injected during the life of the current process."""
 
     def fail(self, *args: Any, **named: Any) -> None:
         self.has_failed = True
         super().fail(*args, **named)
 
     def heal(self) -> bool:
-        """No fault waits any more. Whether the machine must be cut from power to be whole again."""
+        """Cancel pending faults, and return whether the machine needs a power cut to recover."""
         self._failures.clear()
         self._stop_at = None
         needed, self.needs_power_cut = self.needs_power_cut, False
@@ -66,7 +69,7 @@ class FaultyDisk(SimDisk):
 
 
 class Machine:
-    """`serving` while clients can connect. `on_fault` is told of what must never happen inside the broker."""
+    """Runs one broker. Clients can connect while `serving` is true. `on_fault` receives internal errors."""
 
     def __init__(
         self,
@@ -92,7 +95,7 @@ class Machine:
         self.wall_offset_ms = 0
         self.serving = False
         self.refusal: str | None = None
-        """Why the last start was refused, for good."""
+        """Why the broker refused to start, if it did."""
         self.dies_by: str = ""
         self.process = Process(loop, name)
         self.process.alive = False
@@ -120,10 +123,10 @@ class Machine:
     def _session_fault(self) -> None:
         self.on_fault("a request failed inside the broker")
 
-    # -- life
+    # -- lifecycle
 
     def start(self) -> None:
-        """Start a broker on what the disk holds; it serves when it is ready. Raises Refused."""
+        """Start a broker on the disk. It sets `serving` once it is ready. Raises Refused."""
         assert not self.process.alive, "one at a time"
         process = Process(self.loop, f"{self.name}.{self.boots}")
         process.wall_offset_ms = self.wall_offset_ms
@@ -136,12 +139,12 @@ class Machine:
         except PowerCut:
             self._died()
         except (CorruptLog, MetaStoreError, LostCommit, ForeignDataDirectory, KafkaError) as refusal:
-            # A KafkaError: damage that a reader of the start met; `sealog serve` says so.
+            # A KafkaError means that recovery read damaged data, which `sealog serve` also reports.
             process.alive = False
             self.refusal = f"{type(refusal).__name__}: {refusal}"
             raise Refused(self.refusal) from refusal
         except OSError:
-            # A fault of the disk: the process ends with it, and somebody starts it again.
+            # A disk error ends the process. The nemesis restarts it.
             self._failed_start(process)
         except Exception as error:
             process.alive = False
@@ -179,13 +182,13 @@ class Machine:
         return self.process.alive
 
     def _died(self) -> None:
-        """A fuse burnt, or the disk's power went in the middle of something."""
+        """Crash because the fuse expired or the disk lost power during an operation."""
         self.die(self.dies_by or "power")
 
     def die(self, how: str, keep: str = "random") -> None:
-        """ "kill": the kernel lives on, and all that was written; "power": only what was flushed is sure."""
+        """Crash the broker. With "kill" all written data survives. With "power" only flushed data is certain to."""
         if how == "power" or self.disk.needs_power_cut:
-            # A kernel that failed to write a page shows it as written to whoever asks next: nobody could build on that.
+            # After a failed writeback the page cache shows data that the device lacks, so reboot even for a kill.
             self.boots += 1
             self.disk = self._same_kind(self.disk.crash(self.random.getrandbits(48), keep=keep))
             self.wall_offset_ms = 0
@@ -213,7 +216,7 @@ class Machine:
         self.network.machine_died(self.process)
 
     def stopped(self, *, reboot: bool) -> None:
-        """After a clean stop: the process ends; with `reboot` the machine, too, and what was not flushed is gone."""
+        """End the process after a clean stop. With `reboot`, also discard all unflushed data."""
         if reboot:
             self.die("power", keep="none")
         else:

@@ -1,4 +1,4 @@
-"""Faults planted in the broker, each of which must be found: else silence about the right one says nothing."""
+"""Faults planted in the broker. The simulation must detect each one, which shows that its checks can fail."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 Change = tuple[Any, str, Any]
-"""A class or module, a name in it, and what stands there instead."""
+"""(class or module, attribute name, replacement)"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -273,7 +273,7 @@ MUTANTS: dict[str, Mutant] = {
 
 @contextlib.contextmanager
 def planted(name: str | None) -> Iterator[None]:
-    """The broker with one of them, meanwhile; None: as it is."""
+    """Plant the named fault for the duration of a `with` block. None plants nothing."""
     if name is None:
         yield
         return

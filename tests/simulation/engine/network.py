@@ -1,8 +1,8 @@
-"""Connections between simulated processes: bytes arrive in order and late, in pieces, or not at all.
+"""Simulated TCP connections between clients and brokers, with delays, fragmentation and resets.
 
-A connection is TCP's: within one direction nothing is reordered; between connections everything is. A blocked
-direction holds its bytes back until it is opened again, as retransmission does; a reset loses what is under way. What a
-client sent before it gave up may still arrive, after its retry on another connection.
+Bytes keep their order within one direction of a connection, but not across connections. A blocked direction
+delivers its bytes when it reopens, as retransmission does. A reset drops the bytes in flight. A request that timed
+out may still arrive, even after its retry on another connection.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ SPLIT_SHARE = 0.05
 
 
 class Gone(Exception):
-    """The connection broke, or nothing came in time: what was asked may have happened or not."""
+    """The connection broke or the request timed out. The request may or may not have taken effect."""
 
 
 class Network:
-    """Delays and cuts. `trace` is told of every delivery."""
+    """Opens connections, and delays or blocks their traffic. `trace` is called for every delivery."""
 
     def __init__(
         self, process: Process, seed: str, latency_ms: float, trace: Callable[[str, Any], None]
@@ -54,7 +54,7 @@ class Network:
         self.blocked_until[direction] = self.process.loop.now_ms + for_ms
 
     def connect(self, client: Process, machine: Machine) -> Connection:
-        """Raises Gone where no broker listens."""
+        """Open a connection. Raises Gone if the broker is not serving."""
         if not machine.serving:
             raise Gone("connection refused")
         self._opened += 1
@@ -64,14 +64,14 @@ class Network:
         return connection
 
     def machine_died(self, broker: Process) -> None:
-        """Its connections are gone; clients hear of that, each in its time."""
+        """Close the broker's connections. Each client notices after a network delay."""
         for connection in list(self.connections.values()):
             if connection.broker is broker:
                 connection.server_closed()
 
 
 class _Direction:
-    """One half of a connection: what is sent arrives in order."""
+    """One direction of a connection, which delivers bytes in order."""
 
     __slots__ = ("_arrive", "_last_ms", "_name", "_network", "_receiver", "cut")
 
@@ -86,7 +86,7 @@ class _Direction:
         self.cut = False
 
     def send(self, data: bytes | None) -> None:
-        """None: the end of the stream."""
+        """Send bytes, or None to end the stream."""
         network = self._network
         loop = network.process.loop
         now_ms = loop.now_ms
@@ -96,7 +96,7 @@ class _Direction:
             data = data[at:]
         starts_ms = max(now_ms, network.blocked_until.get(self._name, 0.0))
         self._last_ms = max(self._last_ms, starts_ms + network.delay())
-        # Ties go by the order of calls, as the delay of this direction only grows: see `_deliver`.
+        # Delivery times strictly increase, because the loop fires simultaneous timers in random order.
         loop.later(self._receiver, self._last_ms - now_ms, self._deliver, (data,))
         self._last_ms += 0.001
 
@@ -107,7 +107,7 @@ class _Direction:
 
 
 def is_delivery(timer: Timer) -> bool:
-    """Whether it brings bytes of a client's connection."""
+    """Return whether the timer delivers bytes on a client connection."""
     return isinstance(getattr(timer.callback, "__self__", None), _Direction)
 
 
@@ -142,7 +142,7 @@ class _ServerSide:
 
 
 class Connection:
-    """A client's connection to a broker: requests by fields, answers decoded, in order."""
+    """A client's connection to a broker. It encodes requests and decodes the responses in order."""
 
     session: Session
 
@@ -162,7 +162,7 @@ class Connection:
     # The client's side.
 
     def send(self, key: int, version: int, /, **fields: Any) -> Future[Any]:
-        """Send a request; its answer, or Gone, comes by the future."""
+        """Send a request. The future resolves to the response, or fails with Gone."""
         entity = build_request(key, version, None, **fields)
         return self._send(
             key, version, codec.encode_request(key, version, self._correlation_id + 1, "sim", entity)
@@ -182,7 +182,7 @@ class Connection:
         return future
 
     async def ask(self, key: int, version: int, /, *, timeout_ms: float = 5_000.0, **fields: Any) -> Any:
-        """The answer. Raises Gone; a request without an answer in time closes the connection."""
+        """Send a request and return the response. A timeout closes the connection and raises Gone."""
         return await self.within(self.send(key, version, **fields), timeout_ms)
 
     async def ask_layout(self, request: private_api.Request) -> Any:
@@ -204,7 +204,7 @@ class Connection:
             future.fail(Gone("timed out"))
 
     def close(self) -> None:
-        """The client gives up: what it sent may arrive still, or is lost with a reset."""
+        """Close from the client side. Bytes in flight are either delivered or dropped, at random."""
         if self.open:
             if self.network.random.random() < 0.5:
                 self.up.cut = True
@@ -252,13 +252,13 @@ class Connection:
             self.session.lost()
 
     def server_closed(self) -> None:
-        """The broker aborts it, or is gone."""
+        """Close from the broker side, because the broker aborted the connection or died."""
         self.network.connections.pop(self.number, None)
         self.up.cut = True
         self.down.send(None)
 
     def reset(self) -> None:
-        """Something in between breaks it; what is under way is lost, and both ends hear of it, each in its time."""
+        """Reset the connection. Bytes in flight are lost, and each end notices after its own delay."""
         self.up.cut = self.down.cut = True
         delay = self.network.delay
         self.client.call_later(delay() * 5, self._end)

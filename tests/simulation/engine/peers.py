@@ -1,4 +1,4 @@
-"""What lies between the nodes of a cluster: streams that keep their order, datagrams that do not, and cuts."""
+"""The simulated network between cluster nodes: ordered streams, unordered datagrams and partitions."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ from tests.simulation.engine.machine import Machine
 from tests.simulation.engine.network import Network
 
 Way = tuple[int, int]
-"""From a node to a node."""
+"""(sender, receiver)"""
 
 
 class Peers:
-    """`machines` by their numbers. What is sent to a process is lost with it."""
+    """Delivers messages between `machines`, by index. Messages in flight are lost if the receiver dies."""
 
     def __init__(self, network: Network, machines: list[Machine]) -> None:
         self.machines = machines
         self.loss = 0.0
-        """The share that never arrives: a datagram, or what a stream had under way when it broke."""
+        """The probability that a message is dropped. On a stream this models a broken connection."""
         self._network = network
         self._loop = network.process.loop
         self._cuts: dict[Way, tuple[float, bool]] = {}
         self._last_ms: dict[Way, float] = {}
 
     def cut(self, ways: Iterable[Way], for_ms: float, *, holds: bool) -> None:
-        """`holds`: the streams outlast it, and bring all that was sent meanwhile, late."""
+        """Block `ways`. With `holds`, streams survive and deliver their messages when the block ends."""
         self._cuts |= dict.fromkeys(ways, (self._loop.now_ms + for_ms, holds))
 
     def heal(self) -> None:
@@ -33,7 +33,7 @@ class Peers:
         self.loss = 0.0
 
     def send(self, way: Way, arrive: Callable[..., None], *args: Any, stream: bool = True) -> bool:
-        """Whether it is on its way."""
+        """Schedule `arrive` on the receiver. Return False if the message is dropped."""
         now_ms = self._loop.now_ms
         until_ms, holds = self._cuts.get(way, (0.0, False))
         if (now_ms < until_ms and not (holds and stream)) or self._network.random.random() < self.loss:

@@ -1,4 +1,4 @@
-"""What a seed means: settings, actors and faults, drawn before anything runs, so that parts can be taken out again."""
+"""Draws the settings, actors and faults of a run from its seed. The plan is plain data, so it can be shrunk."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ TRANSACTIONAL_ACTORS = ("writer", "ledger", "loop", "member", "new member", "sin
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """`at_ms` of virtual time; what `arguments` mean depends on the kind (`tests.simulation.engine.faults`)."""
+    """A fault at `at_ms` of virtual time. See `tests.simulation.engine.faults` for the arguments of each kind."""
 
     at_ms: int
     kind: str
@@ -38,18 +38,18 @@ class Plan:
     seed: int
     duration_ms: int
     settings: dict[str, Any]
-    """Of the broker (`broker.config.broker_config`)."""
+    """Fields of `BrokerConfig`."""
     knobs: dict[str, Any]
-    """Of what no setting reaches: sizes in the storage, made small so that their edges are met often."""
+    """Internal storage sizes, made small so that their limits are reached often."""
     flush_ms: float
     latency_ms: float
     topics: dict[str, Topic]
     actors: tuple[ActorSpec, ...]
     faults: tuple[Fault, ...]
     damage: bool = False
-    """Bits are flipped at the end in what was flushed long ago."""
+    """Whether to flip bits in flushed data at the end of the run."""
     nodes: int = 1
-    """More than one are a cluster."""
+    """1 for a single broker, more for a cluster."""
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))
@@ -109,8 +109,11 @@ def with_durable_producers(plan: Plan) -> Plan:
 
 
 def _cuts_in_a_row(rng: random.Random, plan: Plan) -> Plan:
-    """One power cut meets what the last one left, before it is settled: producers whose epoch stands still, a store
-    that is flushed late, and somebody who has the logs flushed early."""
+    """Return a plan whose power cuts hit before the transactions of the previous cut are resolved.
+
+    It uses v1 producers, which keep their epoch, a long flush linger for the metadata store, and an idempotent
+    producer that forces early flushes of the logs.
+    """
     options = {"topic": "shared", "v2": False, "timeout_ms": 60_000, "every_ms": 10, "zombies": 0.0}
     faults = []
     at_ms = 100
@@ -163,7 +166,7 @@ def draw_knobs(rng: random.Random) -> dict[str, Any]:
 
 
 def draw_scenes(rng: random.Random) -> tuple[tuple[ActorSpec, ...], dict[str, Topic]]:
-    """One to three scenes, each a few clients around topics of their own."""
+    """Draw one to three workloads, each with a few clients and their topics."""
     actors: list[ActorSpec] = []
     topics: dict[str, Topic] = {}
     for scene in dict.fromkeys(rng.sample(SCENES, rng.choice((1, 2, 2, 3)))):

@@ -1,5 +1,4 @@
-"""What a stranger reads in the sealed segments of a disk (`storage.log.sealed`), against what clients were
-given."""
+"""Compares what an external reader finds in sealed segments (`storage.log.sealed`) with what consumers read."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ def available() -> bool:
 
 
 def check_sealed(disk: SimDisk, finals: list[Any], leave_out: tuple[str, ...]) -> tuple[int, list[str]]:
-    """(segments read, what is wrong in them): of each that is settled, the committed records of every partition."""
+    """Check the committed records of each resolved segment. Return the segment count and the mismatches."""
     sealed = importlib.import_module("storage.log.sealed")
     reads = {
         (one.topic, one.partition): one for one in finals if isinstance(one, FinalRead) and one.committed

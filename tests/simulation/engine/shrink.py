@@ -1,4 +1,4 @@
-"""Makes a failing plan smaller: faults, actors and time are taken away while it still fails."""
+"""Shrinks a failing plan by removing faults and actors and by shortening its duration."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.simulation.engine.plan import Plan
 
 
 def shrink(plan: Plan, fails: Callable[[Plan], bool], *, tries: int = 120) -> Plan:
-    """The smallest plan found that still fails; `fails` runs one. A smaller one may fail for another reason."""
+    """Return the smallest plan found for which `fails` is true. It may fail for a different reason."""
     left = tries
 
     def attempt(smaller: Plan) -> bool:

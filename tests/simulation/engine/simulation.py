@@ -1,4 +1,4 @@
-"""One seed from its plan to the verdict on its history."""
+"""Runs one plan and checks the resulting history."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ ACTORS: dict[str, type[Actor]] = {
 }
 SETTLE_MS = 5_000
 CHANGING = ("keys", "cut")
-"""Topics that compaction and retention work on while nobody writes."""
+"""Topics that compaction and retention change even without writes."""
 
 
 @dataclass(slots=True)
@@ -61,7 +61,7 @@ class Result:
 
 
 class Setup(Actor):
-    """Makes the topics, before faults begin."""
+    """Creates the topics before the faults begin."""
 
     done = False
 
@@ -75,7 +75,7 @@ class Setup(Actor):
 
 
 def simulate(plan: Plan, *, keep_log: bool = False) -> Result:
-    """Run a plan. Whatever is wrong is in the result; nothing is raised but by mistakes of the simulation itself."""
+    """Run a plan and return its violations in the result. An exception means a bug in the simulator."""
     quiet_logging()
     collecting = gc.isenabled()
     gc.disable()
@@ -83,7 +83,7 @@ def simulate(plan: Plan, *, keep_log: bool = False) -> Result:
         with turned(plan.knobs):
             return _Run(plan, keep_log=keep_log).run()
     finally:
-        # All that this run made is in the youngest generation still: a world of cycles, which would stay for long.
+        # The run's reference cycles are all still in the youngest generation, so this frees them cheaply.
         gc.collect(0)
         if collecting:
             gc.enable()
@@ -143,7 +143,7 @@ class _Run:
         return done
 
     def _audit(self) -> list[str]:
-        """Everything is over and settled: read it, cut the power, and read it again."""
+        """Wait for resolution, read and check everything, then cut the power and compare a second read."""
         world = self.world
         world.advance(SETTLE_MS)
         self._watch()
@@ -177,7 +177,7 @@ class _Run:
             )
 
     def _damage(self, before: list[Any]) -> list[str]:
-        """Flip bits, perhaps start again, and read everything: what is not noticed must be as it was."""
+        """Flip bits, possibly restart, and check that all data served without an error is unchanged."""
         world = self.world
         rng = random.Random(f"{self.plan.seed}/damage")
         world.count("fault: damage")

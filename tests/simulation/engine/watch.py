@@ -1,4 +1,4 @@
-"""Whoever waits for a record is told when there is one: a patient fetch, and a record in the middle of it."""
+"""Checks that a waiting fetch is woken when a record arrives."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ENOUGH_MS = 2_000
 
 
 class Watcher(Actor):
-    """In a world without faults."""
+    """Starts a long fetch, then produces one record. Runs only after the faults have ended."""
 
     done = False
 

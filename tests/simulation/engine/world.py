@@ -1,4 +1,4 @@
-"""Machines, clients and what happens to them, in one virtual time, with a history of what the clients saw."""
+"""The shared state of a run: machines, network, virtual time and the history of client events."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from tests.simulation.history import Event
 
 
 class Trace:
-    """A hash over all that came over the network, and when; two runs are the same if it is."""
+    """A hash of all client traffic and its timing. Equal digests identify identical runs."""
 
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
         self._hash = hashlib.blake2b(digest_size=8)
         self.log: list[tuple[float, str]] | None = None
-        """What happened, for people, if somebody wants it."""
+        """A readable event log, kept only if this is set to a list."""
 
     def network(self, direction: str, data: bytes | None) -> None:
         self._hash.update(
@@ -44,7 +44,7 @@ class Trace:
 
 
 class World:
-    """`events` is the history; `faults_found` what went wrong inside a broker, or never came to an end."""
+    """One run. `events` is the history. `faults_found` lists internal broker errors and liveness failures."""
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
@@ -55,16 +55,16 @@ class World:
         self.faults_found: list[str] = []
         self.ending = False
         self.damaged = False
-        """Bits were flipped: a start may refuse what it finds."""
+        """Bits were flipped on purpose, so the broker may refuse to start."""
         self.driver = Process(self.loop, "driver")
         self.network = Network(self.driver, f"{plan.seed}/network", plan.latency_ms, self.trace.network)
         self.machines: list[Machine] = []
         self.peers = Peers(self.network, self.machines)
         self.machines += [self._machine(number) for number in range(plan.nodes)]
         self.partitions: dict[str, int] = {}
-        """Of the topics that are there, and that the final reads are to read."""
+        """The partition count of each topic that the final reads cover."""
         self.groups: dict[str, dict[tuple[str, int], None]] = {}
-        """The groups whose offsets are looked at in the end, and for which partitions."""
+        """The partitions whose committed offsets are checked at the end, by consumer group."""
 
     @property
     def is_cluster(self) -> bool:
@@ -96,11 +96,11 @@ class World:
 
     @property
     def machine(self) -> Machine:
-        """That of a broker alone."""
+        """The machine of a single broker."""
         return self.machines[0]
 
     def run_until(self, condition: Callable[[], bool], *, max_ms: float, what: str) -> bool:
-        """Run; where the condition does not come true in time, that is a fault found."""
+        """Run until the condition holds. After `max_ms`, record a liveness failure and return False."""
         end_ms = self.loop.now_ms + max_ms
         self.driver.call_later(max_ms, lambda: None)
         loop = self.loop
@@ -131,7 +131,7 @@ LAST_ERROR = _LastError()
 
 
 def quiet_logging() -> Any:
-    """The broker's warnings are expected here; its errors are kept for the report."""
+    """Silence the broker's warnings, which are expected, and keep its last error for the report."""
     log = logging.getLogger("sealog")
     LAST_ERROR.text = ""
     log.propagate = False

@@ -1,4 +1,4 @@
-"""Histories of what clients did and saw, and the judge of them: `check` gives the violations."""
+"""Histories of client operations, and their checker. `check` returns the violations in a history."""
 
 from tests.simulation.history.history_check import check
 from tests.simulation.history.history_events import (

@@ -1,14 +1,13 @@
-"""Transactions that append to lists and read them, checked for circles of dependencies, as Jepsen's Elle does.
+"""Finds dependency cycles among list-append transactions, as Jepsen's Elle does.
 
-Every value is appended once, so a read of a list tells which appends it saw and in which order. From the lists' order
-follow the dependencies:
+Every value is appended once, so a read shows which appends it saw and in which order. The dependencies are:
 
-    ww  T1 appended to a key, T2 appended next            wr  T2 read the value that T1 had appended last
-    rw  T1 read a key up to a value, T2 appended next
+    ww  T1 appended to a key, and T2 appended next
+    wr  T2 read a list whose last value T1 appended
+    rw  T1 read a list, and T2 appended the next value
 
-A circle of ww alone is G0 (Adya), of ww and wr G1c, with one rw or more a read that could not happen in any order of
-the transactions. It holds where a key's writers exclude each other, as exactly-once loops do; transactions that merely
-write to one log side by side may mix there, in Kafka too.
+In Adya's terms, a cycle of ww edges is G0, one of ww and wr edges is G1c, and one with an rw edge is G2. The check
+applies only if the writers of a key exclude each other. Concurrent writers may interleave, as they do in Kafka.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ _KINDS = ((frozenset({"ww"}), G0), (frozenset({"ww", "wr"}), G1C), (frozenset({"
 
 @dataclass(slots=True)
 class ListTransaction:
-    """A committed transaction: per key what it read (None: it did not look) and what it appended after that."""
+    """A committed transaction: the values that it read, and those that it then appended, by key."""
 
     name: Name
     reads: dict[str, tuple[str, ...]] = field(default_factory=dict)
@@ -37,7 +36,12 @@ class ListTransaction:
 def check_lists(
     lists: Mapping[str, Sequence[str]], transactions: Iterable[ListTransaction], aborted: Mapping[str, Name]
 ) -> list[Violation]:
-    """`lists`: each key's values in their final order. `aborted`: who appended each value that came to nothing."""
+    """Return the anomalies among the committed `transactions`.
+
+    Args:
+        lists: The values of each key in their final order.
+        aborted: The writer of each aborted value.
+    """
     found: list[Violation] = []
     transactions = list(transactions)
     writer = {value: one.name for one in transactions for values in one.appends.values() for value in values}
@@ -46,7 +50,7 @@ def check_lists(
 
     def depends(first: Name | None, second: Name | None, kind: str) -> None:
         if first is not None and second is not None and first != second:
-            # The plainest reason is kept: a circle that needs no read is the worse one.
+            # Prefer ww to wr to rw, so that a cycle is reported as its most severe anomaly.
             edges[first][second] = min(kind, edges[first].get(second, kind), key=_PLAINEST.index)
 
     for values in lists.values():
@@ -87,7 +91,7 @@ def check_lists(
 
 
 def _circle(edges: Mapping[Name, Mapping[Name, str]], allowed: frozenset[str]) -> list[Name]:
-    """The transactions of one circle over edges of these kinds; none: empty. Depth first, without recursion."""
+    """Return one cycle over the `allowed` kinds of edges, or an empty list. Iterative depth-first search."""
     done: set[Name] = set()
     for start in edges:
         if start in done:

@@ -1,4 +1,4 @@
-"""The events of a history, sorted by what they are about."""
+"""Indexes the events of a history by transaction, record and partition."""
 
 from __future__ import annotations
 
@@ -47,9 +47,9 @@ class Txn:
     abort_acked: bool = False
     commits_open: int = 0
     commit_called_at: int | None = None
-    """The number of the event, as of `ended_at`."""
+    """The index of the event that first called commit."""
     ended_at: int | None = None
-    """When its first end was acknowledged."""
+    """The index of the event that first acknowledged a commit or abort."""
 
     @property
     def fate(self) -> Literal["committed", "aborted", "either"]:
@@ -61,14 +61,17 @@ class Txn:
 
 
 class History:
-    """`sent`: per value the event's number and the event. `reads`: the final ones, per partition and isolation."""
+    """An indexed history.
+
+    `sent` maps a value to (event index, event). `reads` holds the final reads by partition and isolation level.
+    """
 
     def __init__(self, events: Iterable[Event]) -> None:
         self.txns: dict[Transaction, Txn] = defaultdict(Txn)
         self.sent: dict[str, tuple[int, Sent]] = {}
         self.sent_count: Counter[Partition] = Counter()
         self.offsets: dict[str, int] = {}
-        """Where a record is, by the answer to its producer."""
+        """The offset that the Produce response reported for each value."""
         self.acked_at: dict[str, int] = {}
         self.plain_acked: list[str] = []
         self.unusable: list[Unusable] = []
@@ -151,13 +154,13 @@ class History:
         return ends.log_start if ends is not None else 0
 
     def fenced_at(self, producer: str, instance: int) -> int | None:
-        """The event by which a later instance of the producer was initialised."""
+        """Return the index of the first event that initialized a later instance of the producer."""
         return min(
             (number for other, number in self.fences.get(producer, ()) if other > instance), default=None
         )
 
     def may_be_gone(self, sent: Sent) -> bool:
-        """Whether a record may rightly be missing, though nothing went wrong."""
+        """Return whether retention, deletion or compaction may have removed the record."""
         if sent.topic in self.deleted:
             return True
         partition = sent.topic, sent.partition

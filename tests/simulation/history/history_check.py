@@ -1,23 +1,24 @@
-"""Judges a history of what clients did and saw: which promises of a transactional log did it break?
+"""Checks a history of client operations against the guarantees of a transactional log.
 
-Pure: events in, violations out. It knows nothing of the broker, of sockets or of clocks, so it can judge any
-log that speaks of transactions, partitions and offsets.
+The checker is a pure function of the events. It knows nothing about the broker, sockets or clocks.
 
-The history's rules: values are unique; a producer's transactions have increasing numbers and do not overlap;
-the offsets that transactions commit for one (group, topic, partition) increase in the order of the
-transactions. The events of one producer are in its own order; the final events come at the end, when no
-transaction is open any more and every producer is closed.
+A history must satisfy these preconditions:
 
-What a transaction must have come to:
+- Values are unique.
+- A producer's transactions have increasing numbers and do not overlap, and its events are in its own order.
+- The offsets committed for one (group, topic, partition) increase in transaction order.
+- The final events come last, when no transaction is open and every producer is closed.
+
+The required outcome of a transaction is:
 
     commit acknowledged                     committed
     abort acknowledged                      aborted
     commit never called, or always refused  aborted
-    else                                    either, but as a whole
+    otherwise                               either, but atomically
 
-A durable transaction with an acknowledged write is refused nothing, unless its producer was fenced.
+A durable transaction with an acknowledged write gets no fatal error unless its producer was fenced.
 
-What retention, DeleteRecords, compaction or the deletion of a topic may have taken is not missed.
+Records that retention, DeleteRecords, compaction or topic deletion may have removed do not count as lost.
 """
 
 from collections import defaultdict
@@ -56,10 +57,13 @@ from tests.simulation.history.violations import (
 
 
 def check(events: Iterable[Event], *, markerless: bool = False, news_travel: bool = False) -> list[Violation]:
-    """The violations in a history. `markerless`: ends of transactions take no offsets in the log.
+    """Return the violations in a history.
 
-    `news_travel`: as in a cluster, a partition's leader may hear of an outcome or a log start after clients have, and
-    after the leader before it. Its last stable offset may be late then, though never early, and not in the end.
+    Args:
+        markerless: Require that commits and aborts take no offsets in the log.
+        news_travel: Allow a partition leader to learn an outcome or a log start later than clients or the
+            previous leader did, as on a cluster. Its last stable offset may then lag, but it must never
+            be ahead, and it must have caught up by the final reads.
     """
     history = History(events)
     found: list[Violation] = []
@@ -193,7 +197,7 @@ def _check_group_offsets(history: History, found: list[Violation]) -> None:
     for txn in history.txns.values():
         for sent in txn.offsets:
             key = (sent.group, sent.topic, sent.partition)
-            # The records of a transaction without an answer tell its outcome; without any it may be either.
+            # Without a response, the transaction's records reveal its outcome. If it has none, either is possible.
             fate = txn.fate
             if fate == "either" and txn.sent:
                 fate = "committed" if any(s.value in history.visible for s in txn.sent) else "aborted"
@@ -213,7 +217,7 @@ def _check_group_offsets(history: History, found: list[Violation]) -> None:
 
 
 def check_keys(history: History, found: list[Violation]) -> None:
-    """The keys that transactions read before they wrote to them, as lists."""
+    """Run the list-append check on the keys that transactions read before writing."""
     keys = {one.key for txn in history.txns.values() for one in txn.lists}
     if not keys:
         return
@@ -240,7 +244,7 @@ def check_keys(history: History, found: list[Violation]) -> None:
 
 
 def _check_loops(history: History, found: list[Violation]) -> None:
-    """What exactly-once loops made of what they read: once of each record below their group's offset."""
+    """Check that exactly-once loops processed each record below the committed offset exactly once."""
     made: dict[tuple[str, str], str] = {}
     groups: set[str] = set()
     for txn in history.txns.values():
@@ -264,7 +268,7 @@ def _check_loops(history: History, found: list[Violation]) -> None:
 
 
 def _check_chains(history: History, found: list[Violation]) -> None:
-    """Each committed transaction that says from where it went on went on from the one before."""
+    """Check that each committed transaction consumed from the offset at which the previous one stopped."""
     chains: dict[tuple[str, str, int], list[tuple[int, int, str]]] = defaultdict(list)
     perhaps: dict[tuple[str, str, int], dict[int, int]] = defaultdict(dict)
     for (producer, number), txn in history.txns.items():

@@ -1,8 +1,8 @@
-"""What clients did and saw, as plain data: the only thing that the checker knows.
+"""The events of a history, as plain data. They are the checker's only input.
 
-A history is a list of these in the order in which they happened; `begun` of a read is the length of the list when it
-was asked for, so that the checker can tell what was before what. Where the clients of a history have no common clock
-(real processes), its reads are left out, and with them what depends on time.
+A history lists events in the order in which they happened. The `begun` field of a read is the length of the list
+when the request was sent, which tells the checker what preceded it. Histories of real processes have no common
+clock, so they omit such reads, and the real-time checks do not apply.
 """
 
 from dataclasses import dataclass
@@ -19,7 +19,7 @@ class Begun:
     producer: str
     txn: int
     instance: int = 0
-    """Which of the producers of this transactional id; it counts up."""
+    """Identifies the producer instance. Later instances have higher numbers."""
     durable: bool = False
     """The transaction is durable and its timeout outlasts the history: only its producers may end it."""
 
@@ -37,7 +37,7 @@ class Refused:
 
 @dataclass(frozen=True, slots=True)
 class Fenced:
-    """This instance of a transactional id was initialised: those before it are fenced from now on."""
+    """An instance of a transactional id was initialized, which fences all earlier instances."""
 
     producer: str
     instance: int
@@ -45,7 +45,7 @@ class Fenced:
 
 @dataclass(frozen=True, slots=True)
 class Sent:
-    """A record is about to be handed to the client; txn None: outside of transactions."""
+    """A record is about to be sent. `txn` is None outside a transaction."""
 
     producer: str
     txn: int | None
@@ -54,12 +54,12 @@ class Sent:
     value: str
     key: str | None = None
     source: str | None = None
-    """The value of the record that this one was made of, in an exactly-once loop."""
+    """In an exactly-once loop, the value of the input record."""
 
 
 @dataclass(frozen=True, slots=True)
 class Placed:
-    """A record's write was answered with this offset; within a transaction that says nothing of its outcome."""
+    """A write was acknowledged at this offset. This says nothing about the outcome of its transaction."""
 
     value: str
     offset: int
@@ -84,12 +84,12 @@ class OffsetsSent:
     partition: int
     offset: int
     start: int | None = None
-    """The committed offset that it went on from, where it read one: its transaction covers start..offset."""
+    """The committed offset from which the transaction consumed, if known. It covers start..offset."""
 
 
 @dataclass(frozen=True, slots=True)
 class ListRead:
-    """A transaction read the values of a key, in order, before it wrote to it; nobody else may write it meanwhile."""
+    """A transaction read the values of a key before writing to it. It must be the key's only writer."""
 
     producer: str
     txn: int
@@ -108,7 +108,7 @@ class EndCalled:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """commit or abort came back. failed: the answer said that it did not happen; unknown: no answer."""
+    """A commit or abort returned. "failed" means that it was rejected, "unknown" that it may have happened."""
 
     producer: str
     txn: int
@@ -118,7 +118,7 @@ class Ended:
 
 @dataclass(frozen=True, slots=True)
 class Unusable:
-    """A new producer could not be initialized with this transactional id, however patiently."""
+    """A new producer could not be initialized with this transactional id, despite retries."""
 
     producer: str
     error: str
@@ -126,7 +126,7 @@ class Unusable:
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """A reader got a record while the history went on; `committed`: it read committed data only."""
+    """A consumer received a record during the run. `committed` is true for read_committed."""
 
     topic: str
     partition: int
@@ -137,7 +137,7 @@ class Seen:
 
 @dataclass(frozen=True, slots=True)
 class Read:
-    """An answer to a reader that asked from offset `first` on: it goes on at `position`. Offsets; `begun` see above."""
+    """A response to a fetch from offset `first`. The consumer continues at `position`."""
 
     topic: str
     partition: int
@@ -153,7 +153,7 @@ class Read:
 
 @dataclass(frozen=True, slots=True)
 class OffsetSeen:
-    """A group's committed offset, as one asked who wants none that is undecided; None: there is none."""
+    """The result of an OffsetFetch with `require_stable`. `offset` is None if nothing is committed."""
 
     group: str
     topic: str
@@ -164,21 +164,21 @@ class OffsetSeen:
 
 @dataclass(frozen=True, slots=True)
 class Deleted:
-    """The deletion of a topic was asked for: what is in it may go at any time."""
+    """Deletion of the topic was requested, so its records may disappear at any time."""
 
     topic: str
 
 
 @dataclass(frozen=True, slots=True)
 class Compacted:
-    """Of each key of this topic the last record must stay; others may go."""
+    """The topic is compacted, so only the last record of each key must remain."""
 
     topic: str
 
 
 @dataclass(frozen=True, slots=True)
 class FinalRead:
-    """All that a reader from the beginning got, and how far its position came."""
+    """All records of a final read from the log start, and the position that it reached."""
 
     topic: str
     partition: int
@@ -200,7 +200,7 @@ class FinalEnds:
 
 @dataclass(frozen=True, slots=True)
 class FinalOffset:
-    """A group's committed offset at the end; None: none. `error`: it could not be read."""
+    """A group's final committed offset, or None if it has none. `error` is set if the fetch failed."""
 
     group: str
     topic: str

@@ -1,4 +1,4 @@
-"""Lists that transactions read and append to: every anomaly by hand, and orders that are none."""
+"""Tests the list-append checker with handwritten anomalies and with serial histories."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_lost_update() -> None:
 
 
 def test_a_read_that_fits_no_order() -> None:
-    # Each sees what the other wrote not yet: write skew.
+    # Write skew: neither transaction sees the other's write.
     first, second = t(1, {"x": ()}, {"y": ["b"]}), t(2, {"y": ()}, {"x": ["a"]})
     assert kinds({"x": ["a"], "y": ["b"]}, first, second) == [violations.CYCLE]
 
@@ -89,7 +89,7 @@ def test_what_ran_in_order_has_no_circle(seed: int) -> None:
         transactions.append(one)
     rng.shuffle(transactions)
     assert kinds(lists, *transactions) == []
-    # The same with one read from the past: its transaction wrote after what it did not see.
+    # Make one read stale, so that its transaction appends after a value that it did not see.
     victims = [
         one for one in transactions if any(one.appends[key] and len(one.reads[key]) > 1 for key in one.reads)
     ]

@@ -22,8 +22,10 @@ from tests.simulation.history import (
 
 
 def txn(number, outcome, *values, producer="p", offset=None):
-    """The events of one transaction; a value "b2" goes to partition 2. Outcomes: commit, abort, then
-    "?" for no answer and "!" for a refusal; None: its end was never called."""
+    """Return the events of one transaction. A value such as "b2" goes to partition 2.
+
+    `outcome` is "commit" or "abort", followed by "?" for no response or "!" for a rejection. None leaves it open.
+    """
     events = [Begun(producer, number)]
     events += [Sent(producer, number, "t", int(value[1]), value) for value in values]
     if offset is not None:
@@ -41,7 +43,7 @@ def plain(*values, acked=True):
 
 
 def final(partition, *values, committed=True, position=None, stable=None, end=None):
-    """What is in a partition at the end: values at offsets 0, 1, ...; None is an offset without a record."""
+    """Return the final events of a partition with `values` at offsets 0, 1, ... None leaves an offset empty."""
     records = tuple((offset, value) for offset, value in enumerate(values) if value is not None)
     end = len(values) if end is None else end
     return [

@@ -1,4 +1,4 @@
-"""What a history must not show while it goes on: each kind in a history made by hand, and the same one put right."""
+"""Tests each real-time check with a handwritten violating history and a corrected one."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def read(
 def final(
     partition: int, *values: str | None, hidden: dict[int, str] | None = None, start: int = 0
 ) -> list[Event]:
-    """What is in a partition in the end, by offset; `hidden`: what readers of everything see beside."""
+    """Return the final events of a partition. Only read_uncommitted consumers see the `hidden` records."""
     seen = tuple((at, value) for at, value in enumerate(values) if value is not None and at >= start)
     everything = tuple(sorted([*seen, *((hidden or {}).items())]))
     end = len(values)
@@ -154,7 +154,7 @@ def test_a_stable_offset_that_stays_at_a_plain_record() -> None:
     held = read(1, 1, end=2, stable=1, begun=4)
     assert kinds([*TWO, replace(held, last_stable=2), *final(0, "a", "b")]) == []
     assert kinds([*TWO, held, *final(0, "a", "b")]) == [violations.HELD_BACK]
-    # At a log start that moved, it may stay at a record that is gone.
+    # After the log start has advanced, the record at the last stable offset may be deleted.
     assert kinds([*TWO, replace(held, log_start=1), *final(0, None, "b", start=1)]) == []
 
 
@@ -191,7 +191,7 @@ def test_a_producer_that_was_fenced() -> None:
 def moves(
     number: int, start: int, stop: int, *values: tuple[str, str], outcome: str = "acked"
 ) -> list[Event]:
-    """A loop's transaction over start..stop of in-0; (value, what it was made of)."""
+    """Return a transaction that consumes start..stop of in-0 and writes (value, input value) pairs."""
     events: list[Event] = [Begun("loop", number)]
     events += [Sent("loop", number, "out", 0, value, None, source) for value, source in values]
     events.append(OffsetsSent("loop", number, "g", "in", 0, stop, start))

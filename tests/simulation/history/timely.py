@@ -1,4 +1,4 @@
-"""What depends on when: reads that went on while the history did, judged by what was before and what after."""
+"""Real-time checks, which compare each read during the run with the events before and after it."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def check_timely(history: History, found: list[Violation], *, news_travel: bool)
 
 
 def _first_seen(history: History) -> dict[tuple[str, int], int]:
-    """When a record of a transaction was first given to a reader of committed data."""
+    """Return the event index at which a read_committed consumer first saw each transaction."""
     seen_at: dict[tuple[str, int], int] = {}
     for number, read in history.running_reads:
         for _, value in read.records if read.committed else ():
@@ -52,7 +52,7 @@ def _first_seen(history: History) -> dict[tuple[str, int], int]:
 def _check_complete(
     history: History, partition: Partition, reads: list[tuple[int, Read]], found: list[Violation]
 ) -> None:
-    """Between where it began and where it goes on, a reader gets all that is there, and nothing else."""
+    """Check that each fetch returned exactly the records that the final read has in the same offset range."""
     if partition[0] in history.compacted:
         return
     start = history.log_start(partition)
@@ -82,7 +82,7 @@ def _check_growth(
     growing: tuple[str, ...],
     found: list[Violation],
 ) -> None:
-    """The offsets that are `growing` never go back; the high watermark covers what was acknowledged."""
+    """Check that the `growing` offsets never decrease, and that the high watermark covers acknowledged writes."""
     acked = sorted(
         (number, history.offsets[value])
         for value, number in history.acked_at.items()
@@ -118,7 +118,7 @@ def _running_most(values: list[int]) -> list[int]:
 def _check_undecided(
     history: History, partition: Partition, reads: list[tuple[int, Read]], found: list[Violation]
 ) -> None:
-    """Nobody gets past a record of a transaction that commits before it was asked to."""
+    """Check that the last stable offset does not pass a record before its commit was requested."""
     final = history.reads.get((partition, True))
     if final is None:
         return
@@ -143,7 +143,7 @@ def _check_held_back(
     seen_at: dict[tuple[str, int], int],
     found: list[Violation],
 ) -> None:
-    """Where the last stable offset stays behind, it stays at a record of a transaction that is not over yet."""
+    """Check that a last stable offset below the high watermark points at an undecided transaction."""
     final = history.reads.get((partition, False))
     if final is None or partition[0] in history.compacted:
         return
@@ -151,7 +151,7 @@ def _check_held_back(
     for _, read in reads:
         stable = read.last_stable
         if stable >= read.high_watermark or 0 < read.log_start >= stable:
-            # At a log start that moved, it may stay at a record that is gone.
+            # After the log start has advanced, the record at the last stable offset may be deleted.
             continue
         if stable not in known:
             known[stable] = _value_at(final, stable)
@@ -188,7 +188,7 @@ def _transaction(history: History, value: str) -> Txn | None:
 
 
 def _check_offsets_seen(history: History, found: list[Violation]) -> None:
-    """Who asks after a commit was acknowledged sees its offset, or a later one."""
+    """Check that an OffsetFetch after an acknowledged commit returns that offset or a later one."""
     committed: dict[tuple[str, str, int], list[tuple[int, int]]] = defaultdict(list)
     for txn in history.txns.values():
         if txn.commit_acked and txn.ended_at is not None:

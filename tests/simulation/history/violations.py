@@ -1,4 +1,4 @@
-"""What a history can be guilty of."""
+"""The kinds of violation that the history checker reports."""
 
 from dataclasses import dataclass
 

@@ -1,4 +1,4 @@
-"""`./run model [SCENARIO...] [--states N]`: explores each scenario, whole unless a number says where to end."""
+"""Run the model checker on the given scenarios, exhaustively unless --states sets a limit."""
 
 from __future__ import annotations
 

@@ -1,16 +1,16 @@
-"""What makes two states the same: all that decides what can be seen from here on, and nothing else.
+"""Computes the key under which the model checker treats two states as equal.
 
-Left out, since nothing within the bounds comes of it:
+The key covers everything that affects later observable behaviour. It omits what has no effect within the bounds:
 
-- *the order of batches in the metadata log.* A start makes a map of records of it, so it counts as three maps: what
-  is on the device, what will be when the flush under way ends, what is written. A crash leaves one of them.
-- *what a frame says of how far the log was durable*, while no flush of it has failed: a start tells damage from a torn
-  end by it, and spares itself writing anew what the next flush covers anyway.
-- *the time of day.* In a record it stands for "some time"; deadlines are further away than all timers that are left. Of
-  timers, those that can still fire count, each with how far away it is.
-- *the numbers of requests.*
+- The order of batches in the metadata log. Recovery builds a map from the log, so the log counts as three
+  maps: durable, durable after the flush in progress, and written. A crash leaves one of them.
+- The durable watermark in a frame, unless a flush of the file has failed. Recovery uses it only to tell
+  damage from a torn tail, and to avoid rewriting data that the next flush covers anyway.
+- Wall-clock time. Timestamps in records count as equal, and deadlines lie beyond all remaining timers.
+  Timers count only if they can still fire, each with its remaining delay.
+- Correlation ids.
 
-A file whose flush has failed counts byte by byte.
+A file whose flush has failed is compared byte by byte.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from txn.store import frames
 
 FIRST_MS = 1_700_000_000_000
 LAST_MS = FIRST_MS + 100_000_000
-"""Between these lies the world's time, and no other number of a record."""
+"""Timestamps lie in this interval, and no other number in a record does."""
 
 
 def key(world: World) -> int:
-    """The same for states that count as the same."""
+    """Return a hash that is equal for equivalent states."""
     return hash(
         (
             frozenset(_files(world.disk)),
@@ -46,8 +46,7 @@ def key(world: World) -> int:
 
 
 def crash_key(world: World, how: str) -> int:
-    """The same for crashes after which all goes on alike: the disk that the start finds, what clients wait for, what
-    readers have seen."""
+    """Return a hash of what survives a crash: the disk, the progress of clients and the offsets readers saw."""
     keep, _ = CRASHES[how]
     return hash(
         (
@@ -60,11 +59,11 @@ def crash_key(world: World, how: str) -> int:
     )
 
 
-# -- what is on the disk
+# -- disk state
 
 
 def _left_by_crash(folder: Folder, path: str, keep: Keep) -> Iterator[Hashable]:
-    """Of a killed process all is left as it is, what was flushed and what was not."""
+    """Yield the contents that survive a crash. A kill keeps both flushed and unflushed data."""
     all_of_it = {None: None, "all": True, "none": False}[keep(path) if callable(keep) else keep]
     yield (
         path,
@@ -105,7 +104,7 @@ def _folder(disk: HeldDisk, folder: Folder, path: str) -> Iterator[Hashable]:
 
 
 def _file(node: Inode, covered: int, path: str) -> tuple[Hashable, ...]:
-    """What is on the device, what the flush under way will bring there, what is written."""
+    """Return the file's contents: durable, durable after the flush in progress, and written."""
     durable, cached = bytes(node.durable), bytes(node.cached)
     if node.lost:
         lost = tuple((at, None if data is None else bytes(data)) for at, data in node.lost)
@@ -123,7 +122,7 @@ def _file(node: Inode, covered: int, path: str) -> tuple[Hashable, ...]:
 
 @lru_cache(maxsize=100_000)
 def _records(content: bytes) -> Hashable:
-    """The map that a log file makes; its bytes, where they are no whole frames."""
+    """Return the map that a metadata log file encodes, or its bytes if it has an incomplete frame."""
     if len(content) < frames.HEADER_BYTES:
         return content
     _, number = frames.read_file_header("", content)
@@ -149,7 +148,7 @@ def _timeless(value: Any) -> Hashable:
     return value  # type: ignore[no-any-return]
 
 
-# -- what is in memory
+# -- memory state
 
 
 def _partitions(world: World) -> Iterator[Hashable]:
@@ -158,7 +157,7 @@ def _partitions(world: World) -> Iterator[Hashable]:
 
 
 def _transactions(world: World) -> Iterator[Hashable]:
-    """What goes on, beside the records that say so; and what settlement has yet to do, in its order."""
+    """Yield the in-memory state of each transactional id, then the pending resolution work in order."""
     for held in sorted(world.node.coordinator._ids, key=lambda held: held.name):
         state = held.open.state.value if held.open is not None else ""
         yield held.name, held.producer_id, held.epoch, held.busy, len(held.waiting), state
@@ -174,7 +173,7 @@ def _transactions(world: World) -> Iterator[Hashable]:
 
 
 def _timers(world: World) -> Iterator[Hashable]:
-    """Those that can still fire: a timer set later can only come before them. In the order in which they do."""
+    """Yield the timers that can fire within the remaining ticks, in order. New timers can only displace them."""
     scheduler = world.scheduler
     left = world.left.get("tick", 0)
     if left:

@@ -1,6 +1,6 @@
-"""Exhaustive search over the states of a scenario, each state once, by replaying the actions that lead to it.
+"""Exhaustive search over the states of a scenario. A state is restored by replaying the actions that led to it.
 
-What is one state, `model.canonical` says. Two crashes that leave the same behind are one: the second is not replayed.
+`tests.simulation.model.canonical` defines which states, and which crashes, are equal. Each is visited once.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from tests.simulation.model.world import Action, Broken, World
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """An invariant that does not hold, and the shortest of the action sequences that were met on the way there."""
+    """A violation, and the sequence of actions that led to it."""
 
     error: BaseException
     actions: tuple[Action, ...]
@@ -28,7 +28,7 @@ class Found:
 
 @dataclass(slots=True)
 class Explored:
-    """`whole`: every state within the bounds was seen."""
+    """The result of a search. `whole` is true if it visited every state within the bounds."""
 
     states: int = 0
     steps: int = 0
@@ -46,10 +46,11 @@ def explore(
     finish_every: int = 1,
     breadth_first: bool = False,
 ) -> Explored:
-    """Search from `make()` on. Ends at the first state that is broken, or after so many states.
+    """Search from the state `make()` until the first violation, or for at most `max_states` states.
 
-    Every `finish_every`-th state, and each without actions, is let run to its end and started again. Depth first saves
-    replays, `breadth_first` gives the shortest way to what is found.
+    Args:
+        finish_every: Call `World.finish` on every n-th state, as well as on each state without actions.
+        breadth_first: Find the shortest path to a violation. Depth-first search needs fewer replays.
     """
     result = Explored()
     began = time.process_time()
@@ -105,5 +106,5 @@ def _replay(make: Callable[[], World], path: tuple[Action, ...]) -> World:
 
 
 def is_broken(error: BaseException) -> bool:
-    """Whether an invariant said so, and not a crash of the code."""
+    """Return whether the error is an invariant violation rather than an unexpected exception."""
     return isinstance(error, Broken)

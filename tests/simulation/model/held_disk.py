@@ -1,4 +1,4 @@
-"""A disk whose flushes end when the explorer says so, each by itself and in any order."""
+"""A simulated disk on which the model checker decides when, and in which order, flushes complete."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class HeldDisk(SimDisk):
         self.holding = False
         self.held: dict[tuple[str, str], Callable[[OSError | None], None]] = {}
         self.covered: dict[tuple[str, str], int] = {}
-        """Of each held flush, how many of the changes that are pending it covers."""
+        """The number of pending changes that each held flush covers."""
 
     def _start(self, kind: str, path: str, finish: Callable[[], None], done: FlushDone) -> None:
         covered = len(self._node(path).pending) if kind in ("flush", "flush_dir") else 0
@@ -48,7 +48,7 @@ class HeldDisk(SimDisk):
         self.held.pop(key)(error)
 
     def release(self) -> None:
-        """From now on nothing is held."""
+        """Complete all held work and stop holding."""
         self.holding = False
         while self.held:
             self.complete(next(iter(self.held)))
@@ -59,8 +59,12 @@ class HeldDisk(SimDisk):
         return file
 
     def after(self, scheduler: Any, keep: str | Callable[[str], str] | None) -> HeldDisk:
-        """What the next start finds: after a kill (None), or a power cut that keeps "all" or "none" of the unflushed
-        bytes, or what a function of the path says."""
+        """Return the disk after a crash.
+
+        Args:
+            keep: None for a kill. For a power cut, whether "all" or "none" of the unflushed bytes survive,
+                or a function that decides this by path.
+        """
         self._alive = False
         self.held.clear()
         self.covered.clear()
@@ -71,7 +75,7 @@ class HeldDisk(SimDisk):
 
 
 class _Unreserved(SimFile):
-    """Nothing is reserved: the files stay small, and copying them quick."""
+    """A file that ignores preallocation, so that it stays small and is quick to copy."""
 
     def allocate(self, position: int, size_bytes: int) -> None:
         self._check(write=True)

@@ -1,4 +1,4 @@
-"""Faults planted in the real classes, each a changed line: the model must find every one of them."""
+"""One-line faults planted in the product code. The model checker must detect each of them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from txn.store import recovery as store_recovery
 
 @dataclass(frozen=True, slots=True)
 class Planted:
-    """In `owner.name`, `old` becomes `new`. `scenario` is where it is to be found."""
+    """Replaces `old` with `new` in the source of `owner.name`. `scenario` must detect the change."""
 
     what: str
     scenario: str

@@ -1,4 +1,4 @@
-"""What the model is asked: small sets of clients, each with the bounds within which all is tried."""
+"""The scenarios of the model checker: a few scripted clients, with bounds on crashes, failures and timers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def _ignore(_: World, __: Any) -> None:
 
 
 class Writer:
-    """A producer's steps, each a request of its own. Its transactions are named by their number."""
+    """Builds the steps of a transactional producer, one request each. Its transactions are numbered."""
 
     def __init__(self, world: World, name: str, *, v2: bool = True) -> None:
         self.world = world
@@ -32,7 +32,7 @@ class Writer:
         self.name = name
         self.number = 0
         self.refused = False
-        """A write of this transaction was refused: as every client does then, it aborts."""
+        """A write of the current transaction was rejected, so the producer aborts, as real clients do."""
         self.txn: Txn = self._next()
 
     def _next(self) -> Txn:
@@ -83,7 +83,7 @@ class Writer:
         return step, heard
 
     def again(self, commit: bool) -> tuple[Step, Any]:
-        """The same EndTxn after a crash, as a client that heard nothing sends it (T5)."""
+        """Retry the EndTxn after a crash, as a client that got no response does (T5)."""
         return self.end(commit)
 
 
@@ -120,7 +120,7 @@ def _private(key: ApiKey, request: Any) -> Step:
 
 
 def parallel_prepare(crashes: int = 1, fails: int = 1) -> World:
-    """One transaction over two ranges and the metadata store: three flushes in every order, lost, failed, repeated."""
+    """One transaction over two ranges. Its three flushes complete in any order, fail or are lost."""
     world = _arranged(World({"crash": crashes, "fail": fails}, ALL_CRASHES), 2, 2)
     writer = Writer(world, "a")
     _script(world, [writer.send(0), writer.send(1), writer.end(True)], [writer.again(True)])
@@ -128,7 +128,7 @@ def parallel_prepare(crashes: int = 1, fails: int = 1) -> World:
 
 
 def two_at_once(crashes: int = 1) -> World:
-    """One commits and one aborts, over the same two ranges, each in the other's way."""
+    """One transaction commits and another aborts, interleaved on the same two ranges."""
     world = _arranged(World({"crash": crashes}, ALL_CRASHES), 2, 2)
     first, second = Writer(world, "a"), Writer(world, "b")
     _script(world, [first.send(0), first.send(1), first.end(True)])
@@ -137,7 +137,7 @@ def two_at_once(crashes: int = 1) -> World:
 
 
 def settlement(crashes: int = 1, ticks: int = 1) -> World:
-    """An aborted and a committed transaction are settled pass by pass while a third one stays open; then a crash."""
+    """An aborted and a committed transaction are resolved while a third stays open."""
     world = _arranged(World({"crash": crashes, "tick": ticks}, CUTS), 1, 1)
     first, second = Writer(world, "a"), Writer(world, "b")
     _script(world, [first.send(0), first.end(False), first.send(0), first.end(True)])
@@ -146,12 +146,12 @@ def settlement(crashes: int = 1, ticks: int = 1) -> World:
 
 
 def settlement_passes(crashes: int = 1, ticks: int = 3) -> World:
-    """The same over several passes: too many states to see all of them."""
+    """`settlement` with several resolution passes. It has too many states to explore exhaustively."""
     return settlement(crashes, ticks)
 
 
 def group(crashes: int = 1) -> World:
-    """Two votes and a commit that names one: the winner shows, the other never, and a repeat hears so (T10)."""
+    """Two members vote and the commit names one. Only that one becomes visible, also after a retry (T10)."""
     world = _arranged(World({"crash": crashes}, ALL_CRASHES), 2, 2)
     writers = [Writer(world, name) for name in ("w", "l")]
     members = []
@@ -196,7 +196,7 @@ def group(crashes: int = 1) -> World:
 
 
 def split(crashes: int = 1) -> World:
-    """A range is split under an open transaction, which goes on into the children and commits (S1, S2)."""
+    """A range splits during a transaction, which continues in the children and commits (S1, S2)."""
     world = _arranged(World({"crash": crashes}, ALL_CRASHES), 2, 1)
     writer = Writer(world, "a")
     _script(world, [writer.send(0), writer.send(1), writer.send(0), writer.end(True)], [writer.again(True)])
@@ -206,8 +206,10 @@ def split(crashes: int = 1) -> World:
 
 
 def retired_parent(crashes: int = 1, fails: int = 1) -> World:
-    """The split is done, its parent has not flushed yet, and the transaction goes on in the children: positions in all
-    three logs, flushed in every order (S1)."""
+    """A transaction continues in the children of a split before the parent has flushed (S1).
+
+    The three logs are flushed in every order.
+    """
     world = _arranged(World({"crash": crashes, "fail": fails}, ALL_CRASHES), 2, 1)
     topic = world.node.topics.get("t")
     assert topic is not None

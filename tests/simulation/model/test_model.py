@@ -1,6 +1,6 @@
-"""The model, explored: each scenario whole within small bounds, in part beyond, and planted faults that it must find.
+"""Runs the model checker exhaustively within small bounds, partially beyond them, and on planted faults.
 
-On demand without bounds: ./run model [SCENARIO...]. Figures of such a run: docs/internals/testing.md.
+For a full search use `./run model [SCENARIO...]`. See docs/internals/testing.md for results.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ WHOLE: dict[str, dict[str, int]] = {
     "retired-parent": {"crashes": 0},
     "settlement": {"crashes": 0, "ticks": 1},
 }
-"""What is explored whole in a run of the suite: the bounds that differ from the scenario's own."""
+"""The scenarios that the suite explores exhaustively, with the bounds that it overrides."""
 CRASHING = {"two-at-once": 60, "settlement": 60, "settlement-passes": 60, "split": 60, "retired-parent": 60}
-"""How many states of those with crashes are seen there, too."""
+"""The number of states that the suite explores in each scenario with crashes enabled."""
 PLANTED_STATES = 400
 
 

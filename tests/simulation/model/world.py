@@ -1,7 +1,7 @@
-"""One state of the model: a real node on a held disk, clients with scripts, and all that was ever seen of it.
+"""A state of the model: a real node on a `HeldDisk`, scripted clients, and everything observed so far.
 
-Nothing moves by itself: a client's next request, the end of each flush, its failure, the next timer and a crash are
-actions. A state is what a sequence of actions from the beginning makes; the same sequence makes the same state.
+The state changes only through actions: a client request, the completion or failure of a flush, a timer or a crash.
+The same sequence of actions always produces the same state.
 """
 
 from __future__ import annotations
@@ -32,28 +32,28 @@ CRASHES: dict[str, tuple[Keep, bool]] = {
     "keep metadata": (lambda path: "all" if path.startswith("metadata") else "none", False),
     "keep data": (lambda path: "none" if path.startswith("metadata") else "all", False),
 }
-"""What is left of the unflushed bytes; whether the kernel lived on."""
+"""For each kind of crash: which unflushed bytes survive, and whether the kernel keeps running."""
 
 
 @dataclass(slots=True)
 class Txn:
-    """What the oracle knows of a transaction: what it wrote, what its client wished and heard."""
+    """The oracle's view of a transaction: its writes, the requested outcome and the acknowledged outcome."""
 
     name: str
     values: dict[int, list[bytes]] = field(default_factory=dict)
-    """Per partition, what was sent."""
+    """The values sent, by partition."""
     commit_asked: bool = False
     committed: bool = False
-    """Its client heard success of a commit."""
+    """The commit was acknowledged."""
     aborted: bool = False
 
 
 class Broken(AssertionError):
-    """An invariant does not hold: its name, and why."""
+    """An invariant is violated. The message starts with its label."""
 
 
 class World(SimNode):
-    """See the module. `allowed` counts the crashes, failed flushes and timers that are left."""
+    """A node under the model checker's control. `allowed` bounds the crashes, failed flushes and timers."""
 
     def __init__(self, allowed: dict[str, int], crashes: Sequence[str]) -> None:
         self.scheduler = SimScheduler()
@@ -138,7 +138,7 @@ class World(SimNode):
         for script in self.scripts:
             script.reconnect()
 
-    # -- what there is
+    # -- observation
 
     def partitions(self) -> list[Partition]:
         topic = self.node.topics.get("t")
@@ -146,7 +146,7 @@ class World(SimNode):
         return topic.partitions
 
     def read(self, partition: Partition, *, committed: bool) -> list[tuple[int, bytes]]:
-        """(offset, value) of all that a reader of this isolation sees."""
+        """Return all (offset, value) pairs that are visible at this isolation level."""
         found: list[tuple[int, bytes]] = []
         position = partition.log_start_offset
         end = partition.readable_end(read_committed=committed)
@@ -167,7 +167,7 @@ class World(SimNode):
     # -- invariants
 
     def check(self) -> None:
-        """Raises Broken. The names are the design's."""
+        """Raise Broken if an invariant is violated. The labels are those of docs/design.md."""
         visible: dict[int, list[bytes]] = {}
         for partition in self.partitions():
             index = partition.index
@@ -177,7 +177,7 @@ class World(SimNode):
                 now = self.read(partition, committed=committed)
                 before = self.seen.get((index, committed), [])
                 if now[: len(before)] != before:
-                    # What a reader has seen stays, whatever crashes: nobody may be shown what can be taken back.
+                    # Records that a reader has seen must survive every crash.
                     raise Broken(f"D3, T4: {partition}, committed {committed}: {before} became {now}")
                 self.seen[index, committed] = now
                 if committed:
@@ -223,13 +223,13 @@ class World(SimNode):
         return any(offset < stable and one == value for offset, one in self.read(partition, committed=False))
 
     def finish(self) -> None:
-        """Let all come to its end, and start again on what is durable alone: nothing hangs, and nothing changes."""
+        """Run to quiescence, then crash and restart. No transaction may hang, and no visible record may change."""
         self.disk.release()
         self.scheduler.run_ready()
         for script in self.scripts:
             script.listen()
         self.check()
-        # Deadlines pass, outcomes are settled.
+        # Let transactions time out and be resolved.
         self.scheduler.advance(120_000)
         self.check()
         failed = any(log.failure for topic in self.node.topics for log in topic.ranges)
@@ -251,13 +251,12 @@ class World(SimNode):
 
 
 Step = Callable[[World, SimClient], int]
-"""Sends a request; its number."""
+"""Sends a request and returns its correlation id."""
 Heard = Callable[[World, Any], None]
 
 
 class Script:
-    """One client: requests one after the other, each when the one before is answered. A crash ends what it waits for;
-    then it goes on with `after_crash`, or no more."""
+    """A client that sends one request at a time. A crash replaces its remaining steps with `after_crash`."""
 
     def __init__(
         self,
@@ -289,7 +288,7 @@ class Script:
             code = getattr(answer, "error_code", ErrorCode.none)
             self.heard.append(code.name)
             if code is ErrorCode.coordinator_not_available and self.heard.count(code.name) == 1:
-                # Retriable: every client asks again.
+                # Real clients retry this error.
                 self.steps.insert(self.position, (step, heard))
             heard(self.world, answer)
 
