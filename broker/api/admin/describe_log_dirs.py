@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from broker.api.context import NodeContext
 from broker.metadata.topic import TopicView
@@ -52,10 +52,17 @@ def _wanted(
     node: NodeContext, request: DescribeLogDirsRequest
 ) -> Iterator[tuple[TopicView | None, Sequence[Partition]]]:
     if request.topics is None:
-        yield from ((topic, topic.partitions) for topic in list(node.topics))
+        yield from ((topic, _local(node, topic.partitions)) for topic in list(node.topics))
         return
     for one in request.topics:
         topic = node.topics.get(one.topic)
         partitions = topic.partitions if topic is not None else []
         count = len(partitions)
-        yield topic, [partitions[index] for index in dict.fromkeys(one.partitions) if 0 <= index < count]
+        indexes = dict.fromkeys(one.partitions)
+        yield topic, _local(node, (partitions[index] for index in indexes if 0 <= index < count))
+
+
+def _local(node: NodeContext, partitions: Iterable[Partition]) -> list[Partition]:
+    """Return the partitions of which this node has a replica."""
+    view = node.cluster
+    return [one for one in partitions if view.node_id in view.leadership(one).replicas]

@@ -119,6 +119,7 @@ def test_max_compaction_lag_rolls_the_active_segment(size: int) -> None:
         world.write(0, (b"other", b"%d" % number))
         world.advance(500)
     assert not world.is_on_disk(b"secret")
+    world.advance(3_000)  # Each replica compacts at its own time, and `read` compares them.
     assert (b"k", None) in world.read(0)
 
 

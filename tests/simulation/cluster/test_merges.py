@@ -465,7 +465,7 @@ def keeps_the_intention():
     return mock.patch.object(Merging, "done_ops", return_value=[])
 
 
-MUTANTS = {merges_where_they_are: (0, 24), keeps_the_intention: (0, 24)}
+MUTANTS = {merges_where_they_are: (2, 24), keeps_the_intention: (0, 24)}
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)

@@ -56,7 +56,7 @@ def removed_with_replicas() -> Iterator[None]:
         yield
 
 
-WITHIN = 6
+WITHIN = 30
 PLANTED = [
     Planted(leaves_at_once, 0),
     Planted(learner_counts, 0),

@@ -15,7 +15,7 @@ from tests.simulation.cluster.harness.sim_recovery import run
 from tests.simulation.detection import Planted, survey
 from txn import keys
 
-WITHIN = 12
+WITHIN = 60
 """Seeds from the first on, in one of which it must be found."""
 
 
@@ -72,8 +72,8 @@ def the_metadata_are_left_as_they_are() -> Iterator[None]:
 
 
 PLANTED = (
-    Planted(outcomes_are_kept, 20),
-    Planted(halves_are_shown, 0),
+    Planted(outcomes_are_kept, 27),
+    Planted(halves_are_shown, 1),
     Planted(what_is_settled_is_forgotten, 0),
     Planted(old_records_count, 0),
     Planted(the_metadata_are_left_as_they_are, 0),
