@@ -28,7 +28,7 @@ from wire.errors import KafkaError
 
 log = logging.getLogger("sealog")
 
-UNKNOWN: Final = "its leader has not told yet what it carries"
+UNKNOWN: Final = "its leader has not reported its load yet"
 
 Advised = tuple[str, int, int, int]
 
@@ -95,7 +95,7 @@ class RangeBalancer:
     def _held_back(self) -> str:
         topic = self._layouts.merge_under_way()
         if topic:
-            return f"ranges of {topic} come together"
+            return f"ranges of {topic} are being moved for a merge"
         return held_back(self._topics.ranges.values(), self._down_nodes())
 
     def size_of(self, group: int) -> int | None:

@@ -84,7 +84,7 @@ def choose(parents: Parents, nodes: Collection[NodeView], weight: Callable[[int]
 def unfit(home: Collection[int], states: Mapping[int, str]) -> str:
     """Return why these nodes cannot take replicas, or an empty string if they can."""
     for node in sorted(home):
-        state = states.get(node, "not there any more")
+        state = states.get(node, "no longer a member")
         if state != "up":
             return f"node {node} is {state}"
     return ""
@@ -94,7 +94,7 @@ def _barred(home: Collection[int], parents: Collection[RangeRecord]) -> str:
     for one in parents:
         for node in sorted(set(home) - set(one.replicas)):
             if node in one.left:
-                return f"node {node} has left {one.topic} {one.first}-{one.last}, and not all know that yet"
+                return f"node {node} has left {one.topic} {one.first}-{one.last}, but a log still lists it as a voter"
     return ""
 
 

@@ -92,7 +92,7 @@ class Merging:
         except NoPlace as error:
             raise KafkaError(
                 ErrorCode.invalid_replica_assignment,
-                f"the ranges are on different nodes, and cannot come together: {error}",
+                f"the ranges are on different nodes, and cannot be moved to the same ones: {error}",
             ) from error
         merge = MergeRecord(topic_id, first, last, home)
         self._store.apply([Put(keys.merge(topic), merge.value())])
@@ -183,5 +183,5 @@ class Merging:
         before, since_ms = self._steps.get(topic, (None, now_ms))
         self._steps[topic] = step, since_ms if step == before else now_ms
         if step == before and now_ms - since_ms >= STEP_TIMEOUT_MS:
-            return "no replica has come or gone for too long"
+            return "no replica move has progressed for too long"
         return merges.unfit(merge.nodes, states)

@@ -128,7 +128,7 @@ class StoreServices:
         for level in Level:
             record = self.store.get(keys.broker_config(level.value))
             for reason in self.settings.restore(level, record.value) if record is not None else ():
-                log.warning("a stored setting is left out: %s", reason)
+                log.warning("ignoring an invalid stored setting: %s", reason)
         self.config = self.settings.current
 
     def settings_of(self, name: str) -> tuple[Level, str]:

@@ -46,6 +46,6 @@ class FollowedSettings:
         for level in (Level.ALL_BROKERS, Level.BROKER):
             record = self._view.get(record_of(level, self._node_id))
             for reason in self.settings.restore(level, record.value) if record is not None else ():
-                log.warning("a setting of brokers is left out: %s", reason)
+                log.warning("ignoring an invalid broker setting: %s", reason)
         if self.settings.current != before:
             self._in_force(self.settings.current)

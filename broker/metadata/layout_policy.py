@@ -96,7 +96,7 @@ def _split(load: RangeLoad, count: int, policy: Policy, now_ms: int) -> Decision
     elif load.flush_ms >= policy.split_flush_ms and load.bytes_per_s >= policy.split_flush_bytes_per_s:
         why = f"its flushes take {load.flush_ms:.0f} ms at {rate}"
     else:
-        return nothing(f"{rate}, flushes of {load.flush_ms:.1f} ms: nothing to relieve")
+        return nothing(f"{rate}, flushes of {load.flush_ms:.1f} ms: no split is needed")
     if load.first == load.last:
         return nothing(f"{why}; but one partition cannot be split")
     if count >= policy.max_ranges:
@@ -127,5 +127,5 @@ def _merge(left: RangeLoad, right: RangeLoad, policy: Policy, now_ms: int) -> De
         "merge",
         left.first,
         right.last,
-        f"together they carry {together / 1e6:.2f} MB/s: one file does for both",
+        f"together they carry {together / 1e6:.2f} MB/s: one range is enough",
     )

@@ -12,7 +12,7 @@ METADATA_DIRECTORY = "raft/metadata"
 HARD_STATES = "raft/hard-states"
 BOOT_ID = "raft/boot-id"
 FORMAT_VERSION = 2
-REMOVED_LINE = "this node was removed from its cluster: it serves no more, and its folder is of no use"
+REMOVED_LINE = "this node was removed from its cluster: its data directory cannot be used again"
 KIND = "cluster of ranges"
 """An earlier, incompatible layout used the kind `cluster`."""
 
@@ -35,15 +35,15 @@ def claim(disk: Disk, node_id: int) -> None:
             raise ForeignDataDirectory(f"its marker says {text!r}, not {line!r}")
         if disk.exists(REMOVED):
             raise ForeignDataDirectory(
-                f"node {node_id} was removed from its cluster while it had this folder; to come back it needs an empty "
-                f"one, and `sealog cluster add` under another number"
+                f"node {node_id} was removed from its cluster with this data directory; use an empty "
+                f"one, and `sealog cluster add` with a new node id"
             )
         return
     new = MARKER + ".new"
     strangers = [name for name in disk.list("") if name not in (new, "lock")]
     if strangers:
         raise ForeignDataDirectory(
-            f"it holds {strangers[0]!r} and {len(strangers) - 1} more: a cluster begins with empty folders"
+            f"it holds {strangers[0]!r} and {len(strangers) - 1} more: a new cluster node needs an empty data directory"
         )
     if disk.exists(new):
         disk.remove(new)

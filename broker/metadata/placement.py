@@ -333,7 +333,7 @@ class _Decision:
         choices = [node for node in one.replicas if _majority(_less(one.replicas, node), self.up)]
         if not choices:
             self.waiting.append(
-                f"{one.name}: has too many replicas, but without one of them it had no majority"
+                f"{one.name}: has too many replicas, but removing one would leave no majority"
             )
             return
 

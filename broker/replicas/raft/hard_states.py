@@ -119,7 +119,7 @@ class HardStateTable:
         if empty:
             # Both sectors are written before a group takes part, so an incomplete slot holds no vote.
             if slot.number > _MADE or slot.hard_state.vote is not None:
-                raise Fatal(f"{path} lacks what it had at byte {position}: {_ADVICE}")
+                raise Fatal(f"{path} has lost data at byte {position}: {_ADVICE}")
             if slot.number and not self._readonly:
                 at = position + slot.number % 2 * SECTOR_BYTES
                 self._file.pwritev([bytes(_SECTOR.size)], at)

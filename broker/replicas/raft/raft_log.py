@@ -130,7 +130,7 @@ class FileLog:
         for name in names:
             self._open(f"{directory}/{name}", is_last=name == names[-1])
         if not self._parts and readonly:
-            raise NoRaftLog(f"{directory}: no file of the log is here")
+            raise NoRaftLog(f"{directory}: no log file was found")
         if not self._parts:
             self._begin(1, 0)
         self._mark = DurableWatermark(disk, f"{directory}/{MARK}", readonly=readonly)
@@ -346,7 +346,7 @@ class FileLog:
         head = file.pread(_HEAD.size, 0)
         if len(head) < _HEAD.size or crc32c(head[:16]) != int.from_bytes(head[16:], "big"):
             if not is_last or size > _HEAD.size:
-                raise CorruptRaftLog(f"{path}: its head is damaged")
+                raise CorruptRaftLog(f"{path}: its header is damaged")
             # A crash interrupted its creation. It holds no entries, because the header is flushed before any.
             file.close()
             if not self._readonly:

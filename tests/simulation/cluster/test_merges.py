@@ -70,7 +70,7 @@ def test_there_may_be_no_place_at_all():
     nodes = [*NODES[:2], replace(NODES[2], state="draining"), *NODES[3:]]
     with pytest.raises(NoPlace, match="node 2 is draining"):
         merges.choose({7: LEFT, 8: RIGHT}, nodes, {7: 1, 8: 1}.__getitem__)
-    with pytest.raises(NoPlace, match="node 4 is not there any more"):
+    with pytest.raises(NoPlace, match="node 4 is no longer a member"):
         merges.choose({7: one(0, 2, 0, 1, 4), 8: RIGHT}, NODES[:4], {7: 1, 8: 1}.__getitem__)
 
 
@@ -293,7 +293,7 @@ def test_it_is_given_up_where_no_replica_comes():
         cluster.advance(7000)
         assert not answers
         cluster.run_until(lambda: answers)
-    assert answers[0].message == "the merge was given up: no replica has come or gone for too long"
+    assert answers[0].message == "the merge was given up: no replica move has progressed for too long"
     check(cluster, writers)
 
 

@@ -34,7 +34,7 @@ def load(
 
 
 CASES = {
-    "idle and alone": ([load(0, 9, 0)], [("none", 0, 9, -1, "nothing to relieve")]),
+    "idle and alone": ([load(0, 9, 0)], [("none", 0, 9, -1, "no split is needed")]),
     "hot": ([load(0, 9, 60 * MB)], [("split", 0, 9, 5, "60.0 MB/s, a range carries up to 50.0")]),
     "hot, unevenly": (
         [load(0, 3, 60 * MB, shares={0: 90.0, 1: 5.0, 2: 5.0, 3: 0.0})],
@@ -56,14 +56,14 @@ CASES = {
     ),
     "slow flushes, hardly a load": (
         [load(0, 1, 1 * MB, flush_ms=120)],
-        [("none", 0, 1, -1, "nothing to relieve")],
+        [("none", 0, 1, -1, "no split is needed")],
     ),
     "cold neighbours": (
         [load(0, 1, 0.5 * MB), load(2, 3, 0.5 * MB)],
         [
             ("merge", 0, 3, -1, "together they carry 1.00 MB/s"),
-            ("none", 0, 1, -1, "nothing to relieve"),
-            ("none", 2, 3, -1, "nothing to relieve"),
+            ("none", 0, 1, -1, "no split is needed"),
+            ("none", 2, 3, -1, "no split is needed"),
         ],
     ),
     "cold neighbours, one young": (

@@ -123,7 +123,7 @@ def test_a_sector_that_was_emptied_is_refused_from_the_first_promise_on(promises
         durable(disk, table)
     table.close()
     disk.overwrite(PATH, sector * SECTOR_BYTES, bytes(SECTOR_BYTES))
-    with pytest.raises(Fatal, match="lacks what it had"):
+    with pytest.raises(Fatal, match="has lost data"):
         opened(disk)
 
 
