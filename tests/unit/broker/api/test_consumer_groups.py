@@ -1,4 +1,4 @@
-"""Consumer groups of the new protocol on a whole node: wire bytes, a disk that forgets, and starts in between."""
+"""KIP-848 consumer groups on a complete simulated node, with real wire bytes, power cuts and restarts."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SESSION_MS = 45_000
 
 
 class Member:
-    """A member that sends what it is told to, over whatever connection it is given."""
+    """A member that sends only the requests that the test asks for. Its connection can be replaced."""
 
     def __init__(
         self, client: SimClient, member_id: str, *, group: str = GROUP, instance: str | None = None
@@ -122,7 +122,7 @@ def state_of(world: SimNode, *members: Member) -> list[Any]:
 
 
 @pytest.mark.parametrize("end", ["kill", "restart", "cut_power"])
-def test_members_go_on_after_a_start(world: SimNode, end: str) -> None:
+def test_members_continue_after_a_restart(world: SimNode, end: str) -> None:
     anna, ben = pair(world)
     before = state_of(world, anna, ben)
     getattr(world, end)()
@@ -133,7 +133,7 @@ def test_members_go_on_after_a_start(world: SimNode, end: str) -> None:
 
 
 @pytest.mark.parametrize("keep", ["none", "all", "random"])
-def test_what_a_member_was_told_is_there_after_a_power_cut(world: SimNode, keep: str) -> None:
+def test_acknowledged_assignment_survives_a_power_cut(world: SimNode, keep: str) -> None:
     anna = Member(world.client(), "anna")
     assert anna.join("t").error_code is ErrorCode.none
     world.cut_power(keep=keep)
@@ -143,7 +143,7 @@ def test_what_a_member_was_told_is_there_after_a_power_cut(world: SimNode, keep:
     assert describe(world.client()).members[0].assignment.topic_partitions[0].partitions == (0, 1, 2, 3)
 
 
-def test_nobody_is_told_of_what_a_power_cut_takes(world: SimNode) -> None:
+def test_no_response_reveals_state_that_a_power_cut_can_lose(world: SimNode) -> None:
     anna, ben = pair(world)
     world.disk.flush_delay_ms = 1_000.0
     carl = Member(world.client(), "carl")
@@ -163,7 +163,7 @@ def test_nobody_is_told_of_what_a_power_cut_takes(world: SimNode) -> None:
     assert describe(world.client()).group_epoch == 3
 
 
-def test_a_member_that_says_nothing_is_out_and_the_node_s_own_timer_sees_to_it(world: SimNode) -> None:
+def test_node_timer_removes_a_silent_member(world: SimNode) -> None:
     anna, ben = pair(world)
     for _ in range(SESSION_MS // 5_000):
         world.scheduler.advance(5_000)
@@ -175,14 +175,14 @@ def test_a_member_that_says_nothing_is_out_and_the_node_s_own_timer_sees_to_it(w
     assert describe(world.client()).group_state == "Empty"
 
 
-def test_sessions_end_after_a_start_without_any_request(world: SimNode) -> None:
+def test_sessions_expire_after_a_restart_without_any_request(world: SimNode) -> None:
     pair(world)
     world.kill()
     world.scheduler.advance(SESSION_MS + 1)
     assert describe(world.client()).group_state == "Empty"
 
 
-def test_topics_that_are_grown_and_deleted(world: SimNode) -> None:
+def test_assignment_follows_grown_and_deleted_topics(world: SimNode) -> None:
     anna, ben = pair(world)
     client = world.client()
     grown = client.ask(ApiKey.CREATE_PARTITIONS, 3, topics=[{"name": "t", "count": 6}], timeout=1_000)
@@ -201,7 +201,7 @@ def test_topics_that_are_grown_and_deleted(world: SimNode) -> None:
     assert anna.count == ben.count == 1
 
 
-def test_a_pattern(world: SimNode) -> None:
+def test_regex_subscription_survives_a_kill(world: SimNode) -> None:
     anna = Member(world.client(), "anna")
     assert anna.join(subscribed_topic_names=None, subscribed_topic_regex="t.*").error_code is ErrorCode.none
     assert anna.count == 4
@@ -214,7 +214,7 @@ def test_a_pattern(world: SimNode) -> None:
     assert (described.subscribed_topic_regex, described.subscribed_topic_names) == ("t.*", ())
 
 
-def test_version_0(world: SimNode) -> None:
+def test_version_0_gets_its_member_id_from_the_broker(world: SimNode) -> None:
     anna = Member(world.client(), "")
     answer = anna.join("t", version=0)
     assert answer.error_code is ErrorCode.none
@@ -224,7 +224,7 @@ def test_version_0(world: SimNode) -> None:
     assert described.members[0].member_id == answer.member_id
 
 
-def test_offsets_by_member_epochs_over_a_start(world: SimNode) -> None:
+def test_offset_commits_are_checked_by_member_epoch_across_a_restart(world: SimNode) -> None:
     anna, _ = pair(world)
     client, mine = world.client(), min(next(iter(anna.share.values())))
     who = {"member_id": "anna", "generation_id_or_member_epoch": anna.epoch}
@@ -237,7 +237,7 @@ def test_offsets_by_member_epochs_over_a_start(world: SimNode) -> None:
     assert commit(client, "t", mine, **stale) is ErrorCode.stale_member_epoch
 
 
-def test_a_group_too_large_to_be_stored_is_refused_and_goes_on(world: SimNode) -> None:
+def test_change_too_large_to_store_is_rejected_and_the_group_continues(world: SimNode) -> None:
     anna, ben = pair(world)
     before = state_of(world, anna, ben)
     names = [f"a-topic-with-a-rather-long-name-{number:060}" for number in range(50_000)]
@@ -247,7 +247,7 @@ def test_a_group_too_large_to_be_stored_is_refused_and_goes_on(world: SimNode) -
     assert anna.ask().error_code is ErrorCode.none
 
 
-def test_a_store_that_is_gone(world: SimNode) -> None:
+def test_failed_metadata_store(world: SimNode) -> None:
     anna, _ = pair(world)
     world.node.store.close()
     carl = Member(world.client(), "carl")
@@ -297,7 +297,7 @@ def classic_heartbeat(client: SimClient, joined: Any) -> ErrorCode:
 ALL_FOUR = b"\0\0\0\0\0\1\0\1t\0\0\0\4" + b"".join(n.to_bytes(4, "big") for n in range(4)) + b"\xff" * 4
 
 
-def test_a_migration_with_starts_between_its_steps(world: SimNode) -> None:
+def test_migration_with_restarts_between_its_steps(world: SimNode) -> None:
     client = world.client()
     joined = classic_join(client)
     classic_sync(client, joined, {joined.member_id: ALL_FOUR})
@@ -333,10 +333,10 @@ def test_a_migration_with_starts_between_its_steps(world: SimNode) -> None:
     assert stored == ["/group/orders/state"], "nothing is left of the other protocol's records"
 
 
-# -- beside the rest of the broker
+# -- interaction with the rest of the broker
 
 
-def test_offsets_of_a_living_group_do_not_expire() -> None:
+def test_offsets_of_an_active_group_do_not_expire() -> None:
     world = SimNode(offsets_retention_minutes=1, offsets_retention_check_interval_ms=10_000)
     create_topic(world.client(), "t", 1)
     anna = Member(world.client(), "anna")
@@ -355,7 +355,7 @@ def test_offsets_of_a_living_group_do_not_expire() -> None:
     assert list(world.node.store.scan("/group/")) == []
 
 
-def test_settings_reach_the_groups() -> None:
+def test_broker_settings_apply_to_groups() -> None:
     world = SimNode(
         group_consumer_session_timeout_ms=2_000,
         group_consumer_heartbeat_interval_ms=300,
@@ -374,7 +374,7 @@ def test_settings_reach_the_groups() -> None:
     assert describe(world.client()).group_state == "Empty"
 
 
-def test_the_feature_is_finalized(world: SimNode) -> None:
+def test_group_version_feature_is_finalized(world: SimNode) -> None:
     answer = world.client().ask(ApiKey.API_VERSIONS, 3, client_software_name="x", client_software_version="1")
     assert {each.name: each.max_version_level for each in answer.finalized_features} == {
         "group.version": 1,

@@ -1,4 +1,4 @@
-"""Where a fetch's answer ends, and that every partition gets its turn when its client would take more."""
+"""The broker caps the size of Fetch responses, and rotates partitions so that none is starved."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ WITHOUT_LIMIT = 1 << 26
 
 
 def filled() -> SimClient:
-    """A client of a broker with 20 batches of about 1 KB in each partition of the topic t."""
+    """Return a client of a broker that has 20 batches of about 1 KB in each partition of topic `t`."""
     world = SimNode(limits=Limits(fetch_answer_bytes=ANSWER_BYTES))
     client = SimClient(world.node, world.scheduler)
     create_topic(client, "t", PARTITIONS)
@@ -32,7 +32,7 @@ def filled() -> SimClient:
 def fetch(
     client: SimClient, offsets: dict[int, int], *, max_bytes: int = WITHOUT_LIMIT, min_bytes: int = 1
 ) -> dict[int, list[bytes]]:
-    """Batches by partition, in the order of the answer."""
+    """Return the batches by partition, in response order."""
     fields: dict[str, Any] = fetch_fields("t", 0)
     one = fields["topics"][0]["partitions"][0]
     fields["topics"] = (
@@ -53,13 +53,13 @@ def size_of(found: dict[int, list[bytes]]) -> int:
     return sum(len(one) for several in found.values() for one in several)
 
 
-def test_an_answer_ends_though_its_client_would_take_more() -> None:
+def test_response_is_capped_below_the_client_limit() -> None:
     found = fetch(filled(), dict.fromkeys(range(PARTITIONS), 0))
     assert list(found) == [0, 1, 2], "in the order of the request, wherever the reading began"
     assert 0 < size_of(found) <= ANSWER_BYTES
 
 
-def test_every_partition_gets_its_turn() -> None:
+def test_no_partition_is_starved() -> None:
     client = filled()
     offsets = dict.fromkeys(range(PARTITIONS), 0)
     served = set()
@@ -73,12 +73,12 @@ def test_every_partition_gets_its_turn() -> None:
     assert served == {0, 1, 2}, "while the first partition still had records"
 
 
-def test_min_bytes_may_ask_for_more() -> None:
+def test_min_bytes_may_exceed_the_cap() -> None:
     found = fetch(filled(), dict.fromkeys(range(PARTITIONS), 0), min_bytes=4 * ANSWER_BYTES)
     assert 3 * ANSWER_BYTES < size_of(found) <= 4 * ANSWER_BYTES
 
 
-def test_a_client_that_takes_less_gets_it_in_its_own_order() -> None:
+def test_client_with_a_lower_limit_gets_partitions_in_request_order() -> None:
     client = filled()
     for _ in range(PARTITIONS):
         found = fetch(client, {2: 0, 0: 0, 1: 0}, max_bytes=1_500)

@@ -1,4 +1,4 @@
-"""Requests that are handed on to the leader: answered, and given up soon where nobody leads any more."""
+"""Requests that are forwarded to the leader get its response, or fail quickly if there is no leader."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from wire.errors import ErrorCode
 FRAME = (3).to_bytes(4, "big") + b"ask"
 ANSWER = (6).to_bytes(4, "big") + b"answer"
 SOON_S = 4.0
-"""On a loaded machine; clients wait longer by all their defaults."""
+"""Generous enough for a loaded machine, and shorter than the default timeouts of clients."""
 
 
 class Leader:
-    """A socket that answers each frame, or takes it and says nothing."""
+    """A server that either responds to each frame or reads it and stays silent."""
 
     def __init__(self, *, hangs=False):
         self.hangs = hangs
@@ -57,7 +57,7 @@ def ask(relay):
     return told
 
 
-async def test_answers_come_back_over_one_connection():
+async def test_responses_return_over_one_connection():
     leader = Leader()
     address = await leader.start()
     relay = LeaderRelay(lambda: address, connect)
@@ -66,7 +66,7 @@ async def test_answers_come_back_over_one_connection():
     relay.close()
 
 
-async def test_without_a_leader_a_request_is_given_up_soon():
+async def test_request_fails_quickly_without_a_leader():
     relay = LeaderRelay(lambda: None, connect)
     began = time.monotonic()
     assert await ask(relay) is None
@@ -75,8 +75,8 @@ async def test_without_a_leader_a_request_is_given_up_soon():
 
 
 @pytest.mark.parametrize("next_leader", [None, 1])
-async def test_a_request_that_hangs_at_a_leader_is_given_up_when_that_leads_no_more(next_leader):
-    """A process that is stopped answers nothing and closes nothing; a new leader may be known or not."""
+async def test_hanging_request_fails_when_its_node_loses_leadership(next_leader):
+    """A suspended process neither responds nor closes its connections. The new leader may or may not be known."""
 
     leader = Leader(hangs=True)
     known = await leader.start()
@@ -90,7 +90,7 @@ async def test_a_request_that_hangs_at_a_leader_is_given_up_when_that_leads_no_m
     relay.close()
 
 
-async def test_a_leader_that_comes_within_the_patience_is_asked():
+async def test_request_goes_to_a_leader_that_is_elected_while_it_waits():
     address = await Leader().start()
     known = None
     relay = LeaderRelay(lambda: known, connect)
@@ -101,7 +101,7 @@ async def test_a_leader_that_comes_within_the_patience_is_asked():
     relay.close()
 
 
-# -- what clients hear where nobody leads
+# -- errors that clients get when there is no leader
 
 
 class NoLeader:
@@ -110,7 +110,7 @@ class NoLeader:
 
 
 class OfAnother:
-    """In place of a node whose every request another one answers."""
+    """A stub node that forwards every request to another node."""
 
     def __init__(self, scheduler):
         self.scheduler, self.config, self.cluster = scheduler, BrokerConfig(), None
@@ -184,7 +184,7 @@ OFFSETS_SENT = TRANSACTION | {
         ),
     ],
 )
-def test_a_transaction_s_requests_hear_that_it_is_not_coordinated_here(key, version, fields, code_of):
+def test_transactional_requests_get_not_coordinator(key, version, fields, code_of):
     assert code_of(client_of_another().ask(key, version, **fields)) is ErrorCode.not_coordinator
 
 
@@ -205,7 +205,7 @@ def test_a_transaction_s_requests_hear_that_it_is_not_coordinated_here(key, vers
         ),
     ],
 )
-def test_what_any_node_may_answer_is_cut_off_so_that_another_is_asked(key, version, fields):
+def test_request_for_any_node_closes_the_connection_so_the_client_tries_another(key, version, fields):
     client = client_of_another()
     client.send(key, version, **fields)
     assert client.closed

@@ -1,7 +1,7 @@
-"""How much the broker does per operation, as calls of functions: the same on every machine, however loaded it is.
+"""The broker's work per operation, measured in function calls so that machine load does not affect the result.
 
-Every call of and out of a function of wire, storage, txn and broker counts; the loop and the disk do not.
-A number that jumps is a regression, or a price that somebody wants to pay: then the table says so from now on.
+Calls to and from functions of wire, storage, txn and broker count. The event loop and the disk do not. A jump is
+either a regression or a deliberate cost; in the second case, update the table.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ JUMP = 1.10
 
 
 class Counter:
-    """Counts while `active`; the client's own encoding and decoding is no work of the broker's."""
+    """Counts calls while `active` is set, which excludes the client's own encoding and decoding."""
 
     def __init__(self) -> None:
         self.calls = 0
@@ -76,7 +76,7 @@ class CountedClient(SimClient):
             self._counter.start()
 
     def count(self, work: Callable[[], object], times: int) -> float:
-        """Calls per time, after as many that do not count."""
+        """Return the mean number of calls over `times` runs of `work`, after as many warm-up runs."""
         for _ in range(times):
             work()
         self._scheduler.advance(1_000)
@@ -126,7 +126,7 @@ def measure() -> dict[str, float]:
     }
 
 
-def test_no_operation_does_much_more_than_it_did() -> None:
+def test_calls_per_operation_stay_near_the_baseline() -> None:
     found = measure()
     for name, calls in TABLE.items():
         assert found[name] <= calls * JUMP, f"{name}: {found[name]} calls, the table says {calls}"

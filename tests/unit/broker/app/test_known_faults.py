@@ -1,8 +1,10 @@
-"""Faults that other brokers had with transactions, each as a test. Every docstring names the public thread.
+"""Regression tests for transaction bugs that other brokers have had. Each docstring names the public report.
 
-What runs elsewhere: the end of the epochs (KAFKA-18660, 19367, 20090) in test_transaction_epochs.py, sequences used
-again after an abort (redpanda pull 5026) in test_transaction_retries.py, the expiry of transactional ids (redpanda
-22670, 11597, 15766) in test_transactional_id_expiry.py.
+Related tests are in tests/unit/broker/api/transactions:
+
+- test_transaction_epochs.py: epoch exhaustion (KAFKA-18660, 19367, 20090).
+- test_transaction_retries.py: sequence numbers reused after an abort (redpanda pull 5026).
+- test_transactional_id_expiry.py: expiry of transactional ids (redpanda 22670, 11597, 15766).
 """
 
 from __future__ import annotations
@@ -67,9 +69,11 @@ def states(client: SimClient) -> dict[str, str]:
 
 @both_protocols
 def test_no_pause_after_a_commit(v2: bool) -> None:
-    """KAFKA-5477 (apache/kafka pull 3377), kafkajs issue 304, KAFKA-18654 (pulls 18720, 18810): the next transaction
-    waits 20 to 300 ms for CONCURRENT_TRANSACTIONS to go away. Here its first requests, sent before the end is answered,
-    are answered with it, and those sent after it at once."""
+    """KAFKA-5477 (apache/kafka pull 3377), kafkajs issue 304, KAFKA-18654 (pulls 18720, 18810).
+
+    The next transaction waited 20 to 300 ms on CONCURRENT_TRANSACTIONS. Here, requests sent before the EndTxn
+    response complete together with it, and later ones complete immediately.
+    """
     world = world_with_topic(flush_delay_ms=5.0)
     producer = started(world, v2=v2)
     client = producer.client
@@ -100,9 +104,11 @@ def test_no_pause_after_a_commit(v2: bool) -> None:
 
 @both_protocols
 @pytest.mark.parametrize("commit", [True, False])
-def test_an_answered_end_is_an_end(commit: bool, v2: bool) -> None:
-    """KAFKA-18957, franz-go pull 928: after EndTxn was answered the transaction was, now and then, open again, and hung
-    until its timeout; franz-go asked ListTransactions to find out."""
+def test_transaction_stays_ended_after_the_end_txn_response(commit: bool, v2: bool) -> None:
+    """KAFKA-18957, franz-go pull 928: a transaction was sometimes open again after the EndTxn response.
+
+    It then hung until its timeout. franz-go used ListTransactions to detect this.
+    """
     world = world_with_topic()
     producer = started(world, v2=v2)
     other = world.client()
@@ -123,8 +129,10 @@ def test_an_answered_end_is_an_end(commit: bool, v2: bool) -> None:
 
 @pytest.mark.parametrize("turns", range(10))
 def test_a_new_transaction_never_joins_the_one_that_completes(turns: int) -> None:
-    """KAFKA-18575 (apache/kafka pull 18604): a produce of the next transaction meets the last one while it completes,
-    is taken for part of it, and then belongs to none. Sent at every turn of the end."""
+    """KAFKA-18575 (apache/kafka pull 18604): a Produce was attributed to the previous, completing transaction.
+
+    Its records then belonged to no transaction. The test sends it at every event-loop iteration of the EndTxn.
+    """
     world = world_with_topic(flush_delay_ms=5.0, flush_linger_ms=60_000)
     producer = started(world)
     assert producer.send("t", {0: [b"first"]}) == {0: OK}
@@ -147,7 +155,7 @@ def test_a_new_transaction_never_joins_the_one_that_completes(turns: int) -> Non
 
 @both_protocols
 @pytest.mark.parametrize("step", [-1, 1])
-def test_an_end_under_another_epoch(step: int, v2: bool) -> None:
+def test_end_txn_with_a_wrong_epoch_is_rejected(step: int, v2: bool) -> None:
     """KAFKA-9600 (apache/kafka pull 8164): EndTxn with an epoch above the coordinator's ended the transaction."""
     world = world_with_topic()
     producer = started(world, v2=v2)
@@ -167,13 +175,12 @@ def test_an_end_under_another_epoch(step: int, v2: bool) -> None:
 @endings
 @both_protocols
 @pytest.mark.parametrize("fenced_by", ["timeout", "init"])
-def test_a_produce_that_comes_after_its_transaction(fenced_by: str, v2: bool, ending: str) -> None:
-    """KAFKA-14053 (apache/kafka pull 12392): a delayed produce arrives when the transaction has timed out, and opens
-    one that nobody will ever end."""
+def test_late_produce_does_not_open_a_hanging_transaction(fenced_by: str, v2: bool, ending: str) -> None:
+    """KAFKA-14053 (apache/kafka pull 12392): a Produce after the timeout opened a transaction that never ended."""
     world = world_with_topic()
     producer = started(world, v2=v2, timeout_ms=5_000)
     assert producer.send("t", {0: [b"a"]}) == {0: OK}
-    world.scheduler.advance(100)  # it is on the disk: no power cut may take it
+    world.scheduler.advance(100)  # let it become durable, so that a power cut cannot lose it
     late = Caller.of(producer)
     if fenced_by == "timeout":
         world.scheduler.advance(6_000)
@@ -194,9 +201,12 @@ def test_a_produce_that_comes_after_its_transaction(fenced_by: str, v2: bool, en
 @both_protocols
 @pytest.mark.parametrize("commit", [True, False])
 @pytest.mark.parametrize("sequence", [0, 1, 5])
-def test_no_transaction_without_an_end(sequence: int, commit: bool, v2: bool) -> None:
-    """KAFKA-12671, kcl issue 10: a produce is overtaken by the end of its transaction, lands behind it in the log, and
-    the last stable offset stands still for good."""
+def test_produce_overtaken_by_end_txn_does_not_block_the_last_stable_offset(
+    sequence: int, commit: bool, v2: bool
+) -> None:
+    """KAFKA-12671, kcl issue 10: a Produce was appended after the end of its transaction, and the LSO stuck
+    forever.
+    """
     world = world_with_topic()
     producer = started(world, v2=v2)
     assert producer.send("t", {0: [b"a"]}) == {0: OK}
@@ -212,9 +222,11 @@ def test_no_transaction_without_an_end(sequence: int, commit: bool, v2: bool) ->
 
 @pytest.mark.parametrize("ending", ["", "kill", "restart", "cut_power"])
 @both_protocols
-def test_offsets_of_a_transaction_that_nobody_ends(v2: bool, ending: str) -> None:
-    """redpanda issues 6423 and 5543: an application that takes a new transactional id at each start leaves a
-    transaction behind, and its group hears UNSTABLE_OFFSET_COMMIT for ever."""
+def test_offsets_of_an_abandoned_transaction_become_stable(v2: bool, ending: str) -> None:
+    """redpanda issues 6423 and 5543: a consumer group got UNSTABLE_OFFSET_COMMIT forever.
+
+    The application used a new transactional id at each start and left a transaction open.
+    """
     world = world_with_topic()
     plain = started(world, "steady", v2=v2)
     assert plain.commit_offsets("g", {("t", 0): 3}) is OK
@@ -233,8 +245,8 @@ def test_offsets_of_a_transaction_that_nobody_ends(v2: bool, ending: str) -> Non
 
 
 @both_protocols
-def test_a_waiting_commit_of_offsets_goes_on_when_the_other_times_out(v2: bool) -> None:
-    """The same, for whoever waits to commit offsets there (first protocol), or is told to abort (transactions v2)."""
+def test_waiting_offset_commit_proceeds_when_the_other_transaction_times_out(v2: bool) -> None:
+    """The same case for a producer that waits to commit offsets (transactions v1) or is told to abort (v2)."""
     world = world_with_topic()
     left = started(world, "left", v2=v2, timeout_ms=5_000)
     assert left.commit_offsets("g", {("t", 0): 9}) is OK
@@ -251,9 +263,11 @@ def test_a_waiting_commit_of_offsets_goes_on_when_the_other_times_out(v2: bool) 
 
 
 @both_protocols
-def test_where_the_last_stable_offset_stands(v2: bool) -> None:
-    """redpanda issue 3036: off by one. It is the first offset of the first open transaction, exactly: what lies below
-    can be read, what lies there cannot, and a reader that waits there is woken."""
+def test_last_stable_offset_is_the_first_offset_of_the_first_open_transaction(v2: bool) -> None:
+    """redpanda issue 3036: the LSO was off by one.
+
+    Records below the LSO are readable, the record at the LSO is not, and a fetch that waits there is woken.
+    """
     world = world_with_topic()
     client = world.client()
     world.client().ask(ApiKey.PRODUCE, 9, **produce_fields("t", {0: batch(b"0", b"1")}))
@@ -285,10 +299,12 @@ def test_where_the_last_stable_offset_stands(v2: bool) -> None:
     stands_at(6)
 
 
-def test_a_repeat_is_known_however_many_producers_come() -> None:
-    """redpanda issue 5356: with many producers the sequences of one are evicted, and its repeat is stored twice. Here
-    those that wrote lately stay, and so does each whose transaction is open, however long it is idle; at the limit the
-    newcomer is asked to wait."""
+def test_duplicate_is_detected_with_many_producers() -> None:
+    """redpanda issue 5356: with many producers, the state of one was evicted and its retry was stored twice.
+
+    Here, recent producers and those with an open transaction are never evicted. At the limit, a new producer has to
+    retry.
+    """
     world = world_with_topic(limits=Limits(producers_per_topic=8), transaction_max_timeout_ms=100_000_000)
     client = world.client()
     open_one = started(world, "open", timeout_ms=90_000_000)
@@ -313,8 +329,10 @@ def test_a_repeat_is_known_however_many_producers_come() -> None:
     assert (repeat.error_code, repeat.base_offset) == (OK, 0)
 
 
-def test_an_open_transaction_outlives_the_memory_of_producers() -> None:
-    """The same for producer.id.expiration.ms, which a roll applies: a repeat must not be taken for the first batch."""
+def test_producer_state_does_not_expire_during_an_open_transaction() -> None:
+    """The same case for producer.id.expiration.ms, applied at a segment roll: a retry must not count as a new
+    batch.
+    """
     world = world_with_topic(producer_id_expiration_ms=1_000, segment_bytes=1 << 16)
     producer = started(world)
     assert producer.send("t", {0: [b"once"]}) == {0: OK}
@@ -333,9 +351,11 @@ def test_an_open_transaction_outlives_the_memory_of_producers() -> None:
 @pytest.mark.parametrize("ending", ["", "kill", "cut_power"])
 @pytest.mark.parametrize("turns", range(12))
 @both_protocols
-def test_a_commit_whose_answer_got_lost_and_the_offsets_then_read(v2: bool, turns: int, ending: str) -> None:
-    """redpanda issue 9571: the commit passed, its answer did not, and the next owner of the partition read the offset
-    from before it. A stable read says UNSTABLE_OFFSET_COMMIT or what stands for good."""
+def test_offset_fetch_is_not_stale_after_a_lost_commit_response(v2: bool, turns: int, ending: str) -> None:
+    """redpanda issue 9571: after a commit whose response was lost, the partition's next owner read the old offset.
+
+    A stable OffsetFetch must return either UNSTABLE_OFFSET_COMMIT or the final offset.
+    """
     world = world_with_topic(flush_delay_ms=5.0, flush_linger_ms=60_000)
     producer = started(world, v2=v2)
     assert producer.commit_offsets("g", {("t", 0): 1}) is OK
@@ -364,10 +384,12 @@ def test_a_commit_whose_answer_got_lost_and_the_offsets_then_read(v2: bool, turn
         assert final == (2, OK)
 
 
-def test_producer_ids_cost_nothing() -> None:
-    """redpanda issues 10238 and 8507, pull 28233: each producer id that was ever handed out stays in memory until there
-    is none left. Here an id is a number from a block; producers that wrote are bounded per topic, and so are
-    transactional ids."""
+def test_producer_ids_use_bounded_memory() -> None:
+    """redpanda issues 10238 and 8507, pull 28233: every producer id ever issued stayed in memory.
+
+    Here, an id is only a number from a block. Producer state is bounded per topic, and transactional ids are
+    bounded too.
+    """
     world = world_with_topic(limits=Limits(transactional_ids=3, producers_per_topic=5))
     client = world.client()
 
@@ -397,10 +419,13 @@ def test_producer_ids_cost_nothing() -> None:
 
 @endings
 @pytest.mark.parametrize("seed", range(4))
-def test_every_position_reaches_the_end(seed: int, ending: str) -> None:
-    """redpanda issues 8698 and 17966: a reader never gets the end-of-partition event, or OFFSET_OUT_OF_RANGE at a
-    position it had reached before a restart; issue 25918: the end is one higher than the last record, and the lag stays
-    1. From every offset a reader gets to the end, which is the number of records, whatever committed and aborted."""
+def test_reader_reaches_the_end_from_every_offset(seed: int, ending: str) -> None:
+    """From every offset a reader reaches the end offset, which equals the number of committed and aborted records.
+
+    redpanda issues 8698 and 17966: a reader never got the end-of-partition event, or got OFFSET_OUT_OF_RANGE at a
+    position that it had reached before a restart. Issue 25918: the end offset was too high by one, so the lag
+    stayed at 1.
+    """
     random_ = random.Random(seed)
     world = world_with_topic()
     producers = [started(world, f"p{number}", v2=number % 2 == 0) for number in range(3)]
@@ -437,7 +462,7 @@ def test_every_position_reaches_the_end(seed: int, ending: str) -> None:
 
 @both_protocols
 @pytest.mark.parametrize("pause_ms", [1, 75, 100, 5_000])
-def test_a_late_abort_shows_nothing_meanwhile(pause_ms: int, v2: bool) -> None:
+def test_records_stay_hidden_before_a_late_abort(pause_ms: int, v2: bool) -> None:
     """kop issue 1283: read_committed consumers got records of a transaction that was aborted 75 ms or more after its
     last record."""
     world = world_with_topic()

@@ -1,4 +1,7 @@
-"""Kills, power cuts and clean restarts of a whole node: who hears what, and what readers see (design D2, T3-T5, T8)."""
+"""What producers and consumers see after a kill, a power cut or a clean restart of a node (D2, T3-T5, T8).
+
+See docs/design.md, "Recovery".
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ def reconnect(world: SimNode, producer: Producer) -> None:
 
 @both_protocols
 @pytest.mark.parametrize("ending", ["kill", "restart"])
-def test_an_open_transaction_lives_on_over_a_kill_and_a_clean_restart(v2: bool, ending: str) -> None:
+def test_open_transaction_survives_a_kill_and_a_clean_restart(v2: bool, ending: str) -> None:
     world = world_with_topic()
     producer = Producer(world.client(), "p", v2=v2)
     producer.init()
@@ -77,7 +80,7 @@ def test_an_acknowledged_commit_survives_a_power_cut(v2: bool, keep: str) -> Non
 
 
 @both_protocols
-def test_a_repeated_end_gets_the_recorded_outcome_also_after_a_restart(v2: bool) -> None:
+def test_retried_end_txn_gets_the_recorded_outcome_after_a_restart(v2: bool) -> None:
     world = world_with_topic()
     producer = Producer(world.client(), "p", v2=v2)
     producer.init()
@@ -100,8 +103,8 @@ def test_a_repeated_end_gets_the_recorded_outcome_also_after_a_restart(v2: bool)
 @pytest.mark.parametrize("keep", ["none", "prefix", "sectors", "all"])
 @pytest.mark.parametrize("cut_at", range(12))
 @both_protocols
-def test_a_commit_cut_anywhere_is_whole_or_absent_and_stays_so(v2: bool, cut_at: int, keep: str) -> None:
-    """The power goes at each turn of the loop between EndTxn and its answer; a repeat never hears the opposite."""
+def test_interrupted_commit_is_atomic_and_its_outcome_is_final(v2: bool, cut_at: int, keep: str) -> None:
+    """Cuts the power at each event-loop iteration of an EndTxn. A retry never gets the opposite outcome."""
     world = world_with_topic(flush_linger_ms=60_000)
     client = world.client()
     producer = Producer(client, "p", v2=v2)
@@ -140,9 +143,12 @@ def test_a_commit_cut_anywhere_is_whole_or_absent_and_stays_so(v2: bool, cut_at:
 
 @pytest.mark.parametrize("keep", ["none", "prefix", "all"])
 @pytest.mark.parametrize("trace", ["flushed", "a write", "none"])
-def test_which_transaction_an_end_means_after_a_power_cut(trace: str, keep: str) -> None:
-    """First protocol, a commit, then a transaction that a power cut takes: the client goes on if a trace of that stayed
-    or it writes once more; else its end is refused for good, as it could be the commit's repeat."""
+def test_ambiguous_end_txn_after_a_power_cut(trace: str, keep: str) -> None:
+    """Transactions v1: a commit is followed by a transaction that a power cut loses.
+
+    The client can continue if some of that transaction survived, or if it writes again. Otherwise its EndTxn gets a
+    fatal error, because it could be a retry of the commit.
+    """
     world = world_with_topic(flush_linger_ms=60_000, durable_transaction_threshold_ms=600_000)
     producer = Producer(world.client(), "p", v2=False, timeout_ms=600_000)
     producer.init()
@@ -168,7 +174,7 @@ def test_which_transaction_an_end_means_after_a_power_cut(trace: str, keep: str)
     assert read_all(world.client(), "t", 0)[0] == [b"a", b"b"]
 
 
-def test_aborted_records_stay_away_after_settlement_and_restarts() -> None:
+def test_aborted_records_stay_hidden_after_resolution_and_restarts() -> None:
     world = world_with_topic()
     producer = Producer(world.client(), "p")
     producer.init()
@@ -186,8 +192,8 @@ def test_aborted_records_stay_away_after_settlement_and_restarts() -> None:
         assert read_all(world.client(), "t")[0] == expected, ending
 
 
-def test_settlement_does_not_pass_an_open_transaction() -> None:
-    """An aborted one that reaches across the LSO is recorded up to it, and again when it can be (T8)."""
+def test_resolution_does_not_pass_an_open_transaction() -> None:
+    """An aborted transaction that spans the LSO is recorded up to the LSO, and the rest later (T8)."""
     world = world_with_topic()
     outer, inner = Producer(world.client(), "outer"), Producer(world.client(), "inner")
     outer.init()
@@ -209,13 +215,13 @@ def test_settlement_does_not_pass_an_open_transaction() -> None:
         assert read_all(world.client(), "t")[0] == [b"outer"]
 
 
-def test_batches_whose_transaction_nobody_remembers_are_aborted() -> None:
-    """The data was flushed, the header was not: it never committed (T3)."""
+def test_batches_without_a_transaction_header_are_aborted() -> None:
+    """The data was flushed but the header was not, so the transaction never committed (T3)."""
     world = world_with_topic(flush_linger_ms=60_000)
     plain, producer = world.client(), Producer(world.client(), "p")
     producer.init()
     producer.send("t", {0: [b"lost"]})
-    # A plain record asks for a flush of the same range; the metadata log lingers on.
+    # A non-transactional record forces a flush of the range, while the metadata log stays unflushed.
     plain.ask(ApiKey.PRODUCE, 9, **produce_fields("t", {0: batch(b"plain")}))
     world.cut_power(keep="none")
     assert world.report.transactions.unknown == 1
@@ -227,9 +233,12 @@ def test_batches_whose_transaction_nobody_remembers_are_aborted() -> None:
 
 
 @pytest.mark.parametrize("stop", ["kill", "cut_power"])
-def test_what_an_earlier_power_cut_left_says_nothing_of_a_later_end(stop: str) -> None:
-    """First protocol: batches without a header, whose end was answered, are found again until they are settled. The
-    producer has committed since, and must not be told to abort what it asks about again (T5)."""
+def test_batches_left_by_an_earlier_power_cut_do_not_affect_a_later_end_txn(stop: str) -> None:
+    """Transactions v1: each recovery finds the batches without a header again, until they are resolved.
+
+    Their producer has ended that transaction and committed another since. A retry of the commit must not be told to
+    abort (T5).
+    """
     world = world_with_topic(flush_linger_ms=60_000)
     plain, producer = world.client(), Producer(world.client(), "p", v2=False)
     producer.init()
@@ -246,7 +255,7 @@ def test_what_an_earlier_power_cut_left_says_nothing_of_a_later_end(stop: str) -
     world.cut_power(keep="none") if stop == "cut_power" else world.kill()
     assert world.report.transactions.unknown == 1, "not settled yet: the test shows something"
     reconnect(world, producer)
-    # Nobody can tell a repeat from the next end after a power cut; a kill loses nothing.
+    # After a power cut, a retry cannot be told from the next EndTxn. A kill loses nothing.
     heard = ErrorCode.producer_fenced if stop == "cut_power" else ErrorCode.none
     assert producer.end() is heard
     assert producer.end(commit=False) is (heard or ErrorCode.invalid_txn_state)
@@ -256,7 +265,7 @@ def test_what_an_earlier_power_cut_left_says_nothing_of_a_later_end(stop: str) -
 def test_planted_fault_that_ignores_the_later_end_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("txn.keys.term_of", lambda txn_seq: 1 << 32)
     with pytest.raises(AssertionError, match="invalid_producer_id_mapping"):
-        test_what_an_earlier_power_cut_left_says_nothing_of_a_later_end("kill")
+        test_batches_left_by_an_earlier_power_cut_do_not_affect_a_later_end_txn("kill")
 
 
 def test_timeouts_abort_and_fence() -> None:
@@ -278,7 +287,7 @@ def test_timeouts_abort_and_fence() -> None:
     assert read_all(world.client(), "t")[0] == [b"c"]
 
 
-def test_a_deadline_outlives_a_kill() -> None:
+def test_deadline_survives_a_kill() -> None:
     world = world_with_topic()
     producer = Producer(world.client(), "p", timeout_ms=2_000)
     producer.init()
@@ -321,8 +330,10 @@ def test_offsets_in_a_transaction_follow_its_outcome(v2: bool) -> None:
     assert committed(stable=True) == (9, ErrorCode.none)
 
 
-def test_after_a_power_cut_a_member_of_a_group_hears_what_every_client_goes_on_after() -> None:
-    """Kafka Streams 4.3 ends at TRANSACTION_ABORTABLE. Offsets that no member sends are still told that."""
+def test_group_member_gets_an_error_that_all_clients_recover_from_after_a_power_cut() -> None:
+    """Kafka Streams 4.3 treats TRANSACTION_ABORTABLE as fatal. Offset commits without a member still get that
+    error.
+    """
     world = world_with_topic(flush_linger_ms=60_000)
     producer, member = Producer(world.client(), "p"), Member(world.client(), "g", "t").settle()
     producer.init()
@@ -338,7 +349,7 @@ def test_after_a_power_cut_a_member_of_a_group_hears_what_every_client_goes_on_a
 
 
 def test_two_open_transactions_cannot_hold_one_offset() -> None:
-    """Kafka takes both and keeps the one written later; here the second is refused as abortable (design, section 4)."""
+    """Kafka accepts both and keeps the later write. sealog rejects the second with an abortable error."""
     world = world_with_topic()
     first, second = Producer(world.client(), "first"), Producer(world.client(), "second")
     first.init()
@@ -350,7 +361,7 @@ def test_two_open_transactions_cannot_hold_one_offset() -> None:
     assert second.commit_offsets("g", {("t", 0): 2}) is ErrorCode.none
 
 
-def test_fencing_inside_init_aborts_what_was_open() -> None:
+def test_init_producer_id_aborts_the_open_transaction() -> None:
     world = world_with_topic()
     old, new = Producer(world.client(), "p"), Producer(world.client(), "p")
     old.init()
@@ -386,7 +397,7 @@ def test_deleting_a_topic_lets_its_open_transaction_commit() -> None:
     assert len(world.node.topics) == 1
 
 
-def test_a_folder_of_another_make_is_refused() -> None:
+def test_foreign_data_directory_is_rejected() -> None:
     from broker.metadata.data_directory import ForeignDataDirectory, claim
     from tests.support.sim_disk import SimDisk
 

@@ -1,4 +1,4 @@
-"""What a recovery makes of the metadata, record by record."""
+"""How unsafe recovery rewrites each kind of metadata record."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ HERE = first_segment(16)
 THERE = first_segment(17)
 
 
-def test_what_is_said_of_offsets_that_are_not_here_is_cut_off():
+def test_metadata_about_missing_offsets_is_truncated():
     records = base() | {
         keys.resolved(HERE): {0: 8, 1: 20},
         keys.resolved(HERE + 1): {0: 30},
@@ -73,7 +73,7 @@ def test_what_is_said_of_offsets_that_are_not_here_is_cut_off():
     assert RangeRecord.of(plan.puts[keys.replicated_range(17)]).lost
 
 
-def test_the_others_leave_for_good():
+def test_other_nodes_are_removed_permanently():
     plan = planned(base(), {16: replica({}, [HERE]), 17: replica({}, [THERE])})
     alone = RangeRecord.of(plan.puts[keys.replicated_range(16)])
     assert (alone.replicas, alone.left, alone.dropped, alone.founders) == ((0,), (1, 2), (), (0, 1, 2))
@@ -83,7 +83,7 @@ def test_the_others_leave_for_good():
     assert plan.puts[keys.PRODUCER_IDS] > NUMBERS_BETWEEN
 
 
-def test_a_transaction_of_which_some_is_lost_is_aborted_with_all_that_was_committed_with_it():
+def test_partly_lost_transaction_is_aborted_with_everything_committed_with_it():
     lost = (0, KEY, 9)
     records = base() | {
         keys.txn(KEY): header(member=["sink", 1, "a"]),
@@ -99,7 +99,7 @@ def test_a_transaction_of_which_some_is_lost_is_aborted_with_all_that_was_commit
     assert plan.puts[keys.aborted(HERE, 1, 4)] == [5, OTHER[0]]
     assert plan.puts[keys.aborted(HERE, 1, 2)] == [3, KEY[0]]
     assert keys.aborted(HERE, 0, 8) not in plan.puts, "it is not here"
-    # So it is where the header has gone since, and where none of it is lost nothing is.
+    # The same holds if the header has since been deleted. If no records are lost, nothing is aborted.
     settled = {key: records.pop(key) for key in list(records) if key.startswith((keys.TXNS, keys.TXN_OPS))}
     plan = planned(records, both, settled=settled)
     assert plan.puts[keys.aborted(HERE, 1, 4)] == [5, OTHER[0]]
@@ -108,7 +108,7 @@ def test_a_transaction_of_which_some_is_lost_is_aborted_with_all_that_was_commit
     assert not planned(records, whole, settled=settled).halves
 
 
-def test_a_lost_range_is_replaced_by_an_empty_one_with_another_number():
+def test_lost_range_is_replaced_by_an_empty_range_with_a_new_number():
     records = base() | {keys.GROUP_NUMBERS: 5, keys.log_starts("t"): {2: 40}}
     plan = planned(records, {16: replica({}, [HERE])}, replace_lost=True)
     old = RangeRecord.of(plan.puts[keys.replicated_range(17)])

@@ -1,4 +1,4 @@
-"""What is to be done next about nodes that come and go: a pure function."""
+"""The pure function that chooses the next membership change for nodes that join or leave."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ def record(standing):
         (NodeState.REMOVED, {0, 1}, (), {0, 1, 9}, True, None),
     ],
 )
-def test_the_next_step(standing, voters, learners, here, is_empty, wanted):
+def test_next_step_matches_the_table(standing, voters, learners, here, is_empty, wanted):
     membership = Membership(frozenset(voters), frozenset(learners))
     found = next_step({9: record(standing)}, membership, 0, here, lambda node: is_empty)
     assert found == (None if wanted is None else NextAction(wanted, 9))
 
 
-def test_a_leader_that_leaves_hands_over():
+def test_leaving_leader_transfers_leadership():
     members = Membership(frozenset({0, 1, 2}))
     found = next_step({0: record(NodeState.LEAVING)}, members, 0, {0, 1, 2}, lambda node: False)
     assert found == NextAction(Action.TRANSFER_LEADERSHIP, 0)

@@ -1,4 +1,4 @@
-"""The driver of placement, in virtual time, on a cluster that takes its time and loses orders."""
+"""The placement driver in virtual time, on a fake cluster that applies moves late and may lose them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.sim_loop import SimScheduler
 
 
 class Cluster:
-    """Ranges whose groups do as they are told, later; `lossy`: one order in four gets lost."""
+    """Ranges that apply the requested moves after a delay. With `lossy`, one request in four is lost."""
 
     def __init__(self, names, nodes=3, *, lossy=0):
         self.scheduler = SimScheduler()
@@ -50,7 +50,7 @@ class Cluster:
             self.scheduler.call_later(self.random.randrange(10, 3_000), self._obey, move)
 
     def _obey(self, move):
-        """What makes no sense any more is refused, as a leader does."""
+        """Apply a move, or reject it if it is obsolete, as a leader would."""
         one = self.by_name[move.range]
         now_ms = self.scheduler.now_ms()
         match move:
@@ -86,7 +86,7 @@ NAMES = [f"t {number}" for number in range(6)]
 
 
 @pytest.mark.parametrize("lossy", [0, 1, 2, 3])
-def test_a_life_of_a_cluster(lossy):
+def test_placement_over_a_cluster_lifecycle(lossy):
     cluster = Cluster(NAMES, lossy=lossy)
     cluster.until(lambda: cluster.leaders() == {1: 2, 2: 2, 3: 2})
     cluster.event(2, "drain")
@@ -101,14 +101,14 @@ def test_a_life_of_a_cluster(lossy):
     for one in cluster.ranges():
         assert set(one.replicas) == {2, 3, 4}
     cluster.until(lambda: max(cluster.leaders().values()) - min(cluster.leaders().values()) <= 1)
-    # And then it is quiet.
+    # No further moves follow.
     cluster.scheduler.advance(60_000)
     before = len(cluster.orders)
     cluster.scheduler.advance(600_000)
     assert len(cluster.orders) == before
 
 
-def test_a_node_that_comes_and_goes_gets_no_leaders_until_it_stays():
+def test_flapping_node_gets_no_leaders_until_it_is_stable():
     cluster = Cluster(NAMES)
     cluster.by_name = {
         name: replace(one, leader=1 + at % 2) for at, (name, one) in enumerate(cluster.by_name.items())
@@ -122,7 +122,7 @@ def test_a_node_that_comes_and_goes_gets_no_leaders_until_it_stays():
     cluster.until(lambda: cluster.leaders() == {1: 2, 2: 2, 3: 2})
 
 
-def test_a_learner_whose_node_is_lost_is_given_up():
+def test_learner_on_a_lost_node_is_abandoned():
     cluster = Cluster(["t"], nodes=3)
     cluster.event(4, "add")
     cluster.event(4, "start")
@@ -135,7 +135,7 @@ def test_a_learner_whose_node_is_lost_is_given_up():
     cluster.until(lambda: cluster.by_name["t"].replicas == (1, 2, 4))
 
 
-def test_an_order_is_not_repeated_before_its_time_and_then_it_is():
+def test_move_is_retried_only_after_its_timeout():
     cluster = Cluster(["a", "b"])
     cluster._obey = lambda move: None
     cluster.scheduler.advance(5_500)
@@ -145,7 +145,7 @@ def test_an_order_is_not_repeated_before_its_time_and_then_it_is():
     assert cluster.orders[0] == cluster.orders[1]
 
 
-def test_who_is_not_in_charge_orders_nothing():
+def test_only_the_active_controller_requests_moves():
     cluster = Cluster(NAMES)
     cluster.charge = False
     cluster.scheduler.advance(60_000)

@@ -1,5 +1,7 @@
-"""AlterConfigs, IncrementalAlterConfigs, DescribeConfigs: what is set is checked, durable, shown with its source, and
-in force at once."""
+"""AlterConfigs, IncrementalAlterConfigs and DescribeConfigs.
+
+Changes are validated, durable, reported with their source, and take effect immediately.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +49,7 @@ def value(client: SimClient, name: str, kind: int = TOPIC, resource: str = "t") 
 def sources(
     client: SimClient, name: str, kind: int = TOPIC, resource: str = "t"
 ) -> list[tuple[str, str, int]]:
-    """(name, value, source) of every synonym; the first is the one in force."""
+    """Return (name, value, source) of every synonym. The first one is in effect."""
     config = describe(client, kind, resource, name)[name]
     found = [(one.name, one.value, one.source) for one in config.synonyms]
     assert (config.value, config.config_source) == found[0][1:]
@@ -92,7 +94,7 @@ class TestTopics:
         assert policy((APPEND, "compact")) == "compact"
 
     @pytest.mark.parametrize("version", [0, 1, 2])
-    def test_replacing_sets_back_what_is_not_named(self, version: int) -> None:
+    def test_alter_configs_resets_omitted_settings(self, version: int) -> None:
         client = world_with_topic(**{"retention.ms": "5000"}).client()
         assert replace(client, TOPIC, "t", {"segment.bytes": "70000"}, version=version) is ErrorCode.none
         assert (value(client, "retention.ms"), value(client, "segment.bytes")) == ("-1", "70000")
@@ -120,7 +122,7 @@ class TestTopics:
         assert value(client, "retention.ms") == "-1"
         assert change(client, TOPIC, "t", [("nonsense", DELETE, None)])[0] is ErrorCode.none, "as in Kafka"
 
-    def test_requests_that_make_no_sense(self) -> None:
+    def test_invalid_requests_are_rejected(self) -> None:
         client = world_with_topic().client()
         assert change(client, TOPIC, "absent", [("retention.ms", SET, "5")])[0] is (
             ErrorCode.unknown_topic_or_partition
@@ -146,7 +148,7 @@ class TestTopics:
         assert replace(client, TOPIC, "t", {"retention.ms": "5"}, validate_only=True) is ErrorCode.none
         assert value(client, "retention.ms") == "-1"
 
-    def test_changes_under_way_build_on_each_other(self) -> None:
+    def test_concurrent_changes_build_on_each_other(self) -> None:
         world = world_with_topic()
         one, two = world.client(), world.client()
 
@@ -165,7 +167,7 @@ class TestTopics:
             assert (value(client, "retention.ms"), value(client, "segment.bytes")) == ("70000", "70000")
 
     @pytest.mark.parametrize("keep", ["none", "prefix", "all"])
-    def test_what_was_answered_outlives_a_power_cut_at_any_moment(self, keep: str) -> None:
+    def test_acknowledged_change_survives_a_power_cut_at_any_moment(self, keep: str) -> None:
         answered = 0
         for turns in range(10):
             world = world_with_topic()
@@ -184,7 +186,7 @@ class TestTopics:
             assert value(world.client(), "retention.ms") in (("5",) if done else ("5", "-1"))
         assert 0 < answered < 10
 
-    def test_the_largest_batch_is_in_force_at_once(self) -> None:
+    def test_max_message_bytes_takes_effect_immediately(self) -> None:
         client = world_with_topic().client()
         assert send(client, "t", {0: [bytes(5_000)]})[0].error_code is ErrorCode.none
         change(client, TOPIC, "t", [("max.message.bytes", SET, "2000")])
@@ -194,7 +196,7 @@ class TestTopics:
         big = send(client, "t", {0: [bytes(1_500_000)]})[0]
         assert big.error_code is ErrorCode.none, "a topic may take more than the broker's default"
 
-    def test_the_segment_size_is_in_force_at_once(self) -> None:
+    def test_segment_size_takes_effect_immediately(self) -> None:
         world = world_with_topic()
         client = world.client()
         for _ in range(10):
@@ -207,8 +209,8 @@ class TestTopics:
             world.scheduler.advance(100)
         assert len(log.segments) > 1
 
-    def test_settings_for_what_does_not_exist_are_kept_and_say_so(self) -> None:
-        """Applications send them when they create topics; nothing is claimed of their effect."""
+    def test_settings_of_unimplemented_features_are_stored_and_marked(self) -> None:
+        """Applications send these settings when they create topics. They are accepted without any promised effect."""
         streams = {
             "cleanup.policy": "compact,delete",
             "retention.ms": "90000000",
@@ -229,7 +231,7 @@ class TestTopics:
 
 
 class TestTimestamps:
-    def test_log_append_time_is_the_brokers(self) -> None:
+    def test_log_append_time_uses_the_broker_clock(self) -> None:
         world = world_with_topic(**{"message.timestamp.type": "LogAppendTime"})
         client = world.client()
         world.scheduler.advance(5_000)
@@ -248,7 +250,7 @@ class TestTimestamps:
         world.cut_power()
         assert list_offset(world.client(), "t", at=now_ms) == 0
 
-    def test_produce_answers_the_time(self) -> None:
+    def test_produce_returns_the_log_append_time(self) -> None:
         world = world_with_topic()
         client = world.client()
         assert _append_time_ms(send(client, "t", {0: [b"a"]})[0]) == -1
@@ -259,7 +261,7 @@ class TestTimestamps:
         change(client, TOPIC, "t", [("message.timestamp.type", DELETE, None)])
         assert _append_time_ms(send(client, "t", {0: [b"c"]})[0]) == -1
 
-    def test_a_repeated_batch_gets_the_time_of_the_first(self) -> None:
+    def test_duplicate_batch_gets_the_append_time_of_the_original(self) -> None:
         world = world_with_topic(**{"message.timestamp.type": "LogAppendTime"})
         client = world.client()
         data = batch(b"once", producer_id=7, epoch=0, sequence=0)
@@ -270,7 +272,7 @@ class TestTimestamps:
         assert (two.base_offset, _append_time_ms(two)) == (0, _append_time_ms(one))
         assert list_offset(client, "t") == 1
 
-    def test_inside_transactions_too(self) -> None:
+    def test_log_append_time_applies_to_transactional_batches(self) -> None:
         world = world_with_topic(**{"message.timestamp.type": "LogAppendTime"})
         producer = Producer(world.client(), "p")
         producer.init()
@@ -282,7 +284,7 @@ class TestTimestamps:
         assert parse_header(stored).is_transactional
         assert len(list(iterate_records(stored, verify_crc=True))) == 1
 
-    def test_too_far_ahead_or_behind_is_refused(self) -> None:
+    def test_timestamps_too_far_ahead_or_behind_are_rejected(self) -> None:
         world = world_with_topic()
         client = world.client()
         now_ms = world.scheduler.now_ms()
@@ -341,7 +343,7 @@ class TestBroker:
         assert replace(client, BROKER, "", {}) is ErrorCode.none
         assert sources(client, "max.message.bytes") == static
 
-    def test_a_topics_default_is_the_brokers_at_once(self) -> None:
+    def test_topic_default_follows_the_broker_setting_immediately(self) -> None:
         world = world_with_topic()
         client = world.client()
         big = {0: [bytes(1_500_000)]}
@@ -354,7 +356,7 @@ class TestBroker:
         create_topic(client, "u")
         assert world.node.topics.get("u").ranges[0].config.segment_bytes == 70_000
 
-    def test_other_dynamic_settings_are_in_force_at_once(self) -> None:
+    def test_other_dynamic_settings_take_effect_immediately(self) -> None:
         world = SimNode()
         client = world.client()
 
@@ -402,7 +404,7 @@ class TestBroker:
         code: ErrorCode = answer.error_code
         return code
 
-    def test_what_cannot_be_changed_is_refused(self) -> None:
+    def test_invalid_broker_setting_changes_are_rejected(self) -> None:
         client = SimNode().client()
 
         def code(name: str, text: str | None, resource: str = "1", operation: int = SET) -> ErrorCode:
@@ -421,7 +423,7 @@ class TestBroker:
         assert code("num.partitions", "2", resource="2") is ErrorCode.invalid_request
         assert code("num.partitions", "2", resource="one") is ErrorCode.invalid_request
 
-    def test_values_that_depend_on_each_other_come_back_together(self) -> None:
+    def test_interdependent_settings_are_restored_together(self) -> None:
         world = SimNode()
         both = {"group.min.session.timeout.ms": "2000000", "group.max.session.timeout.ms": "3000000"}
         assert replace(world.client(), BROKER, "1", both) is ErrorCode.none
@@ -429,7 +431,7 @@ class TestBroker:
         assert world.node.config.group_min_session_timeout_ms == 2_000_000
         assert world.node.config.group_max_session_timeout_ms == 3_000_000
 
-    def test_changes_of_two_levels_under_way_cannot_contradict_each_other(self) -> None:
+    def test_concurrent_changes_at_two_levels_cannot_conflict(self) -> None:
         world = SimNode()
         one, two = world.client(), world.client()
 
@@ -445,7 +447,7 @@ class TestBroker:
         assert two.answers[second].responses[0].error_code is ErrorCode.invalid_config
         assert world.node.config.group_min_session_timeout_ms == 5_000
 
-    def test_a_setting_that_a_later_version_lacks_does_not_stop_a_start(self) -> None:
+    def test_unknown_stored_setting_does_not_prevent_startup(self) -> None:
         from txn import keys
         from txn.store import Put
 
@@ -466,7 +468,7 @@ class TestBroker:
             assert (code is ErrorCode.none) is not config.read_only, name
 
     @pytest.mark.parametrize("version", [1, 2, 3, 4])
-    def test_describing_what_is_not_there(self, version: int) -> None:
+    def test_describing_unknown_resources(self, version: int) -> None:
         client = world_with_topic().client()
         resources = [(TOPIC, "absent"), (BROKER, "9"), (BROKER, "x"), (16, "m"), (TOPIC, "t")]
         answer = client.ask(

@@ -1,4 +1,4 @@
-"""DescribeCluster, DescribeTopicPartitions, DescribeLogDirs: what an administrator sees of a broker and its topics."""
+"""DescribeCluster, DescribeTopicPartitions and DescribeLogDirs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ NOT_ASKED = -(1 << 31)
 
 class TestCluster:
     @pytest.mark.parametrize("version", [0, 1, 2])
-    def test_one_broker_is_all(self, version: int) -> None:
+    def test_single_broker_is_the_only_broker_and_the_controller(self, version: int) -> None:
         world = SimNode(node_id=5)
         answer = world.client().ask(
             ApiKey.DESCRIBE_CLUSTER,
@@ -31,14 +31,14 @@ class TestCluster:
         assert [(one.broker_id, one.host, one.port) for one in answer.brokers] == [(5, "sim", 9092)]
         assert answer.cluster_authorized_operations == NOT_ASKED
 
-    def test_everything_is_allowed_to_everybody(self) -> None:
+    def test_all_operations_are_authorized(self) -> None:
         answer = (
             SimNode().client().ask(ApiKey.DESCRIBE_CLUSTER, 0, include_cluster_authorized_operations=True)
         )
         operations = {n for n in range(31) if answer.cluster_authorized_operations & 1 << n}
         assert operations == {5, 7, 8, 9, 10, 11, 12}
 
-    def test_there_is_no_controllers_address(self) -> None:
+    def test_controller_endpoints_are_not_offered(self) -> None:
         answer = (
             SimNode()
             .client()
@@ -59,7 +59,7 @@ class TestTopicPartitions:
     def ask(
         client: SimClient, *names: str, limit: int = 2_000, cursor: tuple[str, int] | None = None
     ) -> tuple[dict[str, list[int]], tuple[str, int] | None, Any]:
-        """(partitions by topic, where to go on, the whole answer)."""
+        """Return (partitions by topic, next cursor, the full response)."""
         answer = client.ask(
             ApiKey.DESCRIBE_TOPIC_PARTITIONS,
             0,
@@ -80,7 +80,7 @@ class TestTopicPartitions:
             create_topic(client, name, count)
         return client
 
-    def test_all_topics_in_the_order_of_names(self) -> None:
+    def test_all_topics_are_sorted_by_name(self) -> None:
         found, after, answer = self.ask(self.client())
         assert list(found.items()) == [("a", [0, 1]), ("b", [0, 1, 2]), ("c", [0, 1, 2, 3])]
         assert after is None
@@ -89,7 +89,7 @@ class TestTopicPartitions:
         assert partition.leader_epoch == 1
         assert partition.eligible_leader_replicas == partition.last_known_elr == ()
 
-    def test_topics_by_name_and_one_that_is_not_there(self) -> None:
+    def test_named_topics_including_an_unknown_one(self) -> None:
         found, _, answer = self.ask(self.client(), "c", "x", "a")
         assert list(found) == ["a", "c", "x"]
         assert [topic.error_code for topic in answer.topics] == [
@@ -99,7 +99,7 @@ class TestTopicPartitions:
         ]
 
     @pytest.mark.parametrize("limit", [1, 2, 3, 4, 5, 8, 9])
-    def test_pages_of_any_size_make_the_whole(self, limit: int) -> None:
+    def test_pages_of_any_size_cover_all_partitions(self, limit: int) -> None:
         client = self.client()
         whole: dict[str, list[int]] = {}
         cursor = None
@@ -115,25 +115,25 @@ class TestTopicPartitions:
         assert whole == {"a": [0, 1], "b": [0, 1, 2], "c": [0, 1, 2, 3]}
         assert pages == -(-9 // limit)
 
-    def test_a_limit_below_one_is_one_and_above_the_brokers_is_the_brokers(self) -> None:
+    def test_partition_limit_is_clamped_between_one_and_the_broker_limit(self) -> None:
         client = self.client()
         assert self.ask(client, limit=0)[0] == {"a": [0]}
         create_topic(client, "wide", MAX_PARTITIONS + 1)
         found, after, _ = self.ask(client, "wide", limit=1 << 30)
         assert (len(found["wide"]), after) == (MAX_PARTITIONS, ("wide", MAX_PARTITIONS))
 
-    def test_a_cursor_that_makes_no_sense(self) -> None:
+    def test_invalid_cursor(self) -> None:
         client = self.client()
         for cursor in (("b", -1), ("b", 0)):
             names = ("a",) if cursor[1] == 0 else ("a", "b")
             _, _, answer = self.ask(client, *names, cursor=cursor)
             assert {topic.error_code for topic in answer.topics} == {ErrorCode.invalid_request}
 
-    def test_a_cursor_at_a_topic_that_was_deleted_goes_on_behind_it(self) -> None:
+    def test_cursor_at_a_deleted_topic_continues_with_the_next_topic(self) -> None:
         found, _, _ = self.ask(self.client(), cursor=("aa", 7))
         assert list(found) == ["b", "c"]
 
-    def test_added_partitions_are_there(self) -> None:
+    def test_added_partitions_are_listed(self) -> None:
         client = self.client()
         grow(client, "a", 4)
         assert self.ask(client, "a")[0] == {"a": [0, 1, 2, 3]}
@@ -152,7 +152,7 @@ class TestLogDirs:
         }
 
     @pytest.mark.parametrize("version", [1, 2, 3, 4])
-    def test_sizes_grow_with_what_is_written(self, version: int) -> None:
+    def test_sizes_grow_with_writes(self, version: int) -> None:
         world = SimNode(data="/somewhere")
         client = world.client()
         create_topic(client, "t", 2)
@@ -167,7 +167,7 @@ class TestLogDirs:
         answer = client.ask(ApiKey.DESCRIBE_LOG_DIRS, version, topics=None)
         assert answer.results[0].log_dir == "/somewhere"
 
-    def test_sizes_are_those_of_all_segments_also_after_a_start(self) -> None:
+    def test_sizes_cover_all_segments_after_a_restart(self) -> None:
         world = SimNode(segment_bytes=1 << 16)
         client = world.client()
         create_topic(client, "t", 2)

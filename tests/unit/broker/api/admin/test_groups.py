@@ -1,4 +1,4 @@
-"""ListGroups, DescribeGroups, DeleteGroups, OffsetDelete: groups as an administrator sees and clears them."""
+"""ListGroups, DescribeGroups, DeleteGroups, OffsetDelete, and the expiry of committed offsets."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def world_with_topics() -> SimNode:
 
 
 def list_groups(client: SimClient, version: int = 5, **filters: Any) -> dict[str, tuple[str, str, str]]:
-    """(protocol type, state, type) by group; "" for what the version lacks."""
+    """Return (protocol type, state, type) by group. Fields that the version lacks are empty strings."""
     answer = client.ask(ApiKey.LIST_GROUPS, version, **filters)
     assert answer.error_code is ErrorCode.none
     return {
@@ -62,7 +62,7 @@ def offset_delete(
 
 
 def populated() -> tuple[SimNode, Member]:
-    """A stable group, an empty one, one that rebalances, one that only holds offsets, one of another protocol."""
+    """Create five groups: stable, empty, rebalancing, offsets-only, and one with another protocol type."""
     world = world_with_topics()
     stable = Member(world.client(), "stable", "t").settle()
     gone = Member(world.client(), "empty", "t").settle()
@@ -81,12 +81,12 @@ EVERYTHING = {
     "simple": ("", "Empty", "classic"),
     "workers": ("connect", "Stable", "classic"),
 }
-"""What `populated` makes: (protocol type, state, type)."""
+"""(protocol type, state, type) of the groups that `populated` creates."""
 
 
 class TestList:
     @pytest.mark.parametrize("version", range(6))
-    def test_every_group_once(self, version: int) -> None:
+    def test_every_group_is_listed_once(self, version: int) -> None:
         world, _ = populated()
         fields = 1 if version < 4 else 2 if version < 5 else 3
         found = list_groups(world.client(), version)
@@ -112,14 +112,14 @@ class TestList:
         }
         assert set(list_groups(client, version=4, states_filter=("Empty",))) == {"empty", "simple"}
 
-    def test_groups_are_there_after_a_start(self) -> None:
+    def test_groups_are_listed_after_a_restart(self) -> None:
         world, _ = populated()
         world.cut_power()
         found = list_groups(world.client())
-        # A generation that never was stored is not there; its member joins again.
+        # A generation that was never stored is lost, and its member has to rejoin.
         assert found == {name: shown for name, shown in EVERYTHING.items() if name != "joining"}
 
-    def test_group_ids_with_anything_in_them(self) -> None:
+    def test_group_ids_may_contain_any_characters(self) -> None:
         world = world_with_topics()
         names = ["a", "a/b", "a/offset/t/0", "ä", "a b%", "A", "a!", "zz"]
         for name in names:
@@ -129,7 +129,7 @@ class TestList:
 
 class TestDescribe:
     @pytest.mark.parametrize("version", range(7))
-    def test_a_stable_group(self, version: int) -> None:
+    def test_stable_group_is_described_with_its_members(self, version: int) -> None:
         world, member = populated()
         group = describe_group(world.client(), "stable", version)
         assert group.error_code is ErrorCode.none
@@ -143,7 +143,7 @@ class TestDescribe:
         assert (shown.member_metadata, shown.member_assignment) == (member.metadata, b"mine")
 
     @pytest.mark.parametrize("version", [5, 6])
-    def test_others(self, version: int) -> None:
+    def test_empty_rebalancing_and_unknown_groups_are_described(self, version: int) -> None:
         client = populated()[0].client()
         for name, state, kind in (
             ("empty", "Empty", "consumer"),
@@ -157,7 +157,7 @@ class TestDescribe:
         assert absent.group_state == "Dead"
         assert absent.error_code is (ErrorCode.none if version < 6 else ErrorCode.group_id_not_found)
 
-    def test_operations(self) -> None:
+    def test_authorized_operations_are_returned_on_request(self) -> None:
         client = populated()[0].client()
         assert describe_group(client, "stable").authorized_operations == -(1 << 31)
         asked = describe_group(client, "stable", include_authorized_operations=True)
@@ -166,7 +166,7 @@ class TestDescribe:
 
 class TestDelete:
     @pytest.mark.parametrize("version", [0, 1, 2])
-    def test_empty_groups_go_with_their_offsets(self, version: int) -> None:
+    def test_empty_groups_are_deleted_with_their_offsets(self, version: int) -> None:
         world, _ = populated()
         names = ("stable", "empty", "joining", "simple", "absent", "")
         assert delete_groups(world.client(), *names, version=version) == {
@@ -186,7 +186,7 @@ class TestDelete:
         assert not [key for key, _ in world.node.store.scan(keys.GROUPS) if "/empty/" in key]
         assert delete_groups(world.client(), "empty") == {"empty": ErrorCode.group_id_not_found}
 
-    def test_a_deleted_group_can_begin_anew(self) -> None:
+    def test_deleted_group_can_be_created_again(self) -> None:
         world, _ = populated()
         delete_groups(world.client(), "empty")
         member = Member(world.client(), "empty", "t").settle()
@@ -201,7 +201,7 @@ class TestDelete:
         for name in ("simpl", "simple2", "simple/offset"):
             assert committed(world.client(), name) == {("t", 0): 1}
 
-    def test_offsets_that_a_transaction_holds_come_with_its_commit(self) -> None:
+    def test_pending_transactional_offsets_appear_when_the_transaction_commits(self) -> None:
         world, _ = populated()
         producer = Producer(world.client(), "p")
         producer.init()
@@ -214,7 +214,7 @@ class TestDelete:
 class TestOffsetDelete:
     NONE, SUBSCRIBED = [ErrorCode.none] * 2, [ErrorCode.group_subscribed_to_topic] * 2
 
-    def test_what_members_read_stays(self) -> None:
+    def test_offsets_of_subscribed_topics_cannot_be_deleted(self) -> None:
         world = world_with_topics()
         member = Member(world.client(), "g", "t").settle()
         member.commit({("t", 0): 1, ("u", 0): 2, ("u", 1): 3})
@@ -227,13 +227,13 @@ class TestOffsetDelete:
                 getattr(world, ending)()
             assert committed(world.client(), "g") == {("t", 0): 1}
 
-    def test_of_groups_without_members_anything_goes(self) -> None:
+    def test_any_offset_of_an_empty_group_can_be_deleted(self) -> None:
         world, _ = populated()
         for name in ("empty", "simple"):
             assert offset_delete(world.client(), name, "t") == (ErrorCode.none, {"t": self.NONE})
             assert committed(world.client(), name) == {}
 
-    def test_members_that_do_not_say_what_they_read_may_read_anything(self) -> None:
+    def test_member_with_unknown_subscription_protects_all_topics(self) -> None:
         world, _ = populated()
         assert offset_delete(world.client(), "joining", "u") == (ErrorCode.none, {"u": self.SUBSCRIBED})
         for name, metadata in (
@@ -259,10 +259,10 @@ DAY_MS = 24 * 60 * MINUTE_MS
 
 
 class TestExpiry:
-    """offsets.retention.minutes: seven days after nobody needs them any more."""
+    """offsets.retention.minutes: offsets expire seven days after they are last needed."""
 
     def later(self, world: SimNode, days: float, *members: Member) -> None:
-        """Let time pass; these members stay alive."""
+        """Advance time while `members` keep their sessions alive."""
         if not members:
             world.scheduler.advance(days * DAY_MS)
             return
@@ -272,7 +272,7 @@ class TestExpiry:
             for member in members:
                 assert member.heartbeat() is ErrorCode.none
 
-    def test_an_empty_groups_offsets_go_a_week_after_its_last_member(self) -> None:
+    def test_offsets_of_an_empty_group_expire_a_week_after_its_last_member_left(self) -> None:
         world = world_with_topics()
         member = Member(world.client(), "g", "t", session_timeout_ms=1_800_000).settle()
         member.commit({("t", 0): 1})
@@ -288,7 +288,7 @@ class TestExpiry:
         world.cut_power()
         assert world.node.store.count(keys.GROUPS) == 0
 
-    def test_a_simple_consumers_offsets_go_a_week_after_their_commit(self) -> None:
+    def test_offsets_of_a_simple_consumer_expire_a_week_after_their_commit(self) -> None:
         world = world_with_topics()
         commit_offsets(world.client(), "g", {("t", 0): 1})
         self.later(world, 4)
@@ -298,7 +298,7 @@ class TestExpiry:
         self.later(world, 4)
         assert committed(world.client(), "g") == {}
 
-    def test_a_stable_group_loses_what_it_does_not_read_any_more(self) -> None:
+    def test_stable_group_loses_offsets_of_unsubscribed_topics(self) -> None:
         world = world_with_topics()
         member = Member(world.client(), "g", "t", session_timeout_ms=1_800_000).settle()
         member.commit({("t", 0): 1, ("u", 0): 2})
@@ -315,7 +315,7 @@ class TestExpiry:
         self.later(world, 8, worker)
         assert committed(world.client(), "w") == {("t", 0): 1}
 
-    def test_an_open_transaction_keeps_what_it_holds_and_its_group(self) -> None:
+    def test_open_transaction_keeps_its_offsets_and_their_group(self) -> None:
         world = SimNode(transaction_max_timeout_ms=2_000_000_000)
         create_topic(world.client(), "t", 2)
         member = Member(world.client(), "g", "t").settle()
@@ -333,14 +333,14 @@ class TestExpiry:
         self.later(world, 1.1)
         assert list_groups(world.client()) == {}
 
-    def test_a_group_that_never_committed_goes_with_the_next_sweep(self) -> None:
+    def test_group_without_offsets_is_removed_by_the_next_sweep(self) -> None:
         world = world_with_topics()
         Member(world.client(), "g", "t").settle().leave()
         assert set(list_groups(world.client())) == {"g"}
         world.scheduler.advance(11 * MINUTE_MS)
         assert list_groups(world.client()) == {}
 
-    def test_a_member_about_to_join_is_not_swept_away(self) -> None:
+    def test_sweep_spares_a_group_with_a_pending_member(self) -> None:
         world = world_with_topics()
         member = Member(world.client(), "g", "t", session_timeout_ms=1_800_000)
         answer = member.client.ask(ApiKey.JOIN_GROUP, 5, **member.join_fields())
@@ -349,7 +349,7 @@ class TestExpiry:
         member.member_id = answer.member_id
         member.settle()
 
-    def test_retention_and_interval_can_be_changed_while_it_runs(self) -> None:
+    def test_retention_and_interval_can_be_changed_at_runtime(self) -> None:
         from tests.support.sim_admin import BROKER, SET, change
 
         world = world_with_topics()
@@ -364,8 +364,8 @@ class TestExpiry:
         world.scheduler.advance(MINUTE_MS + 2_000)
         assert committed(world.client(), "g") == {}
 
-    def test_a_sweep_is_cut_into_pieces(self) -> None:
-        """So that thousands of groups do not hold up everybody else."""
+    def test_sweep_runs_in_bounded_steps(self) -> None:
+        """Expiring thousands of groups must not stall other clients."""
         world = SimNode(offsets_retention_minutes=1)
         create_topic(world.client(), "t", 2)
         client = world.client()

@@ -1,4 +1,4 @@
-"""CreatePartitions: a topic grows by a range of its own, whole or not at all, whenever the power goes."""
+"""CreatePartitions adds a new range to a topic, atomically even if the power is cut."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def named_segments(world: SimNode) -> int:
 
 
 @pytest.mark.parametrize("version", [0, 1, 2, 3])
-def test_a_topic_grows_and_keeps_what_it_has(version: int) -> None:
+def test_adding_partitions_keeps_existing_records(version: int) -> None:
     world = world_with_topic()
     client = world.client()
     send(client, "t", {0: [b"old-0"], 1: [b"old-1"]})
@@ -69,7 +69,7 @@ def test_a_topic_grows_and_keeps_what_it_has(version: int) -> None:
     assert [(log.first, log.last) for log in ranges] == [(0, 1), (2, 4)]
 
 
-def test_growing_again_and_again_and_rolling_in_every_range() -> None:
+def test_repeated_growth_with_segment_rolls_in_every_range() -> None:
     world = world_with_topic(segment_bytes=1 << 16)
     client = world.client()
     written: dict[int, list[bytes]] = {}
@@ -94,8 +94,8 @@ def test_growing_again_and_again_and_rolling_in_every_range() -> None:
 
 
 @pytest.mark.parametrize("ending", ["kill", "cut_power-none", "cut_power-prefix", "cut_power-all"])
-def test_a_growth_cut_anywhere_is_whole_or_absent(ending: str) -> None:
-    """The process or the power goes at each turn of the loop between the request and what follows its answer."""
+def test_adding_partitions_is_atomic_under_crashes(ending: str) -> None:
+    """Kills the process or cuts the power at each event-loop iteration, from the request until after its response."""
     kind, _, keep = ending.partition("-")
     counts = set()
     for turns in itertools.count():
@@ -126,7 +126,7 @@ def test_a_growth_cut_anywhere_is_whole_or_absent(ending: str) -> None:
     assert counts == {2, 4}
 
 
-def test_what_cannot_be_is_refused_and_changes_nothing() -> None:
+def test_invalid_request_is_rejected_and_changes_nothing() -> None:
     world = SimNode(limits=Limits(partitions_per_topic=6, partitions=10))
     client = world.client()
     create_topic(client, "t", 3)
@@ -145,7 +145,7 @@ def test_what_cannot_be_is_refused_and_changes_nothing() -> None:
     assert grow(client, "u", 6) is ErrorCode.none, "a deleted topic makes room"
 
 
-def test_the_limit_counts_each_partition_once_also_after_a_start() -> None:
+def test_partition_limit_counts_each_partition_once_after_a_restart() -> None:
     world = SimNode(limits=Limits(partitions=4))
     create_topic(world.client(), "t", 3)
     world.restart()
@@ -154,7 +154,7 @@ def test_the_limit_counts_each_partition_once_also_after_a_start() -> None:
     assert grow(world.client(), "t", 5) is ErrorCode.invalid_partitions
 
 
-def test_validate_only_says_so_and_does_nothing() -> None:
+def test_validate_only_changes_nothing() -> None:
     world = world_with_topic()
     client = world.client()
     assert grow(client, "t", 4, validate_only=True) is ErrorCode.none
@@ -163,7 +163,7 @@ def test_validate_only_says_so_and_does_nothing() -> None:
     assert segment_files(world) == 1
 
 
-def test_assignments_may_name_this_broker_alone() -> None:
+def test_assignments_may_name_only_this_broker() -> None:
     world = world_with_topic()
     client = world.client()
 
@@ -177,7 +177,7 @@ def test_assignments_may_name_this_broker_alone() -> None:
     assert assigned((1,), (1,)) is ErrorCode.none
 
 
-def test_a_topic_named_twice_is_refused_and_others_are_not() -> None:
+def test_only_the_topic_that_is_named_twice_is_rejected() -> None:
     world = world_with_topic()
     client = world.client()
     create_topic(client, "u", 1)
@@ -190,7 +190,7 @@ def test_a_topic_named_twice_is_refused_and_others_are_not() -> None:
     }
 
 
-def test_requests_for_one_topic_wait_for_each_other() -> None:
+def test_requests_for_one_topic_are_serialized() -> None:
     world = world_with_topic()
     one, two, three = world.client(), world.client(), world.client()
     numbers = [
@@ -208,7 +208,7 @@ def test_requests_for_one_topic_wait_for_each_other() -> None:
     assert partition_count(world.client()) == 6
 
 
-def test_a_topic_deleted_while_it_grows_is_gone() -> None:
+def test_topic_deleted_while_it_grows_stays_deleted() -> None:
     for turns in range(12):
         world = world_with_topic(limits=Limits(partitions=4))
         client, other = world.client(), world.client()
@@ -219,7 +219,7 @@ def test_a_topic_deleted_while_it_grows_is_gone() -> None:
         code = client.answers[number].results[0].error_code
         assert code in (ErrorCode.none, ErrorCode.unknown_topic_or_partition)
         assert world.disk.list("topics") == [], turns
-        create_topic(other, "u", 4)  # nothing of it counts against the limit any more
+        create_topic(other, "u", 4)  # the deleted topic no longer counts against the limit
         assert delete_topic(other, "u") is ErrorCode.none
         world.kill()
         assert len(world.node.topics) == 0
@@ -228,7 +228,7 @@ def test_a_topic_deleted_while_it_grows_is_gone() -> None:
 
 
 @pytest.mark.parametrize("kind", ["write", "allocate", "flush"])
-def test_a_disk_that_fails_leaves_the_topic_as_it_was(kind: str) -> None:
+def test_disk_failure_leaves_the_topic_unchanged(kind: str) -> None:
     world = world_with_topic()
     client = world.client()
     send(client, "t", {0: [b"kept"]})
@@ -244,8 +244,8 @@ def test_a_disk_that_fails_leaves_the_topic_as_it_was(kind: str) -> None:
     assert read_all(world.client(), "t", 3)[0] == [b"new"]
 
 
-def test_after_the_metadata_store_has_failed_nothing_grows_and_everybody_hears_so() -> None:
-    """The layout in memory is ahead by the range whose record never became durable."""
+def test_every_request_fails_after_a_metadata_store_failure() -> None:
+    """The in-memory layout then contains a range whose record never became durable."""
     world = world_with_topic()
     world.disk.fail("flush", "metadata")
     for _ in range(3):
@@ -255,7 +255,7 @@ def test_after_the_metadata_store_has_failed_nothing_grows_and_everybody_hears_s
 
 @pytest.mark.parametrize("v2", [False, True], ids=["v1", "v2"])
 @pytest.mark.parametrize("keep", ["none", "prefix", "all"])
-def test_a_transaction_spans_old_and_new_ranges_and_commits_as_one(v2: bool, keep: str) -> None:
+def test_transaction_over_old_and_new_ranges_commits_atomically(v2: bool, keep: str) -> None:
     world = world_with_topic(flush_linger_ms=60_000)
     producer = Producer(world.client(), "p", v2=v2)
     producer.init()
@@ -269,20 +269,20 @@ def test_a_transaction_spans_old_and_new_ranges_and_commits_as_one(v2: bool, kee
     producer.init()
     producer.send("t", {0: [b"x"], 2: [b"y"]})
     assert producer.end(commit=False) is ErrorCode.none
-    world.scheduler.advance(70_000)  # nobody waits for aborted records: they are flushed within the linger
+    world.scheduler.advance(70_000)  # aborted records are flushed only after the linger time
     world.cut_power(keep=keep)
     assert read_all(world.client(), "t", 2) == ([], 1)
     assert list_offset(world.client(), "t", 2) == 1
 
 
-def test_a_write_hears_that_its_topic_went_while_it_waited() -> None:
-    """Also where a narrower topic of the same name has come since."""
+def test_waiting_write_fails_when_its_topic_is_deleted() -> None:
+    """This also holds if the topic has since been recreated with fewer partitions."""
     world = world_with_topic()
     client, other = world.client(), world.client()
     assert grow(other, "t", 5) is ErrorCode.none
     both = {4: batch(b"x"), 0: batch(b"y")}
     client.send(ApiKey.PRODUCE, 9, **produce_fields("t", both))
-    world.scheduler.run_turn()  # its flush is under way: what comes now waits for the next one
+    world.scheduler.run_turn()  # a flush is in progress, so later writes wait for the next one
     number = client.send(ApiKey.PRODUCE, 9, **produce_fields("t", both))
     assert delete_topic(other, "t") is ErrorCode.none
     create_topic(other, "t", 1)
@@ -295,7 +295,7 @@ def test_a_write_hears_that_its_topic_went_while_it_waited() -> None:
 
 
 @pytest.mark.parametrize("partition", [0, 4])
-def test_a_failed_range_does_not_fail_what_another_took(partition: int) -> None:
+def test_failed_range_does_not_fail_writes_to_another_range(partition: int) -> None:
     world = world_with_topic(flush_linger_ms=60_000)
     client = world.client()
     assert grow(client, "t", 5) is ErrorCode.none

@@ -1,5 +1,7 @@
-"""DeleteRecords: the log start moves when that is durable, and never back; transactions go on above it.
-OffsetForLeaderEpoch: where an epoch ended."""
+"""DeleteRecords and OffsetForLeaderEpoch.
+
+The log start moves only once the move is durable, and never moves back. Transactions continue above it.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,7 @@ def delete_fields(offset: int) -> dict[str, object]:
 
 
 @pytest.mark.parametrize("version", [0, 1, 2])
-def test_records_below_are_gone_and_stay_gone(version: int) -> None:
+def test_records_below_the_log_start_stay_deleted(version: int) -> None:
     world = world_with_records()
     client = world.client()
     assert delete_records(client, "t", {0: 4}, version) == {0: (ErrorCode.none, 4)}
@@ -66,7 +68,7 @@ def test_a_log_start_never_moves_back() -> None:
     assert list_offset(world.client(), "t", at=-2) == 7
 
 
-def test_each_partition_gets_its_own_answer() -> None:
+def test_each_partition_gets_its_own_result() -> None:
     world = world_with_records()
     client = world.client()
     found = delete_records(client, "t", {0: 11, 1: 0, 2: 0, -1: 0})
@@ -109,7 +111,7 @@ def test_a_compacted_topic_keeps_its_records() -> None:
 
 
 @pytest.mark.parametrize("keep", ["none", "prefix", "all"])
-def test_what_was_answered_outlives_a_power_cut_at_any_moment(keep: str) -> None:
+def test_acknowledged_deletion_survives_a_power_cut_at_any_moment(keep: str) -> None:
     answered = 0
     for turns in range(12):
         world = world_with_records(4, flush_linger_ms=60_000)
@@ -125,8 +127,8 @@ def test_what_was_answered_outlives_a_power_cut_at_any_moment(keep: str) -> None
     assert 0 < answered < 12
 
 
-def test_a_waiting_fetch_hears_that_its_offset_is_gone() -> None:
-    """It waits inside the log, with more bytes asked for than there are."""
+def test_waiting_fetch_fails_when_its_offset_is_deleted() -> None:
+    """The fetch waits at a valid offset, because it asks for more bytes than the log has."""
     world = world_with_records()
     reader = world.client()
     fields = fetch_fields("t", 2, max_wait_ms=30_000)
@@ -139,7 +141,7 @@ def test_a_waiting_fetch_hears_that_its_offset_is_gone() -> None:
     assert reader.answers[number].responses[0].partitions[0].error_code is ErrorCode.offset_out_of_range
 
 
-def test_a_deleted_topic_of_the_same_name_begins_at_zero() -> None:
+def test_recreated_topic_starts_at_offset_zero() -> None:
     world = world_with_records()
     client = world.client()
     delete_records(client, "t", {0: 5})
@@ -151,7 +153,7 @@ def test_a_deleted_topic_of_the_same_name_begins_at_zero() -> None:
         assert list_offset(world.client(), "t", at=-2) == 0
 
 
-def test_a_range_that_was_added_has_log_starts_too() -> None:
+def test_added_range_has_its_own_log_starts() -> None:
     world = world_with_records()
     client = world.client()
     grow(client, "t", 4)
@@ -173,7 +175,7 @@ class TestTransactions:
         producer.send("t", {0: [value]})
         assert producer.end(commit=False) is ErrorCode.none
 
-    def test_aborted_ranges_below_are_forgotten_in_memory_and_in_the_store(self) -> None:
+    def test_aborted_ranges_below_the_log_start_are_dropped_from_memory_and_store(self) -> None:
         world = world_with_records(1)
         client = world.client()
         for number in range(5):
@@ -192,7 +194,7 @@ class TestTransactions:
             assert read_all(world.client(), "t")[0] == expected
         assert world.node.topics.get("t").partitions[0].transactions.aborted_count == 3
 
-    def test_an_aborted_range_across_the_log_start_still_hides_what_is_above(self) -> None:
+    def test_aborted_range_across_the_log_start_still_hides_its_records(self) -> None:
         world = world_with_records(0)
         client = world.client()
         producer = Producer(client, "p")
@@ -210,7 +212,9 @@ class TestTransactions:
 
     @pytest.mark.parametrize("commit", [True, False])
     @pytest.mark.parametrize("ending", ["", "kill"])
-    def test_an_open_transaction_goes_on_above_its_deleted_beginning(self, commit: bool, ending: str) -> None:
+    def test_open_transaction_continues_after_its_first_records_are_deleted(
+        self, commit: bool, ending: str
+    ) -> None:
         world = world_with_records(2)
         client = world.client()
         producer = Producer(client, "p")
@@ -226,7 +230,7 @@ class TestTransactions:
             producer.client = world.client()
         assert producer.send("t", {0: [b"third"]}) == {0: ErrorCode.none}
         assert producer.end(commit=commit) is ErrorCode.none
-        world.scheduler.advance(100)  # nobody waits for the flush of aborted records
+        world.scheduler.advance(100)  # aborted records are flushed only after the linger time
         expected = [b"second", b"third"] if commit else []
         for again in ("", "cut_power", "restart"):
             if again:
@@ -234,7 +238,7 @@ class TestTransactions:
             assert read_all(world.client(), "t") == (expected, 5)
             world.scheduler.advance(2_000)
 
-    def test_a_transaction_that_is_deleted_as_a_whole_can_commit(self) -> None:
+    def test_transaction_can_commit_after_all_its_records_are_deleted(self) -> None:
         world = world_with_records(0)
         producer = Producer(world.client(), "p")
         producer.init()
@@ -284,16 +288,16 @@ class TestEpochs:
         client = world.client()
         answers = {epoch: self.ask(client, epoch, version=version)[1:] for epoch in range(6)}
         assert answers == {
-            0: (0, 0),  # before all that is known, as Kafka answers: where the first begins
+            0: (0, 0),  # older than all known epochs: as in Kafka, the start of the first one
             1: (1, 3),
-            2: (1, 3),  # wrote nothing: the one before it
+            2: (1, 3),  # has no records, so the previous epoch is returned
             3: (3, 5),
-            4: (4, 5),  # the present one
+            4: (4, 5),  # the current epoch
             5: (-1, -1),
         }
         assert self.ask(client, -1)[1:] == (-1, -1)
 
-    def test_a_present_epoch_ends_at_the_end(self) -> None:
+    def test_current_epoch_ends_at_the_log_end(self) -> None:
         world = world_with_records(3)
         assert self.ask(world.client(), 1) == (ErrorCode.none, 1, 3)
         send(world.client(), "t", {0: [b"x"]})
@@ -307,7 +311,7 @@ class TestEpochs:
         delete_records(world.client(), "t", {0: 4})
         assert self.ask(world.client(), 1)[1:] == (1, 4)
 
-    def test_what_a_client_believes_of_the_leader_is_checked(self) -> None:
+    def test_current_leader_epoch_of_the_request_is_validated(self) -> None:
         world = world_with_records(1)
         world.kill()
         client = world.client()

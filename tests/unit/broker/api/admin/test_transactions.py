@@ -1,4 +1,4 @@
-"""DescribeProducers, DescribeTransactions, ListTransactions, and an administrator who ends or fences a transaction."""
+"""DescribeProducers, DescribeTransactions, ListTransactions, and aborting or fencing by an administrator."""
 
 from __future__ import annotations
 
@@ -31,7 +31,9 @@ def open_transaction(world: SimNode, name: str = "p", *, v2: bool = True, partit
 
 
 class PatchingClient(SimClient):
-    """The decoder refuses -1 in a time that is never null, which is what Kafka sends for none: 0 is put there."""
+    """Replaces the time -1 (Kafka's value for "none") with 0, because the decoder rejects it in non-nullable
+    fields.
+    """
 
     def write(self, buffers: Sequence[Any]) -> None:
         super().write([b"".join(bytes(buffer) for buffer in buffers).replace(b"\xff" * 8, bytes(8), 1)])
@@ -96,7 +98,7 @@ def write_markers(
 
 
 class TestProducers:
-    def test_who_wrote_and_whose_transaction_is_open(self) -> None:
+    def test_producers_are_listed_with_their_open_transactions(self) -> None:
         world = world_with_topic()
         client = world.client()
         send(client, "t", {0: [b"plain"]})
@@ -114,13 +116,13 @@ class TestProducers:
         producer.end()
         assert producers(client)[identity[0]] == (identity[1], 1, -1, -1)
 
-    def test_open_transactions_are_known_again_after_a_kill(self) -> None:
+    def test_open_transactions_are_listed_after_a_kill(self) -> None:
         world = world_with_topic()
         producer = open_transaction(world)
         world.kill()
         assert producers(world.client())[producer.producer_id][3] == 0
 
-    def test_partitions_that_are_not_there(self) -> None:
+    def test_unknown_partitions(self) -> None:
         answer = (
             world_with_topic()
             .client()
@@ -139,7 +141,7 @@ class TestProducers:
 
 class TestTransactions:
     @both_protocols
-    def test_the_life_of_one(self, v2: bool) -> None:
+    def test_description_follows_the_transaction_lifecycle(self, v2: bool) -> None:
         world = world_with_topic()
         producer = Producer(world.client(), "p", v2=v2, timeout_ms=12_345)
         producer.init()
@@ -169,12 +171,12 @@ class TestTransactions:
         producer.end(commit=False)
         assert shown() == ("CompleteAbort", {})
 
-    def test_ids_that_are_not_there(self) -> None:
+    def test_unknown_transactional_ids(self) -> None:
         world = world_with_topic()
         assert describe_transaction(world, "nobody").error_code is ErrorCode.transactional_id_not_found
         assert describe_transaction(world, "").error_code is ErrorCode.invalid_request
 
-    def test_an_added_range_is_named_too(self) -> None:
+    def test_partitions_of_an_added_range_are_listed(self) -> None:
         world = world_with_topic()
         grow(world.client(), "t", 5)
         producer = open_transaction(world, partition=4)
@@ -219,7 +221,7 @@ class TestTransactions:
             assert list_transactions(client, version, transactional_id_pattern="app") == {}, "the whole id"
             assert list_transactions(client, version, transactional_id_pattern="") == everything
 
-    def test_states_that_nobody_knows_are_named(self) -> None:
+    def test_unknown_state_filters_are_reported(self) -> None:
         client = world_with_topic().client()
         answer = client.ask(
             ApiKey.LIST_TRANSACTIONS,
@@ -245,8 +247,8 @@ class TestTransactions:
         )
         assert answer.error_code is ErrorCode.invalid_regular_expression
 
-    def test_a_costly_pattern_costs_little(self) -> None:
-        """A backtracking engine would not come back from this one."""
+    def test_pathological_pattern_is_matched_quickly(self) -> None:
+        """A backtracking regex engine would not finish on this pattern."""
         world = world_with_topic()
         Producer(world.client(), "a" * 200).init()
         assert list_transactions(world.client(), transactional_id_pattern="(a*)*b") == {}
@@ -294,7 +296,7 @@ class TestAborts:
         assert producer.end() is ErrorCode.none, "nothing of that touched the transaction"
         assert read_all(world.client(), "t", 0)[0] == [b"x", b"y"]
 
-    def test_an_abort_that_comes_while_the_producer_commits(self) -> None:
+    def test_admin_abort_during_a_commit(self) -> None:
         world = world_with_topic()
         producer = open_transaction(world)
         identity = producer.producer_id, producer.epoch
@@ -305,8 +307,8 @@ class TestAborts:
         assert producer.take_end(producer.client.answers[number]) is ErrorCode.none
         assert read_all(world.client(), "t", 0)[0] == [b"x"]
 
-    def test_fencing_from_outside(self) -> None:
-        """fenceProducers and forceTerminateTransaction of the Java administrator: an InitProducerId of its own."""
+    def test_admin_fences_a_producer(self) -> None:
+        """The Java admin client implements fenceProducers and forceTerminateTransaction with InitProducerId."""
         world = world_with_topic()
         producer = open_transaction(world)
         answer = world.client().ask(

@@ -1,4 +1,4 @@
-"""A whole node in virtual time: what a commit costs, and what it guarantees (design, sections 4 and 5)."""
+"""The cost and the guarantees of a commit on a simulated node. See docs/design.md, "Commit protocol"."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ both_protocols = pytest.mark.parametrize("v2", [False, True], ids=["v1", "v2"])
 
 
 def commit_in_flight(world: SimNode, producer: Producer) -> tuple[float, dict[str, int]]:
-    """(virtual ms from EndTxn to its answer, flushes per path meanwhile)."""
-    world.scheduler.advance(10_000)  # whatever was lingering is flushed and settled
+    """Return (virtual ms from EndTxn to its response, flushes by path in that time)."""
+    world.scheduler.advance(10_000)  # let pending flushes and resolution finish
     before = world.disk.flushes.copy()
     began = world.scheduler._now_ms
     number = producer.end_request(True)
@@ -30,7 +30,7 @@ def commit_in_flight(world: SimNode, producer: Producer) -> tuple[float, dict[st
 @both_protocols
 @pytest.mark.parametrize("width", [1, 10, 100])
 def test_a_commit_costs_one_flush_delay_however_many_partitions(width: int, v2: bool) -> None:
-    """One flush of the metadata log and one of the range, side by side: one delay, not two."""
+    """The metadata log and the range are flushed concurrently, so the commit takes one delay instead of two."""
     world = SimNode(flush_delay_ms=FLUSH_MS, flush_linger_ms=60_000)
     client = world.client()
     create_topic(client, "t", width)
@@ -39,7 +39,7 @@ def test_a_commit_costs_one_flush_delay_however_many_partitions(width: int, v2: 
     assert set(producer.send("t", {p: [b"x"] for p in range(width)}).values()) == {ErrorCode.none}
     world.scheduler.run_ready()
     world.disk.most_flushes_in_flight = 0
-    # No waiting for lingering flushes here: the records are still unflushed when the commit comes.
+    # Do not wait for the linger time, so that the records are still unflushed at the commit.
     before = world.disk.flushes.copy()
     began = world.scheduler._now_ms
     number = producer.end_request(True)
@@ -92,7 +92,7 @@ def test_three_topics_cost_one_flush_delay_as_well() -> None:
     assert sum((world.disk.flushes - before).values()) == 4
 
 
-def test_a_commit_whose_data_is_durable_already_flushes_the_metadata_log_alone() -> None:
+def test_commit_of_durable_data_flushes_only_the_metadata_log() -> None:
     world = SimNode(flush_delay_ms=FLUSH_MS)
     client = world.client()
     create_topic(client, "t", 2)
@@ -138,7 +138,7 @@ def test_a_waiting_fetch_is_woken_by_the_commit() -> None:
 
 
 def test_an_empty_fetch_is_held_for_the_whole_wait_and_a_little_more() -> None:
-    """kafka-go cuts its own deadline to whole milliseconds and reconnects on an early answer."""
+    """kafka-go truncates its deadline to whole milliseconds, and reconnects if the response comes early."""
     world = SimNode()
     client = world.client()
     create_topic(client, "t")
@@ -162,8 +162,8 @@ def test_the_next_transaction_starts_at_once(v2: bool) -> None:
     assert read_all(client, "t")[0] == [b"%d" % n for n in range(0, 20, 2)]
 
 
-def test_a_request_that_comes_during_an_end_waits_for_it() -> None:
-    """InitProducerId while EndTxn is in flight: answered late, not with CONCURRENT_TRANSACTIONS."""
+def test_request_during_end_txn_waits_for_it() -> None:
+    """InitProducerId during an EndTxn is delayed instead of failing with CONCURRENT_TRANSACTIONS."""
     world = SimNode(flush_delay_ms=FLUSH_MS)
     client, other = world.client(), world.client()
     create_topic(client, "t")
@@ -179,8 +179,8 @@ def test_a_request_that_comes_during_an_end_waits_for_it() -> None:
 
 
 @both_protocols
-def test_offsets_hold_no_holes_after_commits(v2: bool) -> None:
-    """redpanda issue 25918 (an end that is one too high) is in test_known_faults.py, with aborts and restarts."""
+def test_commits_leave_no_offset_gaps(v2: bool) -> None:
+    """test_known_faults.py covers redpanda issue 25918 (end offset too high by one) with aborts and restarts."""
     world = SimNode()
     client = world.client()
     create_topic(client, "t")
@@ -192,7 +192,7 @@ def test_offsets_hold_no_holes_after_commits(v2: bool) -> None:
     assert list_offset(client, "t") - list_offset(client, "t", at=-2) == 14
 
 
-def test_a_failed_log_flush_aborts_the_commit_and_never_answers_success() -> None:
+def test_failed_log_flush_aborts_the_commit_and_never_returns_success() -> None:
     world = SimNode(flush_linger_ms=60_000)
     client = world.client()
     create_topic(client, "t")
@@ -204,7 +204,7 @@ def test_a_failed_log_flush_aborts_the_commit_and_never_answers_success() -> Non
     assert producer.send("t", {0: [b"b"]})[0] is not ErrorCode.none
 
 
-def test_a_failed_metadata_flush_answers_no_success_and_recovery_decides_once() -> None:
+def test_failed_metadata_flush_returns_no_success_and_recovery_decides_once() -> None:
     world = SimNode(flush_linger_ms=60_000)
     client = world.client()
     create_topic(client, "t")

@@ -1,4 +1,4 @@
-"""A segment may have more aborted transactions than one batch of the metadata store holds: its end is no trouble."""
+"""A segment can be deleted even if its aborted ranges do not fit in one batch of the metadata store."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ BATCH_BYTES = 12_000
 
 @pytest.fixture
 def world(monkeypatch: pytest.MonkeyPatch) -> SimNode:
-    """A sealed segment whose aborted ranges take more bytes to name than a batch may have; "other" is not touched."""
+    """A sealed segment whose aborted-range keys exceed one store batch. The topic "other" must stay unaffected."""
     monkeypatch.setattr("broker.app.node.Options", partial(Options, max_batch_bytes=BATCH_BYTES))
     for module in ("resolution", "outcomes"):
         monkeypatch.setattr(f"txn.coordinator.{module}.BATCH_OPS", 50)
@@ -68,14 +68,14 @@ def test_retention(world: SimNode) -> None:
     assert change(world.client(), TOPIC, "t", [("retention.bytes", SET, "0")])[0] is ErrorCode.none
     world.scheduler.advance(3_000)
     assert list_offset(world.client(), "t", at=-2) == ABORTS
-    # The producers are forgotten at last, and with them goes the segment that remembers them for a start.
+    # Once the producers expire, the segment that was kept to restore their state is deleted too.
     world.scheduler.advance(120_000)
     assert len(files_on_disk(world)) == 2
     assert_only_others_are_left(world)
 
 
 @pytest.mark.parametrize("turn", [1, 7, 10])
-def test_a_stop_in_the_middle_leaves_nothing_for_long(world: SimNode, turn: int) -> None:
+def test_interrupted_deletion_is_completed_after_a_restart(world: SimNode, turn: int) -> None:
     assert delete_topic(world.client(), "t") is ErrorCode.none
     run_turns(world, turn)
     between = aborted(world)

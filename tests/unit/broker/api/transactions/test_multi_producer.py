@@ -1,4 +1,8 @@
-"""Group transactions on a whole node in virtual time: one instant, no trace of losers, outcome kept (design T10)."""
+"""Multi-producer transactions on a simulated node (T10).
+
+A commit is atomic, members that are not committed leave no visible records, and the outcome is durable. See
+docs/design.md, "Multi-producer transactions".
+"""
 
 from __future__ import annotations
 
@@ -65,7 +69,7 @@ class World(SimNode):
         v2: bool = True,
         vote: bool = True,
     ) -> tuple[Producer, messages.Member]:
-        """A producer that enlisted, wrote, and voted."""
+        """Return a producer that has enlisted, written and voted."""
         producer = Producer(self.client(), name, v2=v2)
         assert producer.init() is ErrorCode.none
         as_written = member(producer)
@@ -97,7 +101,7 @@ def member(producer: Producer) -> messages.Member:
 
 
 @both_protocols
-def test_votes_show_nothing_and_the_commit_shows_everything(v2: bool) -> None:
+def test_records_become_visible_at_the_commit_and_not_at_the_vote(v2: bool) -> None:
     world = World()
     _, first = world.writer("w1", 0, b"a", b"b", v2=v2)
     _, second = world.writer("w2", 1, b"c", v2=v2)
@@ -144,7 +148,7 @@ def test_losers_leave_no_trace_and_are_fenced() -> None:
     assert list_offset(world.client(), "t", 1) == 1, "nothing of a loser holds readers back"
 
 
-def test_a_replay_and_a_second_committer_hear_the_recorded_outcome() -> None:
+def test_replay_and_second_committer_get_the_recorded_outcome() -> None:
     world = World()
     _, winner = world.writer("w1", 0, b"a")
     world.commit(winner)
@@ -164,7 +168,7 @@ def test_a_replay_and_a_second_committer_hear_the_recorded_outcome() -> None:
         assert world.everything() == [[b"a"], [], []]
 
 
-def test_lower_batches_than_the_last_done_one_are_done() -> None:
+def test_batches_below_the_last_committed_one_count_as_committed() -> None:
     world = World()
     _, winner = world.writer("w1", 0, b"a", batch=7)
     world.commit(winner, batch=7)
@@ -195,7 +199,7 @@ def test_a_lower_generation_never_supersedes() -> None:
     assert world.enlist(late, attempt="run-1", generation=1).error_code is ErrorCode.producer_fenced
 
 
-def test_a_member_that_has_not_voted_cannot_win() -> None:
+def test_member_that_has_not_voted_cannot_be_committed() -> None:
     world = World()
     producer, as_written = world.writer("w1", 0, b"a", vote=False)
     refused = world.commit(as_written)
@@ -217,8 +221,8 @@ def test_an_aborted_attempt_makes_room_for_the_next() -> None:
 
 @pytest.mark.parametrize("earlier", [True, False], ids=["failed-before", "fails-now"])
 @pytest.mark.parametrize("commit", [True, False], ids=["commit", "abort"])
-def test_no_outcome_that_the_store_did_not_take_is_ever_answered(commit: bool, earlier: bool) -> None:
-    """Neither at once nor to those who ask again; and nobody waits for ever."""
+def test_outcome_that_was_not_stored_is_never_returned(commit: bool, earlier: bool) -> None:
+    """This holds for the first request and for retries, and no request hangs."""
     world = World()
     _, first = world.writer("w1", 0, b"a")
     _, _ = world.writer("w2", 1, b"b")
@@ -231,7 +235,7 @@ def test_no_outcome_that_the_store_did_not_take_is_ever_answered(commit: bool, e
     assert world.everything() == [[], [], []]
 
 
-def test_the_deadline_aborts_what_nobody_commits_and_can_be_extended() -> None:
+def test_deadline_aborts_an_uncommitted_attempt_and_can_be_extended() -> None:
     world = World()
     _, first = world.writer("w1", 0, b"a")
     world.scheduler.advance(50_000)
@@ -265,7 +269,7 @@ def test_offsets_of_consumer_groups_are_committed_with_the_batch() -> None:
 
 @both_protocols
 @pytest.mark.parametrize("ending", ["kill", "restart", "cut_power"])
-def test_votes_outlive_every_kind_of_stop(ending: str, v2: bool) -> None:
+def test_votes_survive_every_kind_of_restart(ending: str, v2: bool) -> None:
     world = World()
     _, first = world.writer("w1", 0, b"a", v2=v2)
     _, second = world.writer("w2", 1, b"b", v2=v2)
@@ -283,7 +287,7 @@ def test_votes_outlive_every_kind_of_stop(ending: str, v2: bool) -> None:
 
 @pytest.mark.parametrize("keep", ["none", "prefix", "sectors", "all"])
 @pytest.mark.parametrize("cut_at", range(10))
-def test_a_commit_cut_anywhere_is_whole_or_undecided(cut_at: int, keep: str) -> None:
+def test_interrupted_commit_is_complete_or_undecided(cut_at: int, keep: str) -> None:
     world = World(flush_linger_ms=60_000)
     _, first = world.writer("w1", 0, b"a")
     _, second = world.writer("w2", 1, b"b")
@@ -323,8 +327,8 @@ def test_a_commit_cut_anywhere_is_whole_or_undecided(cut_at: int, keep: str) -> 
 
 
 @pytest.mark.parametrize("ending", ["kill", "cut_power"])
-def test_losers_that_a_kill_left_behind_are_fenced_by_the_next_start(ending: str) -> None:
-    """The group's record is durable, its losers' are not yet: their outcome is the group's all the same."""
+def test_restart_fences_losers_that_a_kill_left_behind(ending: str) -> None:
+    """The outcome is durable but the losers' own records are not. The outcome still applies to them."""
     world = World(flush_linger_ms=60_000)
     _, winner = world.writer("winner", 0, b"good")
     loser, _ = world.writer("loser", 1, b"bad", vote=False)
@@ -348,7 +352,7 @@ def test_losers_that_a_kill_left_behind_are_fenced_by_the_next_start(ending: str
     assert world.everything() == [[b"good"], [], []]
 
 
-def test_a_voter_may_go_on_with_other_transactions() -> None:
+def test_member_may_start_other_transactions_after_its_vote() -> None:
     world = World()
     producer, as_written = world.writer("w1", 0, b"voted")
     producer.send("t", {1: [b"own"]})
@@ -358,7 +362,7 @@ def test_a_voter_may_go_on_with_other_transactions() -> None:
     assert world.everything() == [[b"voted"], [b"own"], []]
 
 
-def test_a_transaction_cannot_be_in_two_groups() -> None:
+def test_transaction_cannot_join_two_multi_producer_transactions() -> None:
     world = World()
     producer, _ = world.writer("w1", 0, b"a", vote=False)
     assert world.enlist(producer, sink="other").error_code is ErrorCode.invalid_txn_state
@@ -376,8 +380,8 @@ def test_malformed_requests_close_the_connection() -> None:
     assert world.ask(messages.Describe(sink="s")).error == 0
 
 
-def test_an_attempt_without_members_may_commit_where_the_one_before_was_aborted() -> None:
-    """A batch without records: its committer is the first that the broker hears of the attempt."""
+def test_attempt_without_members_may_commit_after_an_aborted_attempt() -> None:
+    """For a batch without records, the commit is the first request of the attempt that the broker receives."""
     world = World()
     _, old = world.writer("w1", 0, b"a", attempt="old")
     assert world.abort(attempt="old").error == 0

@@ -1,4 +1,4 @@
-"""What a sink did last expires (sink_expiration_ms), never under an undecided batch."""
+"""A sink's last outcome expires after `sink_expiration_ms`, unless the sink has an undecided batch."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def is_known(world: World, sink: str = "s") -> bool:
 
 
 @pytest.mark.parametrize("ending", ["", "kill", "restart", "cut_power"])
-def test_a_sink_that_commits_nothing_for_long_is_forgotten(ending: str) -> None:
+def test_idle_sink_expires(ending: str) -> None:
     world = make_world()
     for batch in (1, 2):
         _, member = world.writer("p", 0, b"%d" % batch, batch=batch)
@@ -46,7 +46,7 @@ def test_a_sink_that_commits_nothing_for_long_is_forgotten(ending: str) -> None:
     assert world.commit(member, batch=1).error == 0
 
 
-def test_one_with_an_undecided_batch_stays() -> None:
+def test_sink_with_an_undecided_batch_does_not_expire() -> None:
     world = make_world()
     _, first = world.writer("p", 0, b"1", batch=1)
     assert world.commit(first, batch=1).error == 0
@@ -59,7 +59,7 @@ def test_one_with_an_undecided_batch_stays() -> None:
     assert is_known(world)
 
 
-def test_many_are_forgotten_in_bounded_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_sinks_expire_in_bounded_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sink_expiry, "SINKS_PER_STEP", 10)
     world = make_world()
     now_ms = world.scheduler.now_ms()

@@ -1,8 +1,10 @@
-"""Where a producer's epochs run out (int16): a new producer id, unnoticed by the client, and never an epoch too high.
+"""Exhaustion of the int16 producer epoch: the producer transparently gets a new id, and the epoch never overflows.
 
-Apache Kafka had faults there: KAFKA-19367 (apache/kafka pull 19910: two bumps from 32766 on make a negative epoch),
-KAFKA-20090 (pulls 21469, 21506: a timeout at 32766 and the late abort leave the transaction open), KAFKA-18660 (pull
-18730: EndTxn answers with the wrong producer id).
+Apache Kafka had these bugs here:
+
+- KAFKA-19367 (apache/kafka pull 19910): two bumps from 32766 give a negative epoch.
+- KAFKA-20090 (pulls 21469, 21506): a timeout at 32766 and a late abort leave the transaction open.
+- KAFKA-18660 (pull 18730): EndTxn returns the wrong producer id.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ def recorded(world: SimNode) -> tuple[int, int]:
 
 @endings
 @pytest.mark.parametrize("commit", [True, False])
-def test_ends_of_transactions_v2(commit: bool, ending: str) -> None:
+def test_end_txn_v2_switches_to_a_new_producer_id(commit: bool, ending: str) -> None:
     world, producer = producer_at(LAST - 1)
     old_id = producer.producer_id
     for number, epoch in enumerate((LAST - 1, LAST)):
@@ -76,8 +78,12 @@ def test_ends_of_transactions_v2(commit: bool, ending: str) -> None:
 @pytest.mark.parametrize("identity", [True, False], ids=["with identity", "without"])
 @pytest.mark.parametrize("opened", [False, True], ids=["idle", "open"])
 @pytest.mark.parametrize("epoch", [LAST - 2, LAST - 1, LAST])
-def test_init_producer_id(epoch: int, opened: bool, identity: bool, ending: str) -> None:
-    """Two bumps to fence another's open transaction, one of the holder's own. Neither steps over the end."""
+def test_init_producer_id_never_overflows_the_epoch(
+    epoch: int, opened: bool, identity: bool, ending: str
+) -> None:
+    """Fencing another instance's open transaction bumps the epoch twice. The current holder's request bumps it
+    once.
+    """
     world, producer = producer_at(epoch)
     if opened:
         assert producer.send("t", {0: [b"gone"]}) == {0: OK}
@@ -114,7 +120,7 @@ def test_init_producer_id(epoch: int, opened: bool, identity: bool, ending: str)
 @pytest.mark.parametrize("v2", [False, True], ids=["v1", "v2"])
 @pytest.mark.parametrize("epoch", [LAST - 1, LAST])
 def test_a_timeout_bumps_once(epoch: int, v2: bool, ending: str) -> None:
-    """KAFKA-20090: the late EndTxn(abort) of the old epoch gets the new identity; nothing stays open."""
+    """KAFKA-20090: a late EndTxn(abort) with the old epoch gets the new identity, and no transaction stays open."""
     world, producer = producer_at(epoch, v2=v2)
     assert producer.send("t", {0: [b"slow"]}) == {0: OK}
     old = Caller.of(producer)
@@ -147,7 +153,7 @@ def test_a_timeout_bumps_once(epoch: int, v2: bool, ending: str) -> None:
 
 
 def test_init_producer_id_while_the_timeout_aborts() -> None:
-    """KAFKA-19367: the fence and the abort of one transaction are one bump each at the very end, never a third."""
+    """KAFKA-19367: at the last epoch, the fence and the abort each bump once. There is no third bump."""
     world, producer = producer_at(LAST)
     assert producer.send("t", {0: [b"slow"]}) == {0: OK}
     world.scheduler.run_until(lambda: world.node.coordinator.get("p").busy)  # type: ignore[union-attr]
@@ -159,7 +165,7 @@ def test_init_producer_id_while_the_timeout_aborts() -> None:
 
 
 @pytest.mark.parametrize("epoch", [LAST - 1, LAST])
-def test_the_first_protocol_stays_in_its_epoch(epoch: int) -> None:
+def test_transactions_v1_keep_their_epoch(epoch: int) -> None:
     world, producer = producer_at(epoch, v2=False)
     for number in range(3):
         assert producer.send("t", {0: [b"%d" % number]}) == {0: OK}
@@ -168,7 +174,7 @@ def test_the_first_protocol_stays_in_its_epoch(epoch: int) -> None:
     assert read_all(world.client(), "t")[0] == [b"0", b"2"]
 
 
-def test_an_administrator_at_the_end() -> None:
+def test_admin_request_at_the_last_epoch() -> None:
     world, producer = producer_at(LAST)
     assert producer.send("t", {0: [b"x"]}) == {0: OK}
     outcome: list[object] = []

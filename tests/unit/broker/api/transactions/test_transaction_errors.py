@@ -1,8 +1,8 @@
-"""Which error code each version of each transactional request hears, in each situation: one row per case.
+"""The error code of each version of each transactional request in each situation, as a table.
 
-The codes are Apache Kafka's, but for two situations: a power cut that took a transaction (design D2), whose codes make
-stock clients abort and go on, and InitProducerId with the identity of an id that nobody knows
-(`txn.coordinator.id_expiry`).
+The codes match Apache Kafka's, with two exceptions. After a power cut has lost a transaction (D2), the codes make
+stock clients abort and continue. For InitProducerId with the identity of an unknown transactional id, see
+`txn.coordinator.id_expiry`.
 """
 
 from __future__ import annotations
@@ -124,7 +124,7 @@ REQUESTS: dict[str, tuple[Callable[[Caller, int], ErrorCode], range]] = {
 }
 
 Steps = tuple[tuple[int, ErrorCode], ...]
-"""(first version, code)..., oldest first."""
+"""Pairs of (first version, error code), oldest version first."""
 
 FENCED_FROM_2: Steps = ((0, EPOCH), (2, FENCED))
 A_NEWER_PRODUCER: dict[str, Steps] = {
@@ -139,7 +139,7 @@ A_NEWER_PRODUCER: dict[str, Steps] = {
 NO_NODE: dict[str, Steps] = dict.fromkeys(REQUESTS, ((0, MAPPING),)) | {
     "InitProducerId": A_NEWER_PRODUCER["InitProducerId"]
 }
-# From EndTxn v5 on a client can go on from its old epoch: its abort is answered with the epoch that followed it.
+# From EndTxn v5, a client can recover from its old epoch: the response to its abort carries the next epoch.
 FENCED_FROM_OUTSIDE = A_NEWER_PRODUCER | {
     "EndTxn abort": ((0, EPOCH), (2, FENCED), (5, OK)),
 }
@@ -180,7 +180,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("situation", "request_name", "version"), CASES)
-def test_the_code(situation: str, request_name: str, version: int) -> None:
+def test_error_code_matches_the_table(situation: str, request_name: str, version: int) -> None:
     steps = TABLE[situation][request_name]
     expected = [code for first, code in steps if first <= version][-1]
     assert REQUESTS[request_name][0](SITUATIONS[situation](), version) is expected
@@ -215,8 +215,8 @@ def test_a_group_that_was_not_added(version: int, expected: ErrorCode) -> None:
 
 
 @pytest.mark.parametrize("version", range(6))
-def test_the_end_again_and_the_other_way(version: int) -> None:
-    """Below EndTxn v5 the epoch stands still; from there on the repeat comes with the old one."""
+def test_repeated_and_opposite_end_txn(version: int) -> None:
+    """Before EndTxn v5 the epoch does not change. From v5, the retry carries the previous epoch."""
     for commit in (True, False):
         _, producer = fresh()
         open_one(producer)
@@ -231,13 +231,13 @@ def test_the_end_again_and_the_other_way(version: int) -> None:
                     caller.producer_id,
                     caller.epoch + 1,
                 )
-        # Under transactions v2 a commit after an abort comes from a client whose transaction the broker ended.
+        # With transactions v2, a commit after an abort means that the broker ended the client's transaction.
         opposite = FENCED if version >= 5 and not commit else STATE
         assert caller.end_answer(version, commit=not commit).error_code is opposite
 
 
 def test_a_commit_that_overtakes_its_records() -> None:
-    """The Java client's sender may let it go first; told to come again it sends the records before it does."""
+    """The Java client may send EndTxn before its records. After a retriable error, it sends the records first."""
     _, producer = fresh()
     caller = Caller.of(producer)
     assert caller.commit(5) is LOADING
@@ -253,7 +253,7 @@ def test_a_commit_that_overtakes_its_records() -> None:
 
 @pytest.mark.parametrize("begin", ["AddPartitionsToTxn", "AddOffsetsToTxn", "Produce"])
 def test_two_open_transactions_and_one_offset(begin: str) -> None:
-    """Below TxnOffsetCommit v5 the second waits for the first to end; from there on it is told to abort."""
+    """Before TxnOffsetCommit v5, the second transaction waits for the first. From v5, it is told to abort."""
     world, first = fresh()
     one = Caller.of(first)
     assert one.commit_offset(5, 3) is OK
@@ -276,7 +276,7 @@ def test_two_open_transactions_and_one_offset(begin: str) -> None:
 
 
 @pytest.mark.parametrize("situation", ["after the timeout", "after an administrator", "older epoch"])
-def test_what_a_fenced_producer_tries_leaves_nothing(situation: str) -> None:
+def test_requests_of_a_fenced_producer_have_no_effect(situation: str) -> None:
     caller = SITUATIONS[situation]()
     for ask, versions in REQUESTS.values():
         if ask not in (Caller.init, Caller.abort, Caller.commit):

@@ -1,6 +1,7 @@
-"""A request whose answer got lost, sent again: it hears what the first one did, and does nothing twice.
+"""A request that is retried after a lost response gets the same result and is applied only once.
 
-In one process, over a kill, and over a clean restart: the client cannot tell what its connection was lost to.
+A client cannot tell why it lost its connection, so the tests retry in the same process, after a kill and after a
+clean restart.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ over_everything = pytest.mark.parametrize("between", ["nothing", "kill", "restar
 
 
 class Scene:
-    """One producer and its broker; `lose` is what happens to the connection."""
+    """One producer and its broker. `lose` simulates the loss of the connection."""
 
     def __init__(self, *, v2: bool, between: str) -> None:
         self.world = SimNode()
@@ -58,7 +59,7 @@ class Scene:
 
 @over_everything
 @pytest.mark.parametrize("version", [0, 3, 4, 5])
-def test_add_partitions(version: int, between: str) -> None:
+def test_add_partitions_is_idempotent(version: int, between: str) -> None:
     scene = Scene(v2=False, between=between)
     for _ in range(3):
         assert scene.caller.add_partitions(version, partitions=(0, 1)) is OK
@@ -71,7 +72,7 @@ def test_add_partitions(version: int, between: str) -> None:
 
 @over_everything
 @pytest.mark.parametrize(("add", "commit"), [(0, 0), (3, 3), (4, 4), (None, 5)])
-def test_offsets(add: int | None, commit: int, between: str) -> None:
+def test_offset_requests_are_idempotent(add: int | None, commit: int, between: str) -> None:
     scene = Scene(v2=commit == 5, between=between)
     for _ in range(3 if add is not None else 0):
         assert scene.caller.add_offsets(add or 0) is OK
@@ -87,7 +88,7 @@ def test_offsets(add: int | None, commit: int, between: str) -> None:
 
 @over_everything
 @pytest.mark.parametrize("version", [7, 9, 11, 12, 13])
-def test_produce(version: int, between: str) -> None:
+def test_produce_is_idempotent(version: int, between: str) -> None:
     scene = Scene(v2=version >= 12, between=between)
     if version < 12:
         assert scene.caller.add_partitions(3) is OK
@@ -105,8 +106,8 @@ def test_produce(version: int, between: str) -> None:
 @over_everything
 @pytest.mark.parametrize("commit", [True, False])
 @pytest.mark.parametrize("version", [1, 3, 5])
-def test_end(version: int, commit: bool, between: str) -> None:
-    """And the repeat leaves the transaction that follows alone."""
+def test_end_txn_is_idempotent(version: int, commit: bool, between: str) -> None:
+    """The retry also does not affect the next transaction."""
     scene = Scene(v2=version == 5, between=between)
     scene.producer.send("t", {0: [b"a"]})
     answers = []
@@ -134,9 +135,10 @@ def test_end(version: int, commit: bool, between: str) -> None:
 @pytest.mark.parametrize("version", [3, 4, 5, 6])
 @pytest.mark.parametrize("opened", [False, True])
 def test_init_producer_id_with_identity(opened: bool, version: int, between: str) -> None:
-    """KIP-360: the caller's own epoch, again, is the call whose answer it did not get; not a bump more.
+    """KIP-360: a second request with the caller's previous epoch is a retry, and does not bump the epoch again.
 
-    One bump also where a transaction is open: who names itself fences nobody else.
+    There is only one bump even with an open transaction, because a caller that gives its identity fences no other
+    instance.
     """
     scene = Scene(v2=False, between=between)
     if opened:
@@ -159,7 +161,7 @@ def test_init_producer_id_with_identity(opened: bool, version: int, between: str
 @over_everything
 @pytest.mark.parametrize("version", range(7))
 def test_init_producer_id_without_identity(version: int, between: str) -> None:
-    """Each is a new instance: each fences what was there, and the last one holds the id."""
+    """Each request counts as a new instance and fences the previous one. The last one holds the id."""
     scene = Scene(v2=True, between=between)
     caller = scene.caller.but(producer_id=-1, epoch=-1)
     for number in range(1, 4):
@@ -176,9 +178,8 @@ def test_init_producer_id_without_identity(version: int, between: str) -> None:
 
 
 @pytest.mark.parametrize("opened", [False, True])
-def test_init_producer_ids_at_the_same_time(opened: bool) -> None:
-    """Sent without waiting, by ten instances: answered in turn, none with CONCURRENT_TRANSACTIONS, each fencing the
-    one before."""
+def test_concurrent_init_producer_id_requests(opened: bool) -> None:
+    """Ten instances are served in order, without CONCURRENT_TRANSACTIONS, and each fences the previous one."""
     scene = Scene(v2=True, between="nothing")
     if opened:
         scene.producer.send("t", {0: [b"gone"]})
@@ -203,8 +204,10 @@ def test_init_producer_ids_at_the_same_time(opened: bool) -> None:
 
 
 def test_sequences_of_an_aborted_transaction_used_again() -> None:
-    """redpanda pull 5026: a client loses an answer, aborts, and uses the sequences for other records. Answered as a
-    repeat, these would be lost without a word: the batch that is there was aborted."""
+    """redpanda pull 5026: a client loses a response, aborts, and reuses the sequence numbers for other records.
+
+    Treating the new batch as a duplicate would silently lose it, because the stored batch was aborted.
+    """
     scene = Scene(v2=False, between="nothing")
     scene.producer.send("t", {0: [b"aborted"]})
     assert scene.producer.end(commit=False) is OK
@@ -223,8 +226,11 @@ def test_sequences_of_an_aborted_transaction_used_again() -> None:
 
 
 def test_sequences_of_an_aborted_transaction_used_again_for_fewer_records() -> None:
-    """librdkafka does so when a crash took the answer to a batch that its abort took back: no repeat, but no end of
-    that producer either, who aborts and counts on. What was committed keeps its sequences."""
+    """librdkafka does this when a crash lost the response to a batch that it then aborted.
+
+    The batch is not a duplicate, but the error must not be fatal: the producer aborts and continues. Committed
+    batches keep their sequence numbers.
+    """
     scene = Scene(v2=False, between="nothing")
     scene.producer.send("t", {0: [b"a", b"b", b"c"]})
     assert scene.producer.end(commit=False) is OK
@@ -243,9 +249,12 @@ def test_sequences_of_an_aborted_transaction_used_again_for_fewer_records() -> N
 
 
 @pytest.mark.parametrize("version", [0, 3, 4])
-def test_a_commit_of_offsets_that_waits_does_not_outlive_its_transaction(version: int) -> None:
-    """Below TxnOffsetCommit v5 it waits while another transaction holds the partition. A client that gives up, aborts
-    and begins anew, all under one epoch, must not find those offsets in its next transaction."""
+def test_waiting_offset_commit_does_not_outlive_its_transaction(version: int) -> None:
+    """Before TxnOffsetCommit v5, the request waits while another transaction holds the partition's offset.
+
+    A client that gives up, aborts and starts again in the same epoch must not find those offsets in its next
+    transaction.
+    """
     scene = Scene(v2=False, between="nothing")
     world = scene.world
     other = Producer(world.client(), "other")
@@ -269,8 +278,8 @@ def test_a_commit_of_offsets_that_waits_does_not_outlive_its_transaction(version
 
 
 @pytest.mark.parametrize("ended_by", ["timeout", "abort", "init"])
-def test_a_commit_of_offsets_waits_no_longer_than_its_own_transaction(ended_by: str) -> None:
-    """Its connection answers in order: whatever comes behind it would wait for the other's end as well."""
+def test_offset_commit_waits_no_longer_than_its_own_transaction(ended_by: str) -> None:
+    """Responses are sent in order, so later requests on the connection would also wait for the other transaction."""
     world = SimNode()
     create_topic(world.client(), "t", 2)
     other = Producer(world.client(), "other", timeout_ms=600_000)
@@ -300,8 +309,8 @@ def test_a_commit_of_offsets_waits_no_longer_than_its_own_transaction(ended_by: 
 
 @pytest.mark.parametrize("stop", ["kill", "cut_power"])
 @pytest.mark.parametrize("v2", [False, True], ids=["v1", "v2"])
-def test_a_commit_that_a_failed_flush_refused_is_no_success_after_a_crash(v2: bool, stop: str) -> None:
-    """At every turn: what PREPARING foretold of the id must not outlive the abort that it turned into."""
+def test_commit_rejected_by_a_failed_flush_does_not_succeed_after_a_crash(v2: bool, stop: str) -> None:
+    """Crashes at every iteration. The id's state in the PREPARING record must not survive the abort that followed."""
     refused = 0
     for turns in range(24):
         world = SimNode(flush_delay_ms=2.0)
@@ -320,15 +329,15 @@ def test_a_commit_that_a_failed_flush_refused_is_no_success_after_a_crash(v2: bo
         if producer.end(commit=True) is OK:
             assert read_all(world.client(), "t")[0] == [b"x"]
         else:
-            # Under the first protocol that may also say that nobody can tell (T5).
+            # With transactions v1, the error may also mean that the outcome is unknown (T5).
             refused += 1
     assert refused, "or the turns reach no refusal"
 
 
 @pytest.mark.parametrize("v2", [False, True], ids=["v1", "v2"])
 @pytest.mark.parametrize("call", ["end", "init"])
-def test_what_a_failed_store_never_took_is_no_success_when_it_is_asked_for_again(call: str, v2: bool) -> None:
-    """The id in memory is ahead of its record then: of the record alone, the repeat would hear success."""
+def test_retry_does_not_succeed_if_the_store_failed_to_record_the_request(call: str, v2: bool) -> None:
+    """The id's in-memory state is then ahead of its durable record, and must not make the retry succeed."""
     world = SimNode()
     create_topic(world.client(), "t", 2)
     producer = Producer(world.client(), "p", v2=v2)
@@ -354,8 +363,8 @@ def test_what_a_failed_store_never_took_is_no_success_when_it_is_asked_for_again
 
 
 @pytest.mark.parametrize("version", [1, 7, 9])
-def test_no_offset_is_told_after_the_store_has_failed(version: int) -> None:
-    """What an answered commit put into force may be missing in memory then."""
+def test_no_offset_is_returned_after_the_store_has_failed(version: int) -> None:
+    """The offsets of an acknowledged commit may then be missing from memory."""
     world = SimNode()
     create_topic(world.client(), "t", 1)
     world.disk.fail("flush", "metadata")

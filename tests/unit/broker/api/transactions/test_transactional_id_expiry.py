@@ -1,4 +1,4 @@
-"""Transactional ids that nobody uses expire (transactional.id.expiration.ms), and nothing else does with them."""
+"""Unused transactional ids expire after transactional.id.expiration.ms, and no other state expires with them."""
 
 from __future__ import annotations
 
@@ -51,8 +51,8 @@ def is_known(world: SimNode, name: str = "p") -> bool:
 
 
 @both_protocols
-def test_an_id_that_nobody_uses_expires_and_can_be_taken_anew(v2: bool) -> None:
-    """redpanda issue 15766 and pull 22943: its producer hears INVALID_PRODUCER_ID_MAPPING, not an unknown error."""
+def test_unused_id_expires_and_can_be_reused(v2: bool) -> None:
+    """redpanda issue 15766 and pull 22943: the producer gets INVALID_PRODUCER_ID_MAPPING, not an unknown error."""
     world = make_world()
     producer = started(world, v2=v2)
     producer.send("t", {0: [b"a"]})
@@ -79,9 +79,11 @@ def test_an_id_that_nobody_uses_expires_and_can_be_taken_anew(v2: bool) -> None:
     assert read_all(world.client(), "t")[0] == [b"a", b"b"]
 
 
-def test_an_expired_identity_does_not_come_back() -> None:
-    """KAFKA-18019 (apache/kafka pull 17822): A is fenced by B, both sleep until the id has expired. Were A given a new
-    epoch for its old identity, it would do again what B did. It has to start anew, from what B committed."""
+def test_expired_identity_cannot_be_resumed() -> None:
+    """KAFKA-18019 (apache/kafka pull 17822): B fences A, and both are idle until the id expires.
+
+    If A got a new epoch for its old identity, it would repeat B's work. It has to restart from what B committed.
+    """
     world = make_world()
     a = started(world)
     b = started(world)
@@ -120,7 +122,7 @@ def test_an_open_transaction_keeps_its_id(v2: bool, ending: str) -> None:
     assert read_all(world.client(), "t")[0] == ([] if ending == "cut_power" else [b"a"])
 
 
-def test_a_timeout_is_an_end_too() -> None:
+def test_timeout_counts_as_the_end_of_a_transaction() -> None:
     world = make_world()
     producer = started(world, timeout_ms=50_000)
     world.scheduler.advance(90_000)
@@ -132,7 +134,7 @@ def test_a_timeout_is_an_end_too() -> None:
 
 
 def test_a_prepared_transaction_keeps_its_id() -> None:
-    """KIP-939: nothing but its producer ends it."""
+    """KIP-939: only its producer can end a prepared transaction."""
     world = make_world(transaction_two_phase_commit=True)
     producer = TwoPhaseProducer(world.client(), "p")
     assert producer.init() is OK
@@ -148,7 +150,7 @@ def test_a_prepared_transaction_keeps_its_id() -> None:
 
 
 def test_a_vote_keeps_its_id() -> None:
-    """A member of a group transaction has no transaction open after its vote, but no outcome either."""
+    """After its vote, a member of a multi-producer transaction has neither an open transaction nor an outcome."""
     world = GroupWorld(**(SETTINGS | {"transactional_id_expiration_ms": 15_000}))
     producer = started(world, "member")
     world.enlist(producer)
@@ -164,7 +166,7 @@ def test_a_vote_keeps_its_id() -> None:
 @endings
 @pytest.mark.parametrize("use", ["init", "init again", "commit", "abort", "commit again"])
 @both_protocols
-def test_each_use_keeps_it_alive_also_over_starts(v2: bool, use: str, ending: str) -> None:
+def test_each_use_postpones_expiry_across_restarts(v2: bool, use: str, ending: str) -> None:
     world = make_world()
     producer = started(world, v2=v2)
     for _ in range(3):
@@ -191,7 +193,7 @@ def test_each_use_keeps_it_alive_also_over_starts(v2: bool, use: str, ending: st
 
 
 @endings
-def test_a_start_is_no_use(ending: str) -> None:
+def test_restart_does_not_postpone_expiry(ending: str) -> None:
     world = make_world()
     started(world)
     for _ in range(4):
@@ -203,8 +205,8 @@ def test_a_start_is_no_use(ending: str) -> None:
 
 
 @both_protocols
-def test_a_use_costs_no_write_of_its_own(v2: bool) -> None:
-    """One write of the id's record per transaction: the one that its end makes anyway."""
+def test_recording_a_use_needs_no_extra_write(v2: bool) -> None:
+    """The id's record is written once per transaction, by EndTxn."""
     world = make_world()
     producer = started(world, v2=v2)
 
@@ -227,9 +229,10 @@ def test_a_use_costs_no_write_of_its_own(v2: bool) -> None:
         assert world.scheduler.now_ms() - record.value["used_ms"] < 1_000
 
 
-def test_producers_without_an_id_are_not_hit() -> None:
-    """redpanda issues 22670 and 11597: an idempotent producer idle for longer than the transactional ids' time hears
-    OUT_OF_ORDER_SEQUENCE_NUMBER."""
+def test_idempotent_producers_are_not_affected() -> None:
+    """redpanda issues 22670 and 11597: an idempotent producer that was idle for longer than the expiry of
+    transactional ids got OUT_OF_ORDER_SEQUENCE_NUMBER.
+    """
     world = make_world(segment_bytes=1 << 16)
     client = world.client()
 
@@ -249,8 +252,8 @@ def test_producers_without_an_id_are_not_hit() -> None:
     assert not is_known(world, transactional.name)
 
 
-def test_a_sweep_takes_its_time() -> None:
-    """Thousands that expire together go in bounded pieces, with others' turns between; those in use are left alone."""
+def test_sweep_runs_in_bounded_steps() -> None:
+    """Thousands of ids expire in bounded steps, with other requests served in between. Ids in use are kept."""
     world = make_world()
     coordinator = world.node.coordinator
     many = 3 * IDS_PER_STEP + 500
@@ -276,7 +279,7 @@ def test_a_sweep_takes_its_time() -> None:
     assert world.node.store.count(keys.TXIDS) == 20
 
 
-def test_the_settings() -> None:
+def test_expiry_settings_have_kafka_defaults_and_are_dynamic() -> None:
     world = SimNode()
     create_topic(world.client(), "t", 2)
     names = "transactional.id.expiration.ms", "transaction.remove.expired.transaction.cleanup.interval.ms"

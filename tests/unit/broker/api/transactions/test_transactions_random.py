@@ -1,8 +1,8 @@
-"""Exactly-once loops over a node that dies in every way, by seed: what was read is there once, whole, and in order.
+"""Seeded exactly-once processing loops on a node that is killed, restarted and loses power.
 
-Each worker reads its offset, writes the number it finds there to both partitions, commits offset + 1 in the same
-transaction, and begins anew from its committed offset whenever anything went wrong. Zombies of it go on with what they
-hold. The oracle knows only the rule: the numbers in the output are 0 .. offset - 1, each once, in both partitions.
+Each worker reads its offset, writes that number to both output partitions, and commits offset + 1 in the same
+transaction. After any error it restarts from its committed offset, and its old instance may continue as a zombie.
+The checker requires each partition to hold the numbers 0 to offset - 1, once each and in order.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ TIMEOUT_MS = 20_000
 
 
 class Worker:
-    """One loop, a step at a time: each step is one request, so that others get between."""
+    """One processing loop. Each step sends one request, so that workers interleave."""
 
     def __init__(self, world: SimNode, number: int, random_: random.Random) -> None:
         self.world = world
@@ -35,10 +35,10 @@ class Worker:
         self.random = random_
         self.steps = self.loop()
         self.done = 0
-        """Transactions whose commit was answered."""
+        """The number of acknowledged commits."""
 
     def committed(self) -> int:
-        """The offset to go on from, when no transaction holds it any more."""
+        """Return the committed offset, once no transaction holds it."""
         client = self.world.client()
         for _ in range(10):
             answer = client.ask(
@@ -56,7 +56,7 @@ class Worker:
         raise AssertionError("the offset never became stable")
 
     def loop(self) -> Iterator[bool]:
-        """Each item says whether the node dies now."""
+        """Yield after each step whether the node must crash now."""
         while True:
             producer = Producer(self.world.client(), self.name, v2=self.v2, timeout_ms=TIMEOUT_MS)
             if producer.init() is not OK:
@@ -65,7 +65,7 @@ class Worker:
             yield from self.transactions(producer)
 
     def transactions(self, producer: Producer) -> Iterator[bool]:
-        """Until one of them fails: the next instance fences what is left."""
+        """Run transactions until one fails. The next instance fences whatever is left open."""
         offset = self.committed()
         while True:
             yield False
@@ -87,7 +87,9 @@ class Worker:
             self.done += commit
 
     def cut_short(self, producer: Producer, commit: bool) -> Iterator[bool]:
-        """The end is under way, written or flushed or answered or none of it, when everything dies."""
+        """Crash the node at some stage of EndTxn: before the write, before the flush, or before or after the
+        response.
+        """
         number = producer.end_request(commit)
         run_turns(self.world, self.random.randint(0, 8))
         answer = producer.client.answers.get(number)
@@ -101,7 +103,7 @@ class Worker:
         return producer.send("out", {partition: [value]}, add=False) == {partition: OK}
 
     def restart(self) -> None:
-        """Its process is gone, or believed to be: a zombie may go on."""
+        """Start a new instance. The old one may continue as a zombie."""
         self.steps = self.loop()
 
 
@@ -118,7 +120,7 @@ def check(world: SimNode, workers: list[Worker]) -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_each_number_once(seed: int) -> None:
+def test_each_number_is_processed_exactly_once(seed: int) -> None:
     random_ = random.Random(seed)
     world = SimNode(seed=seed, flush_delay_ms=2.0, flush_linger_ms=random_.choice([1, 20, 500]))
     create_topic(world.client(), "in", WORKERS)
@@ -143,7 +145,7 @@ def test_each_number_once(seed: int) -> None:
         elif dice < 0.15:
             run_turns(world, random_.randint(1, 5))
         elif dice < 0.2 and zombies:
-            # It goes on with its old identity until it hears that it is none; what it then starts is a successor.
+            # A zombie keeps its old identity until it is fenced, and then starts as a new instance.
             dies = next(zombies[random_.randrange(len(zombies))])
         else:
             dies = next(worker.steps)
@@ -158,5 +160,5 @@ def test_each_number_once(seed: int) -> None:
 
 
 def _die(world: SimNode, random_: random.Random) -> None:
-    """With whatever is in flight."""
+    """Stop the node with requests still in flight."""
     getattr(world, random_.choice(["kill", "cut_power", "restart"]))()

@@ -1,4 +1,4 @@
-"""Two-phase commit as KIP-939: no deadline, kept over everything, ended by whoever holds the id next."""
+"""Two-phase commit (KIP-939): the transaction has no deadline, survives restarts, and is ended by the id's holder."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_no_deadline_ends_it() -> None:
 @pytest.mark.parametrize("commit", [True, False])
 @pytest.mark.parametrize("ending", ["", "kill", "restart", "cut_power"])
 def test_a_new_producer_ends_what_the_former_one_prepared(ending: str, commit: bool, v2: bool) -> None:
-    """The first crashed after it had flushed; an outer coordinator knows the outcome."""
+    """The first producer crashed after its flush. An external coordinator knows the outcome."""
     made = world(flush_linger_ms=60_000)
     first = TwoPhaseProducer(made.client(), "p", v2=v2)
     first.init()
@@ -111,7 +111,7 @@ def test_keep_without_anything_prepared_is_a_plain_init() -> None:
     assert producer.end() is ErrorCode.none
 
 
-def test_what_was_answered_is_on_the_disk() -> None:
+def test_acknowledged_write_survives_a_power_cut() -> None:
     made = world(flush_linger_ms=60_000)
     producer = TwoPhaseProducer(made.client(), "p")
     producer.init()

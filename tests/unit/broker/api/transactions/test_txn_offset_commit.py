@@ -1,7 +1,7 @@
-"""Who may commit offsets of a group in a transaction (KIP-447), on the wire: by generation, member and instance, in
-classic groups and in those of the new protocol. The rules alone: test_groups_errors.py, test_consumer_commits.py.
+"""TxnOffsetCommit checks the generation, member id and instance id (KIP-447), in classic and KIP-848 groups.
 
-Whoever is refused holds nothing, and its transaction goes on.
+A rejected request holds no offsets, and its transaction continues. The rules are also tested without a broker in
+tests/unit/broker/groups/test_errors.py and tests/unit/broker/groups/consumer/test_commits.py.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ UNKNOWN = ErrorCode.unknown_member_id
 FENCED = ErrorCode.fenced_instance_id
 
 MEMBER_VERSION = 3
-"""Below it TxnOffsetCommit says nothing of members, and is trusted."""
+"""Older versions of TxnOffsetCommit carry no member fields, and are trusted."""
 
 
 class Who:
-    """The member that is in the group, as its own requests name it."""
+    """The identity that the group's member sends in its own requests."""
 
     def __init__(self, member: str = "", generation: int = -1, instance: str | None = None) -> None:
         self.member = member
@@ -53,7 +53,7 @@ def stable_classic(world: SimNode) -> Who:
 
 
 def rebalancing_classic(world: SimNode) -> Who:
-    """A second member wants in: the first may still commit for its generation."""
+    """A second member is joining. The first may still commit for its generation."""
     who = stable_classic(world)
     newcomer = Member(world.client(), "g", "t")
     first = newcomer.client.ask(ApiKey.JOIN_GROUP, 5, **newcomer.join_fields())
@@ -154,7 +154,7 @@ NOBODY_THERE = {
     "an unknown instance": UNKNOWN,
     "another member of the instance": UNKNOWN,
 }
-# Only classic groups look at the instance; those of the new protocol know their static members by epochs.
+# Only classic groups check the instance id. KIP-848 groups identify static members by their epochs.
 TABLE: dict[str, dict[str, ErrorCode]] = {
     "no group": dict.fromkeys(CHANGES, GENERATION) | {"nobody in particular": OK, "no generation": OK},
     "empty classic": NOBODY_THERE,
@@ -189,8 +189,8 @@ def test_who_may_commit(group: str, change: str, version: int) -> None:
 
 
 @pytest.mark.parametrize("version", [3, 4, 5])
-def test_a_restarted_instance_fences_the_one_before(version: int) -> None:
-    """A static member comes back under a new member id: what its former self sends is refused for good."""
+def test_restarted_instance_fences_its_predecessor(version: int) -> None:
+    """A static member returns with a new member id. Requests with the old id get a fatal error."""
     world = SimNode()
     create_topic(world.client(), "t", 2)
     former, present = static_classic(world), static_classic(world)
@@ -207,8 +207,8 @@ def test_a_restarted_instance_fences_the_one_before(version: int) -> None:
 
 
 @pytest.mark.parametrize("version", [3, 4, 5])
-def test_a_member_that_the_group_has_moved_on_from(version: int) -> None:
-    """KIP-447's own case: an owner that slept through a rebalance must not commit what its successor works on."""
+def test_member_of_an_old_generation_cannot_commit(version: int) -> None:
+    """KIP-447: a member that missed a rebalance must not commit offsets of partitions that have a new owner."""
     world = SimNode()
     create_topic(world.client(), "t", 2)
     sleeper = Member(world.client(), "g", "t", session_timeout_ms=6_000).settle()
@@ -228,8 +228,8 @@ def test_a_member_that_the_group_has_moved_on_from(version: int) -> None:
 
 
 @pytest.mark.parametrize("version", [3, 4])
-def test_a_member_that_the_group_moves_on_from_while_its_commit_waits(version: int) -> None:
-    """Another transaction holds the offset, so this one waits; when its turn comes its generation is over."""
+def test_waiting_commit_is_rejected_if_its_generation_ends(version: int) -> None:
+    """The commit waits for another transaction that holds the offset, and the group rebalances meanwhile."""
     world = SimNode()
     create_topic(world.client(), "t", 2)
     other = Producer(world.client(), "other")
