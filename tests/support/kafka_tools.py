@@ -37,6 +37,11 @@ TIMEOUT_S = 60.0
 JAVA = ("java", "-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Xlog:disable")
 
 
+def _environment() -> dict[str, str]:
+    """Leave out JAVA_TOOL_OPTIONS: the JVM announces it on stderr, which tests parse as the tool's output."""
+    return {name: value for name, value in os.environ.items() if name != "JAVA_TOOL_OPTIONS"}
+
+
 class KafkaTools:
     """Runs the tools against one broker. Their common classes are archived once, for a faster start."""
 
@@ -70,7 +75,12 @@ class KafkaTools:
         set.
         """
         done = subprocess.run(
-            self.command(tool, *args), input=stdin, text=True, capture_output=True, timeout=TIMEOUT_S
+            self.command(tool, *args),
+            input=stdin,
+            env=_environment(),
+            text=True,
+            capture_output=True,
+            timeout=TIMEOUT_S,
         )
         text = done.stdout + done.stderr
         assert (done.returncode != 0) is fails, f"{tool} {args} ended with {done.returncode}:\n{text}"
@@ -80,6 +90,7 @@ class KafkaTools:
         """Start a long-running tool. The caller must stop it."""
         return subprocess.Popen(
             self.command(tool, *args),
+            env=_environment(),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,

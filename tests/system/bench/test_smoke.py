@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
@@ -18,10 +19,14 @@ from bench.load import JavaLoad, LoadFailed
 from bench.report import Result
 from bench.setting import KAFKA, SEALOG, Setting
 from bench.workloads import WORKLOADS
+from tests.support.campaigns import SOAK_VARIABLE
 from tests.support.kafka_process import require_kafka
 from tests.support.shim import require
 
-BESIDE_KAFKA = ("end-to-end", "bulk")
+# All tests share one JVM, so they run in one worker.
+pytestmark = pytest.mark.xdist_group("bench")
+
+BESIDE_KAFKA = ("end-to-end", "bulk") if os.environ.get(SOAK_VARIABLE) == "1" else ("end-to-end",)
 """Beside Kafka these alone: its start is what takes the time."""
 
 IN_TESTS_SPARK = "spark"

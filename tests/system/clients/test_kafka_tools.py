@@ -98,6 +98,7 @@ def test_topics_and_configs_are_kept_over_a_restart(
     assert topic not in tools.run("topics", "--list").split()
 
 
+@pytest.mark.soak
 def test_settings_of_the_broker(tools: KafkaTools) -> None:
     tools.run("configs", "--alter", "--broker", "1", "--add-config", "message.max.bytes=3000000")
     tools.run("configs", "--alter", "--broker-defaults", "--add-config", "message.max.bytes=2500000")
@@ -218,6 +219,7 @@ def perf(topic: str, records: int) -> list[str]:
     return ["--topic", topic, "--num-records", str(records), "--record-size", "100", "--throughput", "-1"]
 
 
+@pytest.mark.soak
 def test_performance_tools(tools: KafkaTools, unique: Callable[[str], str]) -> None:
     topic = unique("perf")
     tools.run("topics", "--create", "--topic", topic, "--partitions", "4")
