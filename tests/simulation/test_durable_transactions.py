@@ -13,11 +13,12 @@ from tests.simulation.__main__ import command
 from tests.simulation.engine.cluster_plan import FIRST_DURABLE_SEED, draw_for
 from tests.simulation.engine.simulation import simulate
 from tests.simulation.history.violations import DURABLE_ABORTED
+from tests.support.campaigns import campaign_size
 from txn.core.identities import Identities
 
 SEEDS = {
-    1: range(FIRST_DURABLE_SEED, FIRST_DURABLE_SEED + 100),
-    3: range(FIRST_DURABLE_SEED, FIRST_DURABLE_SEED + 20),
+    1: range(FIRST_DURABLE_SEED, FIRST_DURABLE_SEED + campaign_size("SEALOG_DURABLE_SEEDS", 50, soak=400)),
+    3: range(FIRST_DURABLE_SEED, FIRST_DURABLE_SEED + campaign_size("SEALOG_DURABLE_SEEDS", 10, soak=80)),
 }
 
 
@@ -38,6 +39,8 @@ def test_the_checker_notices_a_broker_without_durable_transactions(nodes: int) -
 
     with patch.object(Identities, "_configure", never_durable):
         found = (
-            violation for seed in SEEDS[nodes] for violation in simulate(draw_for(seed, nodes)).violations
+            violation
+            for seed in range(FIRST_DURABLE_SEED, FIRST_DURABLE_SEED + 200)
+            for violation in simulate(draw_for(seed, nodes)).violations
         )
         assert any(violation.startswith(DURABLE_ABORTED) for violation in found)

@@ -465,9 +465,21 @@ def keeps_the_intention():
     return mock.patch.object(Merging, "done_ops", return_value=[])
 
 
-MUTANTS = {merges_where_they_are: (2, 24), keeps_the_intention: (0, 24)}
+def merge_and_check():
+    cluster, writers = world(81, 3, 1, 3)
+    answers = ask(cluster, 0, 2)
+    cluster.run_until(lambda: answers, max_ms=10_000)
+    assert answers[0].changed
+    cluster.advance(1000)
+    assert on_record(cluster) is None, "the merge is still on record"
+    cluster.run_until(lambda: cluster.leader("t", 0)[0] >= 0, max_ms=5000)
+    check(cluster, writers)
 
 
-@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)
+def test_merge_scenario_passes_without_a_planted_fault():
+    merge_and_check()
+
+
+@pytest.mark.parametrize("mutant", [merges_where_they_are, keeps_the_intention])
 def test_a_wrong_broker_is_found(mutant):
-    must_be_found(merge_through_faults, mutant, *MUTANTS[mutant])
+    must_be_found(lambda seed: merge_and_check(), mutant, 0, 1)

@@ -222,11 +222,16 @@ def test_an_answer_before_it_is_sealed_is_found():
             return SealResponse(SealStatus.SEALED)
         return await seal(self, hosted, segment_id)
 
-    with mock.patch.object(seals.SealHandler, "_seal", mutant):
+    def states_when_answered():
         cluster, _ = world(51)
+        for disk in cluster.disks.values():
+            disk.flush_delay_ms = 30.0  # Sealing must take longer than the response does.
         assert layout(cluster, "seal", "t", partition=1).changed
-        leader = replicas(cluster, 1)[leader_of(cluster, 1)]
-        assert [state for _, state in states(leader)] != ["SEALED", "WRITABLE"]
+        return [state for _, state in states(replicas(cluster, 1)[leader_of(cluster, 1)])]
+
+    assert states_when_answered() == ["SEALED", "WRITABLE"]
+    with mock.patch.object(seals.SealHandler, "_seal", mutant):
+        assert states_when_answered() != ["SEALED", "WRITABLE"]
 
 
 async def never_answers(self, hosted, segment_id):

@@ -152,7 +152,7 @@ def keeps_what_came_before() -> Iterator[None]:
 
 WITHIN = 60
 PLANTED = [
-    Planted(before_it_is_stable, 4),
+    Planted(before_it_is_stable, 15),
     Planted(without_what_follows, 0),
     Planted(list_comes_later, 0),
     Planted(offsets_move_up, 0),
