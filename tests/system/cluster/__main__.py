@@ -1,4 +1,4 @@
-"""`python -m tests.system.cluster`: faults on a cluster of real processes, on demand."""
+"""`python -m tests.system.cluster`: injects faults into a cluster of real processes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.system.cluster.harness.machines import RaftishCluster
 @click.option("--target", type=click.Choice(["brokers", "logs"]), default="brokers", show_default=True)
 @click.option("--keep", metavar="DIR", help="Where data and logs of the nodes stay.  [default: removed]")
 def main(faults: int, seed: int | None, nodes: int, target: str, keep: str | None) -> None:
-    """Kill, stop, cut off and slow down the nodes of a cluster under load, and judge what clients saw."""
+    """Kill, pause, partition and slow down the nodes of a cluster under load, and check what clients observed."""
     seed = seed or random.randrange(1, 1 << 31)
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(keep or scratch)

@@ -1,7 +1,9 @@
 """A replicated log as a process: `python -m tests.system.cluster.raft_service '{"node": 1, ...}'`.
 
-A client sends lines of JSON: {"op": "append", "group": g, "text": ...}, {"op": "read", "group": g}, {"op": "status"};
-each gets one line back, an append when it is committed. A hasty service is wrong on purpose: it does not wait.
+A client sends JSON lines: {"op": "append", "group": g, "text": ...}, {"op": "read", "group": g} or {"op":
+"status"}. Each
+gets a one-line response, which for an append is sent once it commits. A `hasty` service is deliberately broken: it
+responds without waiting for the commit.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ CONFIG = Config(election_timeout_ms=400, heartbeat_ms=60, retry_ms=200)
 
 
 class Texts:
-    """A group's state: what was appended, in order."""
+    """The state machine of a Raft group: the appended strings, in order."""
 
     def __init__(self):
         self.texts = []
@@ -43,7 +45,7 @@ class Texts:
 
 
 class Receiver:
-    """The host and its transport need each other."""
+    """Breaks the construction cycle between the host and its transport."""
 
     host: Host
 

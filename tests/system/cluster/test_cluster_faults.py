@@ -1,7 +1,6 @@
-"""Clusters of real processes under faults: nothing acknowledged is lost, and service comes back each time.
+"""Clusters of real processes under faults: no acknowledged data is lost, and service resumes after each fault.
 
-SEALOG_CLUSTER_FAULTS: how many faults the brokers get, by default one of each kind.
-SEALOG_CLUSTER_SEED: repeats a plan.
+SEALOG_CLUSTER_FAULTS sets the number of faults (default: one of each kind). SEALOG_CLUSTER_SEED reproduces a plan.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ def test_logs_lose_nothing_under_every_kind_of_fault(tmp_path):
 
 
 def test_a_log_that_acknowledges_too_early_is_found_out(tmp_path):
-    """Cut off each node in turn: whoever leads goes on telling its writers that all is well."""
+    """Isolate each node in turn. An isolated leader keeps acknowledging writes that are then lost."""
     plan = [Trouble((Fault("isolate", node),), 1.5, False) for node in NODES]
     with RaftishCluster(tmp_path, groups=1, hasty=True) as cluster:
         load = LineLoad(cluster, 1)
@@ -61,7 +60,7 @@ def test_a_log_that_acknowledges_too_early_is_found_out(tmp_path):
 
 def test_brokers_lose_nothing_and_come_back_after_every_fault(tmp_path):
     seed, times = chosen_seed(), ServiceTimes()
-    # In parts: what a client library's own assertion takes with it is one part, which is run once more.
+    # Run in parts, so that an assertion failure in a client library repeats only one part.
     for part, begin in enumerate(range(0, FAULTS, FAULTS_AT_A_TIME)):
         count = min(FAULTS_AT_A_TIME, FAULTS - begin)
         times.add(isolated(shake_brokers, tmp_path / f"part-{part}", seed + part, count))

@@ -1,4 +1,4 @@
-"""Three real broker processes as one: stock clients through the death of leaders and through clean stops."""
+"""Stock clients on a three-process cluster, across leader kills and clean stops."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def producer(brokers, name):
 
 
 def commit(made, value):
-    """One record in each of two topics, however often it takes; how many attempts were aborted."""
+    """Commit one record to each of two topics, retrying until it succeeds. Returns the number of aborted attempts."""
     aborted = 0
     ends = time.monotonic() + PATIENCE_S
     while True:

@@ -1,4 +1,4 @@
-"""Three real processes that compact, each with a worker of its own: stock clients, kills, a node that was away."""
+"""Compaction on three real processes, each with its own worker, with stock clients, kills and a node that was down."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class CompactingBrokers(Brokers):
 
 
 def write(brokers, table, rounds, *, transactional):
-    """Rounds over all keys; some are deleted. Transactions that are aborted stand between those that are not."""
+    """Write all keys in rounds, deleting some. Aborted transactions are interleaved with committed ones."""
     config = {
         "bootstrap.servers": brokers.bootstrap,
         "enable.idempotence": True,
@@ -64,7 +64,7 @@ def write(brokers, table, rounds, *, transactional):
 
 
 def read(brokers):
-    """(how many records, the table that they make)"""
+    """Read the topic and return (record count, latest value per key)."""
     consumer = Consumer(
         {
             "bootstrap.servers": brokers.bootstrap,
@@ -122,7 +122,7 @@ def through_compaction(folder):
         brokers.launch(away)
         brokers.leader()
         wait_until(lambda: "installed the leader's segments" in brokers.log(away), "it was to fetch segments")
-        # It leads with what it has.
+        # Make the node serve from its own data.
         for node in others[:1]:
             brokers.kill(node)
         write(brokers, table, 2, transactional=True)
@@ -133,7 +133,7 @@ def through_compaction(folder):
 
 
 def are_well(brokers, folder):
-    """What the nodes have left, read as files."""
+    """Check the files that the nodes left on disk."""
     for node in brokers.nodes:
         root = str(folder / str(node))
         checked = CliRunner().invoke(main, ["check", root])
@@ -151,15 +151,17 @@ def test_a_table_on_three_nodes(tmp_path):
 
 
 def rewritten_before(brokers, node, *, or_looked_at=False):
-    """The ranges in which compaction has made files of what came before them; or has seen that there is none to make,
-    as they came from another node."""
+    """Return the ranges whose inherited segments compaction has rewritten.
+
+    With `or_looked_at`, include ranges that needed no rewrite because their files came from another node.
+    """
     found = set()
     for path in brokers.range_files(node, "compacted"):
         try:
-            # After the CRC; changed as one, by its name.
+            # Skip the CRC. The file is replaced atomically by a rename.
             names = msgpack.unpackb(path.read_bytes()[4:])
         except FileNotFoundError:
-            continue  # its range has gone meanwhile
+            continue  # the range was deleted meanwhile
         group = int(path.parent.name)
         for number, generation, cleaned_ms, _, _, listed in names:
             is_done = cleaned_ms is not None if or_looked_at else generation > listed
@@ -169,24 +171,24 @@ def rewritten_before(brokers, node, *, or_looked_at=False):
 
 
 def joined(brokers, node):
-    """How many files were made of several segments."""
+    """Count the files that were merged from several segments."""
     count = 0
     for path in brokers.range_files(node):
-        # The nodes are at work: a file may be gone, or its header block not whole yet. `are_well` looks for damage.
+        # On a running node a file may vanish or have an incomplete header block. `are_well` checks for damage.
         with contextlib.suppress(FileNotFoundError, CorruptLog), path.open("rb") as file:
             count += len(decode_header_block(file.read(HEADER_BLOCK_BYTES), path.name).ids) > 1
     return count
 
 
 def through_reshapes(folder):
-    """A split and a merge before compaction and after it, with a node away over one of them."""
+    """Split and merge before and after compaction, with a node down during one of the changes."""
     with CompactingBrokers(folder) as brokers:
         admin = AdminClient({"bootstrap.servers": brokers.bootstrap})
         config = {**TABLE, "segment.ms": "1500", "delete.retention.ms": "3000"}
         admin.create_topics([NewTopic("table", PARTITIONS, 3, config=config)])["table"].result(PATIENCE_S)
         table = {}
         write(brokers, table, 9, transactional=True)
-        # Before anything of it is compacted, perhaps.
+        # The range may not have been compacted yet.
         assert len(asked(brokers, lambda client: client.merge("table", 0, 1)).ranges) == 1
         write(brokers, table, 30, transactional=False)
         wait_until(

@@ -1,4 +1,4 @@
-"""A real librdkafka asks a node for its group's coordinator, and that node knows no controller."""
+"""librdkafka sends FindCoordinator to a node that currently knows no controller."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.system.cluster.harness.machines import BrokerCluster
 
 TIMEOUT_S = 30.0
 QUIET_S = 1.1
-"""librdkafka asks the node that it used last, by whole seconds."""
+"""librdkafka picks the most recently used node, with a resolution of whole seconds."""
 
 
 def commit_to(producer, partitions):
@@ -25,7 +25,7 @@ def commit_to(producer, partitions):
 
 
 def test_offsets_are_sent_though_the_node_that_is_asked_knows_no_controller(tmp_path):
-    """librdkafka 2.16 asks three times, and then waits beyond all its timeouts for a connection to come or go."""
+    """librdkafka 2.16 tries three times, then waits for a connection state change, ignoring all of its timeouts."""
     with BrokerCluster(tmp_path) as cluster:
         common = {"bootstrap.servers": cluster.bootstrap, "log_level": 0}
         admin = AdminClient(common)

@@ -1,6 +1,6 @@
-"""Real processes in a cluster, and the layout of a topic as an operator sees and changes it.
+"""Viewing and changing a topic's layout on a cluster of real processes.
 
-SEALOG_RESHAPE_ROUNDS: how often it is changed over kills, 6 by default.
+SEALOG_RESHAPE_ROUNDS sets the number of layout changes with kills (default 6).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from wire.errors import ErrorCode, KafkaError
 
 
 def nodes_of(brokers):
-    """Which nodes have the topic's ranges; None while something is on the move."""
+    """Return the nodes that hold the topic's ranges, or None while replicas are moving."""
     seen = status(brokers, 0)
     ranges = [one for one in seen.ranges if one.name != "metadata"] if seen is not None else []
     if any(one.learners for one in ranges):
@@ -87,7 +87,7 @@ def sealed_and_planned(folder):
         wrong = run(brokers, 2, "seal", "t", "--partition", "99")
         assert wrong.exit_code != 0
         assert "unknown_topic_or_partition" in wrong.output
-        # What leaders say of their load reaches whoever is asked.
+        # Load statistics from the leaders eventually reach the node that is queried.
         deadline = time.monotonic() + PATIENCE_S
         seen = set()
         while len(seen) < 3:
@@ -95,7 +95,7 @@ def sealed_and_planned(folder):
             plan = run(brokers, len(acked) % 3, "layout", "t", "--plan").output
             seen |= set(re.findall(r"none +(\d+-\d+) +0\.[1-9]+\d* MB/s", plan))
             assert time.monotonic() < deadline, f"{plan}\n{brokers.logs()}"
-        # A kill and a start: what was sealed is there, on all nodes.
+        # Sealed segments survive a kill and restart on all nodes.
         leader = brokers.leader()
         brokers.kill(leader)
         brokers.launch(leader)
@@ -117,7 +117,7 @@ def over_kills(folder):
             if round_ % 2:
                 changed(brokers, lambda client: client.split("t", (1, 2, 4)), 4)
             else:
-                # Whoever is the controller is killed while replicas move, or a moment before or after.
+                # Kill the controller during the replica moves, or just before or after them.
                 killer = threading.Timer(0.15 * round_, lambda: again(brokers, brokers.leader()))
                 killer.start()
                 changed(brokers, lambda client: client.merge("t", 0, 5), 1)
@@ -136,7 +136,7 @@ def again(brokers, node):
 
 
 def changed(brokers, call, ranges):
-    """Asked again where the controller goes, where a node is away as it begins, and where it takes its time."""
+    """Apply a layout change, retrying if the controller fails, a node is down, or the change takes too long."""
     deadline = time.monotonic() + 2 * PATIENCE_S
     while True:
         try:

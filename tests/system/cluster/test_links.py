@@ -1,4 +1,4 @@
-"""The proxy between nodes: what each way lets through."""
+"""Tests of the proxy that injects network faults between nodes."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from tests.system.cluster.harness.links import Links
 from tests.system.cluster.harness.times import ServiceTimes, share_of
 
 QUIET_S = 0.3
-"""So long nothing came where nothing may come; where something must come it is waited for."""
+"""How long to wait before concluding that nothing arrives."""
 
 
 class Pair:
-    """Node 1 dials node 2, which answers by hand."""
+    """A connection from node 1 to node 2, with both ends driven by the test."""
 
     def __init__(self):
         nodes = {node: ("127.0.0.1", free_port()) for node in (1, 2)}

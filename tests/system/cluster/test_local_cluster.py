@@ -1,4 +1,4 @@
-"""`./run cluster`, without the shell around it: it starts, shows itself, and ends."""
+"""The module behind `./run cluster` starts a cluster, prints its status, and stops on Ctrl-C."""
 
 from __future__ import annotations
 

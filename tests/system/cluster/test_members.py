@@ -1,4 +1,4 @@
-"""Nodes that come and go while real brokers serve, by the commands an operator types."""
+"""Adding and removing nodes with the operator's commands while real brokers serve clients."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.system.crash.clients import RDKAFKA
 
 
 class Load(threading.Thread):
-    """One idempotent producer that is never started anew: no delivery may fail, whatever becomes of the nodes."""
+    """One idempotent producer that is never restarted. No delivery may fail, whatever happens to the nodes."""
 
     def __init__(self, bootstrap):
         super().__init__(daemon=True)
@@ -76,7 +76,7 @@ def members(brokers, node):
 
 
 def come_in(brokers, told):
-    """A node more, told of `told`; its number."""
+    """Add a node with `told` as its peers, and return its id."""
     node = brokers.newcomer(told)
     brokers.launch(node)
     added = command(brokers, told[0], "add", str(node), "--peer", brokers.places[node], "--timeout", "60")
@@ -92,7 +92,7 @@ def test_three_nodes_become_five_and_two_of_the_first_go_under_load(tmp_path):
         load = Load(brokers.bootstrap)
         load.start()
         load.goes_on(brokers)
-        # The fourth is told of one node alone, the fifth of all.
+        # The fourth node's --peers lists only one existing node, and the fifth's lists all.
         assert come_in(brokers, [0]) == 3
         assert come_in(brokers, [0, 1, 2, 3]) == 4
         assert members(brokers, 4) == ({0, 1, 2, 3, 4}, set())
@@ -111,7 +111,7 @@ def test_three_nodes_become_five_and_two_of_the_first_go_under_load(tmp_path):
             load.goes_on(brokers)
         assert members(brokers, stays) == ({stays, 3, 4}, set())
 
-        # What the log says is what counts, not the --peers with which they were started.
+        # The membership in the log takes precedence over the --peers option.
         for node in (stays, 3, 4):
             assert brokers.terminate(node) == 0
             load.goes_on(brokers, 3)

@@ -1,4 +1,4 @@
-"""Real nodes whose ranges have groups of their own come and go, by the commands an operator types, under load."""
+"""Adding and removing nodes that hold range replicas, with the operator's commands and under load."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.system.crash.isolated import isolated
 
 
 class Load(threading.Thread):
-    """One idempotent producer that is never started anew: no delivery may fail."""
+    """One idempotent producer that is never restarted. No delivery may fail."""
 
     def __init__(self, bootstrap):
         super().__init__(daemon=True)
@@ -54,7 +54,7 @@ class Load(threading.Thread):
 
 
 def held(brokers, asked, node):
-    """How many ranges a node holds, the metadata not counted; None while something is on the move."""
+    """Count the ranges on a node, excluding metadata. Returns None while replicas are moving."""
     seen = status(brokers, asked)
     ranges = [one for one in seen.ranges if one.name != "metadata"] if seen is not None else []
     if not ranges or any(one.learners or len(one.replicas) != 3 for one in ranges):
@@ -63,7 +63,7 @@ def held(brokers, asked, node):
 
 
 def is_created(admin, factor=3):
-    """Who asks while another node comes to lead the metadata is cut off, and asks again."""
+    """A controller change closes the request's connection, so the caller must retry."""
     try:
         admin.create_topics([NewTopic("t", PARTITIONS, factor)])["t"].result(PATIENCE_S)
     except KafkaException as refused:
@@ -78,7 +78,7 @@ def through_changes(folder):
         load = Load(brokers.bootstrap)
         load.start()
         load.goes_on(brokers, 200)
-        # A node comes in, and takes replicas.
+        # A new node joins and receives replicas.
         node = brokers.newcomer([0])
         brokers.launch(node)
         added = command(brokers, 0, "add", str(node), "--peer", brokers.places[node], "--timeout", "60")
@@ -86,7 +86,7 @@ def through_changes(folder):
         assert f"node {node} has joined" in added.output
         until(lambda: held(brokers, 0, node) == 2, f"it gets no replicas\n{brokers.logs()}")
         load.goes_on(brokers)
-        # Killed and started again it has what it had, and finds the others, though it was told of one alone.
+        # After a kill it keeps its replicas and finds all nodes, although its --peers lists only one.
         brokers.kill(node)
         load.goes_on(brokers)
         brokers.launch(node)
@@ -94,7 +94,7 @@ def through_changes(folder):
             lambda: (seen := status(brokers, 0)) and not any(one.away for one in seen.nodes),
             f"it does not come back\n{brokers.logs()}",
         )
-        # One of the first goes: the one that it was told of. Its replicas go first.
+        # Remove that original node. Its replicas are moved away first.
         removed = command(brokers, 1, "remove", "0", "--yes", "--timeout", "120")
         assert removed.exit_code == 0, f"{removed.output}\n{brokers.logs()}"
         assert "moving replicas off node 0" in removed.output
@@ -103,13 +103,13 @@ def through_changes(folder):
         assert "was removed from its cluster" in brokers.log(0)
         assert (folder / "0" / REMOVED).exists()
         assert not list((folder / "0" / "ranges").iterdir())
-        # What a node knows of the ranges that others lead comes a moment later.
+        # A node learns about ranges led by other nodes with a short delay.
         until(
             lambda: [held(brokers, 1, one) for one in (1, 2, node)] == [3, 3, 3],
             f"the others do not have all\n{brokers.logs()}",
         )
         load.goes_on(brokers)
-        # Its number is not given again.
+        # A removed node's id cannot be reused.
         again = command(brokers, 1, "add", "0", "--peer", brokers.places[0], "--no-wait")
         assert again.exit_code != 0
         assert "its id cannot be reused" in again.output

@@ -1,4 +1,4 @@
-"""A cluster of real brokers as its operator meets it: seen, drained, restarted node by node, with clients at work."""
+"""Operating a cluster of real brokers under client load: status, drain and rolling restart."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def until(condition, what):
 
 
 def status(brokers, node):
-    """None where the node gives none at the moment."""
+    """Return the cluster status from a node, or None if it is unavailable."""
     try:
         with ClusterClient(address(brokers, node), timeout_s=10) as client:
             return client.status()
@@ -58,13 +58,13 @@ def make_topic(brokers, name):
 
 
 def led(brokers, node, name):
-    """Who leads a topic's only range, as this node knows."""
+    """Return the leader of a single-range topic, according to `node`."""
     seen = status(brokers, node)
     return next((one.leader for one in seen.ranges if one.name.startswith(f"{name} ")), -1) if seen else -1
 
 
 class Work(threading.Thread):
-    """One idempotent producer that is never started anew; `errors` are what its deliveries came to."""
+    """One idempotent producer that is never restarted. `errors` collects its delivery errors."""
 
     def __init__(self, bootstrap):
         super().__init__(daemon=True)
@@ -113,7 +113,7 @@ def test_it_is_seen_from_any_node_and_drained_under_load(brokers, work):
     assert re.search(
         r"^cluster \w+ is \w+: 3 nodes, 2 ranges, the controller is node \d$", picture, re.MULTILINE
     )
-    # Under load a follower may be an entry behind: that is another sign.
+    # Under load a follower may lag by an entry, which is drawn with a different symbol.
     assert picture.count("○") + picture.count("◐") == 6, "two nodes follow in each, and the legend"
     for words, said in (
         (("add", "7", "--peer", "nowhere"), "invalid peer address"),
@@ -124,7 +124,7 @@ def test_it_is_seen_from_any_node_and_drained_under_load(brokers, work):
         assert refused.exit_code == 1
         assert said in refused.output
     assert "use an odd number of nodes" in command(brokers, other, "remove", str(other), "--dry-run").output
-    # A leader that is new notes the nodes a moment later.
+    # A new leader learns the nodes' state with a short delay.
     dry = until(
         lambda: (
             "not known" not in (found := command(brokers, other, "drain", str(leader), "--dry-run").output)
@@ -181,7 +181,7 @@ def test_a_rolling_restart_fails_no_record_and_makes_no_producer_begin_anew(brok
     addresses = [("127.0.0.1", port) for port in brokers.ports.values()]
     lines = list(evidence.read_batches(addresses, "work", 0, 0, work.delivered - 1))
     told = [re.findall(r"-?\d+", line.split(" leader epoch ")[0]) for line in lines]
-    # Its epoch is the first one still, and its sequences are the offsets: nothing is there twice.
+    # The producer still has its first epoch and its sequences equal the offsets, so there are no duplicates.
     assert {(producer, epoch) for _, _, producer, epoch, _, _ in told} == {(told[0][2], "0")}
     assert all((first, last) == (low, high) for first, last, _, _, low, high in told)
     assert len({line.split(" leader epoch ")[1].split(":")[0] for line in lines}) > 1

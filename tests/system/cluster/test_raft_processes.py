@@ -1,4 +1,4 @@
-"""Three real processes on this machine: killed, stopped and started again, they lose nothing that they acknowledged."""
+"""Three real Raft processes lose no acknowledged entry when they are killed, stopped and restarted."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Cluster:
             await process.wait()
 
     async def ask(self, node, timeout_s=5, **request):
-        """The answer, or None where none came."""
+        """Send a request and return the response, or None if there was none."""
         with contextlib.suppress(OSError, TimeoutError, ValueError):
             async with asyncio.timeout(timeout_s):
                 reader, writer = await asyncio.open_connection(*self.listens[node])
@@ -76,7 +76,7 @@ class Cluster:
 
 
 async def write(cluster, group, name, acknowledged, stop):
-    """Append until told to stop; a text that is not acknowledged is never sent again."""
+    """Append until `stop` is set. An unacknowledged string is never resent."""
     node = random.choice(NODES)
     for number in range(1_000_000):
         if stop.is_set():
@@ -152,10 +152,10 @@ def test_nothing_acknowledged_is_lost_when_processes_are_killed_and_stopped(tmp_
     logs, acknowledged = asyncio.run(run(tmp_path))
     for texts, told in zip(logs, acknowledged, strict=True):
         assert len(texts) == len(set(texts))
-        assert len(told) > 5  # of some 150 of all groups; how they share a loaded machine is left open
+        assert len(told) > 5  # of about 150 in total; the groups may share a loaded machine unevenly
         assert set(told) <= set(texts), sorted(set(told) - set(texts))[:5]
         for writer in ("w0-", "w1-"):
-            # What one writer was told of, one after another, stands in that order.
+            # Each writer's acknowledged entries appear in the order in which it wrote them.
             numbers = [int(text[3:]) for text in texts if text.startswith(writer)]
             assert numbers == sorted(numbers)
     stderr = [path.read_text() for path in tmp_path.glob("*.log")]

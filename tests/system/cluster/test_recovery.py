@@ -1,5 +1,7 @@
-"""Three real nodes under transactions; two are killed for good, and the third goes on alone, by the commands that an
-operator types. Then two new nodes come, and hold everything."""
+"""Unsafe recovery with the operator's commands, on three real nodes under transactional load.
+
+Two nodes are lost permanently and the third continues alone. Two new nodes then join and replicate all data.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,7 @@ from tests.system.crash.isolated import isolated
 
 
 class Transactions(threading.Thread):
-    """One after the other, each over all partitions, until something fails or it is stopped."""
+    """Runs transactions over all partitions, one after another, until one fails or it is stopped."""
 
     def __init__(self, bootstrap, name):
         super().__init__(daemon=True)
@@ -47,7 +49,7 @@ class Transactions(threading.Thread):
                 self.producer.commit_transaction(PATIENCE_S)
                 self.committed.append(number)
         except KafkaException:
-            pass  # its nodes are gone
+            pass  # the producer's nodes are gone
 
     def goes_on(self, brokers, count=20):
         before = len(self.committed)
@@ -55,7 +57,7 @@ class Transactions(threading.Thread):
 
 
 def end_of(consumer, place):
-    """librdkafka fails where a node that it was told of is gone from the metadata meanwhile."""
+    """Get a partition's end offset. librdkafka fails if a known node disappears from the metadata meanwhile."""
     deadline = time.monotonic() + PATIENCE_S
     while True:
         try:
@@ -65,7 +67,7 @@ def end_of(consumer, place):
 
 
 def read_all(bootstrap):
-    """By (transaction's name, number), the partitions in which a reader of what is committed sees it."""
+    """Map each (transaction name, number) to the partitions in which a read_committed consumer sees it."""
     consumer = Consumer(
         {
             "bootstrap.servers": bootstrap,
@@ -95,8 +97,10 @@ def read_all(bootstrap):
 
 
 def judge(brokers, kept):
-    """All of these are there, and whatever is there is whole. Right after a change of leaders the ends that are told do
-    not have all yet, of each partition by itself."""
+    """Check that all `kept` transactions are present, and that every visible transaction is complete.
+
+    Right after a leader change, each partition's reported end offset may still lag.
+    """
     deadline = time.monotonic() + PATIENCE_S
     while True:
         seen = read_all(brokers.bootstrap)
@@ -119,7 +123,7 @@ def through_recovery(folder):
         load.start()
         load.goes_on(brokers)
         kept = [("before", number) for number in list(load.committed)]
-        # Until the third has them, too.
+        # Wait until the third node has them too.
         until(
             lambda: (seen := status(brokers, 0)) and not any(any(one.lag.values()) for one in seen.ranges),
             f"somebody is behind\n{brokers.logs()}",
@@ -154,7 +158,7 @@ def through_recovery(folder):
         shown = sealog("dump", *sorted((data / "ranges").rglob("*.seg")), "--limit", "3")
         assert shown.exit_code == 0, shown.output
         assert "topic t, segment" in shown.output
-        # Alone, and told of the others still.
+        # The survivor is alone, although its --peers still lists the others.
         for node in gone:
             del brokers.ports[node]
         brokers.launch(left)
@@ -163,7 +167,7 @@ def through_recovery(folder):
         after.goes_on(brokers)
         assert "recovered without a majority" in brokers.log(left)
         judge(brokers, kept)
-        # One that comes back hears that it is out.
+        # A lost node that returns learns that it was removed.
         brokers.ports[gone[0]] = 0
         brokers.launch(gone[0])
         assert brokers.ended(gone[0]) == 1
@@ -190,7 +194,7 @@ def through_recovery(folder):
         kept += [("after", number) for number in after.committed]
         brokers.kill(left)
         del brokers.ports[left]
-        # librdkafka asks one that was named as a leader for offsets until it gives up.
+        # The old client would keep asking a former leader for offsets until it times out.
         admin = AdminClient({"bootstrap.servers": brokers.bootstrap})
         until(lambda: set(leaders(admin).values()) <= {3, 4}, f"no leaders\n{brokers.logs()}")
         judge(brokers, kept)

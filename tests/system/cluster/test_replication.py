@@ -1,4 +1,4 @@
-"""Three real processes whose ranges have groups of their own: stock clients, real kills."""
+"""Range replication on three real processes, with stock clients and SIGKILL."""
 
 from __future__ import annotations
 
@@ -31,8 +31,10 @@ def write(producer, acked, values):
 
 
 def offsets(ask, partitions):
-    """`ask` is `end_offsets` or `beginning_offsets` of a consumer of kafka-python: it leaves out a partition that has
-    no leader at the moment, and fails by a KeyError for that."""
+    """Call kafka-python's `end_offsets` or `beginning_offsets`, passed as `ask`.
+
+    Both raise KeyError for a partition that currently has no leader.
+    """
     deadline = time.monotonic() + PATIENCE_S
     while True:
         try:
@@ -43,7 +45,7 @@ def offsets(ask, partitions):
 
 
 def read_by_kafka_python(brokers):
-    """{value: (partition, offset)}, each partition to its end."""
+    """Read every partition to its end and return {value: (partition, offset)}."""
     consumer = KafkaConsumer(bootstrap_servers=brokers.bootstrap, enable_auto_commit=False)
     try:
         partitions = [TopicPartition("t", number) for number in range(PARTITIONS)]
@@ -90,7 +92,7 @@ def through_kills(folder):
         acked = {}
         write(producer, acked, range(300))
         assert sorted(read_as_group(brokers, "g", 300)) == sorted(acked)
-        # The one that leads the metadata as well, and then another one, each under way.
+        # Kill the controller and then another node, each during writes.
         for round_, victim in enumerate((brokers.leader(), (brokers.leader() + 1) % 3)):
             first = 300 * (round_ + 1)
             write(producer, acked, range(first, first + 100))
@@ -101,7 +103,7 @@ def through_kills(folder):
             brokers.leader()
         assert len(acked) == 900
         assert read_by_kafka_python(brokers) == acked
-        # The group goes on where it was.
+        # The consumer group resumes from its committed offsets.
         assert sorted(read_as_group(brokers, "g", 600), key=int) == [str(n) for n in range(300, 900)]
         other = KafkaProducer(bootstrap_servers=brokers.bootstrap, acks="all")
         placed = [other.send("t", b"more", partition=number).get(PATIENCE_S) for number in range(PARTITIONS)]

@@ -1,4 +1,4 @@
-"""Three real processes whose ranges lose their begin: a node that was killed and comes back too late, stock clients."""
+"""Retention on three real processes, including a killed node that returns after the log start has passed it."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def wait_until(condition, what):
 
 
 def write(brokers, acked, count):
-    """Values of 1000 bytes, as many in each partition."""
+    """Write 1,000-byte values, the same number to each partition."""
 
     def told(error, message):
         assert error is None, error
@@ -62,7 +62,7 @@ def begins(brokers):
 
 
 def check_all(brokers, acked):
-    """From its begin on each partition has what was acknowledged, at its place. The begins, by partition."""
+    """Check that each partition has all acknowledged records from its log start on, and return the log starts."""
     consumer = KafkaConsumer(bootstrap_servers=brokers.bootstrap, enable_auto_commit=False)
     try:
         consumer.assign(PARTS)
@@ -86,7 +86,7 @@ def check_all(brokers, acked):
 
 
 def segments(brokers, node):
-    """(range, segment) of all that a node has."""
+    """Return (range, segment) for every segment on a node."""
     return {(path.parent.name, path.name) for path in brokers.range_files(node)}
 
 
@@ -113,14 +113,14 @@ def through_retention(folder):
             "no log was replaced",
         )
         assert not had & segments(brokers, away)
-        # It has all: another one may go, and it takes part in every majority.
+        # The node has caught up. With another node down, it is part of every majority.
         gone = here[0]
         brokers.kill(gone)
         write(brokers, acked, 50)
         first = check_all(brokers, acked)
         assert min(first.values()) > 600
 
-        # DeleteRecords goes to the leaders; one of the nodes hears of it when it comes back.
+        # DeleteRecords goes to the leaders. The node that is down applies it when it returns.
         wanted = {number: len(acked[number]) - 20 for number in range(PARTITIONS)}
         places = [Place("t", number, offset) for number, offset in wanted.items()]
         for one, future in admin.delete_records(places).items():

@@ -1,8 +1,9 @@
-"""A rolling restart of three real processes whose ranges have groups of their own, with transactions of stock clients
-under way all the time: no call fails and none aborts. Both transaction protocols (kafka-clients speaks the second).
+"""A rolling restart of three real processes under continuous transactions: no call fails and no transaction aborts.
 
-kafka-python is left out: it loses a request for good when its connection breaks at the wrong moment
-(`tests.system.crash.clients`), as connections do where a node goes."""
+Both transaction protocols are covered (kafka-clients uses v2). kafka-python is excluded, because it can drop a
+request
+permanently when a connection breaks (see `tests.system.crash.clients`), as happens when a node stops.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +25,10 @@ STEP_S = 0.05
 
 
 class Transactions(threading.Thread):
-    """One transactional producer after another record, all partitions in each transaction, which takes so long that
-    leaders change in the midst of it. It ends with the first call that fails."""
+    """A producer whose transactions cover all partitions and last long enough to span leader changes.
+
+    It stops at the first failed call.
+    """
 
     def __init__(self, client, bootstrap):
         super().__init__(daemon=True)
@@ -73,7 +76,7 @@ def rolling(folder):
             load.start()
 
         def go_on():
-            """Each has ended transactions since."""
+            """Wait until every producer has completed more transactions."""
             before = {load: load.count for load in loads}
             deadline = time.monotonic() + TIMEOUT_S
             while waiting := [
@@ -85,7 +88,7 @@ def rolling(folder):
             assert not failed, f"{failed}\n{brokers.logs()}"
 
         def whole():
-            """All are there, and leaders are spread again but for what is just being moved."""
+            """All nodes are up and leaders are balanced again, apart from transfers in progress."""
             found = status(brokers, 0)
             return found and not found.plan[1:] and not any(node.away for node in found.nodes)
 

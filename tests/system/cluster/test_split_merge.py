@@ -1,6 +1,6 @@
-"""Three real processes, a topic that is split and merged again and again: stock clients notice nothing.
+"""Repeated splits and merges on three real processes do not affect stock clients.
 
-SEALOG_RESHAPE_ROUNDS: how often, 6 by default.
+SEALOG_RESHAPE_ROUNDS sets the number of rounds (default 6).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ ROUNDS = campaign_size("SEALOG_RESHAPE_ROUNDS", 3, soak=6)
 
 
 class Load(threading.Thread):
-    """A thread that writes until it is told to stop; what failed is kept."""
+    """A thread that writes until it is stopped, and records any failure."""
 
     def __init__(self, brokers):
         super().__init__(daemon=True)
@@ -99,13 +99,13 @@ class Transactional(Load):
                     producer.commit_transaction(PATIENCE_S)
                     self.acked |= dict.fromkeys(values)
                 else:
-                    # What librdkafka (2.16) has to send again when it has begun to abort stays in its queue until it
-                    # times out, after any change of leaders.
+                    # librdkafka 2.16 does not retry messages once an abort has begun. After a leader change they
+                    # would stay queued until they time out, so flush first.
                     producer.flush(PATIENCE_S)
                     producer.abort_transaction(PATIENCE_S)
                     self.aborted |= set(values)
             except KafkaException as error:
-                # The second one where it has failed already when the next message is given.
+                # The second case occurs if the transaction has already failed when the next message is produced.
                 if not (error.args[0].txn_requires_abort() or error.args[0].code() == KafkaError._STATE):
                     raise
                 producer.abort_transaction(PATIENCE_S)
@@ -115,7 +115,7 @@ class Transactional(Load):
 
 
 class Reader(Load):
-    """Reads what is committed, all the while, until it has all that is wanted."""
+    """A read_committed consumer that runs until it has received all expected records."""
 
     def work(self):
         consumer = Consumer(
@@ -146,7 +146,7 @@ class Reader(Load):
 
 
 def asked(brokers, call):
-    """The answer of whichever node gives one; asked again where the connection breaks, as a controller goes."""
+    """Return the response of any node, retrying when a controller change closes the connection."""
     deadline = time.monotonic() + PATIENCE_S
     while True:
         for address in brokers.bootstrap.split(","):
@@ -198,7 +198,7 @@ def while_it_is_used(folder):
         change_again_and_again(brokers, (plain, transactional))
         judged(brokers, plain, transactional, reader)
         assert not reader.errors, reader.errors[:3]
-        # One, should a stalled machine have made the nodes elect another controller.
+        # Allow one retry, in case a stalled machine caused a controller election.
         assert transactional.retries <= 1
 
 

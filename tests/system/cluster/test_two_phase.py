@@ -1,7 +1,9 @@
-"""Three real processes that are killed, all at once and one by one, between the prepare and the end of transactions
-with two-phase commit (KIP-939). No released client speaks of that yet, so requests are made of the protocol itself.
+"""Two-phase commit (KIP-939) on three real processes that are killed between prepare and commit, together and in
+turn.
 
-SEALOG_TWO_PHASE_ROUNDS: how often, 2 by default.
+No released client supports this yet, so the tests send raw requests. SEALOG_TWO_PHASE_ROUNDS sets the number of
+rounds
+(default 2).
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ class TwoPhaseBrokers(Brokers):
 
 
 class Processes:
-    """As much of a `SimRanges` as producers and readers ask of it, over real processes and real connections."""
+    """The subset of `SimRanges` that producers and readers use, implemented over real processes and connections."""
 
     create_topic = SimRanges.create_topic
     leader = SimRanges.leader
@@ -51,7 +53,7 @@ class Processes:
         time.sleep(ms / 1000)
 
     def ask(self, node, key, version, /, **fields):
-        """The answer; None where the connection was closed, or none came."""
+        """Send a request and return the response, or None if the connection closed or timed out."""
         try:
             with socket.create_connection(("127.0.0.1", self.brokers.ports[node]), ANSWER_S) as connection:
                 connection.sendall(
@@ -63,7 +65,7 @@ class Processes:
             return None
 
     def send(self, node, key, version, /, **fields):
-        """Nobody waits for an answer."""
+        """Send a request without waiting for the response."""
         request = codec.encode_request(key, version, 1, "raw", build_request(key, version, None, **fields))
         with (
             contextlib.suppress(OSError),
@@ -89,7 +91,7 @@ class Processes:
             self.brokers.leader()
 
     def seen(self):
-        """What a reader of what is committed gets, per partition, up to its end."""
+        """Return the records that a read_committed consumer gets from each partition."""
         return {partition: self._seen(partition) for partition in PARTITIONS}
 
     def _seen(self, partition):
@@ -114,7 +116,7 @@ def received(connection, size_bytes):
 
 
 def run(steps):
-    """What they give."""
+    """Run the steps and return their result."""
     while True:
         try:
             next(steps)
@@ -131,7 +133,7 @@ def test_prepared_transactions_outlive_kills(tmp_path):
         for one in transactors:
             run(one.begin())
         for round_ in range(ROUNDS):
-            # One of them has written a part when nodes are killed, and goes on.
+            # One transaction is partly written when the nodes are killed, and continues afterwards.
             first = {0: [b"%d-first" % round_]}
             beside = transactors[round_ % 2]
             if beside.protocol == 1:

@@ -1,4 +1,4 @@
-"""`./run compare`: sealog beside Apache Kafka 4.3.1, case by case; or the client tests against Apache Kafka alone."""
+"""`./run compare`: compares sealog with Apache Kafka 4.3.1 case by case, or runs the client tests against Kafka."""
 
 import os
 import sys
@@ -19,16 +19,16 @@ from tests.system.compare.servers import Servers
 CLIENT_TESTS = "tests/system/clients"
 CLIENT_SETTINGS = {
     "group.coordinator.rebalance.protocols": "classic,consumer",
-    # The scenarios of the new group protocol count heartbeats: a new target is there with the one that wants it.
+    # The KIP-848 scenarios count heartbeats, so a heartbeat must compute a new target assignment at once.
     "group.consumer.assignment.interval.ms": "0",
     "group.consumer.assignor.offload.enable": "false",
     "group.consumer.min.session.timeout.ms": "1000",
     "group.min.session.timeout.ms": "1000",
     "auto.create.topics.enable": "true",
-    # Timeouts of transactions are looked for as often as sealog's tests expect an end of them.
+    # Check for transaction timeouts often enough for the deadlines in sealog's tests.
     "transaction.abort.timed.out.transaction.cleanup.interval.ms": "500",
 }
-"""What the client tests want of a broker, and sealog does without being told."""
+"""Kafka settings that the client tests need. sealog behaves this way by default."""
 
 
 @click.command()
@@ -36,14 +36,13 @@ CLIENT_SETTINGS = {
 @click.option("--clients", is_flag=True, help="Run the client tests against Apache Kafka instead.")
 @click.argument("rest", nargs=-1)
 def main(wanted: str, clients: bool, rest: tuple[str, ...]) -> None:
-    """Send the same requests to Apache Kafka 4.3.1 and to sealog (one node and three), and report in what the
-    answers differ.
+    """Send the same requests to Apache Kafka 4.3.1 and to sealog (one node and three), and report the differences.
 
-    Exits with 1 where a difference is not among those that are there on purpose. Needs java and mvn.
+    Exits with 1 if a difference is not listed as deliberate. Requires java and mvn.
 
-    --clients: what sealog's client tests expect is held to Apache Kafka. REST are tests to run in place of all of
-    them, and further options of pytest behind a --. A test of a deliberate difference is left out, and listed with its
-    reason.
+    With --clients, run sealog's client tests against Apache Kafka instead. REST selects tests; further pytest
+    options follow
+    a `--`. Tests of deliberate differences are skipped and listed with their reasons.
     """
     with tempfile.TemporaryDirectory(prefix="sealog-compare-") as folder:
         sys.exit(_clients(Path(folder), wanted, rest) if clients else _cases(Path(folder), wanted))

@@ -1,4 +1,4 @@
-"""Every module of cases: to import this one registers them all in `cases.CASES`."""
+"""Importing this module registers all comparison cases in `cases.CASES`."""
 
 from tests.system.compare import (  # noqa: F401
     cases_of_administration,

@@ -1,4 +1,4 @@
-"""The register of cases: functions of one server, run on both."""
+"""The registry of comparison cases. A case is a function that talks to one server and is run against each."""
 
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
@@ -25,23 +25,23 @@ _BY_NAME = {api.module: api for api in APIS.values()}
 
 
 KAFKA_HIGHEST = {"init_producer_id": 5}
-"""The APIs of which Apache Kafka 4.3.1 serves fewer versions than sealog: version 6 is not released there."""
+"""The highest version in Apache Kafka 4.3.1, for APIs where sealog supports a version that Kafka has not released."""
 
 
 def served(api: str) -> range:
-    """The versions of an API that both answer."""
+    """Return the versions of an API that both servers support."""
     spec = _BY_NAME[api]
     return range(spec.min_served, KAFKA_HIGHEST.get(api, spec.max_version) + 1)
 
 
 def some(api: str) -> list[int]:
-    """The lowest, the middle and the highest version."""
+    """Return the lowest, the middle and the highest version that both servers support."""
     versions = served(api)
     return sorted({versions[0], versions[len(versions) // 2], versions[-1]})
 
 
 def case(versions: Iterable[int] = (0,)) -> Callable[[Body], Body]:
-    """Register a case for each of these versions, which it is handed."""
+    """Register the decorated function once per version. It receives the version as an argument."""
 
     def register(run: Body) -> Body:
         CASES.extend(Case(run.__name__, version, run) for version in versions)

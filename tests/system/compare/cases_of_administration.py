@@ -1,4 +1,4 @@
-"""What tells of and changes brokers and topics."""
+"""Comparison cases for the APIs that describe and change brokers and topics."""
 
 from typing import Any
 

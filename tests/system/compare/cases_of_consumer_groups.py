@@ -1,4 +1,4 @@
-"""Groups of the new protocol (KIP-848): heartbeats, what they refuse, and what others see of the group."""
+"""Comparison cases for KIP-848 consumer groups: heartbeats, their errors, and group descriptions."""
 
 from typing import Any
 from uuid import UUID
@@ -11,7 +11,7 @@ LEAVE, LEAVE_STATIC = -1, -2
 
 
 def beat(side: Side, version: int, member: str, epoch: int, group: str | None = None, **options: Any) -> Any:
-    """One ConsumerGroupHeartbeat. Without options it says nothing new."""
+    """Send one ConsumerGroupHeartbeat. By default it reports no changes."""
     return side.call(
         "consumer_group_heartbeat",
         version,
@@ -34,7 +34,7 @@ def beat(side: Side, version: int, member: str, epoch: int, group: str | None = 
 def subscribe(
     side: Side, version: int, member: str, *topics: str, group: str | None = None, **options: Any
 ) -> Any:
-    """The first heartbeat of a member, until it has its assignment."""
+    """Join the group and send heartbeats until the member has its assignment."""
     options = {
         "rebalance_timeout": 30_000,
         "subscribed_topic_names": list(topics),
@@ -66,7 +66,7 @@ def heartbeats_of_the_new_protocol(side: Side, version: int) -> None:
     beat(side, version, member, LEAVE, group=side.name("unknown"))
     beat(side, version, member, epoch, subscribed_topic_names=[])
     beat(side, version, member, epoch + 1, subscribed_topic_names=[topic, side.name("none")])
-    subscribe(side, version, member, topic)  # it lost track and joins again
+    subscribe(side, version, member, topic)  # the member lost its state and rejoins
     beat(side, version, member, LEAVE)
     beat(side, version, member, LEAVE)
     beat(side, version, member, epoch)
@@ -140,7 +140,7 @@ def two_members_of_the_new_protocol(side: Side, version: int) -> None:
     def is_told_to_give_up(answer: Any) -> bool:
         return bool(answer.assignment is not None)
 
-    # Until the new assignment reaches it.
+    # Send heartbeats until the new assignment arrives.
     told = side.until(
         is_told_to_give_up,
         "consumer_group_heartbeat",

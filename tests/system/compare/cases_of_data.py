@@ -103,7 +103,7 @@ def fetch_with_leader_epochs(side: Side, version: int) -> None:
 
 @case(some("fetch"))
 def fetch_sessions(side: Side, version: int) -> None:
-    """What is refused; that every fetch here is a full one is told apart in `differences`."""
+    """Fetch session errors. `differences` records that sealog only serves full fetches."""
     topic = side.topic()
     side.values(topic, b"a")
     fetch(side, version, {(topic, 0): 0}, session_id=12345, session_epoch=1)

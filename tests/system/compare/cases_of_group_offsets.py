@@ -105,7 +105,7 @@ def pending_offsets(side: Side, version: int) -> None:
 
 
 def wait_until_stable(side: Side, topic: str) -> None:
-    """Apache Kafka frees the offsets of a transaction after the answer to its end."""
+    """Wait for pending offsets to resolve. Apache Kafka resolves them only after the EndTxn response."""
 
     def is_stable(answer: Any) -> bool:
         return bool(answer.groups[0].topics[0].partitions[0].error_code is ErrorCode.none)

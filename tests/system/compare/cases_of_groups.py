@@ -1,4 +1,4 @@
-"""Classic groups: members, generations, offsets and what is refused; and their administration."""
+"""Comparison cases for classic consumer groups: membership, generations, offsets, errors and administration."""
 
 from typing import Any
 
@@ -10,7 +10,7 @@ from tests.system.compare.side import Side
 
 REBALANCING = ErrorCode.rebalance_in_progress
 KEYED = 4
-"""From FindCoordinator 4 on many keys are asked for at once."""
+"""The first FindCoordinator version that takes a batch of keys."""
 SUBSCRIPTION = b"\0\0\0\0\0\1\0\1t\0\0\0\0"
 """ConsumerProtocolSubscription, version 0: the topic "t", no user data."""
 
@@ -28,12 +28,12 @@ def join_values(side: Side, member: str = "", group: str | None = None, **option
 
 
 def join(side: Side, version: int, member: str = "", group: str | None = None, **options: Any) -> Any:
-    """One JoinGroup; the member id that it answers is kept by the caller."""
+    """Send one JoinGroup. The caller keeps track of the returned member id."""
     return side.call("join_group", version, **join_values(side, member, group, **options))
 
 
 def first_member(side: Side, version: int, group: str | None = None, **options: Any) -> tuple[str, int]:
-    """(member id, generation) of the only member, which has been handed its assignment."""
+    """Create a group with one member that has its assignment, and return (member id, generation)."""
     answer = join(side, version, group=group, **options)
     if answer.error_code is ErrorCode.member_id_required:
         answer = join(side, version, answer.member_id, group, **options)
@@ -155,7 +155,7 @@ def coordinators(side: Side, version: int) -> None:
     for kind in (0, 1, 2, 7, -1):
         for name in (side.name("group"), ""):
             if kind == 2 and version >= KEYED:
-                continue  # of share groups, which are not served here
+                continue  # sealog does not support share groups
             side.call("find_coordinator", version, key=name, key_type=kind, coordinator_keys=[name])
     if version >= KEYED:
         side.call("find_coordinator", version, key_type=0, coordinator_keys=[])
@@ -202,7 +202,7 @@ def two_members(side: Side, version: int) -> None:
     values = join_values(side)
     if version >= 4:
         values["member_id"] = other.call("join_group", version, **values).member_id
-    # From here on the first one is told to join again.
+    # This join starts a rebalance, so the first member must rejoin.
     receive_second = other.send("join_group", version, values)
     side.until(
         lambda answer: answer.error_code is REBALANCING,
@@ -285,7 +285,7 @@ def static_members(side: Side, version: int) -> None:
         group_instance_id="a",
     )
     join(side, version, "other", group_instance_id="a")
-    again = join(side, version, group_instance_id="a")  # its successor, with what it had
+    again = join(side, version, group_instance_id="a")  # a new instance inherits the assignment
     heartbeat(side, 4, member, generation, group_instance_id="a")
     sync(side, 5, again.member_id, again.generation_id, group_instance_id="a")
     heartbeat(side, 4, again.member_id, again.generation_id, group_instance_id="a")

@@ -1,4 +1,4 @@
-"""Produce outside transactions: plain and idempotent batches, and those that are refused."""
+"""Comparison cases for non-transactional Produce: plain, idempotent and invalid batches."""
 
 import gzip
 from collections.abc import Mapping
@@ -54,7 +54,7 @@ def produce_plain(side: Side, version: int) -> None:
     )
     for acks in (2, -2, 7):
         produce(side, version, {(topic, 0): batch([b"g"])}, acks=acks)
-    produce(side, version, {(topic, 0): b""})  # not null: Apache Kafka never answers that
+    produce(side, version, {(topic, 0): b""})  # not null: Apache Kafka never responds to that
     produce(side, version, {(topic, -1): batch([b"h"])})
     produce(side, version, {(topic, 0): batch([b"i"])}, transactional_id=side.name("txn"))
     fetch(side, 12, {(topic, 0): 0, (topic, 1): 0})
@@ -86,13 +86,13 @@ def produce_idempotent(side: Side, version: int) -> None:
         send(sequence)
     send(2)  # too old to be remembered
     send(8)
-    send(9, epoch=2)  # a new epoch begins with 0
+    send(9, epoch=2)  # a new epoch must start at sequence 0
     send(0, epoch=2)
     send(9)  # an old epoch
     send(0, epoch=1)
     send(0, epoch=2)
     send(1, epoch=2)
-    send(0, pid=pid + 5000)  # nobody has given it out
+    send(0, pid=pid + 5000)  # a producer id that was never allocated
     send(5, pid=pid + 6000)
     send(-1, pid=pid + 7000)
     send(0, epoch=-1)
@@ -102,7 +102,7 @@ def produce_idempotent(side: Side, version: int) -> None:
 
 @case(some("produce"))
 def produce_around_the_last_sequence(side: Side, version: int) -> None:
-    """A producer that nobody knows here may begin anywhere; behind 2**31 - 1 comes 0."""
+    """An unknown producer may start at any sequence number, and the sequence wraps from 2**31 - 1 to 0."""
     topic = side.topic()
     pid = side.init_producer(None).producer_id
     last = 2**31 - 1

@@ -1,4 +1,4 @@
-"""Batches whose CRC is right and whose records may not be. Each input is a case of its own."""
+"""Comparison cases for batches with a valid CRC and possibly malformed records. Each input is a separate case."""
 
 import gzip
 
@@ -23,7 +23,7 @@ LATEST, MAX_TIMESTAMP = -1, -3
 
 
 def _with_body(body: bytes) -> bytes:
-    """A record with the deltas 0 and then `body`."""
+    """Build a record with zero deltas, followed by `body`."""
     return bytes([2 * (3 + len(body))]) + b"\0\0\0" + body
 
 

@@ -23,7 +23,7 @@ BROKER_SETTINGS = [
 def alter(
     side: Side, api: str, version: int, kind: int, name: str, *changes: tuple[str, int, str | None]
 ) -> None:
-    """AlterConfigs or IncrementalAlterConfigs of one resource; only the second one has operations."""
+    """Send AlterConfigs or IncrementalAlterConfigs for one resource. Only the latter has operations."""
     side.call(
         api,
         version,

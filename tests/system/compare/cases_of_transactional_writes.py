@@ -1,4 +1,4 @@
-"""What is done inside transactions: AddOffsetsToTxn, TxnOffsetCommit, Produce."""
+"""Comparison cases for requests inside a transaction: AddOffsetsToTxn, TxnOffsetCommit and Produce."""
 
 from tests.support.raw_batches import batch
 from tests.system.compare.cases import case, served
@@ -142,10 +142,10 @@ def produce_in_a_transaction(side: Side, version: int) -> None:
     producer.epoch = side.init_producer(
         producer.transactional_id
     ).producer_epoch  # so that there is an older one
-    produce(partition=1)  # not added in the first protocol
+    produce(partition=1)  # under transactions v1, this partition was not added
     producer.add_partitions(topic)
     produce()
-    produce()  # a repeat
+    produce()  # a duplicate
     produce(sequence=5)  # a gap
     produce(sequence=1, epoch=producer.epoch + 1)
     produce(sequence=1, epoch=producer.epoch - 1)
@@ -156,7 +156,7 @@ def produce_in_a_transaction(side: Side, version: int) -> None:
     end(producer, 4)
     side.settled(topic)
     side.ended(producer.transactional_id)
-    produce(sequence=2)  # outside a transaction, in the first protocol
+    produce(sequence=2)  # under transactions v1, no transaction is open
     produce(sequence=2 if version < 12 else 3, transactional=False)
     end(producer, 4, commit=False)
 

@@ -1,4 +1,4 @@
-"""Transactions of both protocols, step by step, and what is refused in each state."""
+"""Comparison cases for transactions v1 and v2, step by step, with the errors returned in each state."""
 
 from collections.abc import Sequence
 
@@ -7,11 +7,11 @@ from tests.system.compare.cases import case, served
 from tests.system.compare.side import Side
 
 FIRST_PROTOCOL = 4
-"""The highest EndTxn of the first protocol; from 5 on each end bumps the epoch."""
+"""The highest EndTxn version of transactions v1. From version 5, every EndTxn bumps the epoch."""
 
 
 def end(producer: RawTransactions, version: int, *, commit: bool = True, epoch: int | None = None) -> None:
-    """EndTxn of any version; the epoch moves where the answer carries one."""
+    """Send EndTxn, and adopt the new epoch if the response has one."""
     answer = producer.raw.end_txn(
         producer.transactional_id,
         producer.pid,
@@ -24,7 +24,7 @@ def end(producer: RawTransactions, version: int, *, commit: bool = True, epoch: 
 
 
 def write(producer: RawTransactions, topic: str, version: int, *values: bytes, sequence: int = 0) -> None:
-    """A batch in a transaction of the protocol that EndTxn `version` belongs to."""
+    """Write a transactional batch, using the transaction protocol that EndTxn `version` belongs to."""
     if version <= FIRST_PROTOCOL:
         producer.add_partitions(topic)
     producer.produce(
@@ -42,7 +42,7 @@ def add(
     *,
     verify_only: bool = False,
 ) -> None:
-    """AddPartitionsToTxn in either form."""
+    """Send AddPartitionsToTxn in the form that `version` requires."""
     wanted = [{"name": topic, "partitions": list(partitions)} for topic, partitions in topics]
     side.call(
         "add_partitions_to_txn",
@@ -98,7 +98,7 @@ def init_with_the_identity_of_a_forgotten_id(side: Side, version: int) -> None:
 
 @case([3, 4, 5])
 def init_of_a_new_id_with_zero_values(side: Side, version: int) -> None:
-    """kafka-go's default."""
+    """kafka-go sends zero values by default."""
     side.call(
         "init_producer_id",
         version,
@@ -116,7 +116,7 @@ def init_with_an_identity(side: Side, version: int) -> None:
     first = init(side, version, name)
     pid = first.producer_id
     init(side, version, name, pid, first.producer_epoch)
-    init(side, version, name, pid, first.producer_epoch)  # its answer was lost
+    init(side, version, name, pid, first.producer_epoch)  # a retry after a lost response
     init(side, version, name, pid, 7)
     init(side, version, name, pid + 1000, 0)
     init(side, version, name, pid, -1)
@@ -216,7 +216,7 @@ def ends_after_a_successor(side: Side, version: int) -> None:
 
 @case(served("end_txn"))
 def an_end_is_of_the_protocol_that_it_speaks(side: Side, version: int) -> None:
-    """A transaction of one protocol ended by the other."""
+    """End a v1 transaction with a v2 EndTxn, and the reverse."""
     topic = side.topic()
     producer = side.transactions()
     producer.add_partitions(topic)
@@ -299,7 +299,7 @@ def partitions_that_cannot_be_added(side: Side, version: int) -> None:
 def several_transactions_in_one_request(side: Side, version: int) -> None:
     topic = side.topic(partitions=3)
     one, two = side.transactions("one"), side.transactions("two")
-    # Not an empty list: Apache Kafka never answers one.
+    # Not an empty list: Apache Kafka never responds to one.
     side.call(
         "add_partitions_to_txn",
         version,

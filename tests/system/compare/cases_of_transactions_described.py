@@ -1,4 +1,4 @@
-"""Transactions and producers as an administrator sees and ends them."""
+"""Comparison cases for the admin APIs that describe and abort transactions and producers."""
 
 from tests.support.raw_batches import batch
 from tests.system.compare.cases import case, served
@@ -39,7 +39,7 @@ def described_transactions(side: Side, version: int) -> None:
     producer.produce(topic, [b"x"])
     producer.produce(topic, [b"x"], partition=1)
     describe(producer.transactional_id)
-    describe()  # not an unknown one: its start is -1, a moment that kio cannot read
+    describe()  # not an unknown id: kio cannot parse its start time of -1
     producer.commit()
 
 

@@ -1,4 +1,4 @@
-"""Two transcripts laid side by side: what differs, field by field."""
+"""Compares two transcripts field by field."""
 
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -24,12 +24,13 @@ KEYS = (
     ("index",),
     ("producer_id",),
 )
-"""What names an element of a list. Both servers keep their answers in maps, and clients look things up by name: so the
-order of named elements is not compared."""
+"""Fields that identify a list element. The order of such elements is not compared, because both servers build them
+from maps and clients look them up by name.
+"""
 
 
 class Found(NamedTuple):
-    """One value that differs. `path`: its fields, with the names of list elements in brackets."""
+    """One differing value. `path` lists the fields that lead to it, with list element keys in brackets."""
 
     case: str
     step: int
@@ -47,7 +48,7 @@ class Found(NamedTuple):
 
 
 def differing(kafka: Side, sealog: Side) -> Iterator[Found]:
-    """Everything in which two transcripts of a case differ."""
+    """Find all differences between two transcripts of a case."""
     theirs, ours = Normaliser(kafka), Normaliser(sealog)
     for number in range(max(len(kafka.steps), len(sealog.steps))):
         one = kafka.steps[number] if number < len(kafka.steps) else None
@@ -81,7 +82,7 @@ def _unlike(case: str, number: int, step: Step, path: str, kafka: Plain, sealog:
 
 
 def _keyed(kafka: list[Plain], sealog: list[Plain]) -> tuple[dict[str, Plain], dict[str, Plain]]:
-    """The elements by what names them, or by number where nothing does."""
+    """Key list elements by their identifying field, or by index if they have none."""
     for names in KEYS:
         every = [*kafka, *sealog]
         if not every or not all(isinstance(each, dict) and set(names) <= set(each) for each in every):

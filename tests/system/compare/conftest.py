@@ -1,4 +1,4 @@
-"""The servers that the cases compare: one of each for the whole run."""
+"""The servers under comparison, started once for the whole run."""
 
 from collections.abc import Iterator
 

@@ -1,7 +1,8 @@
-"""What is each server's own in an answer, and what stands in its place when answers are compared.
+"""Replaces server-specific values in responses with placeholders, so that transcripts can be compared.
 
-This is the only place where anything is taken out of the comparison without being in `differences`; every rule says
-why. Ids that a server gave out become their number in the order of appearance, so that a wrong id still shows.
+Apart from `differences`, this is the only module that excludes anything from the comparison, and every rule gives
+its
+reason. Server-assigned ids are numbered in order of appearance, so that a wrong id is still detected.
 """
 
 from collections.abc import Callable
@@ -19,7 +20,7 @@ NO_OFFSET = 1 << 60
 
 
 class Numbers:
-    """Numbers for what a server chose, counted up in the order of appearance."""
+    """Numbers server-assigned values in order of first appearance."""
 
     def __init__(self, word: str) -> None:
         self._word = word
@@ -31,14 +32,14 @@ class Numbers:
 
 @dataclass(frozen=True)
 class Place:
-    """Where in an answer a value is: the partition it is about, as far as its surroundings name one."""
+    """The partition that a value in a response refers to, as far as the enclosing fields identify one."""
 
     topic: str = ""
     partition: int = 0
 
 
 class Normaliser:
-    """One transcript's values as they are compared."""
+    """Normalises the values of one transcript."""
 
     def __init__(self, side: Side) -> None:
         self._side = side
@@ -48,7 +49,7 @@ class Normaliser:
         self._topic_id = Numbers("topic id")
         self._member = Numbers("member id")
         self._rules: dict[str, Callable[[Any, Place], Plain]] = {
-            # Each server numbers producers, topics and members as it likes.
+            # Each server assigns its own producer, topic and member ids.
             **dict.fromkeys(("producer_id", "ongoing_txn_producer_id"), self._a_producer_id),
             "v3_and_below_producer_id": self._a_producer_id,
             "producer_id_filters": lambda value, _: [self._producer(each) for each in value],
@@ -62,7 +63,7 @@ class Normaliser:
                 f"<all {value - len(side.replicas):+}>" if value > 0 else value
             ),
             "brokers": self._brokers,
-            # Addresses, folders and sizes on the disk are of this run.
+            # Addresses, directories and on-disk sizes are specific to the run.
             "port": lambda value, _: "<port>" if value > 0 else value,
             "cluster_id": lambda value, _: value and "<cluster id>",
             "log_dir": lambda value, _: value and "<folder>",
@@ -70,20 +71,21 @@ class Normaliser:
                 ("total_bytes", "usable_bytes"), lambda value, _: "<bytes>" if value > 0 else value
             ),
             "partition_size": lambda value, _: "<bytes>" if value > 0 else value,
-            # Moments; what is no moment (-1) is compared.
+            # Timestamps are masked, but -1 (no timestamp) is compared.
             "log_append_time": _a_moment,
             "transaction_start_time": _a_moment,
-            # Texts are for people and say more here than there; the codes beside them are compared.
+            # Error messages are free text and differ. Their error codes are compared.
             "error_message": lambda *_: "<text>",
             "batch_index_error_message": lambda *_: "<text>",
             "documentation": lambda value, _: value and "<text>",
-            # Counts the changes of features, by each server's own count of starts.
+            # The features epoch depends on each server's own history.
             "finalized_features_epoch": lambda value, _: "<epoch>" if value >= 0 else value,
-            # A leader epoch counts elections there, starts of the broker here: how they lie to each other is compared.
+            # Each server advances leader epochs on different events, so only their relative order is compared.
             **dict.fromkeys(
                 ("leader_epoch", "current_leader_epoch", "last_fetched_epoch"), self._a_leader_epoch
             ),
-            # Apache Kafka's offsets have holes where the markers are; sealog has no markers (design, section 1).
+            # Transaction markers occupy offsets in Apache Kafka, and sealog has none. See docs/design.md, "Reading
+            # without markers".
             **dict.fromkeys(
                 (
                     "base_offset",
@@ -119,9 +121,9 @@ class Normaliser:
             if name == "offset" and step.api in ("list_offsets", "delete_records"):
                 rule = self._an_offset
             if name == "partitions" and step.api == "describe_transactions":
-                each = sorted(each)  # a set there
+                each = sorted(each)  # Kafka keeps these in a set
             if name == "records" and isinstance(each, bytes):
-                # Of a request: the producer's id is inside.
+                # A request's records contain the producer id, so only their length is compared.
                 each = f"<{len(each)} bytes>"
             found[name] = self._walk(step, each, place) if rule is None else rule(each, place)
         return found
@@ -138,7 +140,7 @@ class Normaliser:
         return Place(topic, partition)
 
     def _is_of_the_case(self, step: Step, value: Plain) -> bool:
-        """Lists of all there is hold what other cases made, too."""
+        """Filter listings, which also contain objects that other cases created."""
         of_all = {
             "metadata": "name",
             "describe_log_dirs": "name",
@@ -161,7 +163,7 @@ class Normaliser:
         return "<a broker>" if value in self._side.replicas else value
 
     def _brokers(self, value: list[dict[str, Plain]], _: Place) -> Plain:
-        """A list that has each broker once, with its own port, becomes the fields that are left."""
+        """Reduce a list with each broker once, on its own port, to the remaining fields."""
         ports = [int(address.rpartition(":")[2]) for address in self._side.bootstrap.split(",")]
         listed = [(each.get("node_id", each.get("broker_id")), each["port"]) for each in value]
         if sorted(listed) != sorted(zip(self._side.replicas, ports, strict=True)):
@@ -191,9 +193,11 @@ class Normaliser:
         return value - sum(marker < value for marker in self._markers[place])
 
     def _delivered(self, step: Step, value: dict[str, Plain], place: Place) -> dict[str, Plain]:
-        """What a client delivers of these records: not the aborted ones, nor markers. Where it goes on is compared.
+        """Reduce fetched records to what a client delivers, without markers or aborted records, and its next
+        position.
 
-        Apache Kafka sends all and names the aborted in `aborted_transactions`, sealog leaves them out (design, 8).
+        Apache Kafka returns aborted records and lists them in `aborted_transactions`, while sealog omits them. See
+        docs/design.md, "Reading without markers".
         """
         committed = step.request.get("isolation_level") == READ_COMMITTED
         dropped: dict[int, list[int]] = {}
@@ -205,7 +209,7 @@ class Normaliser:
             position = each.last_offset + 1
             firsts = dropped.get(each.pid, [])
             if each.is_control:
-                # The marker ends its producer's transaction: if it was an aborted one, the next may not be.
+                # A marker ends its producer's transaction. The next one may commit even if this one aborted.
                 if firsts and firsts[0] <= each.base_offset:
                     firsts.pop(0)
             elif not (committed and firsts and firsts[0] <= each.base_offset):

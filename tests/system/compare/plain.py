@@ -1,4 +1,4 @@
-"""Messages as plain data: dicts, lists, numbers and strings, as they came."""
+"""Converts protocol messages to plain dicts, lists, numbers and strings."""
 
 import datetime
 import enum
@@ -17,7 +17,7 @@ Plain = Any
 
 
 def plain(value: Any) -> Plain:
-    """Error codes as their names, times in ms, ids as text."""
+    """Convert a value: error codes become names, times become milliseconds, and UUIDs become strings."""
     if isinstance(value, ErrorCode):
         return value.name
     if isinstance(value, enum.Enum):
@@ -32,7 +32,7 @@ def plain(value: Any) -> Plain:
         return int(value.timestamp() * 1000)
     if isinstance(value, UUID):
         return str(value)
-    for kind in (bool, int, str, bytes):  # kio's own kinds of these
+    for kind in (bool, int, str, bytes):  # kio uses subclasses of these
         if isinstance(value, kind):
             return kind(value)
     return value
@@ -40,7 +40,7 @@ def plain(value: Any) -> Plain:
 
 @cache
 def nested(entity: type) -> Mapping[str, type | None]:
-    """The fields of a message by name, with the message that is nested in each, if one is."""
+    """Map each field name of a message to its nested message type, if it has one."""
     found: dict[str, type | None] = {}
     for name, kind in typing.get_type_hints(entity).items():
         if name.startswith("__"):

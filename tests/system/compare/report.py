@@ -1,4 +1,4 @@
-"""What a comparison found, for people: a line per API, the deliberate differences, and what nobody expected."""
+"""A readable report of a comparison: one line per API, the deliberate differences, and the unexpected ones."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
@@ -12,7 +12,7 @@ _NAMES = {api.module: api.name for api in APIS.values()}
 
 
 class Report:
-    """Outcomes of cases, gathered one by one. `failed`: cases that one of the two did not answer, and how."""
+    """Collects the outcomes of cases. `failed` holds the cases in which a server did not respond, with the error."""
 
     def __init__(self) -> None:
         self.outcomes: list[Outcome] = []
@@ -40,7 +40,7 @@ class Report:
         )
 
     def _apis(self) -> Iterator[str]:
-        """A case counts for every API that it asks."""
+        """A case counts towards every API that it calls."""
         yield f"{'API':<26}{'versions':>10}{'cases':>8}{'equal':>8}{'on purpose':>12}{'unexpected':>12}"
         by_api: dict[str, list[Outcome]] = defaultdict(list)
         versions: dict[str, set[int]] = defaultdict(set)

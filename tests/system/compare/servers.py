@@ -23,15 +23,15 @@ KAFKA, ONE_NODE, THREE_NODES = "kafka", "one-node", "three-nodes"
 SEALOGS = (ONE_NODE, THREE_NODES)
 
 OLD_TOPIC = "old.topic"
-"""Written to before the second start and after it: the one topic with two leader epochs."""
+"""A topic that is written before and after the restart, so that it has two leader epochs."""
 
 KAFKA_SETTINGS = {
     "offsets.topic.num.partitions": "1",
     "transaction.state.log.num.partitions": "1",
-    # As sealog's defaults: nothing else about the groups differs then.
+    # Match sealog's defaults, so that group settings cause no differences.
     "group.min.session.timeout.ms": "1000",
     "group.coordinator.rebalance.protocols": "classic,consumer",
-    # A new target is made by the heartbeat that wants it, as sealog does for small groups: nothing to wait for.
+    # Compute a new target assignment within the heartbeat, as sealog does for small groups.
     "group.consumer.assignment.interval.ms": "0",
     "group.consumer.assignor.offload.enable": "false",
     # On a loaded machine the node must not lose its own session: its partitions would get other leader epochs.
@@ -41,7 +41,7 @@ SEALOG_SETTINGS = ("auto_create_topics = false",)
 
 
 class Outcome(NamedTuple):
-    """What a case asked, as (API, version), and what the two answered differently."""
+    """The (API, version) pairs that a case called, and the differences in the responses."""
 
     case: str
     asked: frozenset[tuple[str, int]]
@@ -140,7 +140,7 @@ class Servers:
             side.wait_for_leader(OLD_TOPIC, 0)
             side.values(OLD_TOPIC, b"c")
             self._epochs[server].append(side.leader_epoch(OLD_TOPIC))
-            # Both coordinators are there from here on.
+            # This initializes the transaction and group coordinators.
             side.quiet.init_producer("old")
             side.until(lambda answer: answer.error_code == 0, "find_coordinator", 1, key="old", key_type=0)
             side.call("heartbeat", 0, group_id="old", generation_id=0, member_id="")

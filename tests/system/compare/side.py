@@ -1,8 +1,9 @@
-"""One of the servers as a case sees it: a raw connection that writes down what was asked and answered.
+"""One server as a case sees it: a raw connection that records each request and response.
 
-A case is a function that talks to one server. It runs on both, and the two transcripts are compared. It names things
-with `name`, so requests are the same bytes on both sides but for what a server itself gave out (ids of producers,
-topics and members), which is carried from its answers into its requests.
+A case is a function that talks to one server. It runs against each server, and the transcripts are compared. Cases
+build names with `name`, so their requests are identical on all servers, except for server-assigned producer, topic
+and
+member ids.
 """
 
 import time
@@ -27,13 +28,16 @@ HANG_S = 30.0
 
 STARTING = frozenset({"coordinator_not_available", "coordinator_load_in_progress", "not_coordinator"})
 OLD_RECORDS = {"retention.ms": "-1", "segment.ms": "1000000000000"}
-"""Settings of every topic. The records of the cases have times of long ago, the markers of today: without these Apache
-Kafka deletes the records, or begins a new segment with a marker, and a fetch reads of one segment alone."""
+"""Settings of every topic. The cases' records have old timestamps, while markers have current ones. Without these
+settings Apache Kafka would delete the records or roll a segment at a marker, and a fetch reads only one segment.
+"""
 
 WRITING_MARKERS = frozenset({"concurrent_transactions"})
 TRANSIENT = STARTING | WRITING_MARKERS
-"""What Apache Kafka answers until something of its own has come about. Only there a request is sent again: sealog has
-no such time (docs/reference/compatibility.md), so from it such an answer is a difference."""
+"""Errors that Apache Kafka returns while it completes work in the background. Requests are retried only against
+Kafka.
+sealog has no such states (docs/reference/compatibility.md), so from sealog these errors count as differences.
+"""
 
 
 @cache
@@ -45,7 +49,7 @@ def _known_fields(api: str) -> frozenset[str]:
 
 
 def fit(api: str, version: int, values: Mapping[str, Any]) -> dict[str, Any]:
-    """The values that this version of the request has fields for; a name that no version has is a mistake."""
+    """Keep the values for which this request version has fields. A name that no version has is an error."""
     return _fit(api, load_entity_schema(api, version, EntityType.request), values)
 
 
@@ -67,7 +71,7 @@ def _fit(api: str, entity: Any, values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def error_names(answer: Plain) -> set[str]:
-    """Every error code in an answer."""
+    """Collect all error codes in a response."""
     if isinstance(answer, dict):
         found = {value for name, value in answer.items() if name.endswith("error_code")}
         return found.union(*(error_names(value) for value in answer.values()))
@@ -77,7 +81,7 @@ def error_names(answer: Plain) -> set[str]:
 
 
 class Step:
-    """One request and its answer; both as plain data. `answer` is None until it came."""
+    """One request and its response, as plain data. `answer` is None until the response arrives."""
 
     def __init__(self, api: str, version: int, request: Plain) -> None:
         self.api = api
@@ -90,7 +94,9 @@ class Step:
 
 
 class Side(RoutingKafka):
-    """`call` writes a step down; everything under `quiet` is sent unwritten, to set a scene or to wait."""
+    """A connection to one server. `call` records a step; requests through `quiet`, for setup or waiting, are not
+    recorded.
+    """
 
     def __init__(self, server: str, bootstrap: str, case: str, *, log: "Side | None" = None) -> None:
         super().__init__(bootstrap, client_id="compare", timeout_s=HANG_S)
@@ -100,9 +106,9 @@ class Side(RoutingKafka):
         self.steps: list[Step] = [] if log is None else log.steps
         self.topics: dict[str, UUID] = {} if log is None else log.topics
         self.epochs: dict[str, list[int]] = {} if log is None else log.epochs
-        """The leader epochs of topics, first to present."""
+        """The leader epochs of each topic, oldest first."""
         self.ends: dict[tuple[str, int], int] = {} if log is None else log.ends
-        """The offset behind the last record of the case per partition, as the answers to Produce told it."""
+        """Per partition, the offset after the case's last record, according to the Produce responses."""
         self._others: list[Side] = []
         self._quiet: RoutingKafka | None = None
 
@@ -122,11 +128,11 @@ class Side(RoutingKafka):
         return self._quiet
 
     def name(self, word: str) -> str:
-        """A name that only this case uses, the same on both servers."""
+        """Return a name that is unique to this case and the same on all servers."""
         return f"{self.case}.{word}"
 
     def another(self) -> "Side":
-        """One more connection that writes into the same transcript."""
+        """Open another connection that records into the same transcript."""
         other = Side(self.server, self.bootstrap, self.case, log=self)
         self._others.append(other)
         return other
@@ -173,11 +179,11 @@ class Side(RoutingKafka):
                     self.ends[at] = max(self.ends.get(at, 0), part.base_offset + last + 1)
 
     def call(self, api: str, version: int, **values: Any) -> Any:
-        """One request and its answer, which is not one of Apache Kafka's passing ones."""
+        """Send a request and record its response, retrying on Apache Kafka's transient errors."""
         return self.until(lambda _: True, api, version, **values)
 
     def until(self, condition: Callable[[Any], bool], api: str, version: int, **values: Any) -> Any:
-        """Ask until the answer meets the condition; the last one is written down."""
+        """Repeat a request until the response meets `condition`. Only the last attempt is recorded."""
         deadline = time.monotonic() + HANG_S
         while True:
             answer = self.send(api, version, values)()
@@ -188,7 +194,7 @@ class Side(RoutingKafka):
             self.steps.pop()
             time.sleep(0.005)
 
-    # -- scenes
+    # -- setup
 
     def topic(
         self, word: str = "topic", partitions: int = 1, *, replicated: bool = True, **configs: str
@@ -221,7 +227,7 @@ class Side(RoutingKafka):
             time.sleep(0.01)
 
     def values(self, topic: str, *values: bytes, partition: int = 0) -> None:
-        """Plain records, one batch each, unwritten."""
+        """Produce plain records, one per batch, without recording the requests."""
         for value in values:
             answer = self.quiet.produce(topic, {partition: batch([value])})[partition]
             assert answer.error_code is ErrorCode.none, answer
@@ -230,10 +236,10 @@ class Side(RoutingKafka):
         return RawTransactions(self, self.name(word), **options)
 
     def settled(self, topic: str, partition: int = 0) -> None:
-        """Wait until all that was written is decided and shows.
+        """Wait until everything written so far is resolved and visible.
 
-        Apache Kafka moves the last stable offset after its answer to EndTxn; sealog's high watermark is
-        the durable end.
+        Apache Kafka advances the last stable offset after the EndTxn response. sealog's high watermark covers only
+        durable data.
         """
         deadline = time.monotonic() + HANG_S
         while True:
@@ -245,7 +251,7 @@ class Side(RoutingKafka):
             time.sleep(0.005)
 
     def ended(self, transactional_id: str) -> None:
-        """Wait until an end is over: Apache Kafka answers it before it has written the markers."""
+        """Wait until a transaction has completed. Apache Kafka responds to EndTxn before it writes the markers."""
         deadline = time.monotonic() + HANG_S
         while True:
             answer = self.quiet.call(
@@ -264,11 +270,11 @@ class Side(RoutingKafka):
         return int(answer.leader_epoch)
 
     def markers(self, topic: str, partition: int) -> list[int]:
-        """The offsets of the transaction markers in a log, which sealog has none of."""
+        """Return the offsets of the transaction markers in a partition. sealog has none."""
         if not self.is_kafka:
             return []
         if self.quiet._list_offset(topic, partition, -1, False).error_code is not ErrorCode.none:
-            return []  # it is gone
+            return []  # it was deleted
         found: list[int] = []
         offset = self.quiet.list_offset(topic, partition, -2)
         end = self.quiet.list_offset(topic, partition, -1)

@@ -1,7 +1,8 @@
-"""sealog's answers beside Apache Kafka's: equal, or different on purpose.
+"""sealog's responses match Apache Kafka's, apart from the deliberate differences.
 
-Each case runs on one sealog broker and on three. It is one test, because what it says of the whole needs every
-case. `./run compare -k` runs some.
+Each case runs on one sealog broker and on three. This is a single test because its coverage checks need all cases.
+Use
+`./run compare -k` to run a subset.
 """
 
 import pytest
@@ -29,7 +30,7 @@ def test_answers_are_alike_or_different_on_purpose(servers: Servers) -> None:
     met = {each for outcome in report.outcomes for found in outcome.found for each in on_purpose(found)}
     assert [each for each in DIFFERENCES if each not in met] == [], "differences that no case meets"
 
-    # Every API in the lowest, the middle and the highest version that both serve: as Apache Kafka announces them.
+    # The cases must cover the lowest, middle and highest common version of every API that Kafka advertises.
     with RawKafka(servers.address(KAFKA)) as kafka:
         answer = kafka.call("api_versions", 3, client_software_name="compare", client_software_version="1")
     served_there = {each.api_key: each.max_version for each in answer.api_keys}

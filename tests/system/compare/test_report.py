@@ -1,4 +1,4 @@
-"""The report counts what is equal, what is different on purpose, and what nobody expected."""
+"""The report counts equal responses, deliberate differences and unexpected differences."""
 
 from tests.system.compare.compared import Found
 from tests.system.compare.report import Report

@@ -1,7 +1,7 @@
-"""Producers of two client libraries behind one small interface, for the load of the crash tests.
+"""A small common interface to the producers of two client libraries, for the crash tests' workload.
 
-What can go wrong is sorted into three: the same call may be repeated (Again), the transaction must be aborted
-(MustAbort), the producer is lost (Lost). `name` of each is the library's own name of the error.
+Errors fall into three classes: the call may be retried (Again), the transaction must be aborted (MustAbort), or the
+producer is unusable (Lost).
 """
 
 import contextlib
@@ -20,16 +20,16 @@ TRANSACTION_TIMEOUT_MS = 60_000
 CALL_TIMEOUT_S = 5.0
 
 
-# Thousands of refused connections while the broker is down; what matters comes as an error.
+# kafka-python logs thousands of refused connections while the broker is down. Relevant failures are raised.
 logging.getLogger("kafka").setLevel(logging.CRITICAL)
 
-# Clients that find the broker soon after its restart.
+# Make clients reconnect quickly after a restart.
 RDKAFKA: dict[str, Any] = {
     "reconnect.backoff.ms": 10,
     "reconnect.backoff.max.ms": 50,
     "retry.backoff.ms": 10,
     "retry.backoff.max.ms": 50,
-    # Re-bootstrapping whenever the one broker is down leaves librdkafka 2.16 busy with itself for a minute.
+    # Rebootstrapping while the only broker is down stalls librdkafka 2.16 for a minute.
     "metadata.recovery.strategy": "none",
     "socket.timeout.ms": 10_000,
     "log_level": 0,
@@ -45,7 +45,7 @@ class ClientError(Exception):
 
 
 class Again(ClientError):
-    """Nothing came of it yet: the same call may be repeated."""
+    """A retriable error: the same call may be repeated."""
 
 
 class MustAbort(ClientError):
@@ -53,16 +53,16 @@ class MustAbort(ClientError):
 
 
 class Lost(ClientError):
-    """The producer can do nothing any more; what the call came to is unknown."""
+    """A fatal error: the producer is unusable, and the outcome of the call is unknown."""
 
     @property
     def fenced(self) -> bool:
-        """By its successor, or by its deadline."""
+        """Whether the producer was fenced, by a successor or by its transaction timeout."""
         return "FENCED" in self.name.upper()
 
 
 class TransactionalProducer(Protocol):
-    """What the load needs of a client. Calls may raise Again, MustAbort or Lost; send MustAbort or Lost."""
+    """The client interface of the workload. Calls may raise Again, MustAbort or Lost; `send` never raises Again."""
 
     def init(self) -> None: ...
     def begin(self) -> None: ...
@@ -71,7 +71,7 @@ class TransactionalProducer(Protocol):
     def commit(self) -> None: ...
     def abort(self) -> None: ...
     def close(self) -> None:
-        """Leaves at once, whatever is open."""
+        """Close at once, without ending an open transaction."""
 
 
 def _name(error: KafkaException | BufferError) -> str:
@@ -112,7 +112,7 @@ class RdkafkaProducer:
                 raise Again(cause.name()) from error
             raise Lost(cause.name()) from error
         finally:
-            # What it wants to log waits for that, and a fatal error comes here once more.
+            # Polling delivers pending log messages, and raises a fatal error once more.
             with contextlib.suppress(KafkaException):
                 self._producer.poll(0)
 
@@ -142,7 +142,7 @@ class RdkafkaProducer:
         self._call(self._producer.commit_transaction, CALL_TIMEOUT_S)
 
     def abort(self) -> None:
-        # Else librdkafka purges what is not sent yet, so that little of it would reach the log.
+        # Flush first: abort purges unsent records, so few aborted records would reach the log.
         self._call(self._producer.flush, CALL_TIMEOUT_S)
         self._call(self._producer.abort_transaction, CALL_TIMEOUT_S)
 
@@ -202,7 +202,7 @@ class KafkaPythonProducer:
         try:
             self._call(self._producer.init_transactions)
         except Again as error:
-            # The request may be lost for good, see _wait: only another producer helps.
+            # The request may have been dropped (see _wait), so the producer must be replaced.
             raise Lost(error.name) from error
 
     def begin(self) -> None:
@@ -216,8 +216,10 @@ class KafkaPythonProducer:
             raise MustAbort(type(error).__name__) from error
 
     def _wait(self, start: Callable[..., Any], *args: Any) -> None:
-        """What commit_transaction and its like do, but not for ever: kafka-python 3.0 loses a request for
-        good when its connection breaks at the wrong moment."""
+        """Wait for a transactional call like commit_transaction does, but with a timeout.
+
+        kafka-python 3.0 drops a request permanently if its connection breaks at the wrong moment.
+        """
         result = start(*args)
         self._producer._sender.wakeup()
         if not result.wait(timeout_ms=3000):
@@ -229,8 +231,8 @@ class KafkaPythonProducer:
 
     def commit(self) -> None:
         self._call(self._wait, self._manager.begin_commit)
-        # kafka-python 3.0 may take a new epoch because of a failed record and then call the commit a success
-        # without having asked the broker.
+        # After a failed send, kafka-python 3.0 may bump the epoch and report a successful commit without contacting
+        # the broker.
         if any(send.failed() for send in self._sends):
             raise Lost("commit acknowledged without its records")
 
@@ -238,7 +240,7 @@ class KafkaPythonProducer:
         self._call(self._wait, self._manager.begin_abort)
 
     def close(self) -> None:
-        # close() alone first waits for what is open.
+        # close() on its own would wait for pending requests.
         self._producer._sender.force_close()
         self._producer._sender.join(CALL_TIMEOUT_S)
         with contextlib.suppress(kafka_errors.KafkaTimeoutError):

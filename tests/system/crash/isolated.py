@@ -1,7 +1,8 @@
-"""A test's body in a process of its own: a client library that ends its process ends no more than that.
+"""Runs a test body in a child process, so that a client library that aborts does not take pytest with it.
 
-librdkafka 2.16 has assertions that a killed broker can reach. They say nothing about the broker: the body is run once
-more then, and says so. Whatever else goes wrong in there is the test's failure.
+A killed broker can trigger assertions in librdkafka 2.16. They do not indicate a broker bug, so the body is run
+once
+more and the retry is reported. Any other failure in the child fails the test.
 """
 
 import contextlib
@@ -18,7 +19,7 @@ ATTEMPTS = 3
 
 
 def isolated(body: Callable[..., Any], root: Path, *args: Any) -> Any:
-    """`body(folder, *args)` in a child process, its result handed back; `folder` is a fresh one below `root`."""
+    """Run `body(folder, *args)` in a child process and return its result. `folder` is a new directory under `root`."""
     context = multiprocessing.get_context("spawn")
     for attempt in range(ATTEMPTS):
         folder = root / f"attempt-{attempt}"
@@ -57,7 +58,7 @@ def _run(sender: Connection, body: Callable[..., Any], folder: Path, args: tuple
 
 
 def _end_brokers(folder: Path) -> None:
-    """What the child left behind: processes whose command names its folder, those too that were only just started."""
+    """Kill the child's leftover processes: all whose command line mentions `folder`, even if they just started."""
     name = os.fsencode(folder)
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):

@@ -1,8 +1,10 @@
-"""The load of the crash tests: producers that never give up, and the history of what they were told.
+"""The crash tests' workload: producers that keep retrying, and the history of the responses they received.
 
-One thread per producer. Transactional ones write a few records to one to four partitions of two topics, some
-add a group's offset, some abort, some walk away in the middle; after a crash some ride on, some begin anew
-with the same transactional id, as a restarted application does. One plain idempotent producer goes beside.
+Each producer has its own thread. A transaction writes a few records to one to four partitions of two topics. Some
+transactions also commit a group offset, some abort, and some are abandoned. After a crash, some producers continue
+and
+others are recreated with the same transactional id, like a restarted application. A plain idempotent producer runs
+too.
 """
 
 import contextlib
@@ -49,7 +51,7 @@ PATIENCE_S = 15.0
 
 
 class ProducerFactory(Protocol):
-    """From an address and a transactional id to a producer."""
+    """Creates a producer from an address and a transactional id."""
 
     @property
     def library(self) -> str: ...
@@ -58,7 +60,7 @@ class ProducerFactory(Protocol):
 
 
 class Load:
-    """All producers together. Counters may be read at any time; `events` when the load has stopped."""
+    """All producers of a run. Counters may be read at any time, but `events` only after the load has stopped."""
 
     def __init__(
         self,
@@ -72,10 +74,13 @@ class Load:
         renews: bool = False,
         plain_log: Path | None = None,
     ) -> None:
-        """`plain_log`: a file for what the plain producer's library says of its identity and batches.
+        """Create the workers.
 
-        `renews`: a producer whose transaction had to be aborted is not used again. Where connections break at every
-        moment, librdkafka 2.16 may meet the late answer of such a transaction in its next one, and ends its process.
+        Args:
+            renews: Replace a producer after it had to abort. When connections break often, librdkafka 2.16 can
+                receive a late
+                response during its next transaction and abort the process.
+            plain_log: A file for the plain producer's librdkafka log of producer ids and batches.
         """
         self.address = address
         self.topics = topics
@@ -83,15 +88,17 @@ class Load:
         self.plain_log = plain_log
         self.events: list[ClientEvent] = []
         self.counts: Counter[str] = Counter()
-        """What happened: "commit acked", "errors librdkafka commit _TIMED_OUT", ..."""
+        """Event counts, with keys such as "commit acked" and "errors librdkafka commit _TIMED_OUT"."""
         self.losses: list[str] = []
-        """What librdkafka said when a producer could do nothing any more, and was not fenced. kafka-python's are only
-        counted: it loses requests whenever a connection breaks."""
+        """librdkafka's fatal errors other than fencing.
+
+        kafka-python's are only counted, because it drops requests whenever a connection breaks.
+        """
         self.crashes = 0
         self.stopping = False
         self.failures: list[str] = []
         self.commit_called = threading.Event()
-        """Set by each commit's call; a crash that is to hit one clears it and waits."""
+        """Set whenever a producer calls commit. A crash that targets a commit clears it and waits."""
         self._running = threading.Event()
         self._running.set()
         self._processes = [RdkafkaProcess() for _ in range(librdkafka)]
@@ -110,12 +117,12 @@ class Load:
             worker.start()
 
     def crashed(self) -> None:
-        """To be told of each crash, so that some producers begin anew."""
+        """Notify the load of a crash, so that some producers are recreated."""
         self.crashes += 1
         self.counts["crashes"] += 1
 
     def pause(self) -> None:
-        """Returns when no transaction is open and nothing is being sent, except what was walked away from."""
+        """Wait until nothing is being sent and only abandoned transactions are open."""
         self._running.clear()
         deadline = time.monotonic() + 6 * PATIENCE_S
         for worker in self.workers:
@@ -126,7 +133,7 @@ class Load:
         self._raise_failures()
 
     def fence(self) -> None:
-        """While paused: begins anew with each transactional id, which ends what was walked away from."""
+        """Reinitialize every transactional id, which aborts abandoned transactions. Call only while paused."""
         for worker in self.transactional:
             with contextlib.suppress(Stuck):
                 worker.begin_anew()
@@ -136,7 +143,7 @@ class Load:
         self._running.set()
 
     def stop(self) -> None:
-        """Ends all threads; pause first for a history without open ends."""
+        """Stop all threads. Pause first to get a history without open transactions."""
         self.stopping = True
         self._running.set()
         for worker in self.workers:
@@ -156,7 +163,7 @@ class Load:
             idle.clear()
 
     def progress(self) -> int:
-        """Grows with every acknowledgement of a transaction's end."""
+        """A counter that grows with every acknowledged commit or abort."""
         return self.counts["commit acked"] + self.counts["abort acked"]
 
     def report(self) -> str:
@@ -175,7 +182,7 @@ def plain_names(count: int) -> list[str]:
 
 
 class Stuck(Exception):
-    """The worker's transactional id cannot be used any more: it is in the history, and the worker ends."""
+    """The worker's transactional id is unusable. This is recorded in the history, and the worker exits."""
 
 
 class Worker(threading.Thread):
@@ -207,7 +214,7 @@ class Worker(threading.Thread):
         raise NotImplementedError
 
     def before_rest(self) -> None:
-        """Whatever must be done before a pause."""
+        """Finish outstanding work before a pause."""
 
     def close(self) -> None:
         raise NotImplementedError
@@ -217,7 +224,7 @@ class Worker(threading.Thread):
 
 
 class TransactionalWorker(Worker):
-    """One transactional id, its transactions one after the other."""
+    """Runs one transaction after another under one transactional id."""
 
     def __init__(
         self, load: Load, name: str, number: int, factory: ProducerFactory, rng: random.Random
@@ -233,7 +240,7 @@ class TransactionalWorker(Worker):
         self.had_to_abort = False
 
     def ready(self) -> TransactionalProducer:
-        """A producer that can begin a transaction."""
+        """Return a producer that can begin a transaction."""
         if self.had_to_abort and self.load.renews:
             self.leave()
         if self.client is None:
@@ -263,11 +270,11 @@ class TransactionalWorker(Worker):
 
     @property
     def survived_crash(self) -> bool:
-        """The broker crashed since this transaction began."""
+        """Whether the broker has crashed since this transaction began."""
         return self.load.crashes > self.crashes_at_begin
 
     def write(self, client: TransactionalProducer) -> bool:
-        """Fills the transaction; False: it is over already."""
+        """Write the transaction's records. Returns False if the transaction has already ended."""
         places = [(topic, partition) for topic in self.load.topics for partition in range(PARTITIONS)]
         chosen = self.rng.sample(places, self.rng.randint(1, 4))
         for topic, partition in chosen * self.rng.choice([1, 1, 2]):
@@ -326,7 +333,7 @@ class TransactionalWorker(Worker):
         self.count(f"{'commit' if commit else 'abort'} {outcome}")
 
     def patiently(self, what: str, call: Callable[[], None]) -> None:
-        """Repeats a call while the client says that it may be. Raises the last error, and any other."""
+        """Retry a call while its error is retriable. Raises the last such error, or any other error at once."""
         deadline = time.monotonic() + PATIENCE_S
         while True:
             try:
@@ -344,7 +351,7 @@ class TransactionalWorker(Worker):
                 return
 
     def begin_anew(self) -> None:
-        """A new producer with the same transactional id, initialized."""
+        """Create and initialize a new producer with the same transactional id."""
         self.leave()
         self.had_to_abort = False
         deadline = time.monotonic() + 2 * PATIENCE_S
@@ -381,7 +388,7 @@ class TransactionalWorker(Worker):
 
 
 class PlainWorker(Worker):
-    """An idempotent producer outside of transactions; each incarnation is another producer in the history."""
+    """An idempotent, non-transactional producer. Each incarnation is a separate producer in the history."""
 
     def __init__(self, load: Load, name: str, rng: random.Random) -> None:
         super().__init__(load, name, rng)
@@ -420,7 +427,7 @@ class PlainWorker(Worker):
             self.close()
 
     def _telling(self) -> dict[str, Any]:
-        """The library's own log, where it is wanted: what it made of its identity decides who a repeat's fault is."""
+        """Configure librdkafka's debug log, if requested. It shows whether client or broker caused a duplicate."""
         if self.load.plain_log is None:
             return {}
         log = logging.getLogger(f"plain-{self.load.plain_log}")

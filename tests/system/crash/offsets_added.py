@@ -1,5 +1,9 @@
-"""The broker, run so that AddOffsetsToTxn seems to have been answered before a power cut: TxnOffsetCommit is then the
-first that hears of it. Clients always send the two in a row, so no test could cut the power between them."""
+"""Runs a broker that acts as if AddOffsetsToTxn had succeeded before a power cut.
+
+TxnOffsetCommit is then the first request to get the error. Clients send the two back to back, so a test cannot cut
+the
+power between them.
+"""
 
 from typing import Any
 

@@ -1,9 +1,10 @@
-"""A worker's librdkafka producers in a process of their own, which may end by itself and is then replaced.
+"""Runs a worker's librdkafka producers in a child process, which is replaced if it aborts.
 
-librdkafka 2.16 has assertions about transactions that a killed broker can reach, every few hundred kills
-(`txn_req_cnt > 0` in rd_kafka_txn_handle_AddPartitionsToTxn). They say nothing about the broker, but end the process
-that they are in. Here that is one worker's clients: the call under way raises Lost, and what had begun is judged as
-what a killed application leaves behind. The history is with whoever calls, so nothing of it is lost.
+About once in a few hundred broker kills, librdkafka 2.16 fails an assertion (`txn_req_cnt > 0` in
+rd_kafka_txn_handle_AddPartitionsToTxn) and aborts its process. That does not indicate a broker bug. Here it affects
+only
+one worker: the current call raises Lost, and the open transaction is checked like that of a killed application. The
+history lives in the calling process, so it is not lost.
 """
 
 import contextlib
@@ -23,15 +24,15 @@ from tests.system.crash.clients import ClientError, Lost, RdkafkaProducer
 LIBRARY_ABORTED = "the library ended its process"
 LEAVE_TIMEOUT_S = 10.0
 LOG_LINES = 60
-"""How much of what the library said of its transactions comes with a Lost, to tell whose fault it is."""
+"""How many lines of librdkafka's transaction log are attached to a Lost error, for diagnosis."""
 
 
 class LibraryError(Exception):
-    """What the library said, as text: its own errors stay in its process."""
+    """A librdkafka error as text, since the original exception stays in the child process."""
 
 
 class RdkafkaProcess:
-    """Makes producers, one at a time, in one process. `aborts`: how often it ended by an assertion."""
+    """Creates producers, one at a time, in a child process. `aborts` counts its assertion failures."""
 
     library = RdkafkaProducer.library
 
@@ -46,14 +47,16 @@ class RdkafkaProcess:
             try:
                 self.call("new", address, transactional_id)
             except Lost as error:
-                # It ended at rest, after its last producer was left.
+                # The process aborted while idle, after its last producer was closed.
                 if error.name != LIBRARY_ABORTED:
                     raise
             else:
                 return RemoteProducer(self)
 
     def call(self, name: str, *args: Any) -> None:
-        """A call of the producer that is there. Raises what it raised; Lost(LIBRARY_ABORTED) if it has ended."""
+        """Call a method of the current producer and re-raise its error. Raises Lost(LIBRARY_ABORTED) if the process
+        died.
+        """
         if self._pipe is None:
             if name != "new":
                 raise Lost(LIBRARY_ABORTED)
@@ -70,7 +73,7 @@ class RdkafkaProcess:
             raise error from LibraryError(cause)
 
     def end(self) -> None:
-        """Ends the process, whatever is open in it."""
+        """Stop the process, without ending an open transaction."""
         if self._process is not None:
             self._process.kill()
             self._process.join()
@@ -94,7 +97,7 @@ class RdkafkaProcess:
 
 
 class RemoteProducer:
-    """The producer in a process: a TransactionalProducer whose `send` may raise Lost, too."""
+    """A TransactionalProducer that forwards its calls to the child process. Its `send` can also raise Lost."""
 
     library = RdkafkaProducer.library
 
@@ -139,7 +142,7 @@ class Said(logging.Handler):
 
 
 def _serve(pipe: Connection, settings: Mapping[str, Any], make: type[Any]) -> None:
-    """The process: calls, one after the other, until whoever makes them has gone."""
+    """The child's main loop: serves calls one at a time until the parent goes away."""
     clients.RDKAFKA.update(settings)
     producer: Any = None
     said = Said()

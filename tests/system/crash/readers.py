@@ -1,4 +1,4 @@
-"""Readers of the crash tests: some follow the log while it crashes, others read all of it at the end."""
+"""The crash tests' consumers. Followers read during the crashes, and auditors read the whole log afterwards."""
 
 import threading
 import time
@@ -21,7 +21,7 @@ CALL_TIMEOUT_S = 10.0
 
 
 def create_topics(address: str, partitions: dict[str, int]) -> None:
-    """Creates topics and waits until they are there."""
+    """Create topics and wait until they exist."""
     admin = AdminClient({"bootstrap.servers": address})
     made = admin.create_topics([NewTopic(name, count, 1) for name, count in partitions.items()])
     for result in made.values():
@@ -45,7 +45,7 @@ def _consumer(address: str, committed: bool, group: str = "crash-readers") -> Co
 
 
 class Follower(threading.Thread):
-    """Notes every record as soon as one isolation level shows it, through all crashes."""
+    """Records every record as soon as it is visible at one isolation level, across all crashes."""
 
     def __init__(
         self, address: str, partitions: list[Partition], *, committed: bool, events: list[ClientEvent]
@@ -67,7 +67,8 @@ class Follower(threading.Thread):
                     place = message.topic(), message.partition(), message.offset()
                     self.events.append(Seen(*place, message.value().decode(), self.committed))
                 elif error.code() == KafkaError._AUTO_OFFSET_RESET:
-                    # Its position is beyond the end: the log took back what the reader had seen.
+                    # The position is beyond the log end, so the broker lost records that this consumer had already
+                    # seen.
                     self.failure = f"{self.name}: {message.topic()}-{message.partition()}: {error.str()}"
                 elif error.code() != KafkaError._PARTITION_EOF:
                     self.errors[error.name()] += 1
@@ -80,7 +81,7 @@ class Follower(threading.Thread):
 
 
 def read_ends(address: str, partitions: list[Partition], *, settle_s: float) -> list[FinalEnds]:
-    """The partitions' offsets, once every last stable offset is at the end, or else after `settle_s`."""
+    """Return the partitions' offsets once every last stable offset has reached the log end, or after `settle_s`."""
     admin = AdminClient(RDKAFKA | {"bootstrap.servers": address})
 
     def offsets(spec: OffsetSpec, isolation: IsolationLevel) -> dict[Partition, int]:
@@ -100,7 +101,7 @@ def read_ends(address: str, partitions: list[Partition], *, settle_s: float) -> 
 
 
 class Auditor:
-    """Reads one isolation level of all partitions from the beginning to given ends, on request further."""
+    """Reads all partitions from the start at one isolation level. Each `read` continues where the last one stopped."""
 
     def __init__(self, address: str, partitions: list[Partition], *, committed: bool) -> None:
         self.committed = committed
@@ -110,7 +111,7 @@ class Auditor:
         self._consumer.assign([TopicPartition(t, p, OFFSET_BEGINNING) for t, p in partitions])
 
     def read(self, ends: list[FinalEnds], *, timeout_s: float) -> list[FinalRead]:
-        """Reads on to the ends, or as far as it comes within the time."""
+        """Read up to `ends`, or as far as possible within `timeout_s`."""
         wanted = {(e.topic, e.partition): e.last_stable if self.committed else e.high_watermark for e in ends}
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline and any(self.positions[p] < end for p, end in wanted.items()):
@@ -121,7 +122,7 @@ class Auditor:
                     self.records[partition].append((message.offset(), message.value().decode()))
                     self.positions[partition] = message.offset() + 1
                 elif error.code() == KafkaError._PARTITION_EOF:
-                    # Says where the position is even where there are no records up to it.
+                    # This reports the position even if no records precede it.
                     self.positions[partition] = max(self.positions[partition], message.offset())
         return [
             FinalRead(*partition, self.committed, tuple(records), self.positions[partition])
@@ -133,7 +134,7 @@ class Auditor:
 
 
 def read_group(address: str, group: str, partitions: list[Partition]) -> list[FinalOffset]:
-    """A group's committed offsets, with pending ones waited for as long as a call may take."""
+    """Return a group's committed offsets, waiting up to the call timeout for pending ones."""
     consumer = _consumer(address, True, group)
     try:
         positions = consumer.committed([TopicPartition(t, p) for t, p in partitions], CALL_TIMEOUT_S)

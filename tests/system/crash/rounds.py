@@ -1,12 +1,12 @@
-"""Rounds of: load, crash, restart. What is known of the log is checked between rounds and after the last.
+"""Runs rounds of load, crash and restart, and checks the history between rounds and after the last one.
 
-A crash is a SIGKILL of the broker, at one of these moments:
+A crash is a SIGKILL of the broker at one of these moments:
 
-    any         some time after the restarted broker has acknowledged an end of a transaction
-    commit      within milliseconds of a producer's call of commit
-    recovery    while the broker starts
+    any        some time after the restarted broker has acknowledged a commit or abort
+    commit     within milliseconds of a producer's commit call
+    recovery   while the broker is starting
 
-or that and a power cut: `cut` makes of the data directory what a power cut leaves.
+A crash can include a power cut, in which case `cut` discards unflushed data from the data directory.
 """
 
 import os
@@ -30,7 +30,7 @@ DATA_PARTITIONS: list[Partition] = [(topic, number) for topic in TOPICS for numb
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """How a run goes. Times in seconds."""
+    """The parameters of a run. Times are in seconds."""
 
     seed: int
     rounds: int
@@ -48,21 +48,24 @@ class Plan:
 
 
 def chosen_seed() -> int:
-    """SEALOG_CRASH_SEED, or another one for each run; printed by the run. The clients' threads are not
-    seeded, so a seed repeats the plan of a run, not the run."""
+    """Return SEALOG_CRASH_SEED, or a new random seed. The run prints it.
+
+    A seed reproduces the plan of a run, but not the timing of the client threads.
+    """
     return int(os.environ.get("SEALOG_CRASH_SEED", "0")) or random.randrange(1, 1 << 31)
 
 
 class PoweredMachine:
-    """A broker under the powerloss shim, and the power cut that goes with a crash of it.
+    """A broker under the powerloss shim, whose crashes include a power cut.
 
-    Flushes take up to `flush_us` longer, each another time, so that cuts meet them under way in every order: the
-    metadata's done and the data's not, and the other way round.
+    Each flush is delayed by a random time of up to `flush_us`. Cuts therefore hit concurrent flushes in every
+    order: metadata
+    durable before data, and the reverse.
     """
 
     flush_us = 20_000
     commit_delay_s = (0.0, 0.02)
-    """How long after a commit was called its flushes are still under way: for `Plan`."""
+    """The time after a commit call during which its flushes are in progress. Used for `Plan`."""
 
     def __init__(self, data: Path, *, module: str = "broker", module_args: Sequence[str] = ()) -> None:
         self.power = shim.PowerCut(data)
@@ -77,7 +80,7 @@ class PoweredMachine:
         )
 
     def cut(self, rng: random.Random) -> None:
-        """Mostly something of what was not flushed is left, and sometimes nothing."""
+        """Cut the power. Usually some unflushed data survives, and sometimes none does."""
         self.lost_bytes += self.power.unflushed_bytes()
         self.power.cut(rng if rng.random() < 0.7 else None)
         self.power.switch_on()
@@ -102,7 +105,7 @@ class CrashRun:
         self.plan = plan
         self.cut = cut
         self.beside = beside
-        """What goes on beside the load, from its beginning until it stops: a thread that looks at `stopping`."""
+        """An optional activity that runs in a thread alongside the load, until `stopping` is set."""
         self.rng = random.Random(plan.seed)
         self.load = Load(
             broker.address, plan.seed, librdkafka=plan.librdkafka, kafka_python=plan.kafka_python
@@ -110,10 +113,10 @@ class CrashRun:
         self.followers: list[Follower] = []
         self.auditors: list[Auditor] = []
         self.start_cpu_s: list[float] = []
-        """Of each start until it served, one after the other."""
+        """The CPU time that each start took until the broker was serving."""
 
     def run(self) -> list[Violation]:
-        """All rounds and the final check; the first check that finds violations ends the run."""
+        """Run all rounds and the final check, stopping at the first check that finds violations."""
         print(f"seed {self.plan.seed}, {self.plan.rounds} rounds", flush=True)
         self.broker.start()
         create_topics(
@@ -156,7 +159,7 @@ class CrashRun:
         return "\n".join([self.load.report(), *errors, starts])
 
     def told(self, violations: Sequence[Violation]) -> str:
-        """The violations, and what the clients did and heard around the transactions that they name."""
+        """Describe the violations, with the client events around the transactions involved."""
         named = re.findall(r"transaction (\d+) of ([\w-]+)", "\n".join(map(str, violations[:30])))
         around = {(name, int(number) + step) for number, name in named[:10] for step in (-1, 0, 1, 2)}
         events = [
@@ -216,8 +219,10 @@ class CrashRun:
     # ---- checks --------------------------------------------------------------------------------------------
 
     def _check(self, *, final: bool) -> list[Violation]:
-        """Lets the load come to rest and judges all that was heard and is there. The final check reads
-        everything anew from the beginning, too; the followers must have come to their end by then."""
+        """Pause the load and check the history against the log.
+
+        The final check also rereads everything from the start, and requires the followers to have reached the end.
+        """
         self.load.pause()
         self.load.fence()
         address = self.broker.address

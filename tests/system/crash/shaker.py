@@ -1,4 +1,4 @@
-"""Random changes of the layout, one after another, as fast as the broker takes them: splits, merges and seals."""
+"""Applies random splits, merges and seals, one after another, as fast as the broker accepts them."""
 
 import random
 import threading
@@ -10,7 +10,7 @@ from wire.errors import KafkaError
 
 
 class Shaker(threading.Thread):
-    """Changes the ranges of the load's topics until the load stops. `counts` tells of what."""
+    """Changes the ranges of the load's topics until the load stops. `counts` records the outcomes."""
 
     def __init__(self, address: str, load: Load, seed: int, *, pause_s: float = 0.004) -> None:
         super().__init__(name="shaker", daemon=True)
@@ -33,7 +33,7 @@ class Shaker(threading.Thread):
                         self._change(client)
                         self._stop_waiting.wait(self._rng.uniform(0, 2 * self._pause_s))
             except OSError:
-                # The broker is down, or went down under the call: whether that change happened is the layout's to say.
+                # The broker is down or died during the call. The next layout shows whether the change happened.
                 self.counts["cut off"] += 1
                 self._stop_waiting.wait(0.02)
 
@@ -52,7 +52,7 @@ class Shaker(threading.Thread):
             else:
                 what, answer = "seal", client.seal(topic, self._rng.randrange(partitions))
         except KafkaError as refused:
-            # Nobody else changes this layout, so there is nothing to refuse: the run fails by it.
+            # Nothing else changes this layout, so a rejection is a bug and fails the run.
             self.counts[f"refused: {refused}"] += 1
             return
         self.counts[what if answer.changed else "nothing to change"] += 1

@@ -1,8 +1,9 @@
-"""A power cut takes an open transaction: each client hears so, aborts, and goes on with the same producer.
+"""When a power cut loses an open transaction, each client gets an error, aborts, and continues with the same
+producer.
 
-Where a client's version of a request knows no error for that, it hears an error that ends the producer; never success.
-EndTxn is such a request for kafka-python and aiokafka, which take every error of it for the end, and so are aiokafka's
-requests of offsets.
+If the client's request version has no abortable error, the client gets a fatal error, never success. This applies
+to
+EndTxn in kafka-python and aiokafka, which treat all of its errors as fatal, and to aiokafka's offset requests.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ def machine(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[PoweredM
 
 
 def cut_power(machine: PoweredMachine) -> None:
-    """Nothing that was not flushed is left, and the kernel booted anew."""
+    """Discard all unflushed data and simulate a reboot."""
     machine.broker.sigkill()
     machine.power.cut(None)
     machine.power.switch_on()
@@ -49,9 +50,11 @@ def cut_power(machine: PoweredMachine) -> None:
 
 
 def let_the_disk_know() -> None:
-    """Long enough for the broker's lingering flush: the header of the open transaction outlives the power cut.
+    """Wait for the broker's delayed flush, so that the open transaction's header survives the power cut.
 
-    A cut before that takes every trace, and the first protocol's EndTxn could be the last commit's repeat: fatal then.
+    An earlier cut leaves no trace of the transaction. A v1 EndTxn then looks like a retry of the last commit, so
+    the error
+    must be fatal.
     """
     time.sleep(1)
 
@@ -284,7 +287,7 @@ def test_kafka_python_goes_on_after_offsets(machine: PoweredMachine) -> None:
 
 @whichever_request_hears_first
 def test_aiokafka_never_hears_success_after_offsets(machine: PoweredMachine) -> None:
-    """No code that it knows there makes it tell the broker that it aborts, so its successor goes on."""
+    """No error code makes aiokafka send an abort here, so a new producer takes over."""
     address = machine.broker.address
 
     async def started() -> AIOKafkaProducer:

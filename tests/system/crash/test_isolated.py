@@ -1,4 +1,4 @@
-"""A body in a process of its own, which a client library ends: it runs again, and nothing of the first is left."""
+"""When a client library aborts an isolated test body, the body runs again and leaves no processes behind."""
 
 import os
 import subprocess
@@ -27,7 +27,7 @@ def test_what_a_child_left_behind_has_ended(tmp_path):
             command = (process / "cmdline").read_bytes()
         except (FileNotFoundError, ProcessLookupError):
             continue
-        # A killed one may not have been collected yet: then its command is empty.
+        # A killed process that has not been reaped yet has an empty command line.
         if os.fsencode(tmp_path) in command:
             running.append(command)
     assert not running

@@ -1,7 +1,8 @@
 """Random splits, merges and seals under transactional load, with kills and power cuts in between.
 
-The same checker as for the kills alone judges what clients saw. SEALOG_SHAKING_ROUNDS: how many crashes;
-SEALOG_CRASH_SEED repeats a plan.
+The history goes through the same checker as in the other crash tests. SEALOG_SHAKING_ROUNDS sets the number of
+crashes,
+and SEALOG_CRASH_SEED reproduces a plan.
 """
 
 import pytest

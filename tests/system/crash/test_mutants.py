@@ -1,4 +1,4 @@
-"""The power cuts find brokers that are wrong on purpose: else their silence about the right one says nothing."""
+"""The power-cut tests detect deliberately broken brokers, which shows that they can fail."""
 
 import pytest
 
@@ -35,7 +35,7 @@ def find_the_mutant(folder, name):
         run = CrashRun(machine.broker, plan, machine.cut)
         found = [str(violation) for violation in run.run()]
     except BrokerDied as died:
-        # It found on its own, too late, that what it had promised is gone.
+        # The broker itself detected, too late, that acknowledged data is missing.
         found = [
             line
             for line in str(died).splitlines()

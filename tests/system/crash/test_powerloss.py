@@ -1,7 +1,6 @@
-"""Power cuts at random moments under transactional load: what a flush didn't cover may be gone, and no promise
-breaks for it.
+"""Power cuts at random moments under transactional load. Unflushed data may be lost, but every guarantee must hold.
 
-SEALOG_POWERLOSS_ROUNDS: how many cuts. SEALOG_CRASH_SEED: repeats a plan.
+SEALOG_POWERLOSS_ROUNDS sets the number of cuts, and SEALOG_CRASH_SEED reproduces a plan.
 """
 
 from tests.support.campaigns import campaign_size

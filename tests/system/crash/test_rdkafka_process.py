@@ -1,4 +1,4 @@
-"""A client library that ends its process is one producer's end, and the next producer has another process."""
+"""When a client library aborts its process, only that producer is lost, and the next one gets a new process."""
 
 import os
 import signal
@@ -11,7 +11,7 @@ from tests.system.crash.rdkafka_process import LIBRARY_ABORTED, RdkafkaProcess
 
 
 class Moody:
-    """A producer whose calls end as their arguments say."""
+    """A fake producer whose call arguments determine how each call ends."""
 
     def __init__(self, address, transactional_id, settings):
         settings["logger"].debug("made for %s", transactional_id)

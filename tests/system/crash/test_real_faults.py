@@ -1,7 +1,10 @@
-"""Faults of a real machine under a real process: no room, flushes that fail, a process that stands still, no file
-descriptors left, a clock that is set back, and kills in the midst of starts, rolls, splits and snapshots.
+"""Machine faults against a real broker process.
 
-SEALOG_STOP_SECONDS: how long the process stands still (a minute, on demand). SEALOG_KILLS_AT: how many kills per kind.
+Covers a full disk, failing flushes, a paused process, file descriptor exhaustion, clock changes, and kills during
+starts,
+segment rolls, splits and snapshots. SEALOG_STOP_SECONDS sets the length of the pause, and SEALOG_KILLS_AT the
+number of
+kills of each kind.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ KILLS = campaign_size("SEALOG_KILLS_AT", 2, soak=3)
 
 
 class Writing:
-    """Values that were written, and which of them were acknowledged; both are compared with what is there."""
+    """Tracks which values were sent and which were acknowledged, for comparison with the log."""
 
     def __init__(self, broker: BrokerProcess, topic: str = "t", size: int = 1000) -> None:
         self.broker = broker
@@ -61,7 +64,7 @@ class Writing:
         raise AssertionError(f"{limit} writes, and not what was waited for")
 
     def check(self) -> None:
-        """What was acknowledged is there, in order, each once; and nothing that was never sent."""
+        """Assert that the log has each acknowledged value once and in order, and nothing that was never sent."""
         with RawKafka(self.broker.address) as raw:
             end = raw.list_offset(self.topic, 0, -1)
             found: list[bytes] = []
@@ -98,7 +101,7 @@ def is_refused(code: ErrorCode) -> bool:
 
 
 def test_no_room_and_room_again(faulty: tuple[BrokerProcess, shim.Faults]) -> None:
-    """Writers hear KAFKA_STORAGE_ERROR while the disk is full, readers go on, and when there is room so do writers."""
+    """While the disk is full, producers get KAFKA_STORAGE_ERROR and reads work. Writes resume once there is space."""
     broker, faults = faulty
     writing = Writing(broker, size=20_000)
     with serving(broker.address) as raw:
@@ -149,7 +152,7 @@ def test_a_failed_flush_ends_writing_for_good_and_says_so(faulty: tuple[BrokerPr
         faults.set(("flush", 5, 1, ".seg"))
         assert is_refused(writing.write(raw))
         faults.clear()
-        # The next flush would succeed, and that would be a lie.
+        # A later flush would succeed, although the data of the failed one may be lost.
         assert is_refused(writing.write(raw))
         assert "takes no more writes until a restart" in broker.log_tail()
         assert raw.produce("other", {0: batch([b"x"])})[0].error_code is OK
@@ -177,7 +180,7 @@ def test_a_failed_flush_of_the_metadata_log_ends_transactions_and_says_so(
     broker.sigkill()
     broker.start()
     with serving(broker.address) as raw:
-        # Whatever the verdict is, it is one, and a new transaction goes through.
+        # Either outcome is valid, but there must be exactly one, and a new transaction must succeed.
         again = RawTransactions(raw, "tx")
         assert again.produce("t", [b"after"], version=12).error_code is OK
         again.commit()
@@ -213,7 +216,7 @@ def test_a_process_that_stands_still_goes_on(tmp_path: Path) -> None:
 
 
 class FewDescriptors(BrokerProcess):
-    """May open so many files and sockets."""
+    """A broker with a low limit on open files and sockets."""
 
     descriptors = 60
 
@@ -222,7 +225,9 @@ class FewDescriptors(BrokerProcess):
 
 
 def test_no_file_descriptors_left(tmp_path: Path) -> None:
-    """Those who are connected go on, a roll that can open no file is put off, others get in when there is room."""
+    """Existing connections keep working, segment rolls are postponed, and new clients connect once descriptors are
+    free.
+    """
     with FewDescriptors(tmp_path / "data") as broker:
         writing = Writing(broker, size=40_000)
         with serving(broker.address) as raw:
@@ -257,7 +262,7 @@ def test_no_file_descriptors_left(tmp_path: Path) -> None:
 
 
 def writing_check_over(raw: RawKafka, writing: Writing) -> None:
-    """Over a connection that is there: no other can be made."""
+    """Check the log over an existing connection, because no new one can be opened."""
     answer = raw.fetch(writing.topic, 0, 0)
     assert answer.error_code is OK
     assert next(parse(answer.records)).values == [writing.acked[0]]
@@ -265,7 +270,9 @@ def writing_check_over(raw: RawKafka, writing: Writing) -> None:
 
 @pytest.mark.parametrize("hours", [-1, 1])
 def test_the_clock_is_set(tmp_path: Path, hours: int) -> None:
-    """Back: nothing waits for the hour to come round again. Ahead: as if the hour had passed, and nothing is lost."""
+    """Setting the clock back an hour delays nothing. Setting it ahead acts as if the hour had passed, and loses
+    nothing.
+    """
     clock = shim.SetClock(tmp_path / "clock")
     with (
         BrokerProcess(tmp_path / "data", preload=[shim.require("clock")], env=clock.env) as broker,
@@ -284,7 +291,7 @@ def test_the_clock_is_set(tmp_path: Path, hours: int) -> None:
         assert writing.write(raw) is OK
         ended = committing.end(commit=True).error_code
         assert ended is OK or hours > 0
-        # What nobody ends is ended by its timeout, not an hour later.
+        # An abandoned transaction is aborted at its timeout, not an hour later.
         deadline = time.monotonic() + 20
         while raw.list_offset("x", 0, -1, committed=True) < 2:
             assert time.monotonic() < deadline, "an open transaction holds its readers"
@@ -295,7 +302,7 @@ def test_the_clock_is_set(tmp_path: Path, hours: int) -> None:
         writing.check()
 
 
-# ---- kills in the midst of ----------------------------------------------------------------------------------
+# ---- kills during background work
 
 
 def small_topic(raw: RawKafka, name: str, **configs: str) -> None:
@@ -324,7 +331,7 @@ def _splits(broker: BrokerProcess, stop: threading.Event, chance: random.Random)
 
 @pytest.mark.parametrize("midst", ["start", "roll", "split", "snapshot", "compaction"])
 def test_kills_in_the_midst(tmp_path: Path, midst: str) -> None:
-    """The same load, with settings under which one kind of work goes on all the time."""
+    """Run the usual load with settings that keep one kind of background work running constantly."""
     config = tmp_path / "config.toml"
     config.write_text(
         "snapshot_log_bytes = 4096\n" if midst == "snapshot" else "compaction_interval_ms = 20\n"
@@ -372,7 +379,7 @@ def plain_load(raw: RawKafka, writing: Writing) -> None:
     number = 0
     while True:
         assert writing.write(raw) is OK
-        # Something for the metadata store, too.
+        # Also write to the metadata store.
         number += 1
         raw.call(
             "offset_commit",
@@ -406,7 +413,7 @@ def keyed_load(raw: RawKafka, writing: Writing) -> None:
 
 
 def check_keys(broker: BrokerProcess, writing: Writing) -> None:
-    """The last acknowledged value of every key, or one that was sent after it, is the last of it."""
+    """Assert that each key's latest value is its last acknowledged one, or one that was sent later."""
     last: dict[int, int] = {}
     with serving(broker.address) as raw:
         end, offset = raw.list_offset("t", 0, -1), 0

@@ -1,6 +1,6 @@
-"""A power cut takes an open transaction: the clients of other languages hear so, and never of a success.
+"""When a power cut loses an open transaction, non-Python clients get an error, never success.
 
-As in test_client_power_cut. Which of them aborts and goes on with the same producer is the client's to say.
+See also test_client_power_cut. Whether the same producer can abort and continue depends on the client.
 """
 
 from collections.abc import Iterator
@@ -20,7 +20,7 @@ from tests.system.crash.test_client_power_cut import TOPIC, committed, cut_power
 
 __all__ = ("machine",)
 
-# Sarama, and kafkajs for an error of EndTxn, take what the first protocol can say of it for the producer's end.
+# Sarama treats the available v1 errors as fatal, and kafkajs does so for EndTxn errors.
 GO_ON = {("franz-go", "commit"), ("franz-go", "produce"), ("kafkajs", "produce")}
 
 LOST = "|".join(
@@ -30,7 +30,7 @@ LOST = "|".join(
         "producer id which is not currently assigned to its transactional id",
     )
 )
-"""Some call the errors of the protocol by their names, some by their texts."""
+"""Some clients report protocol errors by name, and others by message text."""
 
 
 @pytest.fixture(params=[FranzGo, Sarama, KafkaJs], ids=lambda client: client.name)

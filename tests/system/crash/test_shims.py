@@ -1,4 +1,4 @@
-"""The shims themselves, around small programs: what they let through, what they hold back."""
+"""Tests of the LD_PRELOAD shims themselves, using small programs."""
 
 import os
 import random
@@ -27,7 +27,7 @@ def create(name, content=b"", flags=0):
 
 
 def run(program: str, data: Path, env: dict[str, str]) -> str:
-    """Runs a program to its own `os.kill` or end; its output."""
+    """Run a program until it exits or kills itself, and return its output."""
     code = PRELUDE + textwrap.dedent(program)
     done = subprocess.run(
         [sys.executable, "-c", code, str(data)], env=os.environ | env, capture_output=True, timeout=60
@@ -213,7 +213,7 @@ def test_a_flush_covers_the_writes_of_a_killed_process(machine):
 
 
 def test_flushes_of_several_threads_lose_nothing_and_add_nothing(machine):
-    """What a thread reports after its flush is there; what it reports before one is not all of it."""
+    """Data that a thread reports after its flush survives. Data that it reports before the flush may not."""
     out = machine.run("""
         fd = create("f"); flush_names()
         durable = [0] * 4
@@ -326,7 +326,7 @@ KERNEL = """
 
 
 def test_flushes_of_the_kernel_are_seen(machine, tmp_path):
-    """Of asynchronous I/O, too, a flush is one, and what was not flushed is lost."""
+    """Flushes submitted through asynchronous I/O count too, and unflushed data is lost."""
     slow, log = shim.require("slowflush"), tmp_path / "flushes"
     env = (
         shim.preload(machine.library, slow)

@@ -1,6 +1,6 @@
-"""SIGKILL at random moments under transactional load: nothing acknowledged is lost, nothing aborted shows.
+"""SIGKILL at random moments under transactional load: no acknowledged data is lost, and no aborted data is visible.
 
-SEALOG_CRASH_ROUNDS: how many kills. SEALOG_CRASH_SEED: repeats a plan.
+SEALOG_CRASH_ROUNDS sets the number of kills, and SEALOG_CRASH_SEED reproduces a plan.
 """
 
 from tests.support.broker_process import BrokerProcess
@@ -24,5 +24,5 @@ def kill_at_random_moments(folder):
         broker.end()
     print(run.report())
     assert not violations, run.told(violations)
-    # An open transaction outlives the broker: its producer ends it on the restarted one.
+    # An open transaction survives the kill, and its producer commits it on the restarted broker.
     assert run.load.counts["commit acked over a crash"] > 0 or ROUNDS < 10

@@ -1,8 +1,11 @@
-"""A Kafka Streams application over power cuts: its open transaction is gone, it hears so, and counts on exactly.
+"""A Kafka Streams application loses its open transaction in a power cut, gets an error, and still counts exactly
+once.
 
-It lives on if the power goes before it sends the offsets of its transaction. Between these and the answer to its commit
-no error would do: kafka-clients 4.3.1 hands on none from EndTxn that both a plain producer and Streams go on after,
-and plain producers are spared. Streams' own handler of uncaught exceptions says then whether it starts again.
+The application survives if the cut comes before it sends the transaction's offsets. Between that and the commit
+response,
+kafka-clients 4.3.1 has no EndTxn error from which both a plain producer and Streams recover, and sealog favours
+plain
+producers. Streams' uncaught exception handler then decides whether the application restarts.
 """
 
 from __future__ import annotations

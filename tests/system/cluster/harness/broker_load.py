@@ -1,7 +1,8 @@
-"""A transactional load on a cluster of brokers by stock clients, and the history of what they were told.
+"""A transactional workload of stock clients on a broker cluster, with the history of the responses they received.
 
-The producers and readers are those of the crash tests. Probes beside them show when service is back: one plain producer
-per topic, and one transactional producer whose every transaction writes to all topics, so over all leaders.
+The producers and consumers are those of the crash tests. Additional probes detect when service resumes: one plain
+producer
+per topic, and one transactional producer that writes to all topics, and so to all leaders, in every transaction.
 """
 
 from __future__ import annotations
@@ -32,11 +33,11 @@ IMPATIENT = {
     "socket.timeout.ms": 2000,
     "topic.metadata.refresh.interval.ms": 1000,
 }
-"""Clients that notice a node that does not answer: by their defaults they would wait for it for half a minute."""
+"""Short timeouts. By default, clients would wait half a minute for an unresponsive node."""
 
 
 class BrokerLoad:
-    """To be used in a process of its own: it changes what all clients of the crash tests are configured with."""
+    """The workload. Use it in a separate process, because it changes the crash tests' global client settings."""
 
     def __init__(
         self,
@@ -46,7 +47,7 @@ class BrokerLoad:
         *,
         client_log: Path | None = None,
     ) -> None:
-        """`client_log`: a file for what the plain idempotent producers' library says of its identity and batches."""
+        """`client_log` is a file for the plain producers' librdkafka log of producer ids and batches."""
         clients.RDKAFKA.update(IMPATIENT)
         self.bootstrap = bootstrap
         self.lanes = Lanes([*TOPICS, COMMIT_LANE])
@@ -75,7 +76,7 @@ class BrokerLoad:
         return self._load
 
     def start(self) -> None:
-        """Creates the topics, and begins."""
+        """Create the topics and start the load."""
         admin = AdminClient(clients.RDKAFKA | {"bootstrap.servers": self.bootstrap})
         sizes = dict.fromkeys(TOPICS, PARTITIONS)
         if self._load.transactional:
@@ -92,7 +93,7 @@ class BrokerLoad:
                 try:
                     result.result(CREATE_TIMEOUT_S)
                 except KafkaException as error:
-                    # On a loaded machine the first leader may have lost its place in between.
+                    # On a loaded machine, leadership may have changed after an earlier attempt created the topic.
                     if error.args[0].code() != KafkaError.TOPIC_ALREADY_EXISTS:
                         if time.monotonic() > deadline:
                             raise
@@ -110,7 +111,7 @@ class BrokerLoad:
         self._load.crashed()
 
     def judge(self) -> list[Violation]:
-        """Lets the load come to rest, reads all that is there from the beginning, and judges."""
+        """Pause the load, read everything from the start, and check the history."""
         self._load.pause()
         self._load.fence()
         ends = read_ends(self.bootstrap, self._data, settle_s=SETTLE_S)
@@ -129,7 +130,7 @@ class BrokerLoad:
         return check([*self._load.events, *events], markerless=True)
 
     def close(self) -> None:
-        """After a failure: the threads come to their end by themselves."""
+        """Clean up after a failure. The threads exit on their own."""
         self._load.stopping = True
         self._load.resume()
 
@@ -140,7 +141,7 @@ class BrokerLoad:
 
 
 class PlainProbe(Worker):
-    """One record at a time to partition 0 of a topic, acks=all, idempotent."""
+    """Sends one record at a time to partition 0 of a topic, idempotently and with acks=all."""
 
     def __init__(self, owner: BrokerLoad, topic: str) -> None:
         super().__init__(owner.load, f"probe-{topic}", random.Random(topic))
@@ -194,7 +195,7 @@ class PlainProbe(Worker):
 
 
 class CommitProbe(TransactionalWorker):
-    """One transaction after the other, each with a record in every topic."""
+    """Commits one transaction after another, each with a record in every topic."""
 
     def __init__(self, owner: BrokerLoad, number: int) -> None:
         super().__init__(owner.load, "probe-commit", number, RdkafkaProducer, random.Random("commit"))

@@ -1,4 +1,4 @@
-"""Faults on a cluster of brokers under transactional load, as one call."""
+"""Runs a complete fault campaign against a broker cluster under transactional load."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.system.cluster.harness.times import ServiceTimes
 
 
 def run_brokers(folder: Path, nodes: int, seed: int, faults: int) -> tuple[list[Violation], ServiceTimes]:
-    """The violations, and how long service was away. Prints times and counts, also when the run fails."""
+    """Return the violations and the outage times. Prints times and counts even if the run fails."""
     from tests.system.cluster.harness.broker_load import BrokerLoad
 
     with BrokerCluster(folder, nodes) as cluster:

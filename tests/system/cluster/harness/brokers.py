@@ -1,4 +1,4 @@
-"""Real broker processes of one cluster, without any trouble on their links."""
+"""A cluster of real broker processes, without network fault injection."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ TIMEOUT_S = 60.0
 
 
 class Brokers:
-    """Nodes 0 to `size` - 1. However a `with` block is left, all processes have ended."""
+    """Nodes 0 to `size` - 1. Leaving the `with` block stops all processes."""
 
     def __init__(self, folder: Path, size: int = 3) -> None:
         self.folder = folder
         self.nodes = list(range(size))
         self.ports = {node: free_port() for node in self.nodes}
         self.places = {node: f"127.0.0.1:{free_port()}" for node in self.nodes}
-        """Where nodes reach each other."""
+        """Each node's address for traffic between nodes."""
         self.told = {node: list(self.nodes) for node in self.nodes}
-        """Of each node: whom its `--peers` names."""
+        """For each node, the nodes listed in its `--peers`."""
         self.admin_addresses: dict[int, str] = {}
         """HOST:PORT of the nodes that serve HTTP."""
         self.damaged_nodes: set[int] = set()
@@ -42,7 +42,7 @@ class Brokers:
         return ",".join(f"127.0.0.1:{port}" for port in self.ports.values())
 
     def newcomer(self, told: Iterable[int]) -> int:
-        """A node more, with a number that none has had, which is told of these; it is not launched."""
+        """Configure a node with an unused id and `told` as its peers, without launching it."""
         node = max(self.nodes) + 1
         self.nodes.append(node)
         self.ports[node], self.places[node] = free_port(), f"127.0.0.1:{free_port()}"
@@ -73,7 +73,7 @@ class Brokers:
             )
 
     config = ""
-    """Settings in TOML, of all nodes."""
+    """TOML settings for all nodes."""
 
     def __enter__(self) -> Self:
         if self.config:
@@ -102,17 +102,17 @@ class Brokers:
         process.wait()
 
     def terminate(self, node: int) -> int:
-        """A clean stop; its exit code."""
+        """Stop a node with SIGTERM and return its exit code."""
         process = self.processes.pop(node)
         process.terminate()
         return process.wait(TIMEOUT_S)
 
     def ended(self, node: int) -> int:
-        """Wait until it ends by itself; its exit code."""
+        """Wait for a node to exit on its own and return its exit code."""
         return self.processes.pop(node).wait(TIMEOUT_S)
 
     def range_files(self, node: int, pattern: str = "*.seg") -> list[Path]:
-        """Of a node that may be at work: `Path.glob` would raise where a range's folder goes meanwhile."""
+        """List a running node's range files. `Path.glob` would raise if a range directory were deleted meanwhile."""
         ranges = self.folder / str(node) / "ranges"
         return [ranges / name for name in glob.glob(f"*/{pattern}", root_dir=ranges)]
 
@@ -124,7 +124,7 @@ class Brokers:
         return "\n".join(f"-- node {node}\n{self.log(node)[-3000:]}" for node in self.nodes)
 
     def leader(self, *, after: int = -1) -> int:
-        """The node that leads in an epoch above `after`, once all that run answer and one says so."""
+        """Wait until all running nodes respond and one leads in an epoch above `after`, and return that node."""
         deadline = time.monotonic() + TIMEOUT_S
         while True:
             epochs = {node: self.epoch(node) for node in self.processes}
@@ -137,7 +137,9 @@ class Brokers:
             time.sleep(0.05)
 
     def _reaches_a_controller(self, node: int) -> bool:
-        """Logs speak of former lives, too, and for an election timeout nodes believe in one that was killed."""
+        """The logs are not enough: they include earlier runs, and nodes follow a killed leader for an election
+        timeout.
+        """
         if not answers_api_versions(self.ports[node]):
             return False
         try:
@@ -148,5 +150,5 @@ class Brokers:
         return True
 
     def epoch(self, node: int) -> int:
-        """The last one in which it said that it leads."""
+        """Return the last epoch in which the node logged that it leads, or -1."""
         return max((int(epoch) for epoch in re.findall(r"leads, in epoch (\d+)", self.log(node))), default=-1)

@@ -1,4 +1,4 @@
-"""One run: a load, trouble after trouble, how long service was away each time, and the judgement of the history."""
+"""A fault campaign: runs a load, injects faults in sequence, measures each outage, and checks the history."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ POLL_S = 0.005
 
 
 class LoadOnCluster(Protocol):
-    """What a campaign needs of a load. `commit_lanes`: those lanes that need the leaders to reach each other."""
+    """The interface of a campaign's load. `commit_lanes` are the lanes that need leaders to reach each other."""
 
     lanes: Lanes
     commit_lanes: tuple[str, ...]
@@ -25,7 +25,7 @@ class LoadOnCluster(Protocol):
     def start(self) -> None: ...
 
     def troubled(self) -> None:
-        """A fault has begun, or ended."""
+        """Notify the load that a fault has begun or ended."""
         ...
 
     def judge(self) -> list[Violation]: ...
@@ -35,7 +35,7 @@ class LoadOnCluster(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """Seconds. Service that is not back within `back_s` fails the run."""
+    """Time limits in seconds. The run fails if service does not resume within `back_s`."""
 
     start_s: float = 30.0
     back_s: float = 20.0
@@ -43,9 +43,9 @@ class Limits:
 
 
 class Campaign:
-    """`say` prints a line of progress; the caller starts and stops the cluster.
+    """One campaign. The caller starts and stops the cluster.
 
-    `plan`: these troubles instead of the seed's.
+    `say` prints a progress line. `plan`, if given, replaces the faults derived from the seed.
     """
 
     def __init__(
@@ -70,10 +70,11 @@ class Campaign:
         self._number = 0
 
     def run(self) -> list[Violation]:
-        """The violations of the history.
+        """Run the campaign and return the violations in the history.
 
         Raises:
-            AssertionError: service did not come back in time, or a process ended by itself; says after which trouble.
+            AssertionError: Service did not resume in time, or a process exited unexpectedly. The message names the
+                fault.
         """
         lanes = self.load.lanes
         self._say(f"seed {self.seed}, {self.faults} faults")
@@ -107,7 +108,7 @@ class Campaign:
         self.times.after[trouble.kind].append(
             self._wait(f"service after {trouble}", lanes.names, self.limits.back_s)
         )
-        # Else the next fault would find a cluster that is not whole.
+        # The next fault must start from a cluster with all nodes up.
         self.cluster.wait_for_all()
 
     def _wait(self, what: str, wanted: tuple[str, ...], limit_s: float) -> float:

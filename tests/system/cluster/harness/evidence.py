@@ -1,7 +1,8 @@
-"""What the log itself says of records that a judge complained of: producer id, epoch, sequence, leader epoch.
+"""Dumps the producer id, epoch, sequence and leader epoch of the batches around a duplicated record.
 
-Whether a record that is there twice came under one producer id and epoch tells whose fault it is: then the broker took
-a repeat for something new. Under another epoch the client has sent again what it had given another number.
+If both copies have the same producer id and epoch, the broker failed to detect a retry. If the epochs differ, the
+client
+resent the record under a new sequence number.
 """
 
 from __future__ import annotations
@@ -21,11 +22,11 @@ from wire.records.encoding import iterate_records
 FETCH_VERSION = 11
 TIMEOUT_S = 10.0
 AROUND = 20
-"""So many offsets before and after the places in question are told, too."""
+"""How many offsets before and after a duplicate are included."""
 
 
 def places_in_question(reads: Iterable[FinalRead]) -> dict[Partition, tuple[int, int]]:
-    """(first, last) offset of the records that are in a partition more than once."""
+    """Find the first and last offset of the records that occur more than once in a partition."""
     found: dict[Partition, tuple[int, int]] = {}
     for read in reads:
         first_seen: dict[str, int] = {}
@@ -39,7 +40,7 @@ def places_in_question(reads: Iterable[FinalRead]) -> dict[Partition, tuple[int,
 
 
 def tell(addresses: Sequence[tuple[str, int]], reads: Iterable[FinalRead]) -> str:
-    """One line per batch around each place in question, as whichever node leads has it."""
+    """Describe each batch around each duplicate in one line, as fetched from the current leader."""
     lines = []
     for (topic, partition), (first, last) in places_in_question(reads).items():
         lines.append(f"{topic}-{partition}, offsets {first - AROUND} to {last + AROUND}:")
@@ -68,7 +69,7 @@ def read_batches(
 
 
 def _fetch(addresses: Sequence[tuple[str, int]], topic: str, partition: int, offset: int) -> bytes:
-    """Empty where no node gives any."""
+    """Fetch from whichever node responds with data. The result is empty if none does."""
     entity = build_request(ApiKey.FETCH, FETCH_VERSION, None, **_fields(topic, partition, offset))
     frame = codec.encode_request(ApiKey.FETCH, FETCH_VERSION, 1, "evidence", entity)
     for address in addresses:

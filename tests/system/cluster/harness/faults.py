@@ -1,16 +1,16 @@
-"""The faults of a cluster's run: which, where and how long, by seed; pure.
+"""Derives the faults of a cluster run from a seed: their kinds, targets and durations. Does no I/O.
 
-    kill        SIGKILL; started again when the fault ends
-    pause       SIGSTOP, then SIGCONT
-    isolate     nothing gets to it nor from it
-    deaf        nothing gets to it; what it says is heard
-    mute        nothing gets from it; it hears all
-    part        two nodes hear nothing of each other, a third one hears both
-    one way     of two nodes one does not hear the other
-    bad links   what a node sends and hears is late, and some is lost
-    slow disk   its flushes take long
+    kill       SIGKILL, with a restart when the fault ends
+    pause      SIGSTOP, then SIGCONT
+    isolate    the node can neither send nor receive
+    deaf       the node can send but not receive
+    mute       the node can receive but not send
+    part       two nodes cannot reach each other, but both reach a third
+    one way    traffic between two nodes is cut in one direction
+    bad links  the node's traffic is delayed, and some is lost
+    slow disk  the node's flushes are slow
 
-Some come two at a time: then there may be no majority, and service is expected when they end.
+Some faults come in pairs. There may then be no majority, and service is expected to resume only when they end.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ DOUBLE_CHANCE = 0.12
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """`other` of a fault between two nodes. Delays in milliseconds; `loss` as `Links.set` has it."""
+    """One fault. `other` is the second node of a two-node fault. Delays are in ms; for `loss` see `Links.set`."""
 
     kind: Kind
     node: int
@@ -46,7 +46,7 @@ class Fault:
     loss: float = 0
 
     def ways(self, nodes: Sequence[int]) -> list[tuple[int, int]]:
-        """The ways, (from, to), that it cuts or makes bad."""
+        """Return the directed links, as (from, to), that this fault cuts or degrades."""
         out = [(self.node, other) for other in nodes if other != self.node]
         into = [(other, self.node) for other in nodes if other != self.node]
         match self.kind:
@@ -73,8 +73,12 @@ class Fault:
 
 @dataclass(frozen=True, slots=True)
 class Trouble:
-    """Faults that begin and end together. `hold_s`: how long they last once service is back, or in all.
-    `reset`: streams in trouble are broken off at the end instead of going on."""
+    """Faults that begin and end together.
+
+    `hold_s` is how long they last after service resumes, or in total if it cannot. With `reset`, affected TCP
+    connections are
+    reset at the end instead of resuming.
+    """
 
     faults: tuple[Fault, ...]
     hold_s: float
@@ -82,12 +86,12 @@ class Trouble:
 
     @property
     def serves_meanwhile(self) -> bool:
-        """Whether a majority is there and whole, so that every single log can be written."""
+        """Whether a healthy majority remains, so that each individual log stays writable."""
         return len(self.faults) == 1
 
     @property
     def commits_meanwhile(self) -> bool:
-        """Whether those nodes that lead can also reach each other, as a transaction over several needs it."""
+        """Whether the leaders can also reach each other, as a transaction over several ranges requires."""
         return self.serves_meanwhile and self.faults[0].kind not in ("part", "one way")
 
     @property
@@ -99,7 +103,7 @@ class Trouble:
 
 
 def troubles(seed: int, count: int, nodes: Sequence[int]) -> Iterator[Trouble]:
-    """All kinds come up equally often: each round is one of every kind, in another order."""
+    """Generate faults in rounds. Each round has every kind once, in a shuffled order."""
     rng = random.Random(f"troubles {seed}")
     kinds: list[Kind] = []
     for _ in range(count):

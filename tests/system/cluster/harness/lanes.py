@@ -1,4 +1,4 @@
-"""When is service back? Lanes of small operations, one after the other, and how long after a moment each lane moved."""
+"""Measures when service resumes after a fault, by tracking sequences of small operations called lanes."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ from collections.abc import Iterable
 
 
 class Lanes:
-    """Every lane stands for something that must work: one log that can be written, one kind of commit.
+    """Tracks the progress of lanes. Each lane represents one capability, such as writing to one log or one kind of
+    commit.
 
-    An operation counts for a moment if it began after it: what was under way says nothing. Times by time.monotonic().
+    Only operations that began after the last `mark` count. Times come from time.monotonic().
     """
 
     def __init__(self, names: Iterable[str]) -> None:
@@ -22,7 +23,7 @@ class Lanes:
         self.done: dict[str, int] = defaultdict(int)
 
     def mark(self) -> float:
-        """From now on: what begins after this moment."""
+        """Start a new measurement: only operations that begin from now on count."""
         with self._lock:
             self._moment = time.monotonic()
             self._first.clear()
@@ -35,11 +36,11 @@ class Lanes:
                 self._first.setdefault(lane, time.monotonic())
 
     def missing(self, wanted: Iterable[str] | None = None) -> list[str]:
-        """The lanes on which nothing that began after the moment has succeeded."""
+        """Return the lanes on which no operation begun after the mark has succeeded."""
         with self._lock:
             return [name for name in wanted or self.names if name not in self._first]
 
     def back_after_s(self, wanted: Iterable[str] | None = None) -> float:
-        """How long after the moment the last of the lanes moved; all of them must have."""
+        """Return the time from the mark until the last lane made progress. All lanes must have made progress."""
         with self._lock:
             return max(self._first[name] for name in wanted or self.names) - self._moment

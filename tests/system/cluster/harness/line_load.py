@@ -1,4 +1,4 @@
-"""A load on replicated logs without a broker: a few writers per log, and the history of what they were told."""
+"""A workload for replicated logs without a broker: a few writers per log, and the history of their responses."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ WRITERS_PER_GROUP = 2
 
 
 class LineClient:
-    """One connection to one node, made anew when it broke."""
+    """A connection to one node that reconnects after a failure."""
 
     def __init__(self, address: Address) -> None:
         self._address = address
@@ -29,7 +29,9 @@ class LineClient:
         self._socket: socket.socket | None = None
 
     def ask(self, timeout_s: float = ASK_TIMEOUT_S, **request: object) -> dict[str, Any] | None:
-        """The answer, or None where none came in time: what was asked may have happened."""
+        """Send a request and return the response, or None on a timeout, in which case it may still have taken
+        effect.
+        """
         try:
             if self._socket is None:
                 self._socket = socket.create_connection(self._address, timeout_s)
@@ -55,7 +57,7 @@ class LineClient:
 
 
 class _Writer(threading.Thread):
-    """Appends texts to one log; one that was not acknowledged is never sent again."""
+    """Appends strings to one log. An unacknowledged string is never resent."""
 
     def __init__(self, load: LineLoad, group: int, number: int) -> None:
         super().__init__(name=f"w{group}-{number}", daemon=True)
@@ -113,7 +115,7 @@ class LineLoad:
             writer.start()
 
     def troubled(self) -> None:
-        """Nothing to do: these writers ride on by themselves."""
+        """Do nothing: these writers recover on their own."""
 
     def stop(self) -> None:
         self.stopping = True
@@ -122,7 +124,7 @@ class LineLoad:
         assert not self.failures, "the load itself failed:\n" + "\n".join(self.failures)
 
     def judge(self) -> list[Violation]:
-        """Stops, reads every log, and judges the history."""
+        """Stop the writers, read every log, and check the history."""
         self.stop()
         events = list(self.events)
         for group in range(self.cluster.groups):

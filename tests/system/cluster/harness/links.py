@@ -1,13 +1,15 @@
-"""The network between the nodes of a cluster: one proxy process, told on its standard input what each way is to do.
+"""The network between the nodes of a test cluster: one proxy process, controlled through its standard input.
 
-Each ordered pair of nodes has an address of its own, TCP and UDP on one port: what node 1 takes for node 2. A `Way` is
-what becomes of bytes from one node to another, whoever made the stream: cut, they wait as they would for TCP to send
-them again, and datagrams are lost; a way may also be slow and lose some.
+Each ordered pair of nodes has its own proxy address, with TCP and UDP on the same port. A `Way` is one direction of
+traffic
+between two nodes, regardless of which node opened the connection. While it is cut, TCP bytes are held back as if
+awaiting
+retransmission, and datagrams are dropped. A way can also be slow or lossy.
 
     with Links({1: address, 2: address, 3: address}) as links:
-        links.addresses[1, 2]            # what node 1 is told of node 2
-        links.set((1, 2), cut=True)      # nothing gets from 1 to 2
-        links.heal(reset=True)           # all is well again, streams are broken off
+        links.addresses[1, 2]           # the address at which node 1 reaches node 2
+        links.set((1, 2), cut=True)     # cut traffic from node 1 to node 2
+        links.heal(reset=True)          # restore all links and reset affected connections
 """
 
 from __future__ import annotations
@@ -49,11 +51,13 @@ class Links:
         self._answer()
 
     def set(self, pair: Pair, *, cut: bool = False, delay_ms: float = 0, loss: float = 0) -> None:
-        """`loss`: the chance of a datagram to be lost, and of a chunk of a stream to end it."""
+        """Configure one direction. `loss` is the probability that a datagram is dropped or a TCP chunk ends its
+        connection.
+        """
         self._say(pair=pair, cut=cut, delay_ms=delay_ms, loss=loss)
 
     def heal(self, *, reset: bool) -> None:
-        """Every way is well; with `reset` those streams that were in trouble are broken off."""
+        """Restore all links. With `reset`, also close the connections that were affected."""
         self._say(heal=True, reset=reset)
 
     def _say(self, **command: object) -> None:
@@ -132,7 +136,7 @@ class _Proxies:
         self, pair: Pair, goal: Address, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         there, back = self.ways[pair], self.ways[pair[1], pair[0]]
-        # A stream is made by packets both ways.
+        # A TCP handshake needs both directions.
         await self._passable(there)
         await self._passable(back)
         try:
@@ -200,7 +204,7 @@ class _Datagrams(asyncio.DatagramProtocol):
             self._transport.sendto(data, self._goal)  # type: ignore[attr-defined]
 
     def error_received(self, exc: Exception) -> None:
-        """Nobody listens there at the moment."""
+        """Ignore the error, which means that the destination is not listening at the moment."""
 
 
 async def _main() -> None:

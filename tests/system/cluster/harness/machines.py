@@ -1,7 +1,8 @@
-"""The nodes of a cluster as real processes, with links between them that can be cut and disks that can be slow.
+"""Cluster nodes as real processes, with links that can be cut and disks that can be slowed.
 
-`ClusterUnderTest` starts, kills, stops and troubles them; what runs on a node is a subclass's: `RaftishCluster` runs
-the small replicated log of `tests.system.cluster.raft_service`, `BrokerCluster` runs brokers.
+`ClusterUnderTest` starts the nodes and injects faults. Subclasses define what a node runs: `RaftishCluster` runs
+the small
+replicated log in `tests.system.cluster.raft_service`, and `BrokerCluster` runs brokers.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from tests.system.cluster.harness.links import Address, Links
 
 
 class ClusterUnderTest:
-    """Nodes 1 to `size`. However a `with` block is left, all processes have ended."""
+    """Nodes 1 to `size`. Leaving the `with` block stops all processes."""
 
     start_timeout_s: ClassVar[float] = 30.0
 
@@ -31,7 +32,7 @@ class ClusterUnderTest:
         self.folder = folder
         self.nodes = tuple(range(1, size + 1))
         self.clients: dict[int, Address] = {node: ("127.0.0.1", free_port()) for node in self.nodes}
-        """Where clients reach each node: past the links, which are between nodes."""
+        """Each node's client address. Client traffic bypasses the link proxies."""
         self.peers: dict[int, Address] = {node: ("127.0.0.1", free_port()) for node in self.nodes}
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
         self._slow = shim.require("slowflush")
@@ -41,11 +42,11 @@ class ClusterUnderTest:
         raise NotImplementedError
 
     def answers(self, node: int) -> bool:
-        """Whether the node's process serves its clients' port, with or without a cluster around it."""
+        """Return whether the node responds on its client port, whether or not it has joined the cluster."""
         raise NotImplementedError
 
     def peers_of(self, node: int) -> dict[int, Address]:
-        """Where the node finds the others, and itself."""
+        """Return the addresses at which the node reaches each peer, and its own."""
         return {
             peer: self.peers[peer] if peer == node else self.links.addresses[node, peer]
             for peer in self.nodes
@@ -75,7 +76,7 @@ class ClusterUnderTest:
         return self
 
     def wait_for_all(self) -> None:
-        """Until every node answers."""
+        """Wait until every node responds."""
         deadline = time.monotonic() + self.start_timeout_s
         while not all(self.answers(node) for node in self.nodes):
             self.check_alive()
@@ -83,7 +84,7 @@ class ClusterUnderTest:
             time.sleep(0.05)
 
     def check_alive(self) -> None:
-        """Raises AssertionError with its log when a process ended by itself."""
+        """Raise AssertionError, with the node's log, if a process has exited unexpectedly."""
         for node, process in self.processes.items():
             code = process.poll()
             assert code is None, f"node {node} ended with exit code {code}:\n{self.logs(node)}"
@@ -121,7 +122,7 @@ class ClusterUnderTest:
                     self.links.set(way, cut=True)
 
     def end(self, trouble: Trouble) -> None:
-        """All is as it was before; killed nodes have been started, and may still be on their way."""
+        """Undo the faults. Killed nodes are relaunched, but may not be ready yet."""
         self.links.heal(reset=trouble.reset)
         for fault in trouble.faults:
             self._control(fault.node).unlink(missing_ok=True)
@@ -133,7 +134,7 @@ class ClusterUnderTest:
 
     def _kill(self, node: int) -> None:
         process = self.processes.pop(node)
-        # A stopped process is killed all the same.
+        # SIGKILL also works on a process that is paused by SIGSTOP.
         process.kill()
         process.wait()
 
@@ -158,7 +159,7 @@ class RaftishCluster(ClusterUnderTest):
         super().__init__(folder, size)
         self.groups = groups
         self.hasty = hasty
-        """Whether it acknowledges what is not committed: to see that a run notices."""
+        """Whether nodes acknowledge uncommitted entries, to check that a run detects this."""
 
     def command(self, node: int) -> list[str]:
         settings = {

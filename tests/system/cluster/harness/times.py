@@ -1,4 +1,4 @@
-"""Times until service was back, per kind of fault, as a table of a distribution."""
+"""Collects the time until service resumed, per kind of fault, and prints its distribution."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ SHARES = (0.5, 0.9, 0.99)
 
 
 class ServiceTimes:
-    """Seconds from the begin of a fault (`meanwhile`), or from its end (`after`), until every lane moved again."""
+    """Seconds from the start of a fault (`meanwhile`) or from its end (`after`) until every lane made progress."""
 
     def __init__(self) -> None:
         self.meanwhile: dict[str, list[float]] = defaultdict(list)
@@ -37,6 +37,6 @@ def _row(name: str, times: list[float]) -> str:
 
 
 def share_of(times: list[float], share: float) -> float:
-    """The time within which that share of them lies."""
+    """Return the quantile `share` of `times`."""
     ordered = sorted(times)
     return ordered[min(len(ordered) - 1, int(share * len(ordered)))]

@@ -1,6 +1,6 @@
-"""Brokers that are wrong on purpose: `python -m tests.system.crash.mutants NAME serve ...` runs one.
+"""Deliberately broken brokers. Run one with `python -m tests.system.crash.mutants NAME serve ...`.
 
-A mutant is a function that patches the broker's classes in its own process before the broker starts.
+A mutant is a function that patches the broker's classes in the broker's process before it starts.
 """
 
 from collections.abc import Callable
@@ -10,7 +10,7 @@ Mutate = Callable[[], None]
 
 
 class _Hasty:
-    """Something with when_durable that takes written for durable."""
+    """Provides a `when_durable` that treats written data as durable."""
 
     def __init__(self, real: Any) -> None:
         self._real = real
@@ -23,7 +23,7 @@ class _Hasty:
 
 
 def commit_before_flush() -> None:
-    """A commit is answered when it is written, not when it is durable (against T2)."""
+    """Acknowledge a commit once it is written, before it is durable (violates T2)."""
     from txn.core.commit_protocol import CommitProtocol
 
     commit = CommitProtocol.commit
@@ -41,7 +41,7 @@ def commit_before_flush() -> None:
 
 
 def recovery_without_positions() -> None:
-    """Recovery takes every PREPARING transaction for committed, whatever of it is in the logs (against T3)."""
+    """Make recovery commit every PREPARING transaction, even if its data is missing from the logs (violates T3)."""
     from txn.coordinator.recovery import TransactionRecovery
 
     TransactionRecovery._has_all_writes = lambda *_: True  # type: ignore[method-assign]

@@ -1,4 +1,4 @@
-"""Patches the broker by the mutant named first and runs it with the other arguments."""
+"""Applies the mutant named by the first argument, and runs the broker with the remaining arguments."""
 
 import sys
 
