@@ -32,9 +32,9 @@ PARTS: Mapping[str, tuple[str, ...]] = {
     "sockets": ("broker/net/server.py",),
     "files": ("storage/io/real_disk.py", "storage/io/kernel_flush.py"),
     "wire": ("wire/",),
-    "handlers": ("broker/handlers/", "broker/net/session.py", "broker/net/read_ahead.py"),
+    "handlers": ("broker/api/", "broker/net/"),
     "log": ("storage/",),
-    "metadata": ("txn/metastore/",),
+    "metadata": ("txn/store/",),
     "transactions": ("txn/",),
     WAITING: ("asyncio/runners.py",),
 }

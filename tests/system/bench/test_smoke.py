@@ -19,6 +19,7 @@ from bench.load import JavaLoad, LoadFailed
 from bench.report import Result
 from bench.setting import KAFKA, SEALOG, Setting
 from bench.workloads import WORKLOADS
+from tests.support.broker_process import CHECKOUT
 from tests.support.campaigns import SOAK_VARIABLE
 from tests.support.kafka_process import require_kafka
 from tests.support.shim import require
@@ -112,6 +113,11 @@ def test_records_that_are_refused_give_no_rate(tmp_path: Path, load: JavaLoad) -
         assert throughput.produce(load, broker, "t", records=8, record_bytes=40_000).megabytes_per_s > 0
         with pytest.raises(LoadFailed, match="does not say that it sent 8 records"):
             throughput.produce(load, broker, "t", records=8, record_bytes=60_000)
+
+
+def test_the_parts_of_a_profile_name_existing_paths() -> None:
+    paths = [path for part, paths in profile.PARTS.items() if part != profile.WAITING for path in paths]
+    assert [path for path in paths if not (CHECKOUT / path).exists()] == []
 
 
 def test_a_sample_counts_for_the_innermost_part_that_it_is_in() -> None:
