@@ -6,7 +6,6 @@ import asyncio
 import gc
 import logging
 import os
-import resource
 import signal
 import socket
 import uuid
@@ -22,7 +21,7 @@ from broker.app.observability import Observability
 from broker.app.security import NodeSecurity
 from broker.config.broker_config import BrokerConfig
 from broker.http.listener import bind
-from broker.net.server import Server
+from broker.net.server import Server, raise_open_file_limit
 from storage.io.real_disk import RealDisk, boot_id
 from wire.records import native
 
@@ -31,7 +30,7 @@ log = logging.getLogger("sealog")
 
 def serve(config: BrokerConfig) -> None:
     """Run until SIGTERM or SIGINT; then stop cleanly."""
-    _allow_files()
+    raise_open_file_limit()
     keep_freed_memory()
     if not native.IS_COMPILED:
         log.warning(native.SLOW_WARNING)
@@ -43,12 +42,6 @@ def serve(config: BrokerConfig) -> None:
         uvloop.run(serve_cluster(config, admin_socket))
     else:
         uvloop.run(_serve(config, admin_socket))
-
-
-def _allow_files() -> None:
-    """Raise the open-file limit to its maximum. Each range and each connection needs a descriptor."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
 async def _serve(config: BrokerConfig, admin_socket: socket.socket | None) -> None:

@@ -51,16 +51,19 @@ dropped. Its client has timed out by then (Kafka's request.timeout.ms).
 KEPT_DESCRIPTORS = 32
 
 
-def descriptors_for_clients() -> int:
-    """Raise the open-file limit as far as possible, and return how many connections it allows.
-
-    A quarter of the descriptors is reserved for the broker itself.
-    """
+def raise_open_file_limit() -> int:
+    """Raise the open-file limit as far as possible and return it. Each range and connection needs a descriptor."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
         with contextlib.suppress(ValueError, OSError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
             soft = hard
+    return soft
+
+
+def descriptors_for_clients() -> int:
+    """Return how many connections the open-file limit allows. A quarter of it is reserved for the broker itself."""
+    soft = raise_open_file_limit()
     return 1 << 30 if soft == resource.RLIM_INFINITY else max(1, soft - max(KEPT_DESCRIPTORS, soft // 4))
 
 
