@@ -93,7 +93,7 @@ class SecurityConfig(Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     authentication_timeout_ms: _Positive = 10_000
     """A connection is closed if it has not finished the TLS handshake and the login in this time."""
     failed_login_delay_ms: _NotNegative = 100
-    """The delay before a failed login is answered, which slows down password guessing."""
+    """The delay before a failed login is answered. It grows with repeated failures from one address."""
     max_session_ms: _NotNegative = 0
     """SASL clients must authenticate again after this time (Kafka's `connections.max.reauth.ms`). 0: never."""
     audit_log: str = ""
