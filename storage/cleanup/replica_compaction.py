@@ -10,7 +10,7 @@
 Guarantees: all files of a job count or none does, so a mark of deletion never goes before what it deletes; nothing is
 removed before the list that names its successor is durable; nothing else changes the replica's files meanwhile
 (`ReplicaFront` is held). Entries of what was rewritten are no part of the group's log any more: whoever needs them
-fetches segments (docs/raft.md, section 7). Each replica does it by itself, at its own time.
+fetches segments (docs/raft.md, "Compaction of replicas"). Each replica does it by itself, at its own time.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Ranges are split, merged and sealed while producers and transactions go on: nobody notices (design, section 5)."""
+"""Splits, merges and seals do not disturb producers or transactions. See docs/design.md, "Splits and merges"."""
 
 from __future__ import annotations
 
