@@ -112,7 +112,7 @@ def remove(bootstrap_server: str, node: int, wait: bool, timeout_s: float, dry_r
     """
     if not (yes or dry_run):
         click.confirm(
-            f"Remove node {node} permanently? It can only rejoin with an empty data directory.", abort=True
+            f"Remove node {node} permanently? Its id and data directory cannot be used again.", abort=True
         )
     _change(bootstrap_server, lambda client: client.remove(node, dry_run=dry_run), f"node {node} is leaving")
     if wait and not dry_run:
