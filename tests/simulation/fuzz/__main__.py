@@ -1,7 +1,7 @@
-"""`./run fuzz [TARGET...] [--seconds N] [--seed S] [--guided]`: one target after the other, each for so long.
+"""Fuzz each target in turn for a given time.
 
-A finding ends it with the command that repeats it; the input of a finding lies in .cache/fuzz. `--guided` lets atheris
-(`pip install atheris`) choose the changes by what they reach, for one target that takes bytes.
+The first failure ends the run, prints the command that reproduces it, and saves its input in .cache/fuzz.
+`--guided` runs coverage-guided fuzzing with atheris (`pip install atheris`) on one target that takes bytes.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ def main() -> int:
 
 
 def blind(name: str, first_seed: int, seconds: float, count: int | None) -> int:
-    """Seeds from `first_seed` on; the exit code."""
-    TARGETS[name].run(first_seed)  # makes the corpus: that is not what the time is for
+    """Fuzz without coverage guidance, starting at `first_seed`. Return the exit code."""
+    TARGETS[name].run(first_seed)  # Build the corpus before the clock starts.
     began = time.monotonic()
     seed = first_seed
     while seed < first_seed + count if count else time.monotonic() < began + seconds:
@@ -68,7 +68,7 @@ def guided(parser: argparse.ArgumentParser, names: list[str], seconds: float) ->
     corpus.mkdir(parents=True, exist_ok=True)
     for number, data in enumerate(target.inputs()):
         (corpus / f"made-{number}").write_bytes(data)
-    # What the corpus has imported by now is instrumented in place.
+    # Instrument the modules that building the corpus has already imported.
     atheris.instrument_all()
     arguments = [sys.argv[0], f"-max_total_time={int(seconds)}", f"-artifact_prefix={FOUND}/", str(corpus)]
     atheris.Setup(arguments, target.check)

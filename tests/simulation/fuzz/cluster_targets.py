@@ -1,4 +1,4 @@
-"""Targets of the cluster: what nodes say to each other, and what each of them keeps of the group's log."""
+"""Fuzz targets for a cluster: messages between nodes, Raft log files and hard-state files."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ from tests.support.sim_loop import SimScheduler
 MEMBERS = Membership(frozenset({1, 2, 3}), frozenset({4}))
 SECRET = b"the cluster's secret"
 
-# -- what nodes say to each other
+# -- messages between nodes
 
 
 def _entries() -> tuple[Entry, ...]:
@@ -74,7 +74,7 @@ def _streams() -> list[bytes]:
 
 
 def _frames(stream: bytes, size: int) -> list[bytes] | None:
-    """None: the stream is refused."""
+    """Return the frames of the stream, or None if it is rejected."""
     reader = Frames(1 << 16)
     found: list[bytes] = []
     try:
@@ -86,12 +86,12 @@ def _frames(stream: bytes, size: int) -> list[bytes] | None:
 
 
 def _check_stream(stream: bytes) -> None:
-    """Cut anywhere, the same bytes are the same frames; each is refused, or is a message that is written the same."""
+    """Check that framing does not depend on chunk boundaries, and that each frame is rejected or round-trips."""
     frames = _frames(stream, len(stream) or 1)
     assert _frames(stream, 7) == frames
     for frame in frames or ():
         _check_message(frame)
-        # The same behind a right checksum, which a change of a message's fields would not have.
+        # Repeat with a valid checksum, so that the mutation reaches the message decoder.
         _check_message(struct.pack(">I", zlib.crc32(frame[4:])) + frame[4:])
 
 
@@ -111,7 +111,7 @@ def _datagrams() -> list[bytes]:
 
 
 def _check_datagram(datagram: bytes) -> None:
-    """Only what a holder of the secret made is let in, once; behind a right signature it is refused or read whole."""
+    """Check that only signed datagrams are accepted, once, and that a re-signed one is rejected or fully decoded."""
     try:
         Gate(SECRET, 2).open(datagram)
     except BadMessage:
@@ -147,7 +147,7 @@ def _handshake() -> list[bytes]:
 
 
 def _check_handshake(said: bytes) -> None:
-    """Any of the three things said, changed on its way, ends it on the side that hears it."""
+    """Check that changing any of the three handshake messages makes its receiver abort."""
     (true,) = _handshake()
     hello_end = len(Initiator(SECRET, 1, 2, NONCES[0]).hello())
     proof_start = len(true) - 32
@@ -170,11 +170,11 @@ def _check_handshake(said: bytes) -> None:
         assert challenge == true[hello_end:proof_start]
 
 
-# -- what a node keeps
+# -- Raft files
 
 
 def _names(error: Exception, file: str) -> None:
-    """Whoever reads it knows which file is meant."""
+    """Check that the error names the file."""
     if file not in str(error):
         raise AssertionError("refused without the name of the file") from error
 
@@ -188,7 +188,7 @@ def _open_log(disk: SimDisk) -> FileLog:
 
 @cache
 def _log_files(seed: int) -> tuple[dict[str, bytes], list[Entry]]:
-    """A log of several files, and what is in it."""
+    """Return a log of several files, and its entries."""
     chance = random.Random(seed)
     disk = SimDisk()
     log = _open_log(disk)
@@ -205,7 +205,7 @@ def _log_files(seed: int) -> tuple[dict[str, bytes], list[Entry]]:
 
 
 def _damage_log(chance: random.Random) -> None:
-    """Refused, or what is left is what was there from the first entry on, up to a place in the last file."""
+    """Check that a damaged log is rejected, or is truncated only within its last file."""
     files, entries = _log_files(chance.randrange(3))
     names = sorted(files)
     name = chance.choice([*names, names[-1]])
@@ -226,7 +226,7 @@ def _damage_log(chance: random.Random) -> None:
         return
     assert found == entries[: len(found)], "entries that nobody wrote"
     assert len(found) >= int(names[-1].partition(".")[0]) - 1, "only the last file may have lost something"
-    # What was cut off does not come back, and the log goes on.
+    # Truncated entries do not return, and the log accepts new ones.
     log.write(None, [Entry(9, len(found) + 1, Kind.NORMAL, b"next")])
     log.flush()
     log.close()
@@ -252,7 +252,7 @@ def _open_states(disk: SimDisk) -> HardStateTable:
 
 @cache
 def _state_files() -> list[tuple[bytes, dict[int, HardState]]]:
-    """Files after so many writes, and what counts in each."""
+    """Return the file after various numbers of writes, each with the hard states that it holds."""
     found = []
     disk = SimDisk(SimScheduler())
     disk.make_dir("raft")
@@ -269,7 +269,9 @@ def _state_files() -> list[tuple[bytes, dict[int, HardState]]]:
 
 
 def _damage_state(chance: random.Random) -> None:
-    """A promise that was flushed is known, or the file is refused: never an earlier one, which allows another vote."""
+    """Check that a damaged file is rejected or yields the last flushed state. An older one would allow a second
+    vote.
+    """
     content, promised = chance.choice(_state_files())
     at = chance.randrange(0, len(content), SECTOR_BYTES)
     sector = content[at : at + SECTOR_BYTES]

@@ -1,8 +1,8 @@
-"""Data folders with one of everything, made by a simulated node; damage to their files; and what a start makes of it.
+"""Builds data directories that use every feature, damages their files, and checks how a broker starts on them.
 
-The rule: a folder that was stopped cleanly or flushed long ago holds nothing that a crash could have taken. So a start
-on a damaged copy must refuse with a message, or serve exactly what was there, or answer an error where the damage lies.
-It may cut what no later write proves to be durable: of a killed node, whose last writes nothing followed.
+A directory that was stopped cleanly or flushed long ago has no torn writes. On a damaged copy the broker must
+therefore refuse to start with a message, serve the original data, or return an error for the damaged part. Only
+after a kill may it truncate the last writes, because no later write proves that they were durable.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ SETTINGS: dict[str, Any] = {
 }
 
 REFUSALS = (ForeignDataDirectory, CorruptLog, MetaStoreError, LostCommit, KafkaError, OSError)
-"""What `sealog serve` turns into a message and an exit code."""
+"""The exceptions that `sealog serve` turns into a message and an exit code."""
 
 Files = dict[str, bytes]
 Read = dict[tuple[str, int, bool], list[tuple[int, bytes | None]]]
@@ -47,15 +47,15 @@ Read = dict[tuple[str, int, bool], list[tuple[int, bytes | None]]]
 
 @dataclass(frozen=True, slots=True)
 class Image:
-    """The files of a data folder, and what a reader finds in them."""
+    """The files of a data directory, and the records that a consumer reads from them."""
 
     name: str
     files: Files
     truth: Truth = field(repr=False)
     boot: str = "boot-0"
-    """The kernel boot that it is started under; the files were written under boot-0."""
+    """The boot id to start under. The files were written under boot-0."""
     tail_may_go: bool = False
-    """It was killed right after the last write, so that damage at the end looks like a torn one."""
+    """The broker was killed right after its last write, so damage at the end looks like a torn write."""
     settings: dict[str, Any] = field(default_factory=dict)
 
 
@@ -67,7 +67,7 @@ class Truth:
 
 
 class FolderNode(SimNode):
-    """A node on given files, started under the kernel boot that wrote them (`boot`) or another."""
+    """A simulated node that starts on the given files under the boot id `boot`."""
 
     def __init__(self, files: Files, *, boot: str = "boot-0", **settings: Any) -> None:
         self.scheduler = SimScheduler()
@@ -98,12 +98,12 @@ def files_of(disk: SimDisk, folder: str = "") -> Files:
 
 
 def _without_reserve(data: bytes) -> bytes:
-    """Less of what was only reserved: as good, and quicker to read."""
+    """Trim preallocated zeros, which makes the file quicker to read."""
     used = len(data.rstrip(b"\0"))
     return data[: max(used, min(len(data), used + 8192))]
 
 
-# -- making
+# -- building images
 
 
 def _plain(world: SimNode, topic: str, partition: int, *values: bytes) -> None:
@@ -112,8 +112,11 @@ def _plain(world: SimNode, topic: str, partition: int, *values: bytes) -> None:
 
 
 def _fill(world: SimNode) -> Producer:
-    """One of everything: a topic with rolls, a split, deleted records and three kinds of transactions; a compacted
-    one; offsets and members of groups; a snapshot of the store. Returns a producer whose transaction is open."""
+    """Write one of everything, and return a producer whose transaction is still open.
+
+    This covers rolls, a split, deleted records, three kinds of transactions, a compacted topic, consumer groups
+    with offsets and members, and a snapshot of the metadata store.
+    """
     client = world.client()
     create_topic(client, "t", 4)
     create_topic(client, "c", 1, **{"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0.01"})
@@ -187,8 +190,9 @@ def _world(**settings: Any) -> SimNode:
 
 
 def build_images() -> list[Image]:
-    """The same folder as a clean stop, a kill and a power cut after a quiet time, and a kill in the midst leave it; and
-    one with a checkpoint."""
+    """Return images after a clean stop, an idle kill, an idle power cut and a busy kill, plus one with a
+    checkpoint.
+    """
     clean, killed, busy = _world(), _world(), _world()
     for world in (clean, killed, busy):
         _fill(world)
@@ -217,11 +221,11 @@ def build_images() -> list[Image]:
 
 
 class Unreadable(Exception):
-    """A reader heard of it: an error in the answer, or a batch whose checksum its client refuses."""
+    """A consumer detected the damage, through an error response or a bad checksum."""
 
 
 def _read(world: FolderNode, topic: str, partition: int, committed: bool) -> list[tuple[int, bytes | None]]:
-    """Offsets and values from the log start to the end that this reader may see."""
+    """Return the offsets and values that are visible at this isolation level."""
     client = world.client()
     found: list[tuple[int, bytes | None]] = []
     position = list_offset(client, topic, partition, at=-2)
@@ -253,7 +257,7 @@ def _batches(records: bytes) -> Iterator[tuple[bytes, BatchHeader]]:
 
 
 def read_all(world: FolderNode) -> Truth:
-    """Everything that clients can find out. Raises Unreadable where they hear of damage."""
+    """Read everything that clients can see. Raises Unreadable if they would detect damage."""
     records: Read = {}
     starts: dict[tuple[str, int], int] = {}
     for topic in world.node.topics:
@@ -265,17 +269,18 @@ def read_all(world: FolderNode) -> Truth:
     return Truth(records, starts, committed(client, "g") | committed(client, "simple"))
 
 
-# -- judging
+# -- checking
 
 
 class SilentDamage(AssertionError):
-    """What clients see is not what was there, and nobody was told."""
+    """Clients see different data, and no error was reported."""
 
 
 def outcome(image: Image, files: Files) -> str:
-    """What a start on these files, a damaged copy of the image's, does: refused, served, unreadable or cut.
+    """Start on a damaged copy of the image, and return "refused", "served", "unreadable" or "cut".
 
-    Raises SilentDamage; anything else that it raises is a fault as well: a start that crashes without a message.
+    Raises:
+        SilentDamage: Clients see wrong data. Any other exception is a failure too: a crash without a message.
     """
     try:
         world = FolderNode(files, boot=image.boot, **image.settings)
@@ -295,7 +300,7 @@ def outcome(image: Image, files: Files) -> str:
 
 
 def _check_cut(found: Truth, truth: Truth) -> None:
-    """Only the ends are missing, of all readers alike."""
+    """Check that only the tail is missing, consistently for all readers."""
     if (found.starts, found.offsets) != (
         truth.starts,
         truth.offsets,
@@ -323,7 +328,7 @@ def _difference(found: Truth, truth: Truth) -> str:
 
 
 def _at_used(data: bytes, chance: random.Random) -> int:
-    """A position among the bytes that say something, mostly: files end in zeros that were only reserved."""
+    """Return a position, usually outside the preallocated zeros at the end of the file."""
     used = len(data.rstrip(b"\0")) or 1
     return chance.randrange(used if chance.random() < 0.95 else len(data) or 1)
 
@@ -348,7 +353,7 @@ def _cut(data: bytes, chance: random.Random) -> bytes:
 
 
 def _duplicated(data: bytes, chance: random.Random) -> bytes:
-    """A stretch stands twice, over what was behind it."""
+    """Copy a span of bytes over the bytes that follow it."""
     out = bytearray(data)
     at = _at_used(data, chance)
     piece = out[at : at + chance.choice((64, 512, 4096))]
@@ -372,7 +377,7 @@ DAMAGES: tuple[Callable[[bytes, random.Random], bytes], ...] = (
 
 
 def damaged(image: Image, chance: random.Random) -> tuple[Files, str]:
-    """A copy with one file damaged, gone, or replaced by another; and what was done."""
+    """Return a copy with one file damaged, removed or replaced, and a description of the change."""
     files = dict(image.files)
     path = chance.choice(sorted(path for path in files if path != "lock"))
     how = chance.random()

@@ -1,4 +1,4 @@
-"""Changes of bytes by a seed: what a bad disk, a bad client or a bad copy does to them."""
+"""Seeded byte mutations that imitate faulty disks, clients and copies."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def set_number(data: bytearray, chance: random.Random) -> None:
 
 
 def nudge(data: bytearray, chance: random.Random) -> None:
-    """One more or one less: counts and lengths that are nearly right."""
+    """Add or subtract one, to produce counts and lengths that are almost right."""
     at = chance.randrange(len(data))
     data[at] = (data[at] + chance.choice((-2, -1, 1, 2))) & 0xFF
 

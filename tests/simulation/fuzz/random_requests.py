@@ -1,5 +1,7 @@
-"""Requests that a hostile but well-spoken client could send: every field of every version has a value of its type,
-drawn by a seed from what means something to the broker and from the edges of the type."""
+"""Generates well-formed but hostile requests for every API version.
+
+Field values are drawn from names that the broker knows and from the limits of each type.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +55,7 @@ def _text(name: str, chance: random.Random) -> str:
 
 
 def _records(chance: random.Random) -> bytes:
-    """A batch as a producer sends it, of one that the broker may or may not know."""
+    """Return a record batch from a producer that the broker may or may not know."""
     transactional = chance.random() < 0.4
     known = transactional or chance.random() < 0.4
     data = build_batch(
@@ -191,7 +193,7 @@ def _inspection(chance: random.Random) -> inspection.Request:
 
 
 def request(chance: random.Random, correlation_id: int) -> tuple[int, int, bytes]:
-    """(API key, version, frame) of a request that its schema can write."""
+    """Return (API key, version, frame) of a random request that its schema can encode."""
     if chance.random() < 0.1:
         key, message = chance.choice(
             (
@@ -209,4 +211,4 @@ def request(chance: random.Random, correlation_id: int) -> tuple[int, int, bytes
             message = entity(message_class(spec.key, version, "request"), chance)
             return spec.key, version, codec.encode_request(spec.key, version, correlation_id, "fuzz", message)
         except (struct.error, ValueError, TypeError):
-            continue  # this version cannot say that
+            continue  # this version cannot encode the drawn values

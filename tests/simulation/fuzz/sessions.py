@@ -1,7 +1,7 @@
-"""A whole simulated node under random requests: what it must never do, whatever it is asked.
+"""Sends random requests to a simulated broker.
 
-Never: an exception that no handler expected, a callback that raises, an answer that its own schema cannot read, a node
-that serves others no more, a folder that the next start cannot open.
+No request may cause an unexpected exception in a handler or callback, produce a response that its schema cannot
+decode, stop the broker from serving other clients, or leave a data directory that cannot be opened.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from wire.errors import ErrorCode
 
 
 class Fault(AssertionError):
-    """The broker met an exception that it had not expected."""
+    """The broker raised an unexpected exception."""
 
 
 def world() -> SimNode:
@@ -40,7 +40,7 @@ def world() -> SimNode:
 
 
 class FuzzClient(SimClient):
-    """Reads its answers as any client, and takes a fault of the broker's as one of its own."""
+    """A client that decodes every response and fails on internal broker errors."""
 
     def __init__(self, made: SimNode) -> None:
         super().__init__(made.node, made.scheduler)
@@ -80,12 +80,12 @@ def _acks(frame: bytes, version: int) -> int:
 
 
 def probe(made: SimNode) -> None:
-    """Others are served, and right."""
+    """Check that the broker still serves a normal client correctly."""
     client = made.client()
     answer = client.ask(ApiKey.PRODUCE, 9, **produce_fields("probe", {0: batch(b"probe")}))
     one = answer.responses[0].partition_responses[0]
     if made.node.topics.get("probe") is None or one.error_code is not ErrorCode.none:
-        # Somebody deleted it, filled its limits or set them low: that is answered, too.
+        # A random request may have deleted the topic or exhausted a limit. An error response is fine then.
         return
     got = fetch_one(client, "probe", one.base_offset)
     assert got.error_code is ErrorCode.none, got
@@ -93,7 +93,7 @@ def probe(made: SimNode) -> None:
 
 
 def run(chance: random.Random) -> None:
-    """Some clients, some requests, some time; then a probe, and often a new start."""
+    """Send random requests from several clients, probe the broker, and often restart it."""
     made = world()
     clients = [FuzzClient(made) for _ in range(2)]
     for _ in range(chance.choice((5, 20, 40))):

@@ -1,4 +1,4 @@
-"""What a target of the fuzzer is, and what a finding."""
+"""The base types of fuzz targets and their failures."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 from tests.simulation.fuzz.mutations import mutated
 
 KEPT = Path(__file__).parent / "corpus"
-"""Inputs that once found something, and what else code cannot make: `<target>/<name>`."""
+"""Saved inputs, as `<target>/<name>`: past failures, and inputs that code cannot generate."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,7 +21,7 @@ class Target:
     check: Callable[[bytes], None]
 
     def inputs(self) -> list[bytes]:
-        """The corpus, made and kept."""
+        """Return the generated and the saved inputs."""
         kept = sorted((KEPT / self.name).glob("*")) if (KEPT / self.name).is_dir() else []
         return [*self.corpus(), *(path.read_bytes() for path in kept)]
 
@@ -57,7 +57,7 @@ def _takes_no_bytes(_: bytes) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Seeded(Target):
-    """A target whose inputs are no bytes: the seed makes them."""
+    """A target that generates its input from the seed instead of mutating bytes."""
 
     corpus: Callable[[], Sequence[bytes]] = field(default=list, init=False)
     check: Callable[[bytes], None] = field(default=_takes_no_bytes, init=False)

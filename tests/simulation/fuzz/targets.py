@@ -1,7 +1,7 @@
-"""What is fuzzed: for each target the inputs to begin with, and a check that raises where something is wrong.
+"""The fuzz targets. Each has initial inputs and a check that raises on a failure.
 
-A target takes bytes that are changes of its corpus (`from_bytes`), or makes its own inputs by a seed (`from_seed`).
-What a check lets pass is part of the contract of what it calls: the errors in its docstring, and no others.
+A target either mutates the bytes of its corpus or generates inputs from a seed. A check tolerates only the errors
+that the code under test documents.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def _frames() -> list[bytes]:
 
 
 def _check_frames(data: bytes) -> None:
-    """Cut anywhere, the same bytes are the same requests, and what is kept is bounded by what came."""
+    """Check that parsing does not depend on chunk boundaries, and that memory is bounded by the bytes received."""
     whole = _received(data, len(data) or 1)
     for size in (1, 7):
         assert _received(data, size) == whole, f"in pieces of {size} bytes"
@@ -66,19 +66,19 @@ def _received(data: bytes, size: int) -> list[tuple[int, int, int, bytes]]:
             ]
             assert connection.buffered_bytes <= len(data)
     except (FrameError, ProtocolError):
-        # In one piece, the requests before the bad one are lost with it: the connection is closed.
+        # A bad request closes the connection, which drops the earlier requests of the same chunk.
         return []
     return found
 
 
 def _check_request(data: bytes) -> None:
-    """A request is decoded whole or refused; what is decoded can be written, and is then the same."""
+    """Check that a request is rejected, or decodes completely and round-trips."""
     frame = memoryview(data)[4:]
     try:
         header = parse_request_header(frame)
         body = frame[header.size_bytes :]
         if not APIS[header.api_key].serves(header.api_version):
-            return  # ApiVersions of tomorrow, whose body nobody reads
+            return  # a future version of ApiVersions, whose body is not read
         message = codec.decode_request(header.api_key, header.api_version, body)
     except (ProtocolError, MalformedRequest) as error:
         if "bytes read of" in str(error):
@@ -114,7 +114,7 @@ def _record_sections() -> list[bytes]:
 
 
 def _check_batch(data: bytes) -> None:
-    """What passes as a producer's batch is one whole batch, whose counts and checksum agree."""
+    """Check that an accepted batch is exactly one batch with consistent counts and checksum."""
     try:
         header = validate_produced(data)
     except KafkaError:
@@ -125,7 +125,7 @@ def _check_batch(data: bytes) -> None:
 
 
 def _with_right_checksum(data: bytes) -> bytes:
-    """So that a change of a header's field is met by the checks behind the checksum."""
+    """Recompute the checksum, so that a mutated header reaches the later checks."""
     from crc32c import crc32c
 
     if len(data) < 61:
@@ -139,7 +139,7 @@ def _check_sealed_batch(data: bytes) -> None:
 
 
 def _check_records(data: bytes) -> None:
-    """Records are read, or CORRUPT_MESSAGE says no; never more of them, or more bytes, than the batch may hold."""
+    """Check that records decode within the batch's count and size limits, or fail with CORRUPT_MESSAGE."""
     data = _with_right_checksum(data)
     try:
         header = parse_header(data)
@@ -173,14 +173,14 @@ def _files(folder: str, ending: str = "") -> list[bytes]:
 
 
 def _check_segment(data: bytes) -> None:
-    """A segment file is opened, inspected and judged, or CorruptLog says where it is damaged."""
+    """Check that a segment file can be opened and inspected, or raises CorruptLog."""
     name = f"{7:020d}.seg"
     disk = SimDisk()
     disk.make_dir("d")
     disk.replace(f"d/{name}", data)
     check_directory(disk)
     if len(data) >= 32:
-        # Under the number that its header says, so that more than the header is looked at.
+        # Use the segment id from the header, so that the check gets past the header.
         number = int.from_bytes(data[28:36], "big") % 10**19
         disk = SimDisk()
         disk.make_dir("d")
@@ -198,7 +198,7 @@ def _check_segment(data: bytes) -> None:
 
 
 def _check_store(data: bytes) -> None:
-    """A store's only file, as log and as snapshot: read up to what is torn, or refused by name."""
+    """Load the data as a metadata log and as a snapshot. It must load up to a torn tail, or be rejected by name."""
     for name in ("log-0000000001", "log-0000000002", "snapshot-0000000002"):
         disk = SimDisk()
         disk.make_dir("m")
@@ -214,7 +214,7 @@ def _check_store(data: bytes) -> None:
             assert image is not None
 
 
-# -- the whole
+# -- the whole broker
 
 
 @cache

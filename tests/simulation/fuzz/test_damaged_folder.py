@@ -1,5 +1,7 @@
-"""A data folder with a damaged file: the start refuses with a message, or what is served is what was there, or a reader
-hears of the damage. On demand, more of it: ./run fuzz folder --seconds N."""
+"""With a damaged file, the broker refuses to start, serves the original data, or lets readers detect the damage.
+
+For a longer run use `./run fuzz folder --seconds N`.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +54,7 @@ def active_segments(image: Image) -> list[str]:
 
 @pytest.mark.parametrize("name", ["clean", "killed", "power cut", "checkpointed"])
 def test_the_last_record_flushed_long_ago_is_never_cut_away(images: dict[str, Image], name: str) -> None:
-    """It is the end of its file, and no later entry says that it was durable."""
+    """The record is last in its file, so no later entry proves that it was durable."""
     image = images[name]
     segments = active_segments(image)
     assert segments
@@ -68,7 +70,7 @@ def test_the_last_record_flushed_long_ago_is_never_cut_away(images: dict[str, Im
 
 @pytest.mark.parametrize("name", ["clean", "killed", "power cut", "checkpointed"])
 def test_a_metadata_log_that_was_cut_short_is_refused(images: dict[str, Image], name: str) -> None:
-    """What its frames said of its durability went with them."""
+    """The truncation also removes the frames that recorded how far the log was durable."""
     image = images[name]
     path = max(path for path in image.files if path.startswith("metadata/log-"))
     for size in range(4096, used(image.files[path]) - 60, 97):

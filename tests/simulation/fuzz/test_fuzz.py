@@ -1,4 +1,4 @@
-"""Each target for a moment, always with the same seeds; and every input that is kept. On demand: ./run fuzz."""
+"""Runs each fuzz target briefly with fixed seeds, and on its saved inputs. For longer runs use `./run fuzz`."""
 
 from __future__ import annotations
 

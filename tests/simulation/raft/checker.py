@@ -1,6 +1,6 @@
-"""What must hold in a group, checked from outside: by what nodes say, hand out and have on their disks.
+"""Checks Raft's invariants from outside, using only the messages, outputs and disks of the nodes.
 
-It knows nothing of how the core decides. Sources: raft paper, figure 3; dissertation, 3.6, 4.1 and 6.4; docs/raft.md.
+Sources: the Raft paper, figure 3; the dissertation, sections 3.6, 4.1 and 6.4; docs/raft.md.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def require(holds, *words):
 
 
 class Mirror:
-    """A node's log, put together from what its core handed out."""
+    """A node's log, rebuilt from the output of its core."""
 
     def __init__(self, disk):
         self.base = disk.base
@@ -72,9 +72,9 @@ class Checker:
         self.committed = [None]
         """By index: (the committed entry, the term in which that was first known)."""
         self.heard = {}
-        """node -> (term, its clock) of the last word of a leader"""
+        """node -> (term, the node's clock) of the last message from a leader"""
         self.answers = {}
-        """(leader, node) -> (term, the leader's clock) of the last word of the node in it"""
+        """(leader, node) -> (term, the leader's clock) of the node's last message in that term"""
         self.leading_since = {}
         self.read_floors = {}
         self.reads_answered = 0
@@ -83,7 +83,7 @@ class Checker:
         self.elected_with = {}
         """term -> (loss term, log) of its leader at the election"""
         self.losses = set()
-        """Terms whose replicated entries a later leader lacked, and said so."""
+        """Terms whose replicated entries a later leader lacked and reported as lost."""
         self.counts = {}
 
     def add_node(self, node):
@@ -97,7 +97,7 @@ class Checker:
     def restarted(self, node, now_ms):
         self.logs[node] = Mirror(self.disks[node])
         self.commits[node] = self.disks[node].base
-        # It may have promised before it went down, which nobody can tell any more; in term 0 there was no leader yet.
+        # The node may have acknowledged a leader just before it went down. Term 0 has no leader.
         if self.disks[node].hard_state.term:
             self.heard[node] = now_ms
 
@@ -105,7 +105,7 @@ class Checker:
         self.logs[node] = Mirror(self.disks[node])
         self.commit(node, self.disks[node].base, self.disks[node].hard_state.term, leads=False)
 
-    # What a node heard.
+    # Inputs of a node.
 
     def delivered(self, message, term_before, now_ms):
         if (
@@ -117,7 +117,7 @@ class Checker:
             self.answers[message.target, message.source] = (message.term, now_ms)
 
     def ticked(self, node, raft, now_ms):
-        """A leader has heard a majority of late, or is none any more."""
+        """Check that a leader has heard from a majority recently, or has stepped down."""
         if not raft.is_leader:
             return
         limit = self.election_timeout_ms + self.tick_ms
@@ -132,7 +132,7 @@ class Checker:
     def read_asked(self, context, last_index):
         self.read_floors[context] = len(self.committed) - 1, last_index
 
-    # What a node handed out.
+    # Outputs of a node.
 
     def output(self, node, raft, output, now_ms):
         log = self.logs[node]
@@ -267,10 +267,10 @@ class Checker:
                 disk.last >= message.index, node, "acknowledges", message.index, "durable up to", disk.last
             )
 
-    # At the end.
+    # Final checks.
 
     def all_kept(self, nodes):
-        """Everything that was ever committed is in these nodes' logs."""
+        """Check that these nodes' logs hold every entry that was ever committed."""
         for node in nodes:
             log = self.logs[node]
             for index in range(log.base + 1, len(self.committed)):

@@ -1,7 +1,7 @@
-"""What the nodes of a metadata group may do, checked by code that knows nothing of theirs.
+"""An independent checker for the metadata Raft group.
 
-The truth is the sequence of committed entries, as the first node to apply each of them had it, and the operations that
-clients asked for: every batch that is committed is done once more here, naively, with its conditions.
+It records each committed entry when the first node applies it, and replays the client's batch, with its conditions,
+on a naive model.
 """
 
 from __future__ import annotations
@@ -68,14 +68,14 @@ class Naive:
 
 
 class Batch:
-    """What a client asked of a leader and was given."""
+    """A batch that a client submitted to a leader, and its result."""
 
     def __init__(self, ops, applied, term, floor):
         self.ops = ops
         self.lsn, self.keys = applied.lsn, applied.keys
         self.term = term
         self.floor = floor
-        """What was acknowledged before it was asked for."""
+        """The highest position acknowledged before the batch was submitted."""
         self.outcome = None
 
 
@@ -86,7 +86,7 @@ class Checker:
         self.batches = {}
         """(term, lsn) -> Batch"""
         self.floor = 0
-        """Everything up to here was told to somebody as committed."""
+        """The highest position that was reported as committed."""
         self.counts = dict.fromkeys(
             (
                 "committed",
@@ -111,7 +111,7 @@ class Checker:
         return batch
 
     def told(self, batch, outcome):
-        """`outcome`: durable, unknown or lost."""
+        """Record the outcome reported to the client: durable, unknown or lost."""
         require(batch.outcome is None, "batch", batch.lsn, "is told", outcome, "after", batch.outcome)
         batch.outcome = outcome
         self.counts[outcome] += 1
@@ -133,7 +133,7 @@ class Checker:
         return batch.lsn < len(self.entries) and self.entries[batch.lsn].term == batch.term
 
     def committed(self, node, entry):
-        """A node is about to apply it."""
+        """Record an entry that `node` is about to apply."""
         if entry.index < len(self.entries):
             require(self.entries[entry.index] == entry, "node", node, "applies another entry at", entry.index)
             return
@@ -151,7 +151,7 @@ class Checker:
     # States.
 
     def state(self, node, lsn, contents, indexed):
-        """`contents` and index of a node that has applied all up to `lsn`."""
+        """Check the contents and index of a node that has applied everything up to `lsn`."""
         require(lsn < len(self.entries), "node", node, "is at", lsn, "and nobody committed that")
         expected = self.naive.at[lsn]
         require(
@@ -168,7 +168,7 @@ class Checker:
         require(indexed == wanted, "node", node, "at", lsn, "has the index", indexed, "not", wanted)
 
     def read(self, key, record, floor):
-        """A read is confirmed that was asked for when all up to `floor` had been told."""
+        """Check a confirmed read that began after everything up to `floor` was acknowledged."""
         self.counts["reads"] += 1
         found = None if record is None else tuple(record)
         window = self.naive.at[floor:]
@@ -179,7 +179,7 @@ class Checker:
         if record is not None:
             self.floor = max(self.floor, record.version)
 
-    # At the end.
+    # Final checks.
 
     def finish(self):
         for (term, lsn), batch in self.batches.items():
@@ -190,7 +190,7 @@ class Checker:
 
 
 class Watcher:
-    """One watch on one node, held to the truth."""
+    """Checks the events of one watch on one node against the model."""
 
     def __init__(self, checker, node, group, **what):
         self.checker = checker
@@ -198,7 +198,7 @@ class Watcher:
         self.group = group
         self.what = what
         self.lsn = None
-        """Everything up to here was told."""
+        """The position up to which events were delivered."""
         self._entries = {}
         self._restores = checker.node_restores(node)
         self.watch = group.store.watch(self._listen, **what)
@@ -209,7 +209,7 @@ class Watcher:
         return key.startswith(self.what.get("prefix", "/i/"))
 
     def _place(self, key, record):
-        """Where a record stands in the watched range of the index; None outside of it."""
+        """Return the record's position in the watched index range, or None if it is outside."""
         if record is None:
             return None
         place = index_key(key, record[0])
@@ -217,7 +217,7 @@ class Watcher:
         return place if place is not None and low <= place < high else None
 
     def _expected(self, lsn):
-        """What batch `lsn` did to what is watched: {key: (old, new, old place, new place)}."""
+        """Return the watched changes of batch `lsn` as {key: (old, new, old position, new position)}."""
         found = {}
         for key, (old, new) in self.checker.naive.changes[lsn].items():
             if self._covers(key):
@@ -275,6 +275,6 @@ class Watcher:
         require(lsn > self.lsn, "node", self.node, "tells of", lsn, "after", self.lsn)
 
     def finish(self):
-        """All that its node has applied was told."""
+        """Check that the watch received every change that its node has applied."""
         require(self.lsn is not None, "node", self.node, "never told the snapshot of a watch")
         self._check_gap(self.group.replicated.applied_lsn + 1)

@@ -1,4 +1,4 @@
-"""Metadata groups that are wrong on purpose. Each is a patch, and a word on what it breaks."""
+"""Faults planted in the metadata Raft group. Each is a patch that the simulation must detect."""
 
 from __future__ import annotations
 

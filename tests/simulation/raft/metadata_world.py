@@ -1,4 +1,4 @@
-"""The nodes of a metadata group in virtual time: links, disks and processes misbehave by a seed, clients go on."""
+"""Simulates a metadata Raft group and its clients in virtual time, with seeded network, disk and process faults."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ FIRST = "meta"
 
 
 class Process:
-    """A scheduler of one life of one node: it can be stopped for a while, and for good."""
+    """The scheduler of one incarnation of a node. It can be paused or killed."""
 
     def __init__(self, scheduler):
         self._scheduler = scheduler
@@ -93,7 +93,7 @@ class Process:
 
 
 class Node:
-    """One life."""
+    """One incarnation of a node, from start to crash."""
 
     def __init__(self, world, name, disk, process):
         self.world = world
@@ -161,7 +161,7 @@ class Node:
         meta.replicated.snapshots.begin, meta.replicated.snapshots.take_fetched = begun, taken
 
     def check(self):
-        """Where nothing is uncommitted, what is read here is what is committed here."""
+        """Check that the node's state equals its committed state whenever nothing is uncommitted."""
         replicated = self.meta.replicated
         if replicated.view.lsn <= replicated.applied_lsn:
             contents = {key: tuple(record) for key, record in replicated.view.scan("")}
@@ -171,7 +171,7 @@ class Node:
     def _fatal(self, error):
         self.world.failures.append(error)
 
-    # A network.
+    # Network.
 
     def send(self, peer, messages):
         for number, message in messages:
@@ -366,7 +366,7 @@ class World:
             keep = "kill" if rng.random() < 0.3 else "random"
             for victim in names if rng.random() < 0.1 else [name]:
                 self.stop(victim)
-                # Long enough, sometimes, for the others' logs to leave it behind.
+                # Sometimes long enough for the other nodes to compact their logs past this one.
                 self.scheduler.call_later(rng.random() * rng.choice((80, 400)), self.start, victim, keep)
         elif draw < 0.42:
             self.cut |= {(name, other) for other in names} | {(other, name) for other in names}
@@ -386,7 +386,7 @@ class World:
             self.delay_ms = rng.choice((1, 3, 15))
 
     def hazard(self, node, probability, within_ms):
-        """A power cut, perhaps, at a moment when it could do harm."""
+        """With the given probability, cut the node's power soon after a critical step."""
         if self.is_faulty and self.rng.random() < probability:
 
             def cut():
@@ -401,7 +401,7 @@ class World:
         require(not self.failures, "a node failed:", self.failures)
 
     def live_through(self, faults_ms):
-        """Faults for so long, then none: all members must come to the same state."""
+        """Inject faults for `faults_ms`, then heal and require all members to converge."""
         self.scheduler.call_later(0, self.act)
         self.scheduler.call_later(self.rng.random() * 150, self.fault)
         self.run(faults_ms)

@@ -1,4 +1,4 @@
-"""Cores that are wrong on purpose. Each is a patch of one method, and a word on what it breaks."""
+"""Faults planted in the Raft core. Each patches one method, and the simulation must detect it."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""Replicated ranges that are wrong on purpose; `python -m tests.simulation.raft.range_mutants 50` says in which of
-so many seeds they are found.
+"""Faults planted in replicated ranges, each by replacing source text in the product code.
 
-Each is the real code with some words replaced, for as long as it is planted.
+`python -m tests.simulation.raft.range_mutants 50` reports which of 50 seeds detect each fault.
 """
 
 from __future__ import annotations
@@ -37,13 +36,13 @@ RETAINS_MS = 900
 class Mutant:
     name: str
     edits: tuple[tuple[Any, str, str, str], ...]
-    """(class or module, method or function, words, the words in their place)"""
+    """(class or module, function name, old text, new text)"""
     first_seed: int
-    """The first in which it was found: there it must be found again, or in one of the `WITHIN` from there on."""
+    """The seed at which the search starts. One of the next `WITHIN` seeds must detect the fault."""
     on_a_disk: bool = False
-    """It is looked for in `ReplicaWorld`: one replica, entries all of a size. Otherwise in a group."""
+    """Search in `ReplicaWorld`, a single replica with entries of equal size, instead of in a Raft group."""
     retains: bool = False
-    """In a group whose log starts move, so that replicas drop the begin of their logs, and fetch segments."""
+    """Search in a Raft group with retention, where replicas delete old segments and install snapshots."""
 
 
 WITHIN = 150

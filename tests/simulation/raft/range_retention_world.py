@@ -1,5 +1,6 @@
-"""`range_world.World` with log starts that move: replicas drop the begin of their logs, and who was away for too long
-fetches the leader's segments. The log starts stand for the committed metadata; each node hears of them when it does.
+"""Adds retention to `range_world.World`: replicas delete old segments, and lagging ones fetch the leader's.
+
+The log starts stand in for committed metadata, which each node learns after its own delay.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class RetentionWorld(World):
     # Retention.
 
     def _retain(self):
-        """As a leader decides it: all that some sealed segment holds is old."""
+        """Advance the log starts as a leader does when a sealed segment has expired."""
         self.later(20 + self.rng.random() * 40, self._retain)
         leaders = self.leaders()
         if leaders and self.faulty:
@@ -82,7 +83,7 @@ class RetentionWorld(World):
             replica._drop_child = self._counted(replica._drop_child)
             node.front = ReplicaFront(node.disk, node.clock, replica)
             for output in node.device.pending:
-                # Hard states are on their way still; of the log all was durable.
+                # Hard states may still be unflushed, but the whole log was durable.
                 output.truncate_from, output.entries = None, ()
             self._as_found(node, replica)
             node.range.replaced(replica)
@@ -111,7 +112,7 @@ class RetentionWorld(World):
         self._look_on(node, node.restore)
 
     def _look_on(self, node, restore):
-        """The moments in which the files change hands are short."""
+        """Watch a snapshot install closely, because the window in which files are swapped is short."""
         if self.faulty and restore.step is not Step.OVER and node.restore is restore:
             if restore.step is Step.SWITCHING and self.rng.random() < 0.2:
                 self._cut_shortly(node, "all")
@@ -197,7 +198,7 @@ class RetentionWorld(World):
             self.later(AWAY_MS * (0.3 + self.rng.random()), self.restart, node)
         super()._fault()
 
-    # At rest.
+    # Final checks.
 
     def check_at_rest(self):
         self.checker.all_kept(list(self.nodes))
@@ -222,7 +223,7 @@ class RetentionWorld(World):
             "rolls differ",
         )
         for node in self.nodes.values():
-            # What was fetched is on the device, like all else.
+            # Fetched segments must be durable too.
             self.power_cut(node, self.rng.choice(("none", "sectors")))
             self.restart(node)
 
@@ -235,8 +236,9 @@ def batches_of(committed, partition):
 
 
 def rebuilt(committed, partition, first_index):
-    """What all that was ever committed makes of a partition: its end, the leader epochs of what a log from
-    `first_index` on holds, and its producers."""
+    """Return a partition's end offset, leader epochs from `first_index` on, and producers, derived from
+    `committed`.
+    """
     end = 0
     epochs = []
     producers = ProducerStates(ProducerBudget(1000, 1000))

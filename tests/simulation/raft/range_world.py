@@ -1,8 +1,8 @@
-"""Nodes whose group's log is a real range on a simulated disk: what clients, power cuts and cut links make of it.
+"""Simulates a Raft group whose log is a real range on a simulated disk, with clients, power cuts and partitions.
 
-Everything is in virtual time and from one seed. The world keeps its own account: of every batch that was acknowledged,
-of every byte that was ever readable below a high watermark, and of what each device must hold (by `Checker`, which
-knows raft alone, and `Recovered`, which knows what a power cut may leave).
+A run is in virtual time and determined by its seed. The world tracks every acknowledged batch, every byte that was
+readable below a high watermark, and what each disk must hold. `Checker` checks Raft's invariants, and `Recovered`
+describes what a power cut may leave.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ RETRY = {ErrorCode.not_leader_or_follower, ErrorCode.kafka_storage_error}
 
 
 class Clock:
-    """A node's scheduler in one of its lives: nothing happens while it is paused, nor after it is dead."""
+    """The scheduler of one incarnation of a node. It runs nothing while paused or after a crash."""
 
     def __init__(self, world):
         self.alive = True
@@ -97,7 +97,7 @@ class Node:
     def __init__(self, name, device):
         self.name = name
         self.device = device
-        """What must be on the disk, as the core was told."""
+        """The state that was reported to the core as durable."""
         self.disk = SimDisk()
         self.clock = None
         self.host = None
@@ -232,7 +232,7 @@ class World:
             if output.truncate_from is not None:
                 self.counts["truncations"] += 1
             self.checker.output(node.name, raft, output, node.clock.monotonic_ms())
-            # What it answered in this turn may have been answered before it heard the last of this.
+            # Responses of this event-loop iteration may predate its last inputs.
             for heard in node.heard:
                 self.checker.delivered(*heard)
             node.heard.clear()
@@ -250,7 +250,7 @@ class World:
         raft.take_output, raft.persisted = taken, settled
 
     def _recovered(self, node, replica, hard_state):
-        """A power cut leaves the log as it was at some moment since the last flush, or a prefix of that."""
+        """Check that the recovered log is a prefix of the log at some moment since the last flush."""
         device = node.device
         found = []
         index = 1
@@ -358,10 +358,10 @@ class World:
             require((at or begin) == high_watermark, "the log ends at", at, "not at", high_watermark)
         return result.batches
 
-    # Looking at a node from its files alone.
+    # Checks against the files.
 
     def check_against_files(self, node):
-        """All that a replica has in memory is what a scan of its files makes of them."""
+        """Check that the replica's in-memory state equals the result of scanning its files."""
         replica = node.replica
         if replica._queue or replica._pending or replica.state != "OPEN":
             return
@@ -512,7 +512,7 @@ class World:
             self._links()
 
     def _change(self, node):
-        """A learner that never answers, and away with it: entries of no partition."""
+        """Add or remove an unreachable learner, to produce entries that belong to no partition."""
         group = node.range.group
         try:
             if self.rng.random() < 0.3:
@@ -533,7 +533,7 @@ class Wire:
     def send(self, peer, messages):
         for _, message in messages:
             if isinstance(message, AppendRequest):
-                # As through a socket: nothing of the sender's memory.
+                # Copy the data, as a socket does, so that no memory is shared with the sender.
                 entries = tuple(
                     Entry(e.term, e.index, e.kind, bytes(memoryview(e.payload))) for e in message.entries
                 )
@@ -554,7 +554,7 @@ class Wire:
 
 
 class Client:
-    """An idempotent producer: one batch under way per partition, sent again until it is acknowledged."""
+    """An idempotent producer with one batch in flight per partition, which it retries until acknowledged."""
 
     def __init__(self, world, number):
         self.world = world
@@ -636,7 +636,7 @@ class Client:
         replica.when_durable(appended.lsn, durable)
 
     def check(self, node):
-        """Every batch once, in order, and every acknowledged one where it was said to be."""
+        """Check that batches appear once and in order, and acknowledged ones at their reported offsets."""
         for partition in range(PARTITIONS):
             mine = {}
             expected = 0
@@ -656,7 +656,7 @@ def states(producers):
 
 
 def check_rebuilt(log, batches):
-    """Producers and leader epochs are those that a reader of the whole log finds."""
+    """Check that producer state and leader epochs match those rebuilt from the whole log."""
     rebuilt = ProducerStates(ProducerBudget(1000, 1000))
     epochs = []
     for batch in batches:

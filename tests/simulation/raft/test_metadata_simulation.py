@@ -1,4 +1,4 @@
-"""Hundreds of runs of a metadata group over bad links, disks and processes. More: SEALOG_METADATA_SEEDS=5000."""
+"""Simulates the metadata Raft group under random faults. For more seeds, set SEALOG_METADATA_SEEDS=5000."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def run_chunk(first, voters):
         except Exception as error:
             error.add_note(f"seed {seed}")
             raise
-    # Runs in which nothing happens would find nothing.
+    # Guard against runs that pass because nothing happens.
     for what, least in (("durable", 20), ("unknown", 3), ("taken back", 3), ("reads", 2), ("events", 50)):
         assert counts[what] >= least * CHUNK, (what, counts)
     for what in ("restores", "snapshots"):

@@ -1,4 +1,4 @@
-"""Thousands of runs over bad links, disks and clocks. More of them: SEALOG_RAFT_SEEDS=10000 (per kind)."""
+"""Simulates the Raft core under random faults. For more seeds of each kind, set SEALOG_RAFT_SEEDS=10000."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def run_chunk(first, live, *args):
         committed += len(checker.committed)
         reads += checker.reads_answered
         elections += len(checker.leaders)
-    # Runs in which nothing happens would find nothing.
+    # Guard against runs that pass because nothing happens.
     assert committed > 20 * CHUNK
     assert reads > 5 * CHUNK
     assert elections > 2 * CHUNK

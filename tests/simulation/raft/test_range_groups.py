@@ -1,6 +1,6 @@
-"""Groups whose logs are ranges: simulated lives of three and five nodes, and replicas that are wrong on purpose.
+"""Simulates replicated ranges on three and five nodes, with and without planted faults.
 
-`SEALOG_RANGE_SEEDS=2000` lives through more of them.
+For more seeds, set SEALOG_RANGE_SEEDS=2000.
 """
 
 from __future__ import annotations

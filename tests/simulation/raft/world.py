@@ -1,4 +1,4 @@
-"""A group of nodes in virtual time, with links and disks that misbehave by a seed; the same run for the same seed."""
+"""A deterministic simulation of one Raft group, with seeded network, disk and clock faults."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ CONFIG = Config(
 
 
 class Disk:
-    """What survives a crash: `base` and `entries` behind it, as `raftish.core.log.LogView`; writes wait for a flush."""
+    """A `raftish.core.log.LogView` whose durable state is `base` and `entries`. Writes stay pending until a flush."""
 
     def __init__(self, first_membership):
         self.base_membership = first_membership
@@ -79,7 +79,7 @@ class Disk:
         return last_seq
 
     def crash(self, rng):
-        """Of what was not flushed, any prefix may have reached the device."""
+        """Keep a random prefix of the unflushed writes."""
         survived = rng.randrange(len(self.pending) + 1)
         for output in self.pending[:survived]:
             self.apply(output)
@@ -306,13 +306,13 @@ class World:
         node.raft.step(message, now_ms)
         self.drain(node)
 
-    # Users.
+    # Clients.
 
     def leaders(self):
         return [node for node in self.nodes.values() if node.raft is not None and node.raft.is_leader]
 
     def use(self, node, action, *args, **options):
-        """Ask one node for something; whether it took it."""
+        """Call `action` on one node, and return whether the node accepted it."""
         try:
             getattr(node.raft, action)(*args, self.clock(node), **options)
         except (NotLeader, NotNow, ChangeRefused):
@@ -422,7 +422,7 @@ class World:
             self.start(name)
 
     def live_through(self, faults_ms):
-        """Faults for so long, then none: the group must be of use again, with everything that was committed."""
+        """Inject faults for `faults_ms`, then heal and require the group to recover with all committed entries."""
         self._faulty = True
         self._links()
         self.at(0, self._act)
@@ -441,7 +441,7 @@ class World:
         self.checker.all_kept([node.name for node in self._members()])
 
     def live_with_stale_leaders(self, duration_ms):
-        """Leaders are cut off, paused and relieved while all who believe to lead are asked to read."""
+        """Isolate, pause and replace leaders while sending reads to every node that believes it leads."""
         self.delay_ms = 1.0
         for node in self.nodes.values():
             node.flush_ms = 0.5
@@ -514,7 +514,7 @@ class World:
         elif draw < 0.6:
             node.paused_until = self.now + 60 + rng.random() * 60
         elif draw < 0.8:
-            # TimeoutNow comes late, and the relieved leader hears of nothing.
+            # TimeoutNow arrives late, and the old leader receives no messages.
             self.delay_ms = rng.choice((1, 150))
             self.use(node, "transfer", rng.choice(others))
             self.at(rng.random() * 120, self._cut_off, node.name)
@@ -535,7 +535,9 @@ class World:
         return [self.nodes[name] for name in latest.raft.membership]
 
     def _is_whole(self):
-        """All members follow one leader and have all that was committed, and something of this calm."""
+        """Return whether all members follow one leader and hold all committed entries, including one since the
+        faults ended.
+        """
         members = self._members()
         leading = [node for node in members if node.raft.is_leader]
         if len(leading) != 1:

@@ -1,4 +1,4 @@
-"""Work beside the requests that meets a store which takes nothing at this moment: it goes on later."""
+"""Background work is retried when the metadata store temporarily rejects batches."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Failing(Sweep):
 
 
 @pytest.mark.parametrize(("error", "parts"), [(TryAgain("a hand-over"), 4), (StoreFailed("no disk"), 1)])
-def test_a_sweep_goes_on_after_a_moment_in_which_the_store_takes_nothing(error, parts):
+def test_sweep_resumes_after_the_store_rejected_a_batch(error, parts):
     scheduler = SimScheduler()
     sweep = Failing(scheduler, [error])
     sweep.configure(1000, 500)
@@ -48,7 +48,7 @@ class Store:
 
 
 @pytest.mark.parametrize(("error", "left"), [(TryAgain("a hand-over"), 0), (StoreFailed("no disk"), 3)])
-def test_records_are_deleted_once_the_store_takes_that(error, left):
+def test_records_are_deleted_once_the_store_accepts_batches(error, left):
     scheduler = SimScheduler()
     store = Store(["/resolved/1", "/resolved/2", "/resolved/3"], [error])
     delete_in_batches(store, scheduler, lambda: iter(store.paths))

@@ -22,7 +22,7 @@ def transaction(state: State = State.OPEN) -> Transaction:
 
 
 @pytest.mark.parametrize(("before", "after"), list(itertools.product(State, State)))
-def test_only_the_moves_in_the_table_are_possible(before: State, after: State) -> None:
+def test_only_listed_state_transitions_are_allowed(before: State, after: State) -> None:
     subject = transaction(before)
     if after in TRANSITIONS[before]:
         subject.move(after)
@@ -33,11 +33,11 @@ def test_only_the_moves_in_the_table_are_possible(before: State, after: State) -
         assert subject.state is before
 
 
-def test_an_ended_transaction_never_moves_again() -> None:
+def test_ended_transaction_cannot_change_state() -> None:
     assert TRANSITIONS[State.COMMITTED] == TRANSITIONS[State.ABORTED] == frozenset()
 
 
-def test_an_id_survives_its_record() -> None:
+def test_transactional_id_round_trips_through_its_record() -> None:
     held = TransactionalId("t", 7, 3, 60_000, 2, LastEnd(7, 2, True), (7, 1))
     again = TransactionalId.from_record("t", held.record())
     assert again.record() == held.record()
@@ -45,7 +45,7 @@ def test_an_id_survives_its_record() -> None:
     assert again.previous == (7, 1)
 
 
-def test_epochs_run_out_into_a_new_producer_id() -> None:
+def test_epoch_exhaustion_assigns_a_new_producer_id() -> None:
     """The last epoch is never handed out: a fence above every client's epoch must exist (KIP-360)."""
     held = TransactionalId("t", 7, MAX_EPOCH - 2, 60_000, 1)
     assert held.next_epoch(1, lambda: 99) == (7, MAX_EPOCH - 1)

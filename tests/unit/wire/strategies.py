@@ -82,14 +82,14 @@ def topic_ids() -> st.SearchStrategy[UUID | None]:
 
 
 def kio_bytes(message: Any) -> bytes:
-    """A message as kio's own writer writes it."""
+    """Encode a message with kio's writer."""
     buffer = io.BytesIO()
     entity_writer(type(message))(buffer, message)
     return buffer.getvalue()
 
 
 def kio_response(api_key: int, version: int, correlation_id: int, **fields: Any) -> bytes:
-    """A whole response frame of kio's own writing."""
+    """Encode a complete response frame with kio."""
     message = build(api_key, version, None, **fields)
     header_class = message.__header_schema__
     content = kio_bytes(header_class(correlation_id=i32(correlation_id))) + kio_bytes(message)
@@ -97,7 +97,7 @@ def kio_response(api_key: int, version: int, correlation_id: int, **fields: Any)
 
 
 def encode_with_extra_tags(message: Any, extra: list[tuple[int, bytes]]) -> bytes:
-    """A flexible message with these tagged fields of the future wherever it may have any, nested ones too."""
+    """Encode a flexible message with the unknown tagged fields `extra` in every struct, including nested ones."""
     out = bytearray()
     tagged: list[tuple[int, bytes]] = []
     for field in fields_of(type(message)):

@@ -1,4 +1,4 @@
-"""A connection: pipelined requests, answers in order whatever the order of completion, and its accounts."""
+"""Tests a connection: pipelined requests, responses in request order, and byte accounting."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def joined(buffers: list[bytes]) -> bytes:
     return b"".join(buffers)
 
 
-def test_a_request_as_it_comes_out() -> None:
+def test_request_is_parsed() -> None:
     connection = Connection()
     frame = heartbeat(7, version=4)
     (request,) = connection.receive(frame)
@@ -94,7 +94,7 @@ def test_no_request_is_completed_twice() -> None:
         connection.complete(third, None)
 
 
-def test_no_request_is_completed_elsewhere() -> None:
+def test_request_cannot_be_completed_on_another_connection() -> None:
     one, other = Connection(), Connection()
     (mine,) = one.receive(heartbeat(0))
     with pytest.raises(ValueError, match="does not wait"):
@@ -105,7 +105,7 @@ def test_no_request_is_completed_elsewhere() -> None:
     assert one.complete(mine, [b"x"]) == [b"x"]
 
 
-def test_the_body_is_let_go() -> None:
+def test_request_body_is_released() -> None:
     connection = Connection()
     first, second = connection.receive(heartbeat(0) + heartbeat(1))
     first.release_body()
@@ -120,7 +120,7 @@ def test_the_body_is_let_go() -> None:
         max_size=60,
     )
 )
-def test_the_accounts_always_add_up(steps: list[tuple[str, int]]) -> None:
+def test_byte_accounting_stays_consistent(steps: list[tuple[str, int]]) -> None:
     connection = Connection(pause_bytes=300, resume_bytes=100, max_pending_requests=6)
     waiting: list[Request] = []
     unsent: list[Request] = []

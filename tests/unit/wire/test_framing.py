@@ -61,7 +61,7 @@ def test_a_whole_frame_is_not_copied() -> None:
 
 @pytest.mark.parametrize("length", [-1, -(1 << 31), LIMIT + 1, (1 << 31) - 1])
 @pytest.mark.parametrize("split", [0, 2, 4])
-def test_impossible_lengths_break_the_stream_for_good(length: int, split: int) -> None:
+def test_invalid_length_fails_the_stream_permanently(length: int, split: int) -> None:
     data = stream_of([b"ok"]) + struct.pack(">i", length)
     reader = FrameReader(LIMIT)
     if split < 4:
@@ -77,7 +77,7 @@ def test_the_limit_itself_is_allowed() -> None:
     assert FrameReader(LIMIT).feed(stream_of([b"x" * LIMIT])) == [b"x" * LIMIT]
 
 
-def test_memory_follows_what_arrived_not_what_was_claimed() -> None:
+def test_memory_grows_with_received_bytes_not_the_declared_length() -> None:
     tracemalloc.start()
     try:
         readers = [FrameReader(1 << 30) for _ in range(100)]

@@ -1,4 +1,4 @@
-"""One core under a test's hands: its disk becomes durable when the test says so."""
+"""Drives one Raft core by hand. Its writes become durable only when the test flushes them."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ class Rig:
         self.take()
 
     def take(self):
-        """What the core sends now; what it writes waits for `flush`."""
+        """Return the messages that the core sends now. Its writes stay pending until `flush`."""
         output = self.raft.take_output()
         if output.seq:
             self.disk.pending.append(output)
@@ -75,7 +75,7 @@ class Rig:
         return output.messages
 
     def flush(self, count=None):
-        """The oldest `count` writes are durable, or all."""
+        """Make the oldest `count` pending writes durable, or all of them."""
         if self.disk.pending:
             self.raft.persisted(self.disk.settle(count or len(self.disk.pending)), self.now)
         return self.take()
@@ -97,10 +97,10 @@ class Rig:
         self.take()
         return result
 
-    # The way to a role.
+    # Role changes.
 
     def elect(self, *, answer=True):
-        """Make it the leader of the next term, with its first entry durable here and, with `answer`, at all others."""
+        """Elect the node in the next term and flush its first entry. With `answer`, all peers acknowledge it."""
         self.become_candidate()
         self.flush()
         for voter in self.others():
@@ -125,7 +125,7 @@ class Rig:
         assert self.raft.role is Role.CANDIDATE
 
     def answer_all(self):
-        """Every other node acknowledges everything, and the last heartbeat."""
+        """Make every peer acknowledge the whole log and the last heartbeat."""
         for node in self.others():
             self.acknowledge(node)
             rounds = [m.round for m in self.sent if isinstance(m, Heartbeat) and m.target == node]

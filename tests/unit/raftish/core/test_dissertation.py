@@ -1,4 +1,4 @@
-"""What the raft dissertation has beyond figure 2, by its sections, and what docs/raft.md adds."""
+"""Tests the features of the Raft dissertation beyond figure 2, by section, and the additions in docs/raft.md."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def sent(messages, kind, target):
 # 3.10: leadership transfer
 
 
-def test_transfer_takes_no_proposals_and_sends_timeout_now_when_the_target_has_all():
+def test_transfer_blocks_proposals_and_sends_timeout_now_once_the_target_has_caught_up():
     rig = Rig().elect()
     rig.use("propose", [b"x"])
     rig.use("transfer", 2)
@@ -75,7 +75,7 @@ def test_transfer_only_to_another_voter_and_one_at_a_time():
         rig.use("transfer", 3)
 
 
-def test_timeout_now_makes_a_candidate_that_is_not_refused_for_the_leaders_sake():
+def test_timeout_now_starts_an_election_that_overrides_leader_stickiness():
     rig = Rig(term=1)
     rig.step(Heartbeat, 2, 1, 1, 0)
     rig.step(TimeoutNow, 2, 1)
@@ -87,10 +87,10 @@ def test_timeout_now_makes_a_candidate_that_is_not_refused_for_the_leaders_sake(
     assert only(other.flush(), VoteResponse).granted
 
 
-# 4.1: one change of members at a time, in force when it is in the log
+# 4.1: one membership change at a time, effective when appended
 
 
-def test_a_change_is_in_force_when_appended():
+def test_membership_change_takes_effect_when_appended():
     rig = Rig().elect()
     rig.use("change_members", Change(Step.ADD_LEARNER, 4))
     assert 4 in rig.raft.membership.learners
@@ -100,7 +100,7 @@ def test_a_change_is_in_force_when_appended():
     assert follower.raft.membership == grown
 
 
-def test_a_change_is_taken_back_with_its_entry():
+def test_membership_change_is_rolled_back_with_its_entry():
     follower = Rig(term=1)
     grown = Membership(frozenset((1, 2, 3)), frozenset((4,)))
     follower.append(2, 1, 0, 0, Entry(1, 1, Kind.MEMBERSHIP, members.encode(grown)))
@@ -142,7 +142,7 @@ def test_a_learner_has_no_vote_and_becomes_a_voter_when_it_has_caught_up():
 
 
 def test_a_learner_that_never_answered_is_not_made_a_voter():
-    """The majority would be one of more nodes, and none of them more would be there."""
+    """Promoting it would enlarge the quorum without adding a reachable voter."""
     rig = Rig().elect()
     rig.use("change_members", Change(Step.ADD_LEARNER, 4))
     rig.flush()
@@ -153,7 +153,7 @@ def test_a_learner_that_never_answered_is_not_made_a_voter():
     rig.use("change_members", Change(Step.PROMOTE, 4))
 
 
-def test_a_learner_does_not_stand_for_election():
+def test_learner_does_not_campaign():
     rig = Rig(voters=(2, 3), learners=(1,))
     assert rig.wait(500) == []
     rig.step(TimeoutNow, 2, 0)
@@ -168,7 +168,7 @@ def test_a_learner_does_not_stand_for_election():
         (Change(Step.REMOVE, 9), "not a member"),
     ],
 )
-def test_changes_that_make_no_sense_are_refused(change, word):
+def test_invalid_membership_changes_are_refused(change, word):
     rig = Rig().elect()
     with pytest.raises(ChangeRefused, match=word):
         rig.use("change_members", change)
@@ -197,7 +197,7 @@ def test_a_leader_leads_until_its_removal_is_committed_and_does_not_count_itself
 # 4.2.3 and 6.2: disruptive servers; a leader without a majority
 
 
-def test_no_vote_while_the_leader_is_fresh_whatever_the_term():
+def test_no_vote_while_the_leader_is_active_whatever_the_term():
     rig = Rig(term=1)
     rig.wait(90)
     rig.step(Heartbeat, 2, 1, 1, 0)
@@ -214,13 +214,13 @@ def test_no_vote_while_the_leader_is_fresh_whatever_the_term():
 
 
 def test_no_vote_within_a_timeout_after_a_start():
-    """It may have answered a leader just before."""
+    """The node may have acknowledged a leader just before the restart."""
     rig = Rig(term=1)
     rig.wait(95)
     assert rig.step(VoteRequest, 3, 2, 0, 0, False) == []
 
 
-def test_a_leader_steps_down_when_it_hears_no_majority():
+def test_leader_steps_down_without_responses_from_a_majority():
     rig = Rig(voters=(1, 2, 3, 4, 5)).elect()
     for _ in range(20):
         rig.wait(10)
@@ -233,7 +233,7 @@ def test_a_leader_steps_down_when_it_hears_no_majority():
     assert (rig.raft.role, rig.raft.leader) == (Role.FOLLOWER, None)
 
 
-def test_a_learner_keeps_no_leader_in_office():
+def test_learner_does_not_count_for_check_quorum():
     rig = Rig(learners=(4,)).elect()
     for _ in range(11):
         rig.wait(10)
@@ -256,7 +256,7 @@ def test_a_pre_vote_changes_nothing_at_the_voter():
     assert (rig.raft.term, rig.disk.pending) == (1, [])
 
 
-def test_no_pre_vote_beside_a_fresh_leader_nor_for_a_shorter_log_nor_for_an_old_term():
+def test_pre_vote_is_refused_for_an_active_leader_a_shorter_log_or_an_old_term():
     rig = Rig(terms=(1, 1), term=1)
     assert not only(rig.step(PreVoteRequest, 3, 2, 2, 1), PreVoteResponse).granted
     rig.jitter = 0.9
@@ -275,14 +275,14 @@ def test_a_pre_candidate_learns_of_a_higher_term():
     assert (rig.raft.role, rig.raft.term) == (Role.FOLLOWER, 5)
 
 
-def test_a_leader_of_an_old_term_hears_of_the_new_one():
-    """Else a node whose term went ahead would never hear its leader, which nobody would replace."""
+def test_stale_leader_is_told_the_new_term():
+    """Otherwise a node with a higher term would ignore a leader that the other nodes keep following."""
     rig = Rig(term=5)
     assert only(rig.step(Heartbeat, 2, 4, 1, 0), HeartbeatResponse).term == 5
     assert only(rig.append(2, 4, 0, 0), HeartbeatResponse).term == 5
 
 
-# 10.2.1: the leader's own disk, beside the followers'
+# 10.2.1: the leader writes to disk in parallel with its followers
 
 
 def test_a_leader_sends_before_its_own_flush_and_counts_itself_after_it():
@@ -306,7 +306,7 @@ def test_a_majority_of_followers_commits_without_the_leaders_disk():
 # 10.2.2: batching and pipelining, and their bounds
 
 
-def test_proposals_of_one_turn_travel_together_and_later_ones_do_not_wait():
+def test_proposals_of_one_iteration_are_batched_and_later_ones_are_pipelined():
     rig = Rig().elect()
     rig.raft.propose([b"a"], rig.now)
     rig.raft.propose([b"b"], rig.now)
@@ -315,13 +315,13 @@ def test_proposals_of_one_turn_travel_together_and_later_ones_do_not_wait():
     assert [m.prev_index for m in sent(rig.take(), AppendRequest, 2)] == [3]
 
 
-def test_appends_have_a_size():
+def test_append_size_is_limited():
     rig = Rig().elect()
     rig.raft.propose([b"x" * 40] * 5 + [b"y" * 500], rig.now)
     assert [len(m.entries) for m in sent(rig.take(), AppendRequest, 2)] == [2, 2, 1, 1]
 
 
-def test_what_is_under_way_to_one_follower_is_bounded_in_number():
+def test_in_flight_appends_are_limited_in_number():
     rig = Rig(config=replace(CONFIG, max_inflight_messages=2)).elect()
     for text in (b"a", b"b", b"c", b"d"):
         rig.use("propose", [text])
@@ -332,7 +332,7 @@ def test_what_is_under_way_to_one_follower_is_bounded_in_number():
     ]
 
 
-def test_what_is_under_way_to_one_follower_is_bounded_in_bytes():
+def test_in_flight_appends_are_limited_in_bytes():
     rig = Rig(config=replace(CONFIG, max_inflight_bytes=100)).elect()
     for _ in range(4):
         rig.use("propose", [b"x" * 60])
@@ -340,7 +340,7 @@ def test_what_is_under_way_to_one_follower_is_bounded_in_bytes():
     assert rig.raft.leadership.progress[2].inflight_bytes == 120
 
 
-def test_what_is_not_committed_is_bounded():
+def test_uncommitted_entries_are_limited():
     rig = Rig(config=replace(CONFIG, max_uncommitted_bytes=100)).elect()
     rig.use("propose", [b"x" * 80])
     with pytest.raises(NotNow):
@@ -350,7 +350,7 @@ def test_what_is_not_committed_is_bounded():
     rig.use("propose", [b"x" * 30])
 
 
-def test_what_was_lost_is_sent_again_from_the_last_match():
+def test_lost_appends_are_resent_from_the_match_index():
     rig = Rig().elect()
     rig.use("propose", [b"a"])
     rig.use("propose", [b"b"])
@@ -363,7 +363,7 @@ def test_what_was_lost_is_sent_again_from_the_last_match():
     assert rig.raft.leadership.progress[2].stage is Stage.PROBE
 
 
-def test_a_silent_follower_is_not_sent_the_log_from_its_begin():
+def test_silent_follower_is_not_sent_the_whole_log():
     rig = Rig(terms=(1,) * 9).elect(answer=False)
     for _ in range(30):
         rig.wait(10)
@@ -374,7 +374,7 @@ def test_a_silent_follower_is_not_sent_the_log_from_its_begin():
     assert {m.prev_index for m in again} == {9}
 
 
-def test_an_append_that_found_its_place_is_not_sent_twice():
+def test_accepted_append_is_not_sent_twice():
     rig = Rig(terms=(1, 1)).elect(answer=False)
     messages = rig.acknowledge(2, 2)
     assert not [m for m in messages if isinstance(m, AppendRequest) and m.entries]
@@ -401,7 +401,7 @@ def test_heartbeats_of_all_groups_of_a_node_fall_into_the_same_tick():
 # Durability (docs/raft.md)
 
 
-def test_an_acknowledgement_goes_as_far_as_the_disk():
+def test_follower_acknowledges_only_durable_entries():
     rig = Rig(term=1)
     rig.append(2, 1, 0, 0, *entries(1, 1))
     rig.append(2, 1, 2, 1, *entries(1, first=3))
@@ -428,7 +428,7 @@ def test_a_leaders_unflushed_tail_is_gone_with_its_crash():
     assert rig.raft.role is Role.FOLLOWER
 
 
-def test_a_group_of_one_that_never_had_others_leads_at_once():
+def test_sole_voter_that_never_had_peers_leads_at_once():
     rig = Rig(voters=(1,), terms=(3,))
     rig.flush()
     assert (rig.raft.is_leader, rig.raft.term) == (True, 4)
@@ -436,8 +436,8 @@ def test_a_group_of_one_that_never_had_others_leads_at_once():
     assert rig.raft.commit == 2
 
 
-def test_a_group_of_one_that_had_others_waits_a_timeout():
-    """One of them may lead yet, on this node's promise."""
+def test_sole_voter_that_had_peers_waits_for_a_timeout():
+    """A former peer may still be leading, based on this node's acknowledgement."""
     rig = Rig(voters=(1,))
     alone = Membership(frozenset((1,)))
     rig.disk.entries = [Entry(1, 1, Kind.MEMBERSHIP, members.encode(alone))]
@@ -456,7 +456,7 @@ def snapshot(rig, source=2, term=1, index=5, index_term=1):
     return rig.step(SnapshotRequest, source, term, index, index_term, rig.members)
 
 
-def test_a_follower_whose_next_entry_is_gone_is_sent_to_fetch_the_state():
+def test_follower_behind_the_log_start_is_told_to_fetch_a_snapshot():
     rig = Rig(terms=(1, 1, 1)).elect(answer=False)
     rig.acknowledge(2)
     rig.disk.compact(4)
@@ -475,7 +475,7 @@ def test_nothing_is_appended_while_a_snapshot_is_fetched():
     assert len(rig.restores) == 1
 
 
-def test_an_installed_snapshot_is_acknowledged_and_the_log_goes_on_behind_it():
+def test_installed_snapshot_is_acknowledged_and_replication_resumes():
     rig = Rig(terms=(1, 1), term=1)
     snapshot(rig)
     rig.disk.install(rig.restores[0])
@@ -486,7 +486,7 @@ def test_an_installed_snapshot_is_acknowledged_and_the_log_goes_on_behind_it():
     assert only(rig.flush(), AppendResponse).index == 6
 
 
-def test_a_log_that_was_replaced_by_more_than_was_asked_for_is_committed_to_its_end():
+def test_snapshot_newer_than_requested_is_committed_to_its_end():
     rig = Rig(terms=(1, 1), term=1)
     snapshot(rig)
     changed = Membership(frozenset({1, 2, 3}), frozenset({7}))
@@ -500,21 +500,21 @@ def test_a_log_that_was_replaced_by_more_than_was_asked_for_is_committed_to_its_
     assert only(rig.flush(), AppendResponse).index == 9
 
 
-def test_a_log_that_was_replaced_by_less_than_was_asked_for_is_refused():
+def test_snapshot_older_than_requested_is_refused():
     rig = Rig(terms=(1, 1), term=1)
     snapshot(rig)
     with pytest.raises(AssertionError, match="before the snapshot index 5"):
         rig.raft.snapshot_installed(rig.now)
 
 
-def test_no_snapshot_is_fetched_of_what_is_here():
+def test_no_snapshot_is_fetched_for_entries_already_present():
     rig = Rig(terms=(1,) * 5, term=1)
     assert only(snapshot(rig), AppendResponse).index == 5
     assert rig.restores == []
     assert rig.raft.commit == 5
 
 
-def test_a_node_that_fetches_a_snapshot_does_not_stand_for_election():
+def test_node_does_not_campaign_while_fetching_a_snapshot():
     rig = Rig(term=1)
     snapshot(rig)
     rig.flush()

@@ -1,4 +1,4 @@
-"""Figure 2 of the raft paper (extended version), clause by clause, as one node's behaviour."""
+"""Tests one node against figure 2 of the Raft paper (extended version), clause by clause."""
 
 from __future__ import annotations
 
@@ -70,9 +70,9 @@ def test_append_1_reply_false_if_term_is_old():
 @pytest.mark.parametrize(
     ("prev_index", "prev_term", "hint_index", "hint_term"),
     [
-        (5, 3, 3, 2),  # nothing there
-        (3, 3, 3, 2),  # another term there
-        (3, 1, 1, 1),  # the entry there is of a later term: nothing of it, nor of any like it, can match
+        (5, 3, 3, 2),  # no entry at that index
+        (3, 3, 3, 2),  # the entry has a different term
+        (3, 1, 1, 1),  # the entry has a later term, so no entry of that term can match
     ],
 )
 def test_append_2_reply_false_if_the_entry_before_does_not_match(
@@ -94,14 +94,14 @@ def test_append_3_delete_a_conflicting_entry_and_all_that_follow():
 
 
 def test_append_3_nothing_is_deleted_without_a_conflict():
-    """A message that came late is a part of what is here already."""
+    """A delayed message carries entries that the log already has."""
     rig = Rig(terms=(1, 1, 2, 2), term=2)
     rig.append(2, 2, 0, 0, *entries(1, 1))
     assert rig.terms() == [1, 1, 2, 2]
     assert not rig.disk.pending
 
 
-def test_append_4_append_what_is_not_there():
+def test_append_4_append_new_entries():
     rig = Rig(terms=(1, 1), term=2)
     rig.append(2, 2, 1, 1, *entries(1, 2, 2, first=2))
     assert rig.terms() == [1, 1, 2, 2]
@@ -140,7 +140,7 @@ def test_vote_1_reply_false_if_term_is_old():
     assert not only(rig.step(VoteRequest, 2, 4, 9, 4, True), VoteResponse).granted
 
 
-def test_vote_2_grant_once_a_term_and_again_to_the_same():
+def test_vote_2_grant_to_one_candidate_per_term():
     rig = Rig(term=1)
     rig.step(VoteRequest, 2, 2, 0, 0, True)
     rig.flush()
@@ -169,7 +169,7 @@ def test_vote_2_only_to_a_log_at_least_as_up_to_date(last_index, last_term, gran
 # Rules for servers: all servers
 
 
-def test_all_apply_what_is_committed_in_order():
+def test_all_apply_committed_entries_in_order():
     rig = Rig(term=1)
     rig.append(2, 1, 0, 0, *entries(1, 1, 1), commit=2)
     assert rig.raft.take_output().commit == 2
@@ -201,7 +201,7 @@ def test_all_convert_to_follower_of_a_higher_term(role, message):
 # Rules for servers: followers
 
 
-def test_followers_stand_for_election_when_they_hear_of_no_leader():
+def test_followers_campaign_without_a_leader():
     rig = Rig()
     rig.wait(95)
     assert rig.raft.role is Role.FOLLOWER
@@ -209,7 +209,7 @@ def test_followers_stand_for_election_when_they_hear_of_no_leader():
     assert rig.raft.role is Role.PRE_CANDIDATE
 
 
-def test_followers_wait_on_as_long_as_they_hear_of_the_leader():
+def test_followers_reset_their_timer_on_messages_from_the_leader():
     rig = Rig(term=1)
     for round_ in range(10):
         rig.step(Heartbeat, 2, 1, round_, 0)
@@ -217,7 +217,7 @@ def test_followers_wait_on_as_long_as_they_hear_of_the_leader():
     assert rig.raft.role is Role.FOLLOWER
 
 
-def test_followers_wait_on_when_they_gave_a_vote():
+def test_followers_reset_their_timer_when_they_grant_a_vote():
     rig = Rig()
     rig.wait(95)
     rig.step(VoteRequest, 2, 1, 0, 0, True)
@@ -228,7 +228,7 @@ def test_followers_wait_on_when_they_gave_a_vote():
 # Rules for servers: candidates
 
 
-def test_candidates_begin_a_term_vote_for_themselves_and_ask_all():
+def test_candidates_start_a_term_vote_for_themselves_and_request_votes():
     rig = Rig(terms=(1, 2), term=4)
     rig.become_candidate()
     assert rig.raft.term == 5
@@ -262,7 +262,7 @@ def test_candidates_follow_a_leader_of_their_term():
     assert (rig.raft.role, rig.raft.leader) == (Role.FOLLOWER, 2)
 
 
-def test_candidates_begin_anew_when_nobody_wins():
+def test_candidates_retry_when_nobody_wins():
     rig = Rig()
     rig.become_candidate()
     rig.flush()
@@ -273,7 +273,7 @@ def test_candidates_begin_anew_when_nobody_wins():
 # Rules for servers: leaders
 
 
-def test_leaders_tell_at_once_and_again_and_again():
+def test_leaders_send_heartbeats_at_once_and_periodically():
     rig = Rig()
     rig.become_candidate()
     rig.flush()
@@ -284,7 +284,7 @@ def test_leaders_tell_at_once_and_again_and_again():
     assert sum(isinstance(m, Heartbeat) and m.target == 2 for m in sent) == 2
 
 
-def test_leaders_append_what_clients_want_and_commit_with_a_majority():
+def test_leaders_append_proposals_and_commit_with_a_majority():
     rig = Rig().elect()
     proposed = rig.use("propose", [b"x"])
     assert proposed == (1, 2, 2)
@@ -294,7 +294,7 @@ def test_leaders_append_what_clients_want_and_commit_with_a_majority():
     assert rig.raft.commit == 2
 
 
-def test_only_leaders_take_proposals():
+def test_only_leaders_accept_proposals():
     rig = Rig(term=1)
     rig.step(Heartbeat, 2, 1, 1, 0)
     with pytest.raises(NotLeader) as refusal:
@@ -318,8 +318,8 @@ def test_leaders_update_next_and_match_on_success():
     assert (progress.match, progress.next) == (3, 4)
 
 
-def test_leaders_go_back_on_a_refusal_by_terms():
-    """Terms 1 1 1 3 here, 1 1 2 2 2 there: one refusal finds the place (end of section 5.3)."""
+def test_leaders_backtrack_by_term_after_a_rejection():
+    """The leader has terms 1 1 1 3 and the follower 1 1 2 2 2. One rejection finds the match (section 5.3)."""
     rig = Rig(terms=(1, 1, 1, 3), term=4).elect(answer=False)
     append = only(rig.step(AppendResponse, 2, 5, False, 4, 4, 2), AppendRequest)
     assert (append.prev_index, append.prev_term) == (3, 1)
@@ -335,7 +335,7 @@ def test_leaders_commit_only_entries_of_their_term_by_counting():
     assert rig.raft.commit == 3
 
 
-def test_leaders_never_take_back_their_own_entries():
+def test_leaders_never_truncate_their_own_log():
     rig = Rig(terms=(1, 1)).elect()
     rig.step(AppendResponse, 2, 2, False, 3, 0, 0)
     rig.wait(50)
@@ -345,13 +345,13 @@ def test_leaders_never_take_back_their_own_entries():
 # Section 8
 
 
-def test_leaders_begin_with_an_entry_of_their_own():
+def test_leaders_start_their_term_with_an_entry():
     rig = Rig(terms=(1,)).elect(answer=False)
     entry = rig.raft.log.entries(2, 2, 100)[0]
     assert (entry.term, entry.kind) == (2, Kind.NOOP)
 
 
-def test_two_leaders_of_a_term_are_an_impossibility_that_is_not_passed_over():
+def test_second_leader_in_one_term_raises():
     rig = Rig().elect()
     with pytest.raises(AssertionError, match="both lead term 1"):
         rig.append(2, 1, 0, 0)

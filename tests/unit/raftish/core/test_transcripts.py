@@ -1,4 +1,4 @@
-"""The scenarios in transcripts/ go as they are written there. Anew: python -m tests.unit.raftish.core.transcript"""
+"""Replays the scenarios in transcripts/. To regenerate them: python -m tests.unit.raftish.core.transcript"""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ PATHS = sorted(FOLDER.glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", PATHS, ids=lambda path: path.stem)
-def test_a_scenario_goes_as_written(path):
+def test_scenario_matches_its_transcript(path):
     text = path.read_text(encoding="utf-8")
     assert replay(text) == text
 
 
-def test_there_are_scenarios_with_answers():
+def test_transcripts_exist_and_have_output():
     assert len(PATHS) >= 10
     for path in PATHS:
         lines = path.read_text(encoding="utf-8").splitlines()

@@ -1,22 +1,22 @@
-"""Scenarios as texts: lines that begin with "> " are done, what follows each is what the nodes say to it.
+"""Raft scenarios as text. A line that starts with "> " is a command, and the lines after it are the output.
 
-    python -m tests.unit.raftish.core.transcript        write the answers in transcripts/*.txt anew
+    python -m tests.unit.raftish.core.transcript        regenerate the output in transcripts/*.txt
 
-    > nodes 1 2 3 [learners 4] [spare 5]      a new group; spare nodes run and are no members yet
-    > pass MS                                 time passes on all nodes, in ticks of 10 ms; nothing is delivered
-    > timeout N                               time passes on node N alone until it stands for election
-    > deliver [A B]                           all messages (of that link) arrive, and what they cause, until quiet
-    > lose [A B]                              all messages (of that link) that are under way are lost
-    > flush [N]                               everything written (by node N) is durable
-    > hold N | release N                      node N's writes become durable by `flush` alone | at once (the begin)
-    > cut A B | heal                          nothing passes from A to B | everything passes again
-    > crash N | start N                       with what was durable
+    > nodes 1 2 3 [learners 4] [spare 5]      create a group; spare nodes run but are not members
+    > pass MS                                 advance all clocks in ticks of 10 ms, without delivering
+    > timeout N                               advance the clock of N until it campaigns
+    > deliver [A B]                           deliver messages (from A to B) until none are left
+    > lose [A B]                              drop the messages in flight (from A to B)
+    > flush [N]                               make all writes (of N) durable
+    > hold N | release N                      N's writes need `flush` | are durable at once (default)
+    > cut A B | heal                          block messages from A to B | unblock all links
+    > crash N | start N                       crash N | restart it from its durable state
     > propose N TEXT... | read N NAME | transfer N TARGET | add N X | promote N X | remove N X
-    > compact N                               the log up to the commit index goes
-    > install N                               the snapshot asked for is there
-    > log N                                   what the log holds
+    > compact N                               discard the log up to the commit index
+    > install N                               complete the requested snapshot
+    > log N                                   print the log
 
-Election timeouts are 100 ms, and 20 ms more for each node of a higher id; heartbeats come every 30 ms.
+The election timeout is 100 ms, plus 20 ms for each higher node id. Heartbeats are sent every 30 ms.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ class Scene:
         self.asked = {}
 
     def do(self, line):
-        """What the nodes say to one command."""
+        """Run one command and return its output."""
         self.said = []
         word, *args = line.split()
         getattr(self, f"do_{word}")(*args)
@@ -234,7 +234,7 @@ class Scene:
     def do_heal(self):
         self.blocked.clear()
 
-    # Users.
+    # Clients.
 
     def _use(self, name, action, *args):
         name = int(name)
@@ -279,7 +279,7 @@ class Scene:
 
 
 def replay(text):
-    """The text with the answers that the nodes give now."""
+    """Run the commands in `text`, and return it with the current output."""
     scene = Scene()
     lines = []
     for line in text.splitlines():

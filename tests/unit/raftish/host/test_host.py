@@ -1,4 +1,4 @@
-"""Many groups on one node, in virtual time and on disks that lose what was not flushed."""
+"""Tests the host of many Raft groups, in virtual time and on disks that lose unflushed writes."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Texts:
 
 
 class Wire:
-    """From one node to the others, as bytes, 2 ms long."""
+    """One node's transport. It encodes messages and delivers them after 2 ms."""
 
     def __init__(self, cluster, node):
         self.cluster = cluster
@@ -135,7 +135,7 @@ def test_groups_elect_commit_and_apply():
 
 
 def test_the_hard_states_of_all_groups_share_flushes():
-    """A leader falls away and a hundred groups elect: two flushes or three at each node, not a hundred."""
+    """When a leader fails, a hundred elections cost each node only two or three flushes."""
     cluster = Cluster(groups=100)
     for host in cluster.hosts.values():
         for group in host.groups.values():
@@ -151,12 +151,12 @@ def test_the_heartbeats_of_all_groups_share_datagrams():
     wire = cluster.wires[1]
     before, messages = wire.datagrams, wire.messages
     cluster.scheduler.advance(40 * 10)
-    # To each of two nodes: 10 rounds of its own groups, and its answers to theirs.
+    # To each of two peers: 10 heartbeat rounds for its own groups, and responses for the peer's groups.
     assert 20 <= wire.datagrams - before <= 42
     assert wire.messages == messages, "nothing but heartbeats when nothing is proposed"
 
 
-def test_proposals_of_one_turn_share_a_flush_and_a_message():
+def test_proposals_of_one_iteration_share_a_flush_and_a_message():
     cluster = Cluster(groups=1).elect()
     leader = cluster.leader(0)
     wire, disk = cluster.wires[leader.raft.node_id], cluster.disks[leader.raft.node_id]
@@ -169,7 +169,7 @@ def test_proposals_of_one_turn_share_a_flush_and_a_message():
     assert wire.messages - messages <= 4
 
 
-def test_what_nobody_waits_for_goes_with_what_comes_next():
+def test_lingering_proposal_is_sent_with_the_next_one():
     cluster = Cluster(groups=1).elect()
     leader, outcomes = cluster.leader(0), []
     before = cluster.wires[leader.raft.node_id].messages
@@ -187,17 +187,17 @@ def test_what_nobody_waits_for_goes_with_what_comes_next():
     cluster.run_until(lambda: len(outcomes) == 3)
     assert outcomes == [(b"a", None), (b"b", None), (b"c", None)]
     assert cluster.wires[leader.raft.node_id].messages == before + 2, "one message to each of the others"
-    # By itself, after a while; or when somebody waits.
+    # It is also sent after the linger time, or when a caller waits for it.
     lazily(b"d")
     cluster.scheduler.advance(2 * LINGER_MS)
     assert leader.raft.log.last_index == first + 3
     lazily(b"e")
     leader.hurry()
     assert leader.raft.log.last_index == first + 4
-    # What is large does not wait.
+    # A large proposal does not linger.
     lazily(bytes(MAX_LINGERING_BYTES + 1))
     assert leader.raft.log.last_index == first + 5
-    # A change of members, and a transfer, stand behind it.
+    # Membership changes and leadership transfers are ordered after it.
     lazily(b"f")
     changed = leader.change_members(
         Change(Step.REMOVE, next(n for n in cluster.names if n != leader.raft.node_id)), print
@@ -212,7 +212,7 @@ def test_what_nobody_waits_for_goes_with_what_comes_next():
 
 
 @pytest.mark.parametrize("how", ["another leader", "a failure"])
-def test_what_lingers_is_lost_with_the_leadership(how):
+def test_lingering_proposals_are_lost_with_the_leadership(how):
     cluster = Cluster(groups=1).elect()
     leader, outcomes = cluster.leader(0), []
     if how == "a failure":
@@ -281,7 +281,7 @@ def test_leadership_moves_and_members_change():
     assert cluster.machines[target, 0].leaders[-1] == (target, cluster.leader(0).raft.term)
 
 
-def test_a_failed_flush_is_the_end_of_the_group_on_this_node_alone():
+def test_failed_flush_stops_the_group_only_on_that_node():
     cluster = Cluster(groups=2).elect()
     leader = cluster.leader(0)
     node = leader.raft.node_id
@@ -308,7 +308,7 @@ def test_a_node_is_suspected_when_it_falls_silent():
     assert cluster.hosts[follower].suspects(leader)
 
 
-def test_a_removed_group_hears_nothing_any_more():
+def test_removed_group_receives_no_messages():
     cluster = Cluster(groups=2).elect()
     host = cluster.hosts[1]
     host.remove(0)
@@ -353,7 +353,7 @@ def test_power_cuts_lose_nothing_acknowledged(seed):
 
 
 class Cut(FileLog):
-    """A log whose begin is gone, in memory at least."""
+    """A log whose prefix is discarded, in memory only."""
 
     base, base_term = 0, 0
 
@@ -389,7 +389,7 @@ class Cut(FileLog):
 
 
 class Fetching(Texts):
-    """Takes its state from another node's machine, at the second attempt."""
+    """Fetches its state from another node's state machine, and succeeds at the second attempt."""
 
     def __init__(self, cluster, log):
         super().__init__()
@@ -418,7 +418,7 @@ def cluster_that_fetches():
 
 
 def go_on_without(cluster, behind):
-    """Five texts are committed while `behind` is cut off, and are gone from the leader's log after that."""
+    """Commit five texts while `behind` is cut off, then discard them from the leader's log."""
     cluster.cut.add(behind)
     cluster.run_until(lambda: cluster.leader(0) is not None)
     outcomes = []
@@ -430,7 +430,7 @@ def go_on_without(cluster, behind):
     cluster.cut.clear()
 
 
-def test_a_node_that_is_too_far_behind_fetches_the_state_and_goes_on():
+def test_lagging_node_installs_a_snapshot_and_catches_up():
     cluster = cluster_that_fetches()
     leader = cluster.leader(0).raft.node_id
     behind = next(node for node in cluster.names if node != leader)
@@ -444,7 +444,7 @@ def test_a_node_that_is_too_far_behind_fetches_the_state_and_goes_on():
     assert machine.texts == [b"%d" % number for number in range(6)]
 
 
-def test_whether_a_proposal_was_committed_is_open_where_the_state_was_fetched():
+def test_proposal_outcome_is_unknown_after_a_snapshot_install():
     cluster = cluster_that_fetches()
     old = cluster.leader(0)
     outcomes = []
@@ -455,7 +455,7 @@ def test_whether_a_proposal_was_committed_is_open_where_the_state_was_fetched():
     assert isinstance(outcomes[0], InDoubt)
 
 
-def test_reads_that_wait_hear_of_the_end_of_the_group():
+def test_pending_reads_fail_when_the_group_stops():
     cluster = Cluster(groups=1).elect()
     leader = cluster.leader(0)
     cluster.cut.add(leader.raft.node_id)

@@ -78,7 +78,7 @@ def append(source, target, size=10, index=1):
 
 @pytest.fixture(params=["asyncio", "uvloop"])
 def run(request):
-    """The loop of the standard library and the one that the broker runs on."""
+    """Run each test on both the standard library's event loop and the broker's."""
     factory = uvloop.new_event_loop if request.param == "uvloop" else asyncio.new_event_loop
     with asyncio.Runner(loop_factory=factory) as runner:
         yield runner.run
@@ -104,7 +104,7 @@ def test_messages_and_heartbeats_arrive(run):
     run(go())
 
 
-def test_a_peer_that_comes_back_is_found_again(run):
+def test_restarted_peer_is_reconnected(run):
     async def go():
         one, two = Node(1), Node(2)
         async with nodes(one, two) as addresses:
@@ -123,7 +123,7 @@ def test_a_peer_that_comes_back_is_found_again(run):
     run(go())
 
 
-def test_a_node_with_another_secret_gets_nowhere(run):
+def test_node_with_a_different_secret_is_rejected(run):
     async def go():
         one, stranger = Node(1), Node(2, secret=b"another")
         async with nodes(one, stranger):
@@ -153,7 +153,7 @@ async def shake_hands(address, node, peer):
     ],
     ids=["in another's name", "for another", "too long", "garbage"],
 )
-async def test_a_peer_that_sends_what_it_should_not_is_cut_off(data):
+async def test_peer_that_sends_invalid_data_is_disconnected(data):
     one = Node(1)
     async with nodes(one) as addresses:
         reader, writer = await shake_hands(addresses[1], 2, 1)
@@ -165,7 +165,7 @@ async def test_a_peer_that_sends_what_it_should_not_is_cut_off(data):
         writer.close()
 
 
-def test_strangers_are_few_and_do_not_stay(run):
+def test_unauthenticated_connections_are_limited_and_time_out(run):
     async def go():
         one = Node(1, limits=TransportLimits(max_strangers=2, handshake_ms=200))
         async with nodes(one) as addresses:
@@ -184,8 +184,8 @@ def test_strangers_are_few_and_do_not_stay(run):
     run(go())
 
 
-def test_what_a_peer_does_not_take_is_dropped_and_never_waited_for(run):
-    """It shakes hands and then reads nothing more, as a stopped process."""
+def test_messages_to_a_stalled_peer_are_dropped_without_blocking(run):
+    """The peer completes the handshake and then stops reading, like a suspended process."""
 
     async def go():
         one = Node(1, limits=TransportLimits(max_queued_bytes=1 << 20, first_backoff_ms=5))
@@ -303,7 +303,7 @@ def test_a_peer_gets_past_mutual_tls_only_with_a_good_certificate(run, tmp_path,
     run(go())
 
 
-def test_heartbeats_to_nobody_do_no_harm(run):
+def test_heartbeats_without_a_receiver_are_harmless(run):
     async def go():
         one, two = Node(1), Node(2)
         async with nodes(one, two):

@@ -1,4 +1,4 @@
-"""Bytes between nodes: streams, datagrams, the handshake. What is not theirs is refused, whatever it is."""
+"""Tests the encoding of streams, datagrams and the handshake between nodes, and the rejection of invalid input."""
 
 from __future__ import annotations
 
@@ -88,13 +88,13 @@ def test_every_message_has_a_number():
 
 @settings(max_examples=300)
 @given(U64, MESSAGES)
-def test_a_message_comes_back_as_it_was(group, message):
+def test_message_round_trips(group, message):
     assert decode(encode(group, message)[4:]) == (group, message)
 
 
 @settings(max_examples=100)
 @given(st.lists(st.tuples(U64, MESSAGES), max_size=5), st.integers(1, 40))
-def test_a_stream_is_cut_into_its_frames_wherever_it_breaks(said, step):
+def test_stream_framing_does_not_depend_on_chunk_boundaries(said, step):
     stream = b"".join(encode(group, message) for group, message in said)
     frames = Frames()
     heard = [decode(f) for at in range(0, len(stream), step) for f in frames.feed(stream[at : at + step])]
@@ -103,20 +103,20 @@ def test_a_stream_is_cut_into_its_frames_wherever_it_breaks(said, step):
 
 @settings(max_examples=300)
 @given(st.binary(max_size=200))
-def test_anything_else_is_refused(data):
+def test_invalid_bytes_are_refused(data):
     with pytest.raises(BadMessage):
         decode(data)
 
 
 @settings(max_examples=300)
 @given(MESSAGES, st.randoms(use_true_random=False))
-def test_damage_is_refused_and_what_the_checksum_lets_pass_is_a_message_or_refused(message, rng):
+def test_damaged_frame_is_refused_or_decodes_with_a_valid_checksum(message, rng):
     frame = bytearray(encode(7, message)[4:])
     at = rng.randrange(len(frame))
     frame[at] ^= 1 << rng.randrange(8)
     with pytest.raises(BadMessage):
         decode(bytes(frame))
-    # Whoever knows the secret can also make a checksum.
+    # An authenticated peer can still send a damaged frame with a valid checksum.
     body = bytes(frame[4:]) if rng.random() < 0.5 else bytes(frame[4 : rng.randrange(4, len(frame) + 1)])
     try:
         group, other = decode(struct.pack(">I", zlib.crc32(body)) + body)
@@ -140,7 +140,7 @@ def test_a_refusal_says_why(spoil, word):
         decode(struct.pack(">I", zlib.crc32(body)) + body)
 
 
-def test_entries_whose_terms_fall_are_refused():
+def test_entries_with_decreasing_terms_are_refused():
     message = AppendRequest(1, 2, 3, 0, 0, 0, (Entry(2, 1, Kind.NORMAL, b""), Entry(1, 2, Kind.NORMAL, b"")))
     with pytest.raises(BadMessage, match="term 1 after 2"):
         decode(encode(1, message)[4:])
@@ -177,7 +177,7 @@ def test_the_heartbeats_of_many_groups_share_a_datagram():
     assert gate.open(first)[1] + gate.open(second)[1] == beats(MAX_BEATS + 1)
 
 
-def test_a_datagram_counts_once():
+def test_replayed_datagram_is_refused():
     sender, gate = Sender(SECRET, 1, 2), Gate(SECRET, 2)
     datagrams = [sender.pack(beats(1))[0] for _ in range(WINDOW + 2)]
     order = list(range(WINDOW + 2))
@@ -188,7 +188,7 @@ def test_a_datagram_counts_once():
             gate.open(datagrams[number])
             came.append(number)
         except BadMessage:
-            # Further behind than the window reaches.
+            # Older than the replay window.
             assert max(came) - number > WINDOW
     assert len(came) >= WINDOW
     for datagram in datagrams:
@@ -196,7 +196,7 @@ def test_a_datagram_counts_once():
             gate.open(datagram)
 
 
-def test_what_a_stranger_recorded_for_another_or_changed_is_refused():
+def test_misdirected_or_modified_datagram_is_refused():
     (datagram,) = Sender(SECRET, 1, 2).pack(beats(3))
     with pytest.raises(BadMessage, match="not of this cluster"):
         Gate(b"another secret", 2).open(datagram)
@@ -231,11 +231,11 @@ def shake(initiator, acceptor):
     return acceptor.accept(initiator.prove(challenge))
 
 
-def test_two_nodes_of_a_cluster_know_each_other():
+def test_handshake_authenticates_both_nodes():
     assert shake(Initiator(SECRET, 1, 2, NONCES[0]), Acceptor(SECRET, 2, NONCES[1])) == 1
 
 
-def test_a_node_without_the_secret_is_found_out_by_either_side():
+def test_either_side_rejects_a_node_without_the_secret():
     initiator, acceptor = Initiator(b"no", 1, 2, NONCES[0]), Acceptor(SECRET, 2, NONCES[1])
     challenge = acceptor.challenge(initiator.hello())
     with pytest.raises(HandshakeFailed, match="secret"):
@@ -250,7 +250,7 @@ def test_a_hello_for_another_node_is_refused():
             Acceptor(SECRET, 2, NONCES[1]).challenge(Initiator(SECRET, source, target, NONCES[0]).hello())
 
 
-def test_what_was_recorded_is_of_no_use_with_another_nonce():
+def test_recorded_handshake_fails_with_another_nonce():
     initiator = Initiator(SECRET, 1, 2, NONCES[0])
     hello = initiator.hello()
     proof = initiator.prove(Acceptor(SECRET, 2, NONCES[1]).challenge(hello))
@@ -260,8 +260,8 @@ def test_what_was_recorded_is_of_no_use_with_another_nonce():
         again.accept(proof)
 
 
-def test_what_an_acceptor_says_does_not_pass_for_a_proof():
-    """Nobody can have its own challenge answered by mirroring it."""
+def test_acceptor_response_is_not_a_valid_proof():
+    """Prevents a reflection attack."""
     hello = Initiator(SECRET, 1, 2, NONCES[0]).hello()
     acceptor = Acceptor(SECRET, 2, NONCES[1])
     challenge = acceptor.challenge(hello)
@@ -281,7 +281,7 @@ def test_garbage_in_a_handshake_is_refused(data, at):
         initiator.prove(bytes(challenge))
 
 
-def test_steps_out_of_order_are_faults_of_the_caller():
+def test_handshake_steps_out_of_order_raise():
     acceptor, initiator = Acceptor(SECRET, 2, NONCES[1]), Initiator(SECRET, 1, 2, NONCES[0])
     with pytest.raises(AssertionError):
         acceptor.accept(bytes(32))

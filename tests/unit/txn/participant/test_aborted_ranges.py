@@ -1,4 +1,6 @@
-"""Aborted ranges against a set of offsets: a replica hears of the same ones batch by batch, and from the records."""
+"""Compares aborted ranges with a set of offsets. A replica learns overlapping ranges from batches and from
+metadata.
+"""
 
 from hypothesis import example, given
 from hypothesis import strategies as st
@@ -11,7 +13,7 @@ RANGES = st.lists(st.lists(st.integers(0, END - 1), min_size=2, max_size=2).map(
 
 @given(RANGES, st.integers(0, END))
 @example([[11, 13], [14, 16], [11, 19]], 0)
-def test_ranges_that_overlap_hide_all_that_each_of_them_does(ranges, log_start):
+def test_overlapping_ranges_hide_their_union(ranges, log_start):
     known = PartitionTransactions()
     for first, last in ranges:
         known.add_aborted(7, first, last)

@@ -9,7 +9,7 @@ import pytest
 from txn.participant.buffer import PartitionTransactions
 
 
-def test_the_first_open_transaction_is_the_limit() -> None:
+def test_first_open_transaction_limits_the_last_stable_offset() -> None:
     buffer = PartitionTransactions()
     assert buffer.first_open_offset is None
     buffer.opened((1, 0, 1), 10)
@@ -21,7 +21,7 @@ def test_the_first_open_transaction_is_the_limit() -> None:
     assert buffer.first_open_offset is None
 
 
-def test_closing_what_is_not_open_changes_nothing() -> None:
+def test_closing_an_unknown_transaction_changes_nothing() -> None:
     buffer = PartitionTransactions()
     buffer.opened((1, 0, 1), 10)
     buffer.closed((9, 9, 9))
@@ -39,7 +39,7 @@ def test_an_aborted_range_covers_its_producer_alone() -> None:
     assert not buffer.is_aborted(8, 15)
 
 
-def test_the_same_range_again_only_grows() -> None:
+def test_adding_a_range_again_only_extends_it() -> None:
     buffer = PartitionTransactions()
     buffer.add_aborted(7, 10, 15)
     buffer.add_aborted(7, 10, 20)

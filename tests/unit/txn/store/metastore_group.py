@@ -1,4 +1,4 @@
-"""A store and its model, as in `metastore_model`; the store is the leader's of a group of one node."""
+"""The store and model of `metastore_model`, with the store replicated by a Raft group of one node."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class _NoNetwork:
 
 
 class GroupPair(Pair):
-    """Entries that are no batches have places in the model, too, and change nothing there."""
+    """Control entries take an LSN in the model too, but change nothing."""
 
     group: MetadataGroup
 
@@ -57,7 +57,7 @@ class GroupPair(Pair):
         self.disk.flush_delay_ms = 3
         self.store = self.group.store
         self.mirrors = []
-        # The term's first entry stands behind what was found.
+        # The first entry of the new term follows the recovered log.
         found = self.group.replicated.applied_lsn - 1
         assert found >= self._floor, f"batch {self._floor} was promised, recovered up to {found}"
         assert found <= self.model.lsn
@@ -73,7 +73,7 @@ class GroupPair(Pair):
         before, known = self.model.lsn, self.store.lsn
         expected = self.model.apply(ops)
         if expected == before:
-            # It changes nothing: it has the lsn of the last batch, behind which other entries may stand.
+            # A batch without effect gets the LSN of the last batch, which control entries may follow.
             expected = known
         try:
             outcome: int | tuple[str, int] = self.store.apply(ops).lsn
@@ -102,7 +102,7 @@ class GroupPair(Pair):
         self.open()
 
     def wait_written(self) -> None:
-        """What a kill may lose in a group is what is not committed."""
+        """Wait for the commit, because in a Raft group a kill may lose uncommitted batches."""
         self.wait_durable(self.store.lsn)
 
     def check(self) -> None:

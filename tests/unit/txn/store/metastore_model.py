@@ -1,5 +1,4 @@
-"""What the store must do, done naively: a dict that remembers its state after every batch, and a store beside it
-that is compared with it, crashed and opened again."""
+"""A naive model of the metadata store, and a harness that compares it with a real store across crashes."""
 
 from __future__ import annotations
 
@@ -48,7 +47,7 @@ OPTIONS = Options(
     flush_linger_ms=20,
     mark_idle_ms=50,
 )
-"""Small, so that a short run meets snapshots, several log files and growth."""
+"""Small limits, so that a short run covers snapshots, several log files and file growth."""
 
 
 @dataclass
@@ -67,7 +66,7 @@ class Model:
         return self.history[-1][0]
 
     def apply(self, ops: Sequence[Op]) -> int | tuple[str, int]:
-        """The lsn, or the key and the actual version of the conflict."""
+        """Apply a batch. Return its LSN, or the key and actual version of a conflict."""
         before, sequence = self.history[-1]
         after = dict(before)
         lsn = self.lsn + 1
@@ -94,12 +93,12 @@ class Model:
         return self.lsn
 
     def roll_back(self, lsn: int) -> None:
-        """A crash took the later batches."""
+        """Discard the batches after `lsn`, as a crash does."""
         del self.history[lsn + 1 :]
 
 
 class Mirror:
-    """Follows a watch and complains when its events don't add up."""
+    """Rebuilds state from a watch, and asserts that its events are consistent."""
 
     def __init__(self, store: MetaStore, **what: Any) -> None:
         self.records: dict[str, Record] = {}
@@ -147,7 +146,7 @@ class Pair:
         self.written_lsn = 0
         """Acknowledged by `when_written`."""
         self._floor = 0
-        """What the next opening must find."""
+        """The LSN that the next `open` must recover at least."""
         self.scheduler = SimScheduler(seed=seed)
         self.disk = SimDisk(self.scheduler)
         self.mirrors: list[tuple[Mirror, dict[str, Any]]] = []
@@ -167,19 +166,19 @@ class Pair:
         self.check()
 
     def crash(self, seed: int, keep: str = "random") -> None:
-        """Cut the power; `open` is next."""
+        """Cut the power. Call `open` afterwards."""
         self._floor = self.written_lsn = self.durable_lsn
         self.scheduler = SimScheduler(seed=seed)
         self.disk = self.disk.crash(seed, keep=keep, scheduler=self.scheduler)
 
     def kill(self) -> None:
-        """Kill the process: what was written stays, durable or not; `open` is next."""
+        """Kill the process, which keeps all written data. Call `open` afterwards."""
         self.scheduler = SimScheduler(seed=self.seed)
         self.disk = self.disk.kill(self.scheduler)
         self._floor = max(self.durable_lsn, self.written_lsn)
 
     def restart(self) -> None:
-        """Stop in good order and start again."""
+        """Close the store cleanly and reopen it."""
         self.store.close()
         self.scheduler.run_until_idle()
         self._floor = self.model.lsn
@@ -213,7 +212,7 @@ class Pair:
         self.store.when_written(written)
 
     def check(self) -> None:
-        """The store is the model."""
+        """Assert that the store equals the model."""
         contents = self.model.contents
         assert {key: tuple(record) for key, record in self.store.scan("")} == contents
         assert [key for key, _ in self.store.scan("/i/")] == sorted(
@@ -225,7 +224,7 @@ class Pair:
         assert list(self.store.scan_index("n")) == sorted(pair for pair in expected if pair[0] is not None)
 
     def check_mirrors(self) -> None:
-        """What the watches told adds up to the store; only when nothing is queued."""
+        """Assert that the mirrors equal the store. No watch events may be pending."""
         for mirror, what in self.mirrors:
             if "index" in what:
                 expected = {k: i for i, k in self.store.scan_index(*what["index"])}
@@ -241,7 +240,7 @@ KEYS = [f"/i/{n}" for n in range(6)] + [f"/k/{n}" for n in range(6)]
 
 
 def random_ops(rng: random.Random, model: Model) -> list[Op]:
-    """A batch on few keys, with conditions that mostly hold; sometimes on one that was given by sequence."""
+    """Return a batch on a few keys, sometimes sequential ones, with conditions that usually hold."""
     ops: list[Op] = []
     for _ in range(rng.choice([1, 1, 2, 3, 5])):
         key = rng.choice(KEYS)

@@ -1,6 +1,6 @@
-"""A crash at every single disk operation, with any part of what was not flushed kept, lost or torn.
+"""Crashes the store at every disk operation, with unflushed data kept, lost or torn.
 
-After each the store must hold the state after some batch, with everything in it that was acknowledged as durable.
+Recovery must yield the state after some batch, including every batch that was acknowledged as durable.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ BATCHES = 80
 
 
 def serve(pair: Pair, seed: int) -> None:
-    """Some service with waits, pauses and a clean restart in the middle."""
+    """Run a workload with waits, pauses and a clean restart."""
     rng = random.Random(seed)
     pair.open()
     for number in range(BATCHES):
@@ -52,7 +52,7 @@ def count_changes(seed: int, *, snapshots_fail: bool = False) -> int:
 
 
 def go_on(pair: Pair, seed: int) -> None:
-    """The recovered store serves, and comes back from a clean stop as it was."""
+    """Check that the recovered store accepts batches and survives a clean restart."""
     rng = random.Random(seed)
     for _ in range(3):
         pair.wait_durable(pair.apply(random_ops(rng, pair.model)))
@@ -90,7 +90,7 @@ def test_power_cut_with_one_kind_of_loss(keep: str) -> None:
 
 
 def test_power_cut_with_a_log_of_several_files() -> None:
-    """Snapshots fail, so the log's files pile up; what is torn in one takes those after it along."""
+    """Snapshots fail, so log files accumulate. A torn file invalidates all later ones."""
     seed = 7
     cut = most = 0
     for at in range(1, count_changes(seed, snapshots_fail=True) + 1, 2):

@@ -1,4 +1,4 @@
-"""Frames: round trips, every possible damage noticed, and what lies behind damage understood."""
+"""Tests log frames: round trips, detection of damage, and classification of the bytes after it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ NUMBER = 7
 
 
 def encode(payloads: list[bytes], *, durable: dict[int, int] | None = None, number: int = NUMBER) -> bytes:
-    """Frames 1, 2, ... of a file, without its header; `durable` says what a frame claims, by its lsn."""
+    """Encode frames 1, 2, ... without a file header. `durable` maps a frame's LSN to its durable watermark."""
     data = b""
     for lsn, payload in enumerate(payloads, start=1):
         claim = (durable or {}).get(lsn, 0)
@@ -100,15 +100,15 @@ class TestWhatLiesBehindDamage:
         assert tail.position == HEADER_BYTES + (lost - 1) * size
         return tail
 
-    def test_the_end_of_an_unfinished_write(self, piece: int) -> None:
+    def test_unfinished_write_is_a_torn_tail(self, piece: int) -> None:
         tail = self.damaged(piece, {3: 1, 4: 1, 5: 1})
         assert tail.claimed_lsn == 1
         assert tail.dropped_bytes == 4 * (FRAME_HEADER_BYTES + 50)
 
-    def test_a_later_frame_says_that_it_was_durable(self, piece: int) -> None:
+    def test_later_frame_proves_that_damaged_data_was_durable(self, piece: int) -> None:
         assert self.damaged(piece, {3: 1, 4: 3, 5: 2}).claimed_lsn == 3
 
-    def test_what_damaged_frames_claim_counts_for_nothing(self, piece: int) -> None:
+    def test_watermarks_of_damaged_frames_are_ignored(self, piece: int) -> None:
         assert self.damaged(piece, {2: 1, 3: 1}, lost=2).claimed_lsn == 1
         data = bytearray(encode([b"x" * 50] * 3, durable={3: 2}))
         size = FRAME_HEADER_BYTES + 50
@@ -116,7 +116,7 @@ class TestWhatLiesBehindDamage:
         data[2 * size + 60] ^= 1
         assert read(bytes(data), piece=piece)[1].claimed_lsn == 0
 
-    def test_a_wrong_length_hides_nothing(self, piece: int) -> None:
+    def test_wrong_length_does_not_hide_later_frames(self, piece: int) -> None:
         data = bytearray(encode([b"x" * 50] * 3, durable={3: 2}))
         size = FRAME_HEADER_BYTES + 50
         for length in (1, 51, 5000, 0x7FFFFFFF, 0xFFFFFFFF):
@@ -125,8 +125,8 @@ class TestWhatLiesBehindDamage:
             assert len(frames) == 1
             assert tail.claimed_lsn == 2, length
 
-    def test_frames_within_a_payload_are_no_frames(self, piece: int) -> None:
-        """A value may hold a copy of a log: its frames are elsewhere, or of another file."""
+    def test_frames_inside_a_payload_are_ignored(self, piece: int) -> None:
+        """A value may hold a copy of a log, but those frames carry a different position or file number."""
         inner = encode([b"a", b"b"], durable={1: 9, 2: 9})
         at = FRAME_HEADER_BYTES + 30
         elsewhere = encode_frame_header(NUMBER + 1, HEADER_BYTES + at, BATCH, 1, 9, b"")
@@ -136,13 +136,13 @@ class TestWhatLiesBehindDamage:
         assert read(bytes(data), piece=piece)[1].claimed_lsn == 0
 
 
-def test_a_frame_of_another_file_is_not_taken() -> None:
+def test_frame_of_another_file_is_rejected() -> None:
     frames, tail = read(encode([b"a"]), number=NUMBER + 1)
     assert frames == []
     assert tail.reason == "the frame's checksum is wrong"
 
 
-def test_a_frame_at_another_place_is_not_taken() -> None:
+def test_frame_at_another_position_is_rejected() -> None:
     data = encode([b"a" * 20, b"b" * 20])
     frames, tail = read(data[FRAME_HEADER_BYTES + 20 :])
     assert frames == []

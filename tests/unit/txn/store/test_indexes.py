@@ -1,4 +1,4 @@
-"""Secondary indexes: in step with the records, whatever a batch does; nothing unsortable ever gets in."""
+"""Secondary indexes stay consistent with the records, and reject keys that cannot be sorted."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def entries(state: State, low: Any = None, high: Any = None, name: str = "at") -
     return list(state.scan_index(name, low, high, None))
 
 
-def test_entries_come_go_and_move_with_their_records() -> None:
+def test_index_entries_follow_their_records() -> None:
     state = make()
     apply(state, put("a", 3), put("b", 1), Put("/other", {"at": (0,)}), Put("/i/none", None))
     assert entries(state) == [((1,), "/i/b"), ((3,), "/i/a")]
@@ -87,7 +87,7 @@ def test_the_index_may_change_while_it_is_read() -> None:
     assert entries(state) == []
 
 
-def test_an_entry_that_moves_behind_the_reader_is_given_once() -> None:
+def test_entry_that_moves_during_a_scan_is_returned_once() -> None:
     state = make()
     apply(state, *(put(str(n), n) for n in range(3)))
     seen = []
@@ -122,7 +122,7 @@ def test_the_first_keys_of_one_batch_must_agree() -> None:
     state = make()
     with pytest.raises(InvalidOperation):
         state.plan([put("a", 1), put("b", "text")])
-    # What failed leaves no rule behind.
+    # The failed batch does not fix the key type.
     apply(state, put("b", "text"), put("c", "more"))
     with pytest.raises(InvalidOperation):
         state.plan([put("a", 1)])
@@ -139,7 +139,7 @@ def test_an_error_of_the_key_function_passes_through_with_nothing_applied() -> N
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_indexes_equal_those_built_anew(seed: int) -> None:
+def test_indexes_equal_rebuilt_ones(seed: int) -> None:
     rng = random.Random(seed)
     state = make()
     for _ in range(200):

@@ -1,4 +1,4 @@
-"""What opening makes of damage: an unfinished end is cut and reported, anything else refused by name."""
+"""Opening the store truncates and reports a torn tail, and refuses any other damage with the file's name."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def open_store(disk: SimDisk, options: Options = OPTIONS) -> tuple[MetaStore, Re
 
 
 def make(batches: int, *, durable: int = 0, closed: bool = False, options: Options = OPTIONS) -> SimDisk:
-    """A disk with that many batches written, each in a turn of its own, and the first of them flushed."""
+    """Return a disk with `batches` batches, each written separately, of which the first `durable` are flushed."""
     scheduler = SimScheduler()
     disk = SimDisk(scheduler)
     store, _ = open_store(disk, options)
@@ -69,7 +69,7 @@ def frame_start(disk: SimDisk, lsn: int, path: str = LOG) -> int:
     return first + (lsn - 1) * (second - first)
 
 
-def test_a_fresh_folder() -> None:
+def test_empty_directory_opens() -> None:
     disk = SimDisk(SimScheduler())
     store, report = open_store(disk)
     assert report == RecoveryReport(True, 0, 0, 0, 0, None, ())
@@ -79,7 +79,7 @@ def test_a_fresh_folder() -> None:
     assert not report.created
 
 
-def test_files_of_others_are_left_alone() -> None:
+def test_unrelated_files_are_left_alone() -> None:
     disk = SimDisk(SimScheduler())
     disk.make_dir("m")
     for name in ("LOCK", "log-1", "log-0000000001.bak", "snapshot-00000000001", "other.new"):
@@ -99,7 +99,7 @@ def test_unfinished_files_are_removed() -> None:
     assert disk.list("m") == ["log-0000000001"]
 
 
-def test_everything_kept_is_durable_when_it_is_open() -> None:
+def test_recovered_data_is_durable_after_opening() -> None:
     disk = make(5)
     assert disk.unflushed() == [LOG]
     store, report = open_store(disk)
@@ -116,7 +116,7 @@ class TestUnfinishedEnd:
         store, report = open_store(disk)
         return store, report, disk
 
-    def test_it_is_cut_and_reported(self) -> None:
+    def test_torn_tail_is_truncated_and_reported(self) -> None:
         store, report, disk = self.cut_at(lambda disk: frame_start(disk, 4) + FRAME_HEADER_BYTES, 5)
         assert store.lsn == report.lsn == 3
         assert report.torn is not None
@@ -126,7 +126,7 @@ class TestUnfinishedEnd:
         assert "checksum" in report.torn.reason
         assert len(disk.content(LOG)) == report.torn.position
 
-    def test_nothing_of_it_ever_comes_back(self) -> None:
+    def test_truncated_tail_never_returns(self) -> None:
         store, _, disk = self.cut_at(lambda disk: frame_start(disk, 4), 4)
         store.apply([Put("/new", 1)])
         disk.scheduler.run_ready()
@@ -162,7 +162,7 @@ class TestDurableDamage:
         return caught.value
 
     @pytest.mark.parametrize("lsn", [1, 2, 3])
-    def test_a_later_frame_knows_that_it_was_durable(self, lsn: int) -> None:
+    def test_damage_is_refused_if_a_later_frame_proves_durability(self, lsn: int) -> None:
         disk = make(5, durable=3)
         disk.overwrite(LOG, frame_start(disk, lsn) + 30, b"\xff\xff")
         error = self.refused(disk)
@@ -200,7 +200,7 @@ class TestDurableDamage:
             open_store(disk)
 
     def test_any_flipped_byte_of_a_closed_store_is_harmless_or_refused(self) -> None:
-        """Never is a batch lost without a word."""
+        """No batch is lost silently."""
         options = Options(allocate_bytes=512, snapshot_log_bytes=2000, snapshot_turn_records=4)
         scheduler = SimScheduler()
         disk = SimDisk(scheduler)
@@ -235,7 +235,7 @@ class TestDurableDamage:
 
 
 class TestSeveralFiles:
-    """Log files 1 to 3: the first two have no snapshot to replace them."""
+    """The log has files 1 to 3, and no snapshot covers the first two."""
 
     def make(self, *, durable: bool) -> SimDisk:
         scheduler = SimScheduler()
@@ -273,7 +273,7 @@ class TestSeveralFiles:
         assert (caught.value.file, caught.value.position) == (path, at)
 
     @pytest.mark.parametrize("number", [1, 2])
-    def test_zeros_before_the_last_file_too(self, number: int) -> None:
+    def test_zeroed_data_before_the_last_file_is_refused(self, number: int) -> None:
         disk = self.make(durable=True)
         path = f"m/log-{number:010d}"
         at = self.last_frame(disk, path)
@@ -284,9 +284,7 @@ class TestSeveralFiles:
 
     @pytest.mark.parametrize("number", [1, 2])
     @pytest.mark.parametrize("damage", [b"\xff", bytes(200)], ids=["damaged", "zeros"])
-    def test_an_end_that_was_never_durable_takes_the_files_after_it_along(
-        self, number: int, damage: bytes
-    ) -> None:
+    def test_torn_tail_discards_all_later_files(self, number: int, damage: bytes) -> None:
         disk = self.make(durable=False)
         files = [name for name in disk.list("m") if not name.endswith(".new")]
         path = f"m/log-{number:010d}"
@@ -306,7 +304,7 @@ class TestSeveralFiles:
         assert again.lsn == store.lsn
 
     def test_a_power_cut_while_the_files_after_a_torn_end_are_removed(self) -> None:
-        """Whatever part of the removals survives, the next start comes to the same end."""
+        """Recovery ends at the same position, whichever removals survive."""
         for stop in range(1, 20):
             for seed in range(25):
                 disk = self.make(durable=False)
@@ -349,7 +347,7 @@ class TestSeveralFiles:
             open_store(disk)
         assert caught.value.file == path
 
-    def test_files_that_changed_places_are_refused(self) -> None:
+    def test_swapped_files_are_refused(self) -> None:
         disk = self.make(durable=False)
         one, two = disk.content("m/log-0000000001"), disk.content("m/log-0000000002")
         disk.replace("m/log-0000000001", two)
@@ -359,7 +357,7 @@ class TestSeveralFiles:
 
 
 class TestWholeFramesThatMakeNoSense:
-    """Their checksums are right, so this is no damage of the disk; they are refused all the same."""
+    """Frames with valid checksums but invalid contents are refused too."""
 
     def refused(self, path: str, frames: list[tuple[int, int, Any]], reason: str) -> None:
         scheduler = SimScheduler()
@@ -394,7 +392,7 @@ class TestWholeFramesThatMakeNoSense:
             ([(BATCH, 1, 5)], "cannot be decoded"),
         ],
     )
-    def test_in_a_log(self, frames: list[tuple[int, int, Any]], reason: str) -> None:
+    def test_invalid_frame_in_a_log_is_refused(self, frames: list[tuple[int, int, Any]], reason: str) -> None:
         self.refused("m/log-0000000001", frames, reason)
 
     @pytest.mark.parametrize(
@@ -409,7 +407,9 @@ class TestWholeFramesThatMakeNoSense:
             ([(END, 5, [1])], "cannot be decoded"),
         ],
     )
-    def test_in_a_snapshot(self, frames: list[tuple[int, int, Any]], reason: str) -> None:
+    def test_invalid_frame_in_a_snapshot_is_refused(
+        self, frames: list[tuple[int, int, Any]], reason: str
+    ) -> None:
         self.refused("m/snapshot-0000000003", frames, reason)
 
 
@@ -428,7 +428,7 @@ class TestSnapshotDamage:
         (name,) = [name for name in disk.list("m") if name.startswith("snapshot")]
         return f"m/{name}"
 
-    def test_it_is_refused_whatever_else_there_is(self) -> None:
+    def test_damaged_snapshot_is_refused(self) -> None:
         disk = self.make()
         path = self.snapshot(disk)
         content = disk.content(path)
@@ -479,7 +479,7 @@ class TestSnapshotDamage:
         assert (caught.value.file, caught.value.found, caught.value.known) == (path, 2, 1)
 
 
-def test_an_index_that_its_records_do_not_fit_is_refused() -> None:
+def test_index_that_does_not_fit_the_records_is_refused() -> None:
     schema = Schema(indexes={"bad": IndexSpec("/", lambda key, value: (value["no"],))})
     disk = make(2)
     with pytest.raises(TypeError):

@@ -1,4 +1,4 @@
-"""Group commit: one write per turn, one flush in flight, everyone told in order, and one failure for all."""
+"""Tests group commit: one write per event-loop iteration, one flush in flight, ordered callbacks, and failures."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class World:
         return self.disk.flushes[LOG]
 
 
-def test_all_batches_of_a_turn_are_one_write() -> None:
+def test_batches_of_one_iteration_share_a_write() -> None:
     world = World()
     before = world.writes
     for value in range(50):
@@ -49,7 +49,7 @@ def test_all_batches_of_a_turn_are_one_write() -> None:
     assert world.writes == before + 1
 
 
-def test_written_is_told_after_the_write_and_without_a_flush() -> None:
+def test_when_written_fires_after_the_write_without_a_flush() -> None:
     world = World()
     world.put()
     before, flushed = world.writes, world.flushes
@@ -64,7 +64,7 @@ def test_written_is_told_after_the_write_and_without_a_flush() -> None:
     assert world.told[1:] == [("again", None)]
 
 
-def test_durable_is_told_after_the_flush_in_the_order_of_lsns() -> None:
+def test_when_durable_fires_after_the_flush_in_lsn_order() -> None:
     world = World(flush_delay_ms=5)
     first, second, third = world.put(), world.put(), world.put()
     world.store.when_durable(third, world.tell("third"))
@@ -78,7 +78,7 @@ def test_durable_is_told_after_the_flush_in_the_order_of_lsns() -> None:
     assert world.store.durable_lsn == third
 
 
-def test_what_is_durable_already_is_told_in_the_same_turn_but_not_inside_the_call() -> None:
+def test_when_durable_for_a_durable_lsn_fires_soon_but_not_inside_the_call() -> None:
     world = World()
     lsn = world.put()
     world.scheduler.run_until_idle()
@@ -91,14 +91,14 @@ def test_what_is_durable_already_is_told_in_the_same_turn_but_not_inside_the_cal
     assert world.flushes == flushed
 
 
-def test_an_lsn_not_given_yet() -> None:
+def test_waiting_for_an_unassigned_lsn() -> None:
     world = World()
     world.put()
     with pytest.raises(ValueError, match="lsn 2"):
         world.store.when_durable(2, world.tell("never"))
 
 
-def test_one_flush_is_in_flight_and_the_next_covers_all_that_came_meanwhile() -> None:
+def test_one_flush_is_in_flight_and_the_next_covers_all_later_batches() -> None:
     world = World(flush_delay_ms=10)
     flushed = world.flushes
     world.store.when_durable(world.put(), world.tell("first"))
@@ -115,14 +115,14 @@ def test_one_flush_is_in_flight_and_the_next_covers_all_that_came_meanwhile() ->
     assert world.disk.most_flushes_in_flight == 1
 
 
-def test_a_flush_starts_in_the_turn_that_asks_for_it() -> None:
+def test_flush_starts_in_the_iteration_that_requests_it() -> None:
     world = World(flush_delay_ms=10)
     world.store.when_durable(world.put(), world.tell("durable"))
     world.scheduler.run_turn()
     assert world.disk.flushes_in_flight == 1
 
 
-def test_what_nobody_waits_for_is_flushed_after_the_linger_time() -> None:
+def test_batch_without_a_waiter_is_flushed_after_the_linger_time() -> None:
     world = World(options=Options(flush_linger_ms=20))
     flushed = world.flushes
     lsn = world.put()
@@ -157,7 +157,7 @@ def test_the_log_grows_in_steps() -> None:
     assert size - world.store.stats().log_bytes < 20_000
 
 
-def test_no_room_to_reserve_is_no_failure() -> None:
+def test_failed_preallocation_is_not_fatal() -> None:
     world = World()
     world.disk.fail("allocate", error=errno.ENOSPC)
     world.store.when_durable(world.put(), world.tell("durable"))
@@ -167,7 +167,7 @@ def test_no_room_to_reserve_is_no_failure() -> None:
 
 class TestFailure:
     @pytest.mark.parametrize("kind", ["write", "flush"])
-    def test_everyone_is_told_and_nothing_can_be_changed_any_more(self, kind: str) -> None:
+    def test_failure_reaches_all_waiters_and_blocks_changes(self, kind: str) -> None:
         world = World(flush_delay_ms=5)
         world.store.when_durable(world.put(), world.tell("good"))
         world.scheduler.run_until_idle()
@@ -191,7 +191,7 @@ class TestFailure:
         assert record is not None
         assert record.value == "in doubt"
 
-    def test_it_is_final(self) -> None:
+    def test_failed_flush_is_final(self) -> None:
         """A flush that failed is not tried again: the kernel would call the lost pages clean."""
         world = World()
         world.disk.fail("flush")
@@ -213,7 +213,7 @@ class TestFailure:
         assert world.flushes == flushed
         assert not world.disk.open_files
 
-    def test_what_comes_while_a_failing_flush_runs(self) -> None:
+    def test_batches_applied_during_a_failing_flush(self) -> None:
         world = World(flush_delay_ms=5)
         world.disk.fail("flush")
         world.store.when_durable(world.put(), world.tell("first"))
@@ -235,7 +235,7 @@ class TestFailure:
         assert world.store.closed
         assert [name for name, error in world.told if error] == ["first", "second", "closed"]
 
-    def test_a_callback_that_raises_keeps_nobody_from_being_told(self) -> None:
+    def test_raising_callback_does_not_block_other_waiters(self) -> None:
         world = World()
 
         def fails(error: Exception | None) -> None:
@@ -261,7 +261,7 @@ def test_an_impossible_transition_raises() -> None:
 
 
 class TestClose:
-    def test_everything_is_written_and_flushed_and_told_before_it_returns(self) -> None:
+    def test_close_writes_flushes_and_notifies_before_it_returns(self) -> None:
         world = World()
         world.store.when_durable(world.put(), world.tell("durable"))
         world.store.when_written(world.tell("written"))
@@ -276,7 +276,7 @@ class TestClose:
         assert again.get("/a") == (1, 1)
 
     def test_a_flush_in_flight_is_awaited(self) -> None:
-        """Its error, if there is one, is reported to it and not to another flush of the same file."""
+        """The flush in flight receives its own error, which a second flush of the file would miss."""
         world = World(flush_delay_ms=5)
         world.store.when_durable(world.put(), world.tell("durable"))
         world.scheduler.advance(1)
@@ -306,7 +306,7 @@ class TestClose:
         )
         assert again.get("/a") == (2, 2)
 
-    def test_a_flush_in_flight_ends_well_and_the_last_one_does_not(self) -> None:
+    def test_close_when_only_the_last_flush_fails(self) -> None:
         world = World(flush_delay_ms=5)
         world.store.when_durable(world.put(), world.tell("durable"))
         world.scheduler.advance(1)
@@ -329,7 +329,7 @@ class TestClose:
         assert world.told == [(name, None) for name in ("first", "second", "closed", "closed again")]
         assert world.disk.unflushed() == []
 
-    def test_it_is_harmless_when_repeated(self) -> None:
+    def test_close_is_idempotent(self) -> None:
         world = World()
         world.store.close()
         world.store.close(world.tell("closed"))
@@ -339,7 +339,7 @@ class TestClose:
         assert world.store.get("/a") is None
 
     @pytest.mark.parametrize("kind", ["write", "flush"])
-    def test_it_can_fail(self, kind: str) -> None:
+    def test_close_can_fail(self, kind: str) -> None:
         world = World()
         world.store.when_durable(world.put(), world.tell("durable"))
         world.disk.fail(kind)
@@ -358,7 +358,7 @@ class TestClose:
 
 
 class TestMarks:
-    """An idle log says how far it is durable, so that damage at its end is told from an unfinished write."""
+    """An idle log writes its durable watermark, so that damage at its end can be told from a torn write."""
 
     def test_an_idle_log_is_marked_once(self) -> None:
         world = World(options=Options(mark_idle_ms=1000))
@@ -370,7 +370,7 @@ class TestMarks:
         world.scheduler.run_until_idle()
         assert (world.writes, world.flushes) == (before + 1, flushed)
 
-    def test_a_busy_log_needs_none(self) -> None:
+    def test_busy_log_needs_no_mark(self) -> None:
         world = World(options=Options(mark_idle_ms=1000))
         for _ in range(50):
             world.put()

@@ -92,7 +92,7 @@ TestStoreAgainstModel = StoreMachine.TestCase
 
 
 class GroupMachine(StoreMachine):
-    """The same, of a store that a group of one node commits."""
+    """The same state machine, for a store replicated by a Raft group of one node."""
 
     make = GroupPair
 

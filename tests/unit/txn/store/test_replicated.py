@@ -1,4 +1,4 @@
-"""One node's store in a group, under a test's hands: the group commits when the test says so."""
+"""Tests one node's replicated store against a fake Raft group that commits when the test says so."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ OPTIONS = Options(snapshot_turn_records=2, snapshot_pause_ms=1)
 
 
 class Node:
-    """A `Proposer` as well: what is proposed stands in `log` behind what other nodes put there."""
+    """A node that is also its own `Proposer`: proposals are appended to `log`."""
 
     def __init__(self, disk: SimDisk | None = None) -> None:
         self.scheduler = SimScheduler()
@@ -58,7 +58,7 @@ class Node:
         return self.last + 1
 
     def hurry(self):
-        """Nothing lingers here."""
+        """No-op: this proposer never delays proposals."""
 
     def propose(self, payload: bytes, lost: Callable[[], None]) -> int:
         if self.refusal is not None:
@@ -68,7 +68,7 @@ class Node:
         return self.last
 
     def lead(self) -> MetaStore:
-        """After the first entry of its term."""
+        """Become leader, after the first entry of the new term."""
         self.last += 1
         self.replicated.passed(self.last, own=False)
         return self.replicated.lead(self)
@@ -98,7 +98,7 @@ def payload(sequence: int, puts: list[Any], deletes: list[str] | None = None) ->
     return packed
 
 
-def test_a_leader_applies_at_once_and_what_is_committed_is_durable() -> None:
+def test_leader_applies_at_once_and_reports_committed_batches_as_durable() -> None:
     node = Node()
     store = node.lead()
     first = store.apply([Put("/a", 1, ABSENT), PutSequential("/q/", 2)])
@@ -121,7 +121,7 @@ def test_a_leader_applies_at_once_and_what_is_committed_is_durable() -> None:
     assert store.durable_lsn == 3
 
 
-def test_a_refusal_of_the_group_leaves_no_trace() -> None:
+def test_rejected_proposal_leaves_no_trace() -> None:
     node = Node()
     store = node.lead()
     store.apply([Put("/a", 1)])
@@ -134,7 +134,7 @@ def test_a_refusal_of_the_group_leaves_no_trace() -> None:
     assert store.apply([PutSequential("/q/", 1)]).keys == ("/q/0000000000000001",)
 
 
-def test_who_stops_leading_goes_back_to_what_is_committed() -> None:
+def test_deposed_leader_rolls_back_to_the_committed_state() -> None:
     node = Node()
     store = node.lead()
     store.apply([Put("/i/a", 1), Put("/i/b", 2), PutSequential("/q/", 0)])
@@ -152,7 +152,7 @@ def test_who_stops_leading_goes_back_to_what_is_committed() -> None:
     assert again.apply([PutSequential("/q/", 2)]).keys == ("/q/0000000000000002",)
 
 
-def test_who_waits_at_the_end_hears_that_the_outcome_is_not_known() -> None:
+def test_waiters_of_a_deposed_leader_get_an_unknown_outcome() -> None:
     node = Node()
     store = node.lead()
     for value in range(4):
@@ -161,7 +161,7 @@ def test_who_waits_at_the_end_hears_that_the_outcome_is_not_known() -> None:
     store.when_failed(node.tell("failed"))
     node.commit(2)
     node.replicated.follow(None)
-    # In the same turn, the group cut off what stood from there on.
+    # In the same event-loop iteration, Raft truncated the log from that index.
     for lsn in (5, 4):
         node.log[lsn][1]()
     assert node.outcomes == [], "whoever owns the store ends first"
@@ -171,7 +171,7 @@ def test_who_waits_at_the_end_hears_that_the_outcome_is_not_known() -> None:
     assert issubclass(OutcomeUnknown, StoreFailed)
 
 
-def test_an_lsn_of_an_old_leadership_is_never_taken_for_another_batchs() -> None:
+def test_lsn_of_an_old_term_is_not_confused_with_a_new_batch() -> None:
     node = Node()
     old = node.lead()
     old.apply([Put("/a", 1)])
@@ -188,7 +188,7 @@ def test_an_lsn_of_an_old_leadership_is_never_taken_for_another_batchs() -> None
     assert old.durable_lsn == 2
 
 
-def test_another_leaders_entry_takes_back_what_is_uncommitted_before_it_is_applied() -> None:
+def test_entry_of_a_new_leader_first_rolls_back_uncommitted_batches() -> None:
     node = Node()
     store = node.lead()
     store.apply([Put("/a", "mine")])
@@ -196,7 +196,7 @@ def test_another_leaders_entry_takes_back_what_is_uncommitted_before_it_is_appli
     assert node.contents() == {"/a": ("theirs", 2)}
 
 
-def test_a_follower_applies_what_is_committed_and_lets_gaps_pass() -> None:
+def test_follower_applies_committed_batches_across_lsn_gaps() -> None:
     node = Node()
     node.replicated.follow(3)
     node.view.when_durable(6, node.tell("at 6"))
@@ -229,7 +229,7 @@ def test_a_batch_that_does_not_fit_is_refused_with_nothing_applied(bad: bytes) -
     assert node.replicated.applied_lsn == 1
 
 
-def test_watches_hear_of_what_is_committed_on_the_leader_too() -> None:
+def test_watches_report_committed_changes_on_the_leader_too() -> None:
     node = Node()
     store = node.lead()
     store.apply([Put("/i/a", 1), Put("/k", 1)])
@@ -255,7 +255,7 @@ def test_watches_hear_of_what_is_committed_on_the_leader_too() -> None:
     assert len(calls["p"]) == 4
 
 
-def test_a_restored_state_is_told_as_a_new_snapshot() -> None:
+def test_watches_get_a_new_snapshot_after_a_restore() -> None:
     node = Node()
     calls: list[Event] = []
     index: list[Event] = []
@@ -279,7 +279,7 @@ def test_a_restored_state_is_told_as_a_new_snapshot() -> None:
     assert node.replicated.applied_lsn == 10
 
 
-def test_a_snapshot_is_of_what_was_committed_and_says_as_of_when() -> None:
+def test_snapshot_holds_the_committed_state_and_its_position() -> None:
     node = Node()
     store = node.lead()
     store.apply([Put(f"/{n}", n) for n in range(6)] + [PutSequential("/q/", 0)])
@@ -303,7 +303,7 @@ def test_a_snapshot_is_of_what_was_committed_and_says_as_of_when() -> None:
     assert again.lead().apply([PutSequential("/q/", 1)]).keys == ("/q/0000000000000002",)
 
 
-def test_a_snapshot_that_cannot_be_written_is_given_up_and_the_old_one_stays() -> None:
+def test_failed_snapshot_is_abandoned_and_the_old_one_stays() -> None:
     node = Node()
     node.replicated.committed(1, payload(1, ["/a", 1]), own=False)
     node.replicated.snapshot([1])
@@ -319,7 +319,7 @@ def test_a_snapshot_that_cannot_be_written_is_given_up_and_the_old_one_stays() -
         node.replicated.committed(2, payload(1, ["/a", 2]), own=False)
 
 
-def test_closing_a_leaders_store_waits_for_what_is_under_way() -> None:
+def test_closing_a_leaders_store_waits_for_pending_batches() -> None:
     node = Node()
     store = node.lead()
     store.apply([Put("/a", 1)])
@@ -333,7 +333,7 @@ def test_closing_a_leaders_store_waits_for_what_is_under_way() -> None:
     assert not node.view.closed
 
 
-def test_a_store_that_cannot_be_known_to_be_committed_closes_with_the_reason() -> None:
+def test_close_reports_the_error_if_the_commit_is_unknown() -> None:
     node = Node()
     store = node.lead()
     store.apply([Put("/a", 1)])
@@ -342,7 +342,7 @@ def test_a_store_that_cannot_be_known_to_be_committed_closes_with_the_reason() -
     assert node.told() == [("closed", NotLeading)]
 
 
-def test_a_node_that_fails_ends_its_stores() -> None:
+def test_node_failure_fails_its_stores() -> None:
     node = Node()
     store = node.lead()
     lsn = store.apply([Put("/a", 1)]).lsn

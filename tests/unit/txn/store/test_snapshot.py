@@ -1,4 +1,4 @@
-"""Snapshots are written beside the service, and one that fails costs nothing but a longer log."""
+"""Snapshots are written while the store serves requests. A failed snapshot only leaves a longer log."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class World:
         self.scheduler.run_until_idle()
 
 
-def test_the_log_before_a_snapshot_goes() -> None:
+def test_log_before_a_snapshot_is_deleted() -> None:
     world = World()
     world.fill(30)
     expected = world.contents()
@@ -75,7 +75,7 @@ def test_a_snapshot_and_the_log_after_it_are_the_state() -> None:
     assert world.store.apply([PutSequential("/q/", 2)]).keys == ("/q/0000000000000002",)
 
 
-def test_the_counters_survive_in_a_snapshot_of_nothing() -> None:
+def test_counters_survive_in_an_empty_snapshot() -> None:
     world = World()
     for _ in range(30):
         (key,) = world.store.apply([PutSequential("/q/", "x" * 100)]).keys
@@ -87,7 +87,7 @@ def test_the_counters_survive_in_a_snapshot_of_nothing() -> None:
     assert world.store.apply([PutSequential("/q/", 1)]) == Applied(61, ("/q/0000000000000031",))
 
 
-def test_a_turn_writes_a_bounded_number_of_records() -> None:
+def test_one_iteration_writes_a_bounded_number_of_records() -> None:
     world = World()
     world.fill(40)
     counts = []
@@ -102,17 +102,17 @@ def test_a_turn_writes_a_bounded_number_of_records() -> None:
     assert set(counts) == {4}
 
 
-def test_a_turn_writes_a_bounded_number_of_bytes() -> None:
+def test_one_iteration_writes_a_bounded_number_of_bytes() -> None:
     world = World(Options(allocate_bytes=4096, snapshot_log_bytes=4000, snapshot_turn_bytes=250))
     world.fill(40)
     world.settle()
     snapshot = "m/snapshot-0000000002"
     assert world.store.stats().snapshots == 1
-    # A header, 14 stretches of 3 records (the third passes 250 bytes), and the end.
+    # A header, 14 chunks of 3 records (the third exceeds 250 bytes), and the end frame.
     assert world.disk.writes[snapshot + ".new"] == 1 + 14 + 1
 
 
-def test_service_goes_on_and_what_changes_meanwhile_is_not_in_the_snapshot() -> None:
+def test_concurrent_changes_are_served_but_not_in_the_snapshot() -> None:
     world = World()
     world.fill(40)
     expected = None
@@ -138,7 +138,7 @@ def test_service_goes_on_and_what_changes_meanwhile_is_not_in_the_snapshot() -> 
     assert (report.snapshot_lsn, dict(alone.scan(""))) == expected
 
 
-def test_it_is_published_only_when_the_log_before_it_is_durable() -> None:
+def test_snapshot_is_published_only_when_the_log_before_it_is_durable() -> None:
     world = World()
     world.disk.flush_delay_ms = lambda path: 500 if path == "m/log-0000000001" else 1
     world.fill(40)
@@ -171,7 +171,7 @@ def test_batches_in_two_files_become_durable_in_order() -> None:
     assert world.disk.most_flushes_in_flight <= 2
 
 
-def test_the_next_one_is_due_when_the_log_outgrew_both_the_limit_and_the_last_snapshot() -> None:
+def test_next_snapshot_is_due_when_the_log_exceeds_the_limit_and_the_last_snapshot() -> None:
     world = World()
     world.fill(200)
     world.settle()
@@ -187,7 +187,7 @@ def test_the_next_one_is_due_when_the_log_outgrew_both_the_limit_and_the_last_sn
 
 
 class TestGivenUp:
-    """The reasons for which a snapshot isn't made; the log goes on in every case."""
+    """Failures that abandon a snapshot."""
 
     @pytest.mark.parametrize(
         ("kind", "path"),
@@ -203,7 +203,7 @@ class TestGivenUp:
             ("rename", "snapshot-0000000002"),
         ],
     )
-    def test_it_is_tried_again_when_the_log_has_grown(self, kind: str, path: str) -> None:
+    def test_failed_snapshot_is_retried_when_the_log_has_grown(self, kind: str, path: str) -> None:
         world = World()
         world.disk.fail(kind, path, error=errno.ENOSPC)
         world.fill(40)
@@ -226,8 +226,8 @@ class TestGivenUp:
         assert world.contents() == expected
 
     @pytest.mark.parametrize("frame", [1, 2, 10, 11])
-    def test_at_any_frame(self, frame: int) -> None:
-        """Ten stretches of records and the end."""
+    def test_snapshot_write_fails_at_any_frame(self, frame: int) -> None:
+        """The snapshot has ten chunks of records and an end frame."""
         world = World()
         world.disk.flush_delay_ms = 1
         world.fill(40)
@@ -242,8 +242,8 @@ class TestGivenUp:
         world.store.apply([Put("/more", 1)])
         assert world.store._state._view is None
 
-    def test_a_disk_that_takes_no_more_flushes(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        """As a disk that was closed: it is an end like any other, not a crash."""
+    def test_disk_that_rejects_flushes(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """A closed disk is handled like any other failure, without an unhandled exception."""
 
         def refuse(*args: object) -> None:
             raise OSError(errno.EBADF, "the disk is closed")
@@ -257,7 +257,7 @@ class TestGivenUp:
             world.store.close()
             assert not world.disk.open_files
 
-    def test_a_write_that_fails_when_the_next_file_is_taken_up(self) -> None:
+    def test_write_fails_while_switching_to_the_next_log_file(self) -> None:
         world = World()
         world.disk.flush_delay_ms = 1
         world.fill(40)
@@ -276,7 +276,7 @@ class TestGivenUp:
         world.reopen()
         assert world.store.lsn == 40
 
-    def test_until_then_several_log_files_are_the_log(self) -> None:
+    def test_log_spans_several_files_until_a_snapshot_succeeds(self) -> None:
         world = World()
         world.disk.fail("write", "snapshot", times=2)
         for _ in range(2):
@@ -291,7 +291,7 @@ class TestGivenUp:
         world.settle()
         assert world.disk.list("m") == ["log-0000000004", "snapshot-0000000004"]
 
-    def test_old_files_that_cannot_be_removed_go_later(self) -> None:
+    def test_failed_removal_of_old_files_is_retried(self) -> None:
         world = World()
         world.disk.fail("remove")
         world.fill(40)
@@ -304,7 +304,7 @@ class TestGivenUp:
         assert world.report.removed == ("m/log-0000000001",)
         assert world.disk.list("m") == ["log-0000000002", "snapshot-0000000002"]
 
-    def test_a_folder_that_cannot_be_flushed_is_the_end(self) -> None:
+    def test_failed_directory_flush_is_fatal(self) -> None:
         world = World()
         world.disk.fail("flush_dir")
         world.fill(40)
@@ -314,7 +314,7 @@ class TestGivenUp:
         world.store.close()
         assert not world.disk.open_files
 
-    def test_a_log_that_fails_ends_it(self) -> None:
+    def test_log_failure_ends_the_snapshot(self) -> None:
         world = World()
         world.disk.flush_delay_ms = 1
         world.fill(40)

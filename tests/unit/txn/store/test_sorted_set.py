@@ -35,7 +35,7 @@ def test_behaves_as_a_sorted_set(seed: int) -> None:
             assert late.rank(member) == sum(1 for m in members if m < member)
 
 
-def test_what_comes_and_goes_between_two_reads_is_never_sorted() -> None:
+def test_items_added_and_removed_between_reads_are_never_sorted() -> None:
     late = LazySortedSet(["b"])
     late.add("a")
     late.remove("a")
@@ -44,7 +44,7 @@ def test_what_comes_and_goes_between_two_reads_is_never_sorted() -> None:
     assert late.between(None, None, 9) == ["b"]
 
 
-def test_a_read_never_has_many_changes_to_carry_out() -> None:
+def test_pending_changes_per_read_are_bounded() -> None:
     late: LazySortedSet[int] = LazySortedSet()
     for number in range(10 * MAX_BUFFERED):
         late.add(number)

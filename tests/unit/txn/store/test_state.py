@@ -63,7 +63,7 @@ def test_a_deleted_key_comes_back_with_a_version_it_never_had() -> None:
         (Check("/new", 1), ABSENT),
     ],
 )
-def test_a_condition_that_does_not_hold_leaves_everything_as_it_was(op: Op, actual: int) -> None:
+def test_failed_condition_changes_nothing(op: Op, actual: int) -> None:
     state = make(a=1)
     with pytest.raises(Conflict) as caught:
         state.plan([Put("/b", 1), PutSequential("/q/", 1), op])
@@ -91,11 +91,11 @@ class TestOneKeySeveralTimes:
         batch = apply(state, Delete("/a"), Put("/a", 2, ABSENT))
         assert [tuple(effect) for effect in batch.effects] == [("/a", Record(1, 1), Record(2, 2))]
 
-    def test_put_and_deleted_is_nothing(self) -> None:
+    def test_put_then_delete_has_no_effect(self) -> None:
         state = make(a=1)
         assert state.plan([Put("/b", 1, ABSENT), Delete("/b")]).effects == []
 
-    def test_a_put_is_there_for_those_after_it(self) -> None:
+    def test_put_is_visible_to_later_operations(self) -> None:
         state = make()
         with pytest.raises(Conflict) as caught:
             state.plan([Put("/a", 1), Put("/a", 2, ABSENT)])
@@ -107,7 +107,7 @@ class TestOneKeySeveralTimes:
             state.plan([Put("/a", 2, 1), Put("/a", 3, 1)])
         assert caught.value.actual == WITHIN_BATCH
 
-    def test_what_it_will_write_cannot_be_expected(self) -> None:
+    def test_version_that_the_batch_will_write_cannot_be_expected(self) -> None:
         state = make(a=1)
         with pytest.raises(Conflict):
             state.plan([Put("/a", 2), Check("/a", 2)])
@@ -120,7 +120,7 @@ class TestOneKeySeveralTimes:
 
 
 class TestSequentialKeys:
-    def test_the_order_of_keys_is_the_order_of_numbers(self) -> None:
+    def test_sequential_keys_sort_in_numeric_order(self) -> None:
         state = make()
         keys = [apply(state, PutSequential("/q/", n)).assigned[0] for n in range(120)]
         assert keys == sorted(keys)
@@ -131,7 +131,7 @@ class TestSequentialKeys:
         batch = apply(state, PutSequential("/q/", 1), PutSequential("/p/", 2), PutSequential("/q/", 3))
         assert batch.assigned == ("/q/0000000000000001", "/p/0000000000000002", "/q/0000000000000003")
 
-    def test_a_number_is_not_given_again_after_a_delete(self) -> None:
+    def test_sequence_number_is_not_reused_after_a_delete(self) -> None:
         state = make()
         (first,) = apply(state, PutSequential("/q/", 1)).assigned
         apply(state, Delete(first))
@@ -149,7 +149,7 @@ class TestSequentialKeys:
         with pytest.raises(Conflict):
             state.plan([PutSequential("/q/", 1), Put("/q/0000000000000001", 2, ABSENT)])
 
-    def test_the_numbers_run_out_with_an_error(self) -> None:
+    def test_exhausted_sequence_numbers_raise(self) -> None:
         state = State(SCHEMA, max_key_bytes=100, next_sequence=10**16 - 1)
         assert apply(state, PutSequential("/q/", 1)).assigned == ("/q/9999999999999999",)
         with pytest.raises(LimitExceeded):
@@ -158,12 +158,12 @@ class TestSequentialKeys:
 
 class TestWhatAKeyMayBe:
     @pytest.mark.parametrize("key", ["", b"/a", 5, None])
-    def test_not_a_string_or_empty(self, key: Any) -> None:
+    def test_empty_or_non_string_key_is_refused(self, key: Any) -> None:
         with pytest.raises(InvalidOperation):
             make().plan([Put(key, 1)])
 
     @pytest.mark.parametrize("key", ["k" * 100, "\u00e4" * 50, "\U0001f600" * 25])
-    def test_as_long_as_allowed(self, key: str) -> None:
+    def test_key_of_maximum_length_is_accepted(self, key: str) -> None:
         state = make()
         apply(state, Put(key, 1))
         assert state.get(key) is not None
@@ -181,7 +181,7 @@ class TestWhatAKeyMayBe:
         with pytest.raises(InvalidOperation):
             make().plan([PutSequential(5, 1)])  # type: ignore[arg-type]
 
-    def test_something_that_is_no_operation(self) -> None:
+    def test_unknown_operation_is_refused(self) -> None:
         with pytest.raises(InvalidOperation):
             make().plan([("/a", 1)])  # type: ignore[list-item]
 
@@ -197,7 +197,7 @@ class TestScan:
         assert [key for key, _ in state.scan("/a", None, None)] == ["/a/1", "/a/2", "/ab"]
         assert list(state.scan("/c", None, None)) == []
 
-    def test_the_last_characters_there_are(self) -> None:
+    def test_prefix_scan_with_the_highest_code_points(self) -> None:
         top = "\U0010ffff"
         state = make()
         apply(state, *(Put(key, 1) for key in ("/a", top, top + top, "\ud7ff", "\ue000", "/a" + top + "b")))
@@ -221,7 +221,7 @@ class TestScan:
         assert values(after="/z") == []
         assert values(limit=0) == []
 
-    def test_everything_may_be_deleted_on_the_way(self) -> None:
+    def test_records_may_be_deleted_during_a_scan(self) -> None:
         state = make(**{f"k{n:04d}": n for n in range(1500)})
         seen = []
         for key, record in state.scan("/k", None, None):
@@ -230,7 +230,7 @@ class TestScan:
         assert seen == list(range(1500))
         assert len(state) == 0
 
-    def test_what_is_deleted_or_changed_ahead_is_given_as_it_is_by_then(self) -> None:
+    def test_scan_sees_changes_ahead_of_its_position(self) -> None:
         state = make(a=1, b=2, c=3)
         seen = []
         for key, record in state.scan("/", None, None):

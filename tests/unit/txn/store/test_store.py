@@ -1,4 +1,4 @@
-"""The whole: values as they come back from disk, limits, what a batch that fails leaves, the real disk."""
+"""Tests `MetaStore` end to end: value round trips, limits, failed batches and a real disk."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_get_scan_count_and_index() -> None:
     assert len(store) == 3
 
 
-def test_partition_of_is_the_schemas_and_binds_nobody() -> None:
+def test_partition_of_follows_the_schema_and_does_not_restrict_batches() -> None:
     store = fresh()
     assert store.partition_of("/i/a") == "i"
     store.apply([Put("/i/a", 1), Put("/other/a", 1)])
@@ -87,7 +87,7 @@ plain = st.recursive(
 
 @settings(max_examples=60)
 @given(values=st.lists(plain, min_size=1, max_size=6), snapshot=st.booleans())
-def test_values_come_back_as_they_were(values: list[Any], snapshot: bool) -> None:
+def test_values_round_trip(values: list[Any], snapshot: bool) -> None:
     scheduler = SimScheduler()
     disk = SimDisk(scheduler)
     options = Options(allocate_bytes=4096, snapshot_log_bytes=1 if snapshot else 10**9)
@@ -101,7 +101,7 @@ def test_values_come_back_as_they_were(values: list[Any], snapshot: bool) -> Non
     again, _ = MetaStore.open(disk, "meta", Schema(), scheduler, options)
     found = dict(again.scan(""))
     assert found == expected
-    assert repr(found) == repr(expected)  # 1, 1.0 and True are equal and not the same
+    assert repr(found) == repr(expected)  # 1, 1.0 and True compare equal, so compare the reprs
 
 
 class Colour(Enum):
@@ -120,10 +120,10 @@ class Pair(NamedTuple):
 @pytest.mark.parametrize(
     "value",
     [(1, 2), Pair(1, 2), Colour.RED, Number.ONE, {1, 2}, 2**64, -(2**63) - 1, object(), "\ud800", {(1,): 2}],
-    # Not the repr: the address in that of an object differs from one process of a run to the next.
+    # A repr may contain an address, which would give each test process different ids.
     ids=lambda value: type(value).__name__,
 )
-def test_a_value_that_would_come_back_as_another_is_refused(value: Any) -> None:
+def test_value_that_does_not_round_trip_is_refused(value: Any) -> None:
     store = fresh()
     for wrapped in (value, [value], {"k": [{"deep": value}]}):
         with pytest.raises(InvalidOperation):
@@ -132,14 +132,14 @@ def test_a_value_that_would_come_back_as_another_is_refused(value: Any) -> None:
     assert store.lsn == 0
 
 
-def test_a_value_nested_without_end_is_refused() -> None:
+def test_infinitely_nested_value_is_refused() -> None:
     value: list[Any] = []
     value.append(value)
     with pytest.raises(InvalidOperation):
         fresh().apply([Put("/a", value)])
 
 
-def test_a_key_that_is_no_text_is_refused() -> None:
+def test_key_that_is_not_valid_text_is_refused() -> None:
     with pytest.raises(InvalidOperation):
         fresh().apply([Put("/\ud800", 1)])
 
@@ -179,7 +179,7 @@ class TestLimits:
             {"max_batch_bytes": 128 * 1024 * 1024},
         ],
     )
-    def test_limits_that_make_no_sense(self, options: dict[str, int]) -> None:
+    def test_invalid_limits_are_refused(self, options: dict[str, int]) -> None:
         with pytest.raises(ValueError):
             Options(**options)  # type: ignore[arg-type]
 
@@ -218,7 +218,7 @@ def test_a_batch_without_effect_writes_nothing_and_has_the_last_lsn() -> None:
     assert disk.changes == changes
 
 
-def test_a_number_given_is_spent_even_if_the_batch_deletes_its_key() -> None:
+def test_sequence_number_is_consumed_even_if_the_batch_deletes_its_key() -> None:
     disk = SimDisk(SimScheduler())
     store = open_store(disk)
     applied = store.apply([PutSequential("/q/", 1), Delete("/q/0000000000000001")])
@@ -229,7 +229,7 @@ def test_a_number_given_is_spent_even_if_the_batch_deletes_its_key() -> None:
     assert store.apply([PutSequential("/q/", 1)]).keys == ("/q/0000000000000002",)
 
 
-def test_versions_and_numbers_go_on_after_a_restart() -> None:
+def test_versions_and_sequence_numbers_continue_after_a_restart() -> None:
     disk = SimDisk(SimScheduler())
     store = open_store(disk)
     store.apply([Put("/a", 1), PutSequential("/q/", 1)])

@@ -19,7 +19,7 @@ def test_an_empty_state() -> None:
     assert make([]).freeze().take(10) is None
 
 
-def test_a_step_takes_no_more_than_asked() -> None:
+def test_step_returns_at_most_the_requested_amount() -> None:
     view = make(["a", "b", "c", "d", "e"]).freeze()
     steps = [view.take(2) for _ in range(4)]
     assert [[key for key, _ in step] if step is not None else None for step in steps] == [
@@ -30,7 +30,7 @@ def test_a_step_takes_no_more_than_asked() -> None:
     ]
 
 
-def test_created_since_is_not_there_deleted_since_is() -> None:
+def test_view_ignores_later_puts_and_deletes() -> None:
     state = make(["b", "d"])
     view = state.freeze()
     state.commit(state.plan([Put("a", 1), Put("c", 1), Delete("d"), Put("b", 2)]))
@@ -39,7 +39,7 @@ def test_created_since_is_not_there_deleted_since_is() -> None:
     assert taken == [("b", Record("b", 1)), ("d", Record("d", 1))]
 
 
-def test_only_one_at_a_time() -> None:
+def test_only_one_view_at_a_time() -> None:
     state = make(["a"])
     state.freeze()
     with pytest.raises(AssertionError):
@@ -48,7 +48,7 @@ def test_only_one_at_a_time() -> None:
     state.freeze()
 
 
-def test_it_costs_memory_only_for_what_changes_ahead_of_it() -> None:
+def test_view_copies_only_records_that_change_ahead_of_it() -> None:
     state = make([f"{n:03d}" for n in range(100)])
     view = state.freeze()
     view.take(50)
@@ -61,7 +61,7 @@ def test_it_costs_memory_only_for_what_changes_ahead_of_it() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_the_steps_together_are_the_state_when_it_was_frozen(seed: int) -> None:
+def test_steps_add_up_to_the_frozen_state(seed: int) -> None:
     rng = random.Random(seed)
     names = [f"{n:03d}" for n in range(60)]
     state = make(rng.sample(names, 30))

@@ -6,7 +6,7 @@ from tests.support.sim_loop import SimScheduler
 from txn.store.waiters import Waiters
 
 
-def test_in_the_order_of_lsns_first_come_first_served_among_equals() -> None:
+def test_waiters_fire_in_lsn_order_then_in_arrival_order() -> None:
     waiters = Waiters(SimScheduler())
     called: list[object] = []
     for lsn, name in ((5, "a"), (3, "b"), (5, "c"), (4, "d"), (6, "e")):
@@ -21,7 +21,7 @@ def test_in_the_order_of_lsns_first_come_first_served_among_equals() -> None:
     assert len(called) == 5
 
 
-def test_one_that_raises_does_not_keep_the_others() -> None:
+def test_raising_waiter_does_not_block_the_others() -> None:
     scheduler = SimScheduler()
     waiters = Waiters(scheduler)
     called: list[int] = []
@@ -38,7 +38,7 @@ def test_one_that_raises_does_not_keep_the_others() -> None:
     assert called == [1, 3]
 
 
-def test_one_added_by_a_callback_is_called_too_when_it_is_due() -> None:
+def test_waiter_added_by_a_callback_fires_if_it_is_due() -> None:
     waiters = Waiters(SimScheduler())
     called: list[int] = []
 

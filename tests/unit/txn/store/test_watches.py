@@ -40,7 +40,7 @@ class World:
         return self.store.watch(self.calls.append, **what)
 
     def told(self) -> list[list[Event]]:
-        """The calls since last asked."""
+        """Return the deliveries since the last call."""
         self.scheduler.run_ready()
         calls = self.calls.copy()
         self.calls.clear()
@@ -52,7 +52,7 @@ def world() -> World:
     return World()
 
 
-def test_a_key(world: World) -> None:
+def test_watch_on_a_key(world: World) -> None:
     world.apply(Put("/a", 1), Put("/ab", 2))
     world.watch(key="/a")
     assert world.told() == [[Snapshot(1, (Entry("/a", Record(1, 1)),))]]
@@ -69,12 +69,12 @@ def test_a_key(world: World) -> None:
     ]
 
 
-def test_a_key_that_is_not_there(world: World) -> None:
+def test_watch_on_a_missing_key(world: World) -> None:
     world.watch(key="/a")
     assert world.told() == [[Snapshot(0, ())]]
 
 
-def test_a_prefix(world: World) -> None:
+def test_watch_on_a_prefix(world: World) -> None:
     world.apply(Put("/p/b", 2), Put("/p/a", 1), Put("/q", 9))
     world.watch(prefix="/p/")
     world.apply(Put("/p/c", 3), Put("/q", 8))
@@ -89,7 +89,7 @@ def test_a_prefix(world: World) -> None:
     ]
 
 
-def test_prefixes_of_many_lengths_each_hear_of_their_own(world: World) -> None:
+def test_prefix_watches_of_different_lengths_get_their_own_changes(world: World) -> None:
     heard: dict[str, list[str]] = {prefix: [] for prefix in ("", "/", "/a", "/a/b", "/a/b/c/d", "/x")}
 
     def listener(prefix: str) -> Any:
@@ -117,7 +117,7 @@ def test_one_change_per_key_and_batch(world: World) -> None:
     assert events[1:] == [Change(1, "/a", None, Record(2, 1)), Change(2, "/a", Record(2, 1), Record(3, 2))]
 
 
-def test_an_index_range_hears_of_enter_leave_move_and_update(world: World) -> None:
+def test_index_watch_reports_enter_leave_move_and_update(world: World) -> None:
     world.apply(Put("/i/in", 5), Put("/i/out", 15), Put("/i/not", None))
     world.watch(index=("at", (3,), (10,)))
     assert world.told() == [[Snapshot(1, (Entry("/i/in", Record(5, 1), (5,)),))]]
@@ -148,7 +148,7 @@ def test_an_index_range_without_bounds(world: World) -> None:
     assert [len(call) for call in world.told()] == [2]
 
 
-def test_bounds_of_another_type_are_their_owners_mistake(world: World) -> None:
+def test_bounds_of_the_wrong_type_affect_only_their_own_watch(world: World) -> None:
     watch = world.watch(index=("at", ("text",), None))
     good = world.watch(index=("at", (0,), None))
     world.apply(Put("/i/a", 1))
@@ -166,7 +166,7 @@ def test_callbacks_never_run_inside_a_call_of_the_store(world: World) -> None:
     assert world.calls == []
 
 
-def test_the_snapshot_is_of_the_moment_of_the_call(world: World) -> None:
+def test_snapshot_is_taken_when_the_watch_is_created(world: World) -> None:
     world.apply(Put("/a", 1))
     world.watch(key="/a")
     world.apply(Put("/a", 2))
@@ -176,7 +176,7 @@ def test_the_snapshot_is_of_the_moment_of_the_call(world: World) -> None:
 
 
 def test_changes_made_by_callbacks_come_in_order_and_once(world: World) -> None:
-    """Two watches that answer each other: each sees one row of changes without a gap."""
+    """Two watches trigger each other, and each sees its changes in order without gaps."""
     seen: dict[str, list[int]] = {"left": [], "right": []}
 
     def listener(name: str, other: str) -> Any:
@@ -252,7 +252,7 @@ def test_cancelling_is_harmless_when_repeated_and_leaves_the_others(world: World
     assert not world.store._watches
 
 
-def test_a_callback_that_raises_takes_nothing_from_the_others(world: World) -> None:
+def test_raising_callback_does_not_affect_other_watches(world: World) -> None:
     def fails(events: list[Event]) -> None:
         raise RuntimeError("mine")
 
@@ -264,7 +264,7 @@ def test_a_callback_that_raises_takes_nothing_from_the_others(world: World) -> N
 
 
 @pytest.mark.parametrize("what", [{}, {"key": "/a", "prefix": "/"}])
-def test_a_watch_is_on_one_thing(world: World, what: dict[str, str]) -> None:
+def test_watch_needs_exactly_one_target(world: World, what: dict[str, str]) -> None:
     with pytest.raises(ValueError):
         world.watch(**what)
 

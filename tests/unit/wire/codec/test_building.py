@@ -57,7 +57,7 @@ def test_one_call_builds_every_version(version: int) -> None:
         assert topic.topic_id == TOPIC_ID
 
 
-def test_a_field_no_version_has_is_a_mistake() -> None:
+def test_field_unknown_to_all_versions_raises() -> None:
     for _ in range(2):
         with pytest.raises(TypeError, match="'throtle_time' in any version"):
             build(ApiKey.METADATA, 1, None, throtle_time=0)
@@ -79,7 +79,7 @@ def test_a_message_this_version_lacks() -> None:
         build(ApiKey.FIND_COORDINATOR, 3, "Coordinator", key="k")
 
 
-def test_the_schema_s_own_defaults_hold() -> None:
+def test_schema_defaults_apply() -> None:
     end = build(ApiKey.END_TXN, 5, None)
     assert (end.producer_id, end.producer_epoch, end.error_code) == (-1, -1, ErrorCode.none)
     assert end.throttle_time == timedelta(0)

@@ -56,7 +56,7 @@ def test_responses_round_trip(data: st.DataObject) -> None:
 
 @given(st.data())
 @ALL_VERSIONS
-def test_messages_cut_off_are_refused_and_what_follows_one_is_ignored(data: st.DataObject) -> None:
+def test_truncated_messages_are_refused_and_trailing_bytes_are_ignored(data: st.DataObject) -> None:
     api_key, version = data.draw(st.sampled_from(served_versions()))
     message = data.draw(entities(message_class(api_key, version, "request")))
     (request,) = Connection().receive(encode_request(api_key, version, 1, None, message))
@@ -70,7 +70,7 @@ def test_messages_cut_off_are_refused_and_what_follows_one_is_ignored(data: st.D
 
 
 @pytest.mark.parametrize(("api_key", "version"), served_versions())
-def test_every_response_can_be_built_from_nothing(api_key: int, version: int) -> None:
+def test_every_response_can_be_built_from_defaults(api_key: int, version: int) -> None:
     frame = respond(api_key, version, 7)
     correlation_id, message = decode_response(api_key, version, frame[4:])
     assert correlation_id == 7
@@ -129,13 +129,13 @@ def test_the_answer_to_an_unknown_version_of_api_versions() -> None:
     assert (only.api_key, only.min_version, only.max_version) == (18, spec.min_version, spec.max_version)
 
 
-def test_values_out_of_range_do_not_go_out() -> None:
+def test_values_out_of_range_are_not_encoded() -> None:
     with pytest.raises(struct.error):
         respond(ApiKey.END_TXN, 5, 1, producer_epoch=1 << 15)
 
 
 def test_schemas_are_loaded_when_they_are_needed() -> None:
-    """The broker is up in a second; 200 schema modules would take longer."""
+    """Importing 200 schema modules eagerly would slow down startup."""
     code = (
         "import sys, wire.codec, wire.connection, wire.codec.produce_codec, wire.codec.fetch_codec\n"
         "print(sum('.response' in name or '.request' in name for name in sys.modules"

@@ -1,4 +1,4 @@
-"""Fetch responses: byte for byte what the schema writes, in every version, with the records passed through."""
+"""Fetch responses equal the schema's encoding in every version, and records are not copied."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def test_records_are_passed_through_not_copied(version: int) -> None:
     buffers = encode_fetch_response(version, 1, topics)
     assert [buffer for buffer in buffers if isinstance(buffer, memoryview)] == records
     assert all(any(buffer is record for buffer in buffers) for record in records)
-    # Head, two records, what lies between, one record, and what the version has behind it.
+    # The head, two record buffers, the bytes between, one record buffer, and any trailing fields.
     assert len(buffers) == (6 if version >= 12 else 5)
 
 

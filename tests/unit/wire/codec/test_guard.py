@@ -1,4 +1,4 @@
-"""The guard: what it must pass, what it must refuse before the decoder sees it, and what it cuts out."""
+"""Tests which requests the guard accepts, which it rejects before decoding, and what it strips."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def body_of(api_key: int, version: int, message: Any) -> bytes:
 @given(st.data())
 @settings(max_examples=150, suppress_health_check=[HealthCheck.too_slow])
 def test_damaged_requests_are_refused_or_decoded_whole(data: st.DataObject) -> None:
-    """Counts and lengths overwritten, bytes inserted and cut: an error, or a message; never the process' end."""
+    """Mutated requests must decode or raise a protocol error. They must never crash the process."""
     api_key, version = data.draw(st.sampled_from(served_versions()))
     message = data.draw(entities(message_class(api_key, version, "request")))
     body = body_of(api_key, version, message)
@@ -112,8 +112,8 @@ NO_NULL_ARRAYS = [
 
 
 @pytest.mark.parametrize(("api_key", "version", "name"), NO_NULL_ARRAYS)
-def test_null_is_no_array_where_there_must_be_one(api_key: int, version: int, name: str) -> None:
-    """Handlers walk over it. Found by fuzzing: kio reads null for any array."""
+def test_null_is_refused_for_a_required_array(api_key: int, version: int, name: str) -> None:
+    """Handlers iterate over arrays, but kio accepts null for any of them."""
     body = bytearray(body_of(api_key, version, build_request(api_key, version, None, **{name: ()})))
     assert getattr(decode_request(api_key, version, bytes(body)), name) == ()
     null, empty = (b"\0", b"\1") if APIS[api_key].is_flexible(version) else (b"\xff" * 4, bytes(4))
@@ -150,7 +150,7 @@ def test_many_tagged_fields_are_limited() -> None:
 @given(st.data())
 @settings(max_examples=150, suppress_health_check=[HealthCheck.too_slow])
 def test_unknown_tagged_fields_are_ignored(data: st.DataObject) -> None:
-    """A client of tomorrow may add tagged fields to a version of today (KIP-482)."""
+    """Newer clients may add tagged fields to an existing version (KIP-482)."""
     api_key, version = data.draw(st.sampled_from(FLEXIBLE))
     message = data.draw(entities(message_class(api_key, version, "request")))
     body = body_of(api_key, version, message)
@@ -171,7 +171,7 @@ def test_known_tagged_fields_must_have_the_size_they_claim() -> None:
 @given(st.data())
 @settings(max_examples=100, suppress_health_check=[HealthCheck.too_slow])
 def test_the_shortcut_for_produce_agrees_with_the_general_guard(data: st.DataObject) -> None:
-    """Valid and damaged bodies alike: what the shortcut passes without asking, the general guard passes too."""
+    """The general guard accepts every body that the fast path accepts, including damaged ones."""
     version = data.draw(st.sampled_from(PRODUCE_VERSIONS))
     cls = message_class(ApiKey.PRODUCE, version, "request")
     general = guard_for(cls)
@@ -202,7 +202,7 @@ def test_the_shortcut_for_produce_agrees_with_the_general_guard(data: st.DataObj
 
 @pytest.mark.parametrize("version", PRODUCE_VERSIONS)
 @pytest.mark.parametrize("topics", [1, 126, 127, 200])
-def test_large_produce_requests_take_the_long_way(version: int, topics: int) -> None:
+def test_large_produce_requests_use_the_general_guard(version: int, topics: int) -> None:
     message = build_request(
         ApiKey.PRODUCE,
         version,

@@ -53,7 +53,7 @@ def test_tagged_fields_of_a_header_are_skipped() -> None:
     assert parse_request_header(memoryview(data + b"body")).size_bytes == len(data)
 
 
-def test_a_client_id_of_other_bytes_is_no_error() -> None:
+def test_client_id_with_invalid_utf_8_is_accepted() -> None:
     data = struct.pack(">hhih", ApiKey.HEARTBEAT, 0, 1, 3) + b"a\xffb"
     assert parse_request_header(memoryview(data)).client_id == "a\ufffdb"
 
@@ -79,7 +79,7 @@ def test_api_versions_passes_in_any_higher_version(version: int) -> None:
         (9999, 0),
     ],
 )
-def test_what_is_not_served_is_refused(api_key: int, version: int) -> None:
+def test_unsupported_api_or_version_is_refused(api_key: int, version: int) -> None:
     with pytest.raises(ProtocolError):
         parse_request_header(memoryview(struct.pack(">hhih", api_key, version, 9, -1) + b"\0"))
 

@@ -1,4 +1,4 @@
-"""Records that will be refused by their size are left out of memory; all else about the request stays as it is."""
+"""Oversized records are skipped without being buffered, and the rest of the request is unchanged."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from wire.packing import pack_unsigned_varint
 from wire.records.batch import BATCH_HEADER_SIZE
 
 MOST = 300
-"""What a topic takes here; LEFT_OUT_FROM_BYTES is smaller."""
+"""The topic's size limit in these tests. It is above LEFT_OUT_FROM_BYTES."""
 VERSIONS = [3, 8, 9, 12, 13]
 TOPIC_ID = UUID(int=5)
 
@@ -57,7 +57,7 @@ def produce(version: int, topics: list[list[bytes | None]], tags: bytes = b"") -
 
 
 class Peer:
-    """Sends a frame in pieces to a connection that takes records up to a size."""
+    """Sends a frame in chunks to a connection that limits the size of records."""
 
     def __init__(self, most: int = MOST) -> None:
         self.asked: set[str | UUID] = set()
@@ -70,8 +70,8 @@ class Peer:
         return self.most
 
     def send(self, frame: bytes, draw: random.Random, *, by_count: bool) -> list[Any]:
-        """The messages; `by_count`: what is unwanted is counted and not handed over, where it is."""
-        # Never whole in one piece: such a frame needs no memory of its own.
+        """Return the decoded messages. With `by_count`, unwanted bytes are only counted, not passed in."""
+        # Always split the frame, because a frame that arrives whole needs no buffering.
         requests = []
         position = 0
         while position < len(frame):
@@ -105,7 +105,7 @@ def random_topics(draw: random.Random) -> list[list[bytes | None]]:
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_what_is_oversized_and_nothing_else_is_left_out(version: int) -> None:
+def test_only_oversized_records_are_left_out(version: int) -> None:
     left_out = 0
     for seed in range(150):
         draw = random.Random(seed)
@@ -123,7 +123,7 @@ def test_what_is_oversized_and_nothing_else_is_left_out(version: int) -> None:
                 assert got is not None
                 assert len(got) == len(data)
                 assert got[:BATCH_HEADER_SIZE] == data[:BATCH_HEADER_SIZE], "the header decides the error"
-                # What came in one piece with what was before it is kept.
+                # Bytes that arrived in the same chunk as the preceding fields are kept.
                 assert all(one in (0, other) for one, other in zip(got, data, strict=True))
         left_out += peer.passed_over
         assert peer.asked <= {TOPIC_ID if version >= 13 else "t"}
@@ -132,8 +132,8 @@ def test_what_is_oversized_and_nothing_else_is_left_out(version: int) -> None:
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_damaged_requests_end_as_they_would_have(version: int) -> None:
-    """One byte, mostly of a length or a count, says something else."""
+def test_skipping_does_not_change_the_result_for_damaged_requests(version: int) -> None:
+    """One byte is changed, usually in a length or a count."""
 
     def outcome(most: int, frame: bytes, seed: int, *, by_count: bool) -> tuple[Any, int]:
         peer = Peer(most)
@@ -170,7 +170,7 @@ def test_damaged_requests_end_as_they_would_have(version: int) -> None:
 
 
 @pytest.mark.parametrize("version", [9, 12, 13])
-def test_tagged_fields_that_nobody_knows_are_passed(version: int) -> None:
+def test_unknown_tagged_fields_are_skipped(version: int) -> None:
     tags = b"\x02" + b"\x03\x02ab" + b"\x64" + pack_unsigned_varint(500) + bytes(500)
     topics: list[list[bytes | None]] = [[b"f" * 50, b"x" * 2000, b"y" * 200], [b"z" * 900]]
     peer = Peer()
@@ -180,14 +180,14 @@ def test_tagged_fields_that_nobody_knows_are_passed(version: int) -> None:
     assert records_of(message)[0][2] == b"y" * 200
 
 
-def test_records_that_claim_to_reach_beyond_the_request_end_it() -> None:
+def test_records_longer_than_the_request_are_refused() -> None:
     frame = bytearray(produce(3, [[b"r" * 1000]]))
     struct.pack_into(">i", frame, len(frame) - 1004, 0x7FFFFFFF)
     with pytest.raises(MalformedRequest):
         Peer().send(bytes(frame), random.Random(2), by_count=True)
 
 
-def test_of_very_many_partitions_the_first_are_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_the_first_of_many_partitions_are_inspected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(oversized_records, "MAX_STEPS", 34)
     small: list[bytes | None] = [b"s" * 10] * 9
     topics = [[*small, b"x" * 5000, *small, b"y" * 5000]]
@@ -197,7 +197,7 @@ def test_of_very_many_partitions_the_first_are_looked_at(monkeypatch: pytest.Mon
     assert records_of(message)[0][-1] == b"y" * 5000
 
 
-def test_no_more_is_passed_over_than_is_left_out() -> None:
+def test_no_more_bytes_are_skipped_than_are_left_out() -> None:
     frame = produce(9, [[b"x" * 5000]])
     peer = Peer()
     with pytest.raises(ValueError, match="no large frame"):

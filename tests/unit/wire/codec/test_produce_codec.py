@@ -1,4 +1,4 @@
-"""Produce responses: byte for byte what the schema writes, in every version."""
+"""Produce responses equal the schema's encoding in every version."""
 
 from __future__ import annotations
 
@@ -103,6 +103,6 @@ def test_long_arrays(version: int, count: int) -> None:
     assert [result.index for result in message.responses[2].partition_responses] == list(range(count))
 
 
-def test_a_name_no_string_can_hold() -> None:
+def test_overlong_topic_name_is_refused() -> None:
     with pytest.raises(ValueError, match="40000 bytes"):
         encode_produce_response(3, 1, [ProduceTopicResult("n" * 40_000, None, [])])

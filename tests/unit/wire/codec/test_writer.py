@@ -40,7 +40,7 @@ def test_byte_for_byte(data: st.DataObject) -> None:
 
 
 @pytest.mark.parametrize(("api_key", "version"), served_versions())
-def test_byte_for_byte_from_nothing(api_key: int, version: int) -> None:
+def test_default_messages_match_byte_for_byte(api_key: int, version: int) -> None:
     assert respond(api_key, version, 3) == kio_response(api_key, version, 3)
     message = build_request(api_key, version, None)
     assert written(message) == kio_bytes(message)
@@ -72,7 +72,7 @@ def test_lengths_at_the_edges_of_varints(size: int) -> None:
         (ApiKey.END_TXN, 1, {"throttle_time": timedelta(days=30)}, struct.error),
     ],
 )
-def test_what_does_not_fit_does_not_go_out(
+def test_values_that_do_not_fit_are_not_encoded(
     api_key: int, version: int, fields: dict[str, Any], error: type[Exception]
 ) -> None:
     with pytest.raises(error):

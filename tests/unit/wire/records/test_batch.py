@@ -1,4 +1,4 @@
-"""Batch headers: what passes, what is refused and with which code, and what may be rewritten."""
+"""Tests batch headers: parsing, error codes for invalid batches, and the fields that the broker rewrites."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def refused(records: bytes | None, **options: Any) -> ErrorCode:
 
 
 def with_crc(batch: bytearray) -> bytes:
-    """Makes the CRC right again after a field was changed."""
+    """Recompute the CRC after a field was changed."""
     struct.pack_into(">I", batch, 17, batch_crc(batch))
     return bytes(batch)
 
@@ -112,7 +112,7 @@ def test_a_short_header_is_corrupt(size: int) -> None:
     ],
 )
 @pytest.mark.parametrize("size", [17, 40, 61])
-def test_other_formats_are_told_apart(magic: int, code: ErrorCode, size: int) -> None:
+def test_other_message_formats_are_recognized(magic: int, code: ErrorCode, size: int) -> None:
     batch = changed(">b", 16, magic)[:size]
     with pytest.raises(KafkaError) as caught:
         parse_header(batch)
@@ -144,7 +144,7 @@ def test_a_compacted_batch_may_have_gaps() -> None:
 
 
 @given(st.binary(max_size=200))
-def test_no_bytes_make_the_header_parser_fail_otherwise(data: bytes) -> None:
+def test_header_parser_raises_only_kafka_errors(data: bytes) -> None:
     try:
         header = parse_header(data)
     except KafkaError:
@@ -180,7 +180,7 @@ def test_a_good_batch_passes() -> None:
         (changed(">h", 21, 5), ErrorCode.unsupported_compression_type),
     ],
 )
-def test_what_a_producer_may_not_send(records: bytes | None, code: ErrorCode) -> None:
+def test_invalid_producer_batches_are_refused(records: bytes | None, code: ErrorCode) -> None:
     assert refused(records) is code
 
 
@@ -194,7 +194,7 @@ def test_zstd_is_refused_where_the_version_lacks_it() -> None:
     assert refused(batch, allow_zstd=False) is ErrorCode.unsupported_compression_type
 
 
-def test_what_is_too_large_is_refused_before_its_crc_is_computed() -> None:
+def test_oversized_batch_is_refused_before_its_crc_is_computed() -> None:
     batch = bytearray(build_batch(THREE))
     assert validate_produced(bytes(batch), max_bytes=len(batch)).record_count == 3
     batch[-1] ^= 1
@@ -227,7 +227,7 @@ def test_assigning_keeps_everything_else(base_offset: int, leader_epoch: int) ->
     check_crc(assigned, after)
 
 
-def test_the_control_batch_is_the_one_clients_were_tried_with() -> None:
+def test_control_batch_matches_the_bytes_tested_with_clients() -> None:
     batch = control_batch(offset=77, leader_epoch=3, producer_id=5, producer_epoch=6, timestamp=1234)
     # length, attributes, timestamp delta, offset delta, key (4 bytes), value (6 bytes), no headers
     record = bytes.fromhex("20 00 00 00 08 00000000 0c 0000 00000000 00".replace(" ", ""))

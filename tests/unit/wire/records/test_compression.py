@@ -1,4 +1,4 @@
-"""Compressions: round trips, and no data can make more of itself than the bound."""
+"""Tests compression codecs: round trips, and the limit on the decompressed size."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_damaged_snappy_streams(tail: bytes) -> None:
     refused(COMPRESSION_SNAPPY, b"\x82SNAPPY\0\0\0")
 
 
-def test_lz4_blocks_stand_alone() -> None:
+def test_lz4_blocks_are_independent() -> None:
     """The Java client refuses frames with dependent blocks: bit 5 of the frame's flags."""
     assert compress(COMPRESSION_LZ4, b"x" * 200_000)[4] & 0x20
 

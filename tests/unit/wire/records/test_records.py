@@ -43,7 +43,7 @@ def corrupt(payload: bytes, record_count: int = 1) -> str:
 
 
 @given(RECORDS, COMPRESSIONS, st.integers(0, 2**60))
-def test_what_is_built_is_read(records: list[Record], compression: int, base_offset: int) -> None:
+def test_records_round_trip(records: list[Record], compression: int, base_offset: int) -> None:
     batch = build_batch(records, compression=compression, base_offset=base_offset)
     expected = [record._replace(offset=base_offset + index) for index, record in enumerate(records)]
     assert list(iterate_records(batch, verify_crc=True)) == expected
@@ -51,7 +51,7 @@ def test_what_is_built_is_read(records: list[Record], compression: int, base_off
 
 
 @given(RECORDS, st.sampled_from([COMPRESSION_NONE, 1]))
-def test_another_implementation_reads_what_is_built(records: list[Record], compression: int) -> None:
+def test_another_implementation_reads_our_batches(records: list[Record], compression: int) -> None:
     batch = build_batch(records, compression=compression, base_offset=5)
     theirs = DefaultRecordBatch(batch)
     assert theirs.validate_crc()
@@ -64,7 +64,7 @@ def test_another_implementation_reads_what_is_built(records: list[Record], compr
 
 
 @given(RECORDS.filter(bool), st.sampled_from([COMPRESSION_NONE, 1]))
-def test_what_another_implementation_builds_is_read(records: list[Record], compression: int) -> None:
+def test_batches_of_another_implementation_are_read(records: list[Record], compression: int) -> None:
     builder = DefaultRecordBatchBuilder(2, compression, False, -1, -1, -1, 1 << 20)
     for offset, record in enumerate(records):
         headers = [(name, value) for name, value in record.headers]
@@ -76,7 +76,7 @@ def test_what_another_implementation_builds_is_read(records: list[Record], compr
 
 
 @given(st.lists(st.integers(1, 1000), min_size=1, max_size=20), st.integers(0, 100))
-def test_own_offsets_are_kept(steps: list[int], before: int) -> None:
+def test_explicit_offsets_are_kept(steps: list[int], before: int) -> None:
     offsets = list(accumulate(steps))
     records = [Record(None, b"v", (), 0, offset) for offset in offsets]
     base_offset = max(offsets[0] - before, 0)
@@ -84,7 +84,7 @@ def test_own_offsets_are_kept(steps: list[int], before: int) -> None:
     assert [record.offset for record in iterate_records(batch)] == offsets
 
 
-def test_own_offsets_must_increase() -> None:
+def test_explicit_offsets_must_increase() -> None:
     with pytest.raises(ValueError, match="does not follow"):
         build_batch([Record(None, None, (), 0, 4), Record(None, None, (), 0, 4)], keep_offsets=True)
     with pytest.raises(ValueError, match="does not follow"):
@@ -99,20 +99,20 @@ def test_log_append_time_is_the_time_of_every_record() -> None:
     assert [record.timestamp for record in iterate_records(batch)] == [9, 9, 9]
 
 
-def test_a_checksum_that_does_not_hold() -> None:
+def test_wrong_checksum_is_refused() -> None:
     batch = bytearray(build_batch([Record(b"key", b"value")]))
     batch[-2] ^= 1
     with pytest.raises(KafkaError):
         iterate_records(bytes(batch), verify_crc=True)
 
 
-def test_a_batch_cut_off() -> None:
+def test_truncated_batch_is_refused() -> None:
     batch = build_batch([Record(b"key", b"value")])
     with pytest.raises(KafkaError, match="cut off"):
         iterate_records(batch[:-1])
 
 
-def test_a_count_of_records_ends_with_the_bytes() -> None:
+def test_record_count_must_match_the_bytes() -> None:
     assert "fewer records" in corrupt(b"", record_count=1 << 30)
 
 
