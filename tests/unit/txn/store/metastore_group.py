@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from broker.metadata.node_marker import make_dir_durable
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup, Role
+from broker.replicas.raft.peer_directory import peer_endpoint
 from broker.replicas.raft.raft_log import LogLimits
 from raftish.core.config import Config
 from raftish.core.membership import Membership
@@ -44,7 +45,7 @@ class GroupPair(Pair):
             self.scheduler,
             "a/meta",
             SCHEMA,
-            send=_NoNetwork().send,
+            rpc=peer_endpoint(1, _NoNetwork(), self.scheduler, 1),
             on_lead=lambda store, term: None,
             on_follow=lambda: None,
             fatal=failures.append,

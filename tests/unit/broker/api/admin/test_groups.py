@@ -14,8 +14,8 @@ from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
 
-def world_with_topics() -> SimNode:
-    world = SimNode()
+def world_with_topics(**config: int) -> SimNode:
+    world = SimNode(**config)
     for name in ("t", "u"):
         create_topic(world.client(), name, 2)
     return world
@@ -255,11 +255,16 @@ class TestOffsetDelete:
 
 
 MINUTE_MS = 60_000
-DAY_MS = 24 * 60 * MINUTE_MS
+DAY_MS = 120 * MINUTE_MS
+"""A shortened day. Simulating the broker's timers for real weeks would take most of a minute."""
+SHORT_WEEK = {"offsets_retention_minutes": 7 * DAY_MS // MINUTE_MS}
 
 
 class TestExpiry:
     """offsets.retention.minutes: offsets expire seven days after they are last needed."""
+
+    def test_default_retention_is_seven_days(self) -> None:
+        assert SimNode().config.offsets_retention_minutes == 7 * 24 * 60
 
     def later(self, world: SimNode, days: float, *members: Member) -> None:
         """Advance time while `members` keep their sessions alive."""
@@ -273,7 +278,7 @@ class TestExpiry:
                 assert member.heartbeat() is ErrorCode.none
 
     def test_offsets_of_an_empty_group_expire_a_week_after_its_last_member_left(self) -> None:
-        world = world_with_topics()
+        world = world_with_topics(**SHORT_WEEK)
         member = Member(world.client(), "g", "t", session_timeout_ms=1_800_000).settle()
         member.commit({("t", 0): 1})
         self.later(world, 8, member)
@@ -289,7 +294,7 @@ class TestExpiry:
         assert world.node.store.count(keys.GROUPS) == 0
 
     def test_offsets_of_a_simple_consumer_expire_a_week_after_their_commit(self) -> None:
-        world = world_with_topics()
+        world = world_with_topics(**SHORT_WEEK)
         commit_offsets(world.client(), "g", {("t", 0): 1})
         self.later(world, 4)
         commit_offsets(world.client(), "g", {("t", 1): 2})
@@ -299,7 +304,7 @@ class TestExpiry:
         assert committed(world.client(), "g") == {}
 
     def test_stable_group_loses_offsets_of_unsubscribed_topics(self) -> None:
-        world = world_with_topics()
+        world = world_with_topics(**SHORT_WEEK)
         member = Member(world.client(), "g", "t", session_timeout_ms=1_800_000).settle()
         member.commit({("t", 0): 1, ("u", 0): 2})
         self.later(world, 7.1, member)
@@ -307,7 +312,7 @@ class TestExpiry:
         assert list_groups(world.client()) == {"g": ("consumer", "Stable", "classic")}
 
     def test_other_groups_with_members_lose_nothing(self) -> None:
-        world = world_with_topics()
+        world = world_with_topics(**SHORT_WEEK)
         worker = Member(
             world.client(), "w", protocol_type="connect", metadata=b"w", session_timeout_ms=1_800_000
         ).settle()
@@ -316,7 +321,7 @@ class TestExpiry:
         assert committed(world.client(), "w") == {("t", 0): 1}
 
     def test_open_transaction_keeps_its_offsets_and_their_group(self) -> None:
-        world = SimNode(transaction_max_timeout_ms=2_000_000_000)
+        world = SimNode(transaction_max_timeout_ms=2_000_000_000, **SHORT_WEEK)
         create_topic(world.client(), "t", 2)
         member = Member(world.client(), "g", "t").settle()
         member.commit({("t", 0): 1, ("t", 1): 1})
