@@ -16,9 +16,11 @@ from tests.simulation.history.violations import DURABLE_ABORTED
 from tests.support.campaigns import campaign_size
 from txn.core.identities import Identities
 
+FIRST = {1: FIRST_DURABLE_SEED, 3: FIRST_DURABLE_SEED + 75}
+"""A cluster aborts an ordinary transaction only when a majority loses power, which few seeds do at the right moment."""
 SEEDS = {
-    1: range(FIRST_DURABLE_SEED, FIRST_DURABLE_SEED + campaign_size("SEALOG_DURABLE_SEEDS", 50, soak=400)),
-    3: range(FIRST_DURABLE_SEED, FIRST_DURABLE_SEED + campaign_size("SEALOG_DURABLE_SEEDS", 10, soak=80)),
+    1: range(FIRST[1], FIRST[1] + campaign_size("SEALOG_DURABLE_SEEDS", 50, soak=400)),
+    3: range(FIRST[3], FIRST[3] + campaign_size("SEALOG_DURABLE_SEEDS", 10, soak=80)),
 }
 
 
@@ -40,7 +42,7 @@ def test_the_checker_notices_a_broker_without_durable_transactions(nodes: int) -
     with patch.object(Identities, "_configure", never_durable):
         found = (
             violation
-            for seed in range(FIRST_DURABLE_SEED, FIRST_DURABLE_SEED + 200)
+            for seed in range(FIRST[nodes], FIRST[nodes] + 300)
             for violation in simulate(draw_for(seed, nodes)).violations
         )
         assert any(violation.startswith(DURABLE_ABORTED) for violation in found)

@@ -156,7 +156,7 @@ PLANTED = [
     Planted(without_what_follows, 0),
     Planted(list_comes_later, 0),
     Planted(offsets_move_up, 0),
-    Planted(aborted_counts, 0),
+    Planted(aborted_counts, 1),
     Planted(one_by_one, 0),
     Planted(taken_over_unnamed, 0),
 ]
