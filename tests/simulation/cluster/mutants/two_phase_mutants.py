@@ -56,9 +56,12 @@ def misses_what_another_term_took():
     close = Participants.close
 
     def mutant(self, transaction, done, *, commit):
+        def closed(error):
+            transaction.durable = durable
+            done(error)
+
         durable, transaction.durable = transaction.durable, False
-        close(self, transaction, done, commit=commit)
-        transaction.durable = durable
+        close(self, transaction, closed, commit=commit)
 
     return patch.object(Participants, "close", mutant)
 
