@@ -1,7 +1,8 @@
-"""`./run counts`: how many instructions of the interpreter the broker spends on an operation.
+"""`./run counts`: counts the bytecode instructions that the broker executes per operation.
 
-Whole brokers in virtual time, so a count is the same on every machine and under any load, for one minor version of
-Python. What the broker calls in libraries counts where that is Python; what is done in C or by the kernel does not.
+Brokers run in virtual time, so for a given minor version of Python the counts are the same on every machine and
+under any
+load. Python code in libraries is counted; C code and the kernel are not.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ Operation = Callable[[], None]
 
 
 class Client:
-    """Of a topic `t`, by the requests that the Java client sends: one to each leader, transactions v2."""
+    """Works on topic `t` with the requests that the Java client sends: one per leader, with transactions v2."""
 
     def __init__(self, partitions: int, nodes: int = 1) -> None:
         if nodes == 1:
@@ -70,7 +71,7 @@ class Client:
         return answer
 
     def leave_open(self) -> Operation:
-        """Another producer's transaction in all partitions; what commits it."""
+        """Open another producer's transaction on all partitions, and return a function that commits it."""
         other = self._init("other")
         self._begin("other", other)
         return partial(self._commit, "other", other)
@@ -109,7 +110,7 @@ OPERATIONS: dict[str, Callable[[], Operation]] = {
 
 
 def count(operation: Operation) -> Counter[CodeType]:
-    """By function, of `TIMES` operations and what else the broker does meanwhile, after some that fill caches."""
+    """Count instructions by function over `TIMES` operations, background work included, after a warm-up."""
     for _ in range(10):
         operation()
     # Keyed by id, because hashing a code object takes longer than the instruction that is counted.
@@ -149,7 +150,7 @@ def count(operation: Operation) -> Counter[CodeType]:
 
 
 def recorded() -> dict[str, dict[str, int]]:
-    """By version of Python, and operation."""
+    """Return the recorded counts, by Python version and operation."""
     return json.loads(TABLE.read_text(encoding="utf-8"))
 
 

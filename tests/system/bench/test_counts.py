@@ -1,4 +1,4 @@
-"""No operation costs more instructions than is on record, nor so many less that the record guards nothing."""
+"""No operation exceeds its recorded instruction count, or falls so far below it that the record is stale."""
 
 from __future__ import annotations
 
@@ -26,6 +26,6 @@ def test_an_operation_costs_what_is_on_record(name: str) -> None:
 
 def test_a_batch_that_is_checked_twice_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     twice = eval("lambda *a, **k: [once(*a, **k), once(*a, **k)][0]", {"once": produce.validate_batch})
-    monkeypatch.setattr(produce, "validate_batch", twice)  # by eval: what is a test's code is not counted
+    monkeypatch.setattr(produce, "validate_batch", twice)  # built with eval, because test code is not counted
     with pytest.raises(AssertionError, match="says where they go"):
         hold_to_the_record("transaction, 50 partitions")

@@ -1,4 +1,4 @@
-"""What a count of one operation does not show: work that grows with the past, garbage, flushes that nobody needs."""
+"""Costs that per-operation counts miss: work that grows with history, garbage, and unnecessary flushes."""
 
 from __future__ import annotations
 

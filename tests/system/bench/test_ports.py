@@ -1,4 +1,4 @@
-"""Ports for servers that are started again at the same place."""
+"""Port allocation for servers that restart on the same port."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_a_port_that_is_taken_is_not_given(monkeypatch: pytest.MonkeyPatch, kind
 
 
 def test_another_process_gets_none_of_them_though_nobody_listens():
-    """It took the port of a node that was down, and two clusters of tests spoke with each other."""
+    """Otherwise another process could take the port of a stopped node, and two test clusters would connect."""
     mine = {ports.free_port() for _ in range(300)}
     script = "from broker.testing.ports import free_port; print(*(free_port() for _ in range(300)))"
     others = subprocess.check_output([sys.executable, "-c", script], cwd=CHECKOUT).split()

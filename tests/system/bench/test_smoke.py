@@ -1,4 +1,4 @@
-"""Every workload and figure of bench/ runs, at the smallest size, and reports what it promises."""
+"""Every workload and figure in bench/ runs at its smallest size and produces a complete report."""
 
 from __future__ import annotations
 
@@ -28,15 +28,15 @@ from tests.support.shim import require
 pytestmark = pytest.mark.xdist_group("bench")
 
 BESIDE_KAFKA = ("end-to-end", "bulk") if os.environ.get(SOAK_VARIABLE) == "1" else ("end-to-end",)
-"""Beside Kafka these alone: its start is what takes the time."""
+"""Only these workloads run against Kafka too, because starting Kafka is slow."""
 
 IN_TESTS_SPARK = "spark"
-"""Where a session is that it can share."""
+"""This workload is tested with the Spark tests, where it can share their session."""
 
 
 @pytest.fixture(scope="module")
 def load() -> Iterator[JavaLoad]:
-    """One JVM for all: its start is most of what a workload of this size takes."""
+    """One JVM for all tests, because JVM startup dominates workloads of this size."""
     require_kafka()
     with JavaLoad() as load:
         yield load

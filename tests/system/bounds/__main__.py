@@ -1,8 +1,8 @@
-"""What others feel of a client that misbehaves: p50 and p99 of a produce with acks=all, without it and beside it.
+"""Measures p50 and p99 latency of an acks=all produce, with and without a misbehaving client.
 
     python -m tests.system.bounds [--seconds N] [--only NAME]
 
-Figures, not a test: it prints them.
+This is not a test; it only prints the results.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.system.bounds.nuisances import NUISANCES, Nuisance, misbehave, nothin
 
 
 def measure(nuisance: Nuisance, seconds: float) -> tuple[int, float, float]:
-    """How many, p50 and p99 in ms."""
+    """Return the number of writes, and their p50 and p99 latency in milliseconds."""
     with (
         tempfile.TemporaryDirectory() as folder,
         BrokerProcess(Path(folder) / "data") as broker,

@@ -1,4 +1,4 @@
-"""Clients that misbehave, each a process of its own beside the one that measures."""
+"""Misbehaving clients ("nuisances"). Each runs in a separate process from the measuring client."""
 
 from __future__ import annotations
 
@@ -16,9 +16,11 @@ from tests.support.raw_batches import batch
 from tests.support.raw_kafka import ConnectionClosed, RawKafka, api_key, encode_request
 
 Nuisance = Callable[[str, Event], None]
-"""Gets the broker's address, HOST:PORT, and goes on until it is told to stop."""
+"""Takes the broker's HOST:PORT and runs until the event is set."""
 NICENESS = 10
-"""Of the client that misbehaves: what is measured is what it does to the broker, not how many cores there are."""
+"""The misbehaving client runs at low priority, so that results show its effect on the broker and not CPU
+contention.
+"""
 
 
 def nothing(_: str, stop: Event) -> None:
@@ -34,7 +36,7 @@ def idle_connections(address: str, stop: Event) -> None:
 
 
 def slow_reader(address: str, stop: Event) -> None:
-    """Asks for 8 MiB each, hundreds of times, and reads nothing."""
+    """Send hundreds of 8 MiB fetches and never read the responses."""
     while not stop.is_set():
         with contextlib.suppress(OSError, ConnectionClosed), RawKafka(address, timeout_s=1) as raw:
             for _ in range(500):
@@ -76,7 +78,7 @@ def slow_reader(address: str, stop: Event) -> None:
 
 
 def many_ids(address: str, stop: Event) -> None:
-    """One transactional id after the other, each with a transaction that is never ended."""
+    """Keep creating transactional ids, each with a transaction that is never ended."""
     number = 0
     with RawKafka(address) as raw:
         while not stop.is_set():
@@ -96,12 +98,12 @@ def many_ids(address: str, stop: Event) -> None:
 LARGE_BYTES = 100 << 20
 PIECE = bytes(1 << 20)
 BACKOFF_S = 0.05
-"""Of Kafka's clients between two connections (reconnect.backoff.ms)."""
+"""Kafka clients' default reconnect.backoff.ms."""
 LARGE_BATCH = batch([bytes(1_000_000)])
 
 
 def large_requests(address: str, stop: Event) -> None:
-    """100 MB each, of nothing: the broker closes the connection, and the client tries again as clients do."""
+    """Send meaningless 100 MB requests, reconnecting like a real client when the broker closes the connection."""
     while not stop.is_set():
         with contextlib.suppress(OSError, ConnectionClosed), RawKafka(address) as raw:
             raw.send_bytes(struct.pack(">i", LARGE_BYTES))
@@ -111,7 +113,7 @@ def large_requests(address: str, stop: Event) -> None:
 
 
 def large_batches(address: str, stop: Event) -> None:
-    """Each a produce of one batch of nearly 100 MB, which is refused as too large."""
+    """Produce single batches of nearly 100 MB, which are rejected as too large."""
     with RawKafka(address, timeout_s=60) as raw:
         while not stop.is_set():
             head, size = produce_of_one_batch(LARGE_BYTES)
@@ -124,7 +126,7 @@ def large_batches(address: str, stop: Event) -> None:
 
 
 def many_large_batches(address: str, stop: Event) -> None:
-    """Twenty of those at once; a connection that is closed, since there are too many, comes again."""
+    """Send oversized batches on twenty connections at once, reopening any that the broker closes."""
 
     def one() -> None:
         while not stop.is_set():
@@ -140,7 +142,7 @@ def many_large_batches(address: str, stop: Event) -> None:
 
 
 def dripping_batches(address: str, stop: Event) -> None:
-    """Twenty connections, each with a batch of 100 MB that will be refused, of which a kilobyte comes every 10 ms."""
+    """On each of twenty connections, send an oversized 100 MB batch at one kilobyte per 10 ms."""
     opened = [RawKafka(address) for _ in range(20)]
     for raw in opened:
         head, size = produce_of_one_batch(LARGE_BYTES // 2)
@@ -153,15 +155,18 @@ def dripping_batches(address: str, stop: Event) -> None:
 
 
 def large_produces(address: str, stop: Event) -> None:
-    """Each a produce of 100 batches of a megabyte, which are taken."""
+    """Send valid Produce requests of 100 one-megabyte batches each."""
     with RawKafka(address, timeout_s=60) as raw:
         while not stop.is_set():
             raw.produce("many", dict.fromkeys(range(100), LARGE_BATCH))
 
 
 def produce_of_one_batch(frame_bytes: int) -> tuple[bytes, int]:
-    """The length and all else of a Produce (version 3) for partition 0 of `t` that stands before its records, and the
-    size of these, where the frame is to have so many bytes."""
+    """Build the start of a Produce v3 frame of `frame_bytes` for partition 0 of `t`.
+
+    Returns the bytes that precede the records, including the length prefix, and the size that the records must
+    have.
+    """
     head = (
         struct.pack(">hhih", api_key("produce"), 3, 1, 3) + b"raw" + struct.pack(">hhiih", -1, -1, 1000, 1, 1)
     )
@@ -182,7 +187,7 @@ NUISANCES: dict[str, Nuisance] = {
     "produces of 100 batches": large_produces,
 }
 LARGE = tuple(NUISANCES)[4:]
-"""Those with large requests."""
+"""The nuisances that send large requests."""
 
 
 def misbehave(nuisance: Nuisance, address: str, stop: Event) -> None:

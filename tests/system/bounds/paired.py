@@ -1,11 +1,14 @@
-"""What others feel of large requests, in pairs: alone, beside the nuisance against the broker, and beside the same
-nuisance against a process that reads it and throws it away.
+"""Paired measurements of how large requests affect another client's latency.
 
     python -m tests.system.bounds.paired [--pairs N] [--seconds N] [--only NAME]... [--floor-rest-ms MS]
 
-The last is the floor that no broker gets under on this machine at that rate: the client that misbehaves and the
-kernel's copies are the same, and the broker never sees a byte of it. All of one pair follow each other on the same
-broker, so what else the machine does falls on all of them alike. The ratios are of one pair each.
+Latency is measured alone, with the nuisance sending to the broker, and with the nuisance sending to a process that
+discards
+its data. The last is the floor for any broker on this machine at that rate: client and kernel do the same work, but
+the
+broker sees none of it. The measurements of a pair run back to back on the same broker, so machine noise affects
+them
+alike. Ratios are computed within each pair.
 """
 
 from __future__ import annotations
@@ -35,7 +38,7 @@ REFUSED += struct.pack(">qqi", -1, -1, 0)
 
 
 def discard(listening: socket.socket, rest_s: float) -> None:
-    """Read frames and drop them, and answer each like a refused Produce; a rest after each read."""
+    """Discard frames, responding to each as a rejected Produce, and sleep `rest_s` after each read."""
 
     def serve(client: socket.socket) -> None:
         buffer = bytearray(READ_BYTES)
@@ -61,7 +64,7 @@ def discard(listening: socket.socket, rest_s: float) -> None:
 
 
 def window(raw: RawKafka, seconds: float) -> list[float]:
-    """How long each write with acks=all took, in ms, sorted."""
+    """Return the sorted latencies of acks=all writes, in milliseconds."""
     took = []
     end = time.monotonic() + seconds
     while time.monotonic() < end:

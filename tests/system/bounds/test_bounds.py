@@ -1,7 +1,7 @@
-"""Every limit reached over real sockets: its error, bounded memory, and others who go on meanwhile.
+"""Reaches every limit over real sockets, and checks the error, the memory bound, and that other clients still work.
 
-What the others feel of it, as p99 with and without: python -m tests.system.bounds. SEALOG_BOUNDS_IDS: how many
-transactional ids one client asks for (a million, on demand).
+`python -m tests.system.bounds` measures the effect on other clients' latency. SEALOG_BOUNDS_IDS sets how many
+transactional ids one client requests, for example a million.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def rss_bytes(broker: BrokerProcess) -> int:
 
 @pytest.fixture(autouse=True)
 def others_go_on(broker: BrokerProcess) -> Iterator[None]:
-    """One who was there before, and one who comes after, write and read."""
+    """Check that both an existing client and a new one can write and read."""
     with RawKafka(broker.address) as there:
         yield
         for raw in (there, RawKafka(broker.address)):
@@ -69,7 +69,7 @@ def others_go_on(broker: BrokerProcess) -> Iterator[None]:
 
 
 def test_connections(broker: BrokerProcess) -> None:
-    """2,000 idle ones cost little; the one above the limit is closed, and nobody else."""
+    """2,000 idle connections are cheap, and only the connection above the limit is closed."""
     before = rss_bytes(broker)
     opened: list[socket.socket] = []
     address = ("127.0.0.1", broker.port)
@@ -100,7 +100,7 @@ def _pipelined(raw: RawKafka, requests: list[bytes]) -> list[bytes]:
 
 
 def test_open_transactions_and_a_client_that_opens_and_never_ends(broker: BrokerProcess) -> None:
-    """10,000 open ones, then POLICY_VIOLATION; they take bounded memory, and who ends one makes room."""
+    """After 10,000 open transactions comes POLICY_VIOLATION. Memory is bounded, and ending one frees a slot."""
     before = rss_bytes(broker)
     with RawKafka(broker.address) as raw:
         identities: list[tuple[str, int, int]] = []
@@ -147,7 +147,7 @@ def test_open_transactions_and_a_client_that_opens_and_never_ends(broker: Broker
         name, producer_id, epoch = identities[0]
         assert raw.end_txn(name, producer_id, epoch, commit=False, version=3).error_code is OK
         assert struct.unpack(">h", _pipelined(raw, added[-1:])[0][-2:])[0] == OK
-        # Those who never end are ended by their timeout, or by a successor, who need not wait.
+        # An abandoned transaction is aborted at its timeout, or at once by a new producer with the same id.
         again = [
             encode_request(
                 "init_producer_id",
@@ -162,7 +162,9 @@ def test_open_transactions_and_a_client_that_opens_and_never_ends(broker: Broker
 
 
 def test_many_transactional_ids(broker: BrokerProcess) -> None:
-    """Up to the limit, each for some hundred bytes; then POLICY_VIOLATION, and who is there goes on."""
+    """Each id costs a few hundred bytes. Above the limit, new ids get POLICY_VIOLATION and existing ones still
+    work.
+    """
     before = rss_bytes(broker)
     with RawKafka(broker.address) as raw:
         codes: list[int] = []
@@ -184,14 +186,14 @@ def test_many_transactional_ids(broker: BrokerProcess) -> None:
         assert set(codes) == {OK, ErrorCode.policy_violation}
         allowed = codes.count(OK)
         assert codes == [OK] * allowed + [ErrorCode.policy_violation] * (len(codes) - allowed)
-        # As many are there before as other tests of this module have left.
+        # Other tests in this module may have left ids behind.
         assert IDS - 10 <= allowed <= OPEN + IDS
         assert RawTransactions(raw, "id-0").produce("t", [b"x"]).error_code is OK
     assert rss_bytes(broker) - before < 16 * MIB + allowed * 4 * 1024
 
 
 def test_producers_of_a_topic(broker: BrokerProcess) -> None:
-    """Idempotent producers without end, all of them busy: THROTTLING_QUOTA_EXCEEDED, and memory stays."""
+    """An unbounded number of active idempotent producers gets THROTTLING_QUOTA_EXCEEDED, and memory stays bounded."""
     with RawKafka(broker.address) as raw:
         raw.create_topic("busy", 1)
         codes = []
@@ -203,13 +205,13 @@ def test_producers_of_a_topic(broker: BrokerProcess) -> None:
                 before = rss_bytes(broker)
         assert codes == [OK] * 500 + [ErrorCode.throttling_quota_exceeded] * 300
         assert rss_bytes(broker) - before < 8 * MIB
-        # Those that are remembered go on.
+        # Producers that the broker already tracks can continue.
         data = batch([b"y"], pid=1_000_000, epoch=0, sequence=1)
         assert raw.produce("busy", {0: data})[0].error_code is OK
 
 
 def test_a_slow_reader_that_never_drains(broker: BrokerProcess) -> None:
-    """It asks for much, pipelined, and reads nothing: the broker holds no more for it than its limit allows."""
+    """A client pipelines large fetches and reads nothing. The broker buffers no more for it than its limit allows."""
     with RawKafka(broker.address) as raw:
         for _ in range(24):
             assert raw.produce("t", {2: batch([bytes(900_000)])})[2].error_code is OK
@@ -256,7 +258,9 @@ def test_a_slow_reader_that_never_drains(broker: BrokerProcess) -> None:
 
 
 def test_a_request_of_100_mb_and_one_above(broker: BrokerProcess) -> None:
-    """The largest that is allowed is read and refused by what is in it; one byte more closes the connection at once."""
+    """A request of the maximum size is read and rejected for its content. One byte more closes the connection at
+    once.
+    """
     before = rss_bytes(broker)
     limit = 100 * MIB
     with RawKafka(broker.address, timeout_s=60) as raw:
@@ -271,12 +275,12 @@ def test_a_request_of_100_mb_and_one_above(broker: BrokerProcess) -> None:
     with RawKafka(broker.address) as raw:
         raw.send_bytes(struct.pack(">i", limit + 1))
         assert raw.is_closed_by_peer()
-    # Piece by piece, in turns after the answer: what the request took is given back.
+    # The request's memory is released gradually, in event-loop iterations after the response.
     eventually(lambda: rss_bytes(broker) - before < 32 * MIB, "memory given back")
 
 
 def test_a_batch_of_100_mb_is_too_large(broker: BrokerProcess) -> None:
-    """It is refused by its size, and the connection goes on."""
+    """The batch is rejected for its size, and the connection stays usable."""
     with RawKafka(broker.address, timeout_s=60) as raw:
         head, size = produce_of_one_batch(100 * MIB)
         raw.send_bytes(head + struct.pack(">qiib", 0, size - 12, -1, 2))
@@ -288,7 +292,9 @@ def test_a_batch_of_100_mb_is_too_large(broker: BrokerProcess) -> None:
 
 
 def test_batches_that_will_be_refused_take_no_memory(broker: BrokerProcess) -> None:
-    """Five at once, of which 20 MB each have come: others write meanwhile, and each hears in the end what it should."""
+    """Five oversized batches stall after 20 MB each. Other clients keep writing, and each batch finally gets its
+    error.
+    """
     before = rss_bytes(broker)
     opened = [RawKafka(broker.address, timeout_s=60) for _ in range(5)]
     piece = bytes(4 * MIB)
@@ -318,20 +324,24 @@ def test_100_batches_of_a_megabyte_are_taken(broker: BrokerProcess) -> None:
 
 
 def test_a_request_without_records_has_a_smaller_limit(broker: BrokerProcess) -> None:
-    """Its connection is closed as soon as it says what it is."""
+    """The connection is closed as soon as the header reveals the request type."""
     with RawKafka(broker.address) as raw:
         raw.send_bytes(struct.pack(">ihh", 100 * MIB, api_key("metadata"), 4))
         assert raw.is_closed_by_peer()
 
 
 def test_all_large_requests_together_have_a_limit(broker: BrokerProcess) -> None:
-    """1 GiB: of eleven of 100 MB that arrive at once one is closed, and there is room again when others have gone."""
+    """The limit is 1 GiB: one of eleven concurrent 100 MB requests is closed, and space frees up when others
+    finish.
+    """
     head, _ = produce_of_one_batch(100 * MIB)
     opened: list[RawKafka] = []
 
     def arriving() -> int:
-        """Eleven are sent; how many are not closed. In whatever order they are read, and what requests before took is
-        given back in the course of time."""
+        """Start eleven requests and return how many connections stay open.
+
+        The broker may read them in any order, and releases the memory of earlier requests gradually.
+        """
         while len(opened) < 11:
             opened.append(RawKafka(broker.address))
             opened[-1].send_bytes(head)

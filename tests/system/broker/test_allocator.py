@@ -1,4 +1,4 @@
-"""The C library keeps freed memory: what would be a page fault per 4 KiB of every answer is none."""
+"""The C allocator retains freed memory, so large responses do not cause a page fault per 4 KiB."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Compaction by a real process beside a real broker, under stock clients that read on meanwhile."""
+"""Compaction by a real worker process next to a real broker, while stock clients keep consuming."""
 
 from __future__ import annotations
 

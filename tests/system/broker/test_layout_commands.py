@@ -1,4 +1,4 @@
-"""`sealog layout`, `split`, `merge`, `seal` against a real process, and the picture."""
+"""The `sealog layout`, `split`, `merge` and `seal` commands against a real broker, and the layout diagram."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def test_the_picture_says_what_is_under_way() -> None:
 def test_a_merge_is_asked_for_until_it_is_done(
     server: BrokerProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Replicas may have to move first, in a cluster: whoever waited for a while is told how far it is."""
+    """On a cluster, replicas may have to move before a merge, so the command reports progress while it waits."""
     answers = [
         KafkaError(ErrorCode.request_timed_out, "merge of 0-3: 2-3 on 1, 2"),
         KafkaError(ErrorCode.request_timed_out, "merge of 0-3: 2-3 on 0, 1, 2"),

@@ -1,4 +1,4 @@
-"""Stock clients that lag behind retention, and a stranger who reads the files of the running broker meanwhile."""
+"""Stock clients that fall behind retention, while an external reader uses the running broker's files."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_a_reader_behind_retention_is_told_where_the_log_starts(tmp_path: Path) 
         lagging.seek(partition, 1)
         until(lambda: bool(lagging.poll(100)), "nothing was read")
 
-        # The outcomes of the running broker's segments, read from its files alone.
+        # Read the transaction outcomes of the running broker's segments from its files only.
         folder = next((server.data / "topics").iterdir())
         until(lambda: len(list(folder.glob("*.settled"))) == 3, "there are no sidecars")
         found = []

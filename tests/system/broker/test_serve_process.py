@@ -1,4 +1,4 @@
-"""`sealog serve` and `sealog check` as a person meets them: real processes, real folders."""
+"""`sealog serve` and `sealog check` as real processes on real data directories."""
 
 from __future__ import annotations
 
@@ -138,7 +138,7 @@ def test_clean_stop_and_start_keep_everything(broker: BrokerProcess) -> None:
 
 
 def test_check_finds_a_good_folder_good_and_names_what_is_damaged(broker: BrokerProcess) -> None:
-    for _ in range(2):  # what is written later says that the earlier had been flushed
+    for _ in range(2):  # later writes record that the earlier ones were flushed
         produce(broker.address, [b"v" * 1000 for _ in range(10)])
     broker.sigterm()
     good = run("check", str(broker.data))
@@ -167,7 +167,7 @@ def test_help_speaks_of_every_command() -> None:
 
 
 def test_the_command_line_loads_no_messages_before_it_knows_what_to_do() -> None:
-    """They take most of a start, and drag in a testing library unless `serve` keeps it out first."""
+    """The message schemas dominate startup time, and import a testing library unless `serve` blocks it first."""
     check = (
         "import sys, broker.cli.main; print(sorted({'kio', 'hypothesis', 'asyncio'} & sys.modules.keys()))"
     )
@@ -178,7 +178,7 @@ def test_the_command_line_loads_no_messages_before_it_knows_what_to_do() -> None
 
 
 def test_a_broker_alone_imports_nothing_of_a_cluster() -> None:
-    """Each start would wait for modules that it does not use."""
+    """Importing unused cluster modules would slow down every start."""
     program = (
         "import sys; import broker.cli.main, broker.app.serve\n"
         "print([name for name in sys.modules if name.startswith(('broker.replicas.raft', 'broker.app.serve_'))])"

@@ -1,12 +1,12 @@
-"""The broker, the clients and the topics of the behaviour tests.
+"""Broker, client and topic fixtures for the client tests.
 
-Every test that uses `broker` runs twice: on a single broker and on three nodes. Both are started once per test process.
-On three nodes, most combinations of client and scenario are marked `soak`; see `_runs_by_default`.
+Every test that uses `broker` runs twice: on a single broker and on three nodes. Both are started once per test
+process. On
+three nodes, most combinations of client and scenario are marked `soak`; see `_runs_by_default`.
 
-`SEALOG_TEST_BOOTSTRAP=host:port` uses a running
-broker instead, Apache Kafka unless `SEALOG_TEST_BROKER=sealog` says otherwise: the same scenarios must hold
-there, which is what proves the scenarios themselves. Where sealog differs on purpose, a test says
-`sealog_only(reason)`.
+`SEALOG_TEST_BOOTSTRAP=host:port` uses a running broker instead, which is assumed to be Apache Kafka unless
+`SEALOG_TEST_BROKER=sealog` is set. Passing against Kafka validates the scenarios themselves. A test of a deliberate
+difference calls `sealog_only(reason)`.
 """
 
 import itertools
@@ -91,7 +91,7 @@ def single_broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Broker]:
 
 @pytest.fixture
 def sealog_only(broker: Broker) -> Callable[[str], None]:
-    """Called first in a test of a deliberate difference: against Apache Kafka it is left out, and listed."""
+    """Call this first in a test of a deliberate difference. Against Apache Kafka, the test is skipped and reported."""
 
     def check(reason: str) -> None:
         if not broker.is_sealog:
@@ -104,7 +104,7 @@ def sealog_only(broker: Broker) -> Callable[[str], None]:
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """A failure shows what the drivers wrote to their stderr."""
+    """Attach the drivers' stderr to the report of a failed test."""
     report = yield
     if report.failed:
         report.sections += [(f"stderr of {driver.name}", driver.stderr_tail()) for driver in running]

@@ -12,7 +12,7 @@ class Broker(NamedTuple):
     bootstrap: str
     is_sealog: bool
     pid: int | None
-    """Process id, when the process is ours to look into."""
+    """The process id, if the tests started the broker."""
     other_nodes: tuple[str, ...] = ()
     """The addresses of the rest of a cluster. Real clients find them through `bootstrap`."""
 
@@ -30,18 +30,18 @@ class Broker(NamedTuple):
 
 
 class Opened:
-    """The clients of one test: what it opened is closed at its end, also when it failed."""
+    """The clients that one test has opened. They are closed when it ends, even on failure."""
 
     def __init__(self, client: Client, stack: ExitStack) -> None:
         self.client = client
         self._stack = stack
 
     def can(self, feature: str) -> bool:
-        """Whether this client can do what others may lack. For the part of a scenario that needs it."""
+        """Return whether this client supports an optional feature, so that a scenario can skip one of its parts."""
         return feature not in self.client.lacks
 
     def producer(self, **options: object) -> Producer:
-        """Transactional producers come with their transactions initialized."""
+        """Open a producer. A transactional producer is returned already initialized."""
         producer = self.client.producer(**options)  # type: ignore[arg-type]
         self._stack.callback(producer.close)
         if options.get("transactional_id") is not None:

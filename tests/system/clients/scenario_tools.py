@@ -1,4 +1,4 @@
-"""Waiting and counting, shared by the scenarios. Deadlines only catch a hang: nothing here measures time."""
+"""Polling helpers shared by the client scenarios. Deadlines only catch hangs; nothing here measures time."""
 
 import time
 from collections import Counter
@@ -34,7 +34,7 @@ def expect_last_stable_offset(raw: RoutingKafka, topic: str, offset: int, partit
 
 
 def take(consumer: Consumer, count: int) -> list[Record]:
-    """Poll until `count` records came. More than that is a failure of the scenario, and left to it to see."""
+    """Poll until at least `count` records have arrived. The caller is responsible for detecting extra records."""
     found: list[Record] = []
 
     def missing() -> str:
@@ -46,12 +46,12 @@ def take(consumer: Consumer, count: int) -> list[Record]:
 
 
 def polled(consumer: Consumer) -> list[Record]:
-    """What a short poll gives, but for what take_rest wrote."""
+    """Poll briefly and return the records, except the sentinels that take_rest wrote."""
     return [record for record in consumer.poll(0.2) if record.key != END_KEY]
 
 
 def take_until(consumer: Consumer, targets: dict[Partition, int]) -> list[Record]:
-    """Poll until the consumer's own position has reached each target offset; what came on the way."""
+    """Poll until the consumer's position reaches each target offset, and return the records received."""
     found: list[Record] = []
     eventually(
         lambda: all(consumer.position(tp) >= offset for tp, offset in targets.items()),
@@ -62,9 +62,9 @@ def take_until(consumer: Consumer, targets: dict[Partition, int]) -> list[Record
 
 
 def take_rest(clients: Opened, consumer: Consumer, partition: Partition) -> list[Record]:
-    """What is left in a partition up to its present end, seen to be passed by the consumer's position.
+    """Return the remaining records of a partition, once the consumer's position has reached the current end.
 
-    Where a client does not tell its position, a record is written behind the end: whoever reads it has passed the end.
+    If the client does not report its position, a sentinel record is appended, and receiving it proves the same.
     """
     if clients.can("position"):
         return take_until(consumer, {partition: consumer.begin_and_end(partition)[1]})
@@ -91,7 +91,7 @@ def send_all(producer: Producer, partition: Partition, items: Sequence[bytes]) -
 
 
 def transaction(producer: Producer, sends: dict[Partition, Sequence[bytes]], *, commit: bool = True) -> None:
-    """Begin, send, and end. Flushed before the end, so that an aborted transaction has data in the log."""
+    """Run one transaction. It is flushed before it ends, so that an aborted transaction has data in the log."""
     producer.begin()
     for partition, items in sends.items():
         send_all(producer, partition, items)

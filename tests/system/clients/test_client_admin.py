@@ -1,4 +1,4 @@
-"""The administrators of the Python clients: what they ask for happens, and what they are told is so."""
+"""The Python admin clients: their changes take effect, and their descriptions are accurate."""
 
 from collections.abc import Callable
 
@@ -14,7 +14,7 @@ from tests.system.clients.scenario_tools import eventually
 
 
 def filled(broker: Broker, topic: str, group: str, records: int = 10) -> None:
-    """Records in partition 0 of a topic, and a group that has read some of them."""
+    """Write records to partition 0 of a topic, and create a group that has consumed some of them."""
     producer = KafkaProducer(bootstrap_servers=broker.bootstrap)
     for number in range(records):
         producer.send(topic, b"%d" % number, partition=0)

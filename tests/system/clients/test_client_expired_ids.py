@@ -1,8 +1,8 @@
-"""A transactional id that nobody used expires; each client hears so at once, and its successor starts anew.
+"""When an idle transactional id expires, each client gets an error promptly, and a new producer can reuse the id.
 
-redpanda issue 15766: a librdkafka producer whose id has expired is stuck for ever. Apache Kafka would give the old
-identity a new epoch; sealog does not (txn/coordinator/id_expiry.py), so the producer has come to its end, and says
-that.
+In Redpanda issue 15766, a librdkafka producer with an expired id hangs forever. Apache Kafka would give the old
+producer a
+new epoch. sealog does not (txn/coordinator/id_expiry.py), so the producer fails with a fatal error.
 """
 
 import time

@@ -24,12 +24,12 @@ def fill(clients: Opened, name: str, per_partition: int, *, first: int = 0) -> N
 
 
 def poll_all(members: Sequence[Consumer]) -> list[Record]:
-    """Every member must be polled: that is where clients rejoin their group."""
+    """Poll every member, because clients rejoin their group only during a poll."""
     return [record for member in members for record in member.poll(0.05)]
 
 
 def settle(members: Sequence[Consumer], sizes: Sequence[int]) -> list[Record]:
-    """Poll until the members hold this many partitions each, none held twice; what they read on the way."""
+    """Poll until the members own `sizes` partitions without overlap, and return the records read meanwhile."""
     found: list[Record] = []
 
     def done() -> bool:
@@ -116,7 +116,7 @@ def test_a_group_without_members_keeps_offsets_of_assigned_readers(
 def test_a_static_member_comes_back_to_its_partitions(
     clients: Opened, topic: TopicFactory, unique: Unique
 ) -> None:
-    """It restarts within its session: nobody else's assignment moves, and it gets its own again (KIP-345)."""
+    """A static member that restarts within its session gets its partitions back, without a rebalance (KIP-345)."""
     name, group = topic(partitions=PARTITIONS), unique("group")
     stays = clients.consumer(group=group, instance_id="stays", session_timeout_ms=30_000)
     stays.subscribe(name)
@@ -169,7 +169,7 @@ def test_offsets_of_an_aborted_transaction_are_not_committed(
     producer.send(output, 0, b"yes")
     producer.send_offsets(consumer, {partition: 7})
     producer.commit()
-    # Apache Kafka applies them after it has answered the commit: aiokafka asks without require_stable.
+    # Apache Kafka applies the offsets after the commit response, and aiokafka does not set require_stable.
     eventually(lambda: consumer.committed(partition) == 7, "the committed offset")
 
     producer.begin()
@@ -216,7 +216,7 @@ class Loop:
 def test_exactly_once_loop_with_redo(
     clients: Opened, topic: TopicFactory, unique: Unique, crash: str
 ) -> None:
-    """Every third transaction fails: aborted, or left open by a loop that its successor fences."""
+    """Every third transaction fails: it is aborted, or left open by a loop that its successor then fences."""
     name, output, group = topic(partitions=PARTITIONS), (topic(), 0), unique("group")
     transactional_id = unique("tx")
     fill(clients, name, 30)
@@ -253,7 +253,7 @@ def test_exactly_once_loop_with_redo(
 
 
 def keep_part(consumer: Consumer, records: Sequence[Record], size: int = 17) -> list[Record]:
-    """Work on a part of what a poll gave, so that there are many transactions; seek back for the rest."""
+    """Keep only part of a poll's records and seek back for the rest, so that the test runs many transactions."""
     kept = list(records[:size])
     ends = next_offsets(kept)
     for record in records[size:]:

@@ -1,7 +1,8 @@
-"""What Apache Kafka's own Java client does that the scenarios of all clients leave out.
+"""Features of Apache Kafka's Java client that the common scenarios do not cover.
 
-It alone of the clients here uses transactions v2 (KIP-890), rebalances cooperatively (KIP-429) and fences by group
-metadata what it does not fence by transactional id (KIP-447). Like all tests here these hold on Apache Kafka too.
+These are transactions v2 (KIP-890), cooperative rebalancing (KIP-429) and fencing by group metadata (KIP-447). Like
+all
+client tests, these also pass against Apache Kafka.
 """
 
 import os
@@ -37,7 +38,7 @@ def java(broker: Broker) -> Iterator[Opened]:
 
 @shows("transactions v2 (KIP-890)", client=Java.name)
 def test_it_uses_transactions_v2(tmp_path: Path) -> None:
-    """No partition is added by a request of its own, and every end gives the next epoch."""
+    """The client sends no AddPartitionsToTxn, and every EndTxn bumps the epoch."""
     port = free_port()
     with ExitStack() as stack:
         recorder = stack.enter_context(ApiRecorder(port))
@@ -80,7 +81,7 @@ def test_it_uses_transactions_v2(tmp_path: Path) -> None:
         assert recorder.versions(END_TXN) == {5}
         assert recorder.versions(TXN_OFFSET_COMMIT) == {5}
         assert min(recorder.versions(PRODUCE)) >= 12
-        # From version 4 on it is a request between brokers: Apache Kafka's sends it to itself, through here too.
+        # Versions 4 and later are inter-broker requests. Apache Kafka sends them to itself through this proxy.
         assert all(version >= 4 for version in recorder.versions(ADD_PARTITIONS))
         assert not recorder.versions(ADD_OFFSETS)
 
@@ -92,7 +93,7 @@ def refusal(call: Callable[[], object]) -> str:
 
 
 def test_a_fenced_producer_hears_so_when_it_aborts(java: Opened, topic: TopicFactory, unique: Unique) -> None:
-    """What a fenced write is told, it might be told after a timeout too: only the abort knows."""
+    """A fenced write gets the same error as a timed-out one, so only the abort reveals the fencing."""
     name, transactional_id = topic(), unique("tx")
     first = java.producer(transactional_id=transactional_id)
     java.producer(transactional_id=transactional_id)
@@ -121,7 +122,7 @@ def test_work_goes_on_after_a_timeout(
         producer.send(name, 0, b"more of it")
         assert refusal(producer.flush) == "InvalidProducerEpochException"
     if first_call == "commit":
-        # A commit that comes too late is the end of this producer, though not of its id. (KAFKA-20785)
+        # A late commit is fatal for this producer, but its transactional id stays usable (KAFKA-20785).
         late = "ProducerFencedException" if broker.is_sealog else "InvalidTxnStateException"
         assert refusal(producer.commit) == late
         assert refusal(producer.abort) == (
@@ -147,7 +148,7 @@ GROUPS = {
 def test_a_member_that_was_replaced_commits_no_offsets(
     java: Opened, topic: TopicFactory, unique: Unique, kind: str
 ) -> None:
-    """Each member has a transactional id of its own; what fences one is that its group went on without it (KIP-447)."""
+    """Each member has its own transactional id, so only the group's rebalance fences the old one (KIP-447)."""
     name, output, group = topic(partitions=PARTITIONS), topic(), unique("group")
     fill(java, name, 5)
     slow = java.consumer(group=group, config={"max.poll.interval.ms": "1500", **GROUPS[kind]})
@@ -173,7 +174,7 @@ def test_a_member_that_was_replaced_commits_no_offsets(
         other.send(output, 0, b"out " + record.value)
     other.send_offsets(quick, next_offsets(again))
     other.commit()
-    # The slow one comes back, and its producer may go on.
+    # The slow member rejoins, and its producer is still usable.
     settle([slow, quick], [2, 2])
     transaction(producer, {(output, 0): [b"of the next round"]})
     reader = java.consumer()
@@ -185,7 +186,7 @@ def test_a_member_that_was_replaced_commits_no_offsets(
 
 
 def told(consumer: Any) -> list[tuple[str, int]]:
-    """What the consumer's rebalance listener heard: (what, of how many partitions), without the empty calls."""
+    """Return the rebalance listener's non-empty callbacks as (callback, partition count)."""
     assert isinstance(consumer, RemoteConsumer)
     return [(what, len(pairs)) for what, pairs in consumer.handle.call("rebalances") if pairs]
 
@@ -196,7 +197,7 @@ def told(consumer: Any) -> list[tuple[str, int]]:
 def test_what_a_member_gives_away_when_another_comes(
     java: Opened, topic: TopicFactory, unique: Unique, kind: str, revoked: int
 ) -> None:
-    """All of it, of the eager protocol; what the other gets and nothing else, of the cooperative ones (KIP-429)."""
+    """Eager rebalancing revokes all partitions. Cooperative rebalancing revokes only those that move (KIP-429)."""
     name, group = topic(partitions=PARTITIONS), unique("group")
     first = java.consumer(group=group, config=GROUPS[kind])
     first.subscribe(name)

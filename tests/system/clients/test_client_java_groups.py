@@ -1,5 +1,4 @@
-"""The group scenarios once more with the Java client's other ways to share: cooperative rebalancing (KIP-429), and
-the new group protocol (KIP-848), in which it has another consumer inside than librdkafka's."""
+"""Reruns the group scenarios with the Java client's cooperative rebalancing (KIP-429) and KIP-848 consumer."""
 
 import contextlib
 from collections.abc import Callable, Iterator
@@ -42,7 +41,7 @@ SHOWN = {"cooperative": "cooperative rebalancing", "new": "groups of KIP-848"}
 
 
 class Sharing(Java):
-    """Consumers that share in one of the ways of GROUPS, in the driver of all Java clients."""
+    """A Java client variant that uses one of the GROUPS settings. It shares the driver of all Java clients."""
 
     def __init__(self, bootstrap: str, kind: str) -> None:
         super().__init__(bootstrap)
@@ -80,7 +79,7 @@ def clients(request: pytest.FixtureRequest, broker: Broker) -> Iterator[Opened]:
 def test_one_after_the_other_changes_its_protocol(
     java: Opened, topic: Callable[..., str], unique: Callable[[str], str], old: str
 ) -> None:
-    """A rolling upgrade to the new protocol, and back again, while records come: all of them are read."""
+    """A rolling upgrade to the KIP-848 protocol and back, under load. Every record is consumed."""
     name, group = topic(partitions=PARTITIONS), unique("group")
     members: list[Consumer] = []
     read: list[Record] = []
@@ -90,7 +89,7 @@ def test_one_after_the_other_changes_its_protocol(
         read.extend(found)
         for member in members:
             mine = {at: end for at, end in next_offsets(found).items() if at in member.assignment()}
-            with contextlib.suppress(DriverRefused):  # it may be another's by now
+            with contextlib.suppress(DriverRefused):  # the partition may have been reassigned
                 member.commit(mine)
 
     written = 0

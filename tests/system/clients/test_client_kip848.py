@@ -1,7 +1,8 @@
-"""The new consumer group protocol (KIP-848) through librdkafka: what holds for classic groups, and more.
+"""The KIP-848 consumer group protocol with librdkafka.
 
-The scenarios of `test_client_groups` are run once more with it, against the broker of the session. Those here that
-kill the broker start their own; like all tests here they hold on Apache Kafka too.
+The scenarios of `test_client_groups` are rerun against the shared broker. Tests that kill the broker start their
+own. Like
+all client tests, these also pass against Apache Kafka.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ class NewConsumer(ConfluentConsumer):
 
 
 class NewProtocol(Confluent):
-    """librdkafka with group.protocol=consumer. Sessions and heartbeats are the broker's business then."""
+    """librdkafka with group.protocol=consumer. The broker then controls session timeouts and heartbeat intervals."""
 
     name = "confluent-kafka, new protocol"
     shows = "groups of KIP-848"
@@ -136,7 +137,7 @@ def test_a_pattern_takes_topics_as_they_come(clients: Opened, raw: RawKafka, uni
 
 
 def refusal(consumer: Consumer) -> str:
-    """What librdkafka says of the fatal error that its first heartbeats bring."""
+    """Return librdkafka's report of the fatal error caused by its first heartbeats."""
     with pytest.raises(confluent_kafka.KafkaException) as refused:
         eventually(lambda: False, "an error", step=lambda: consumer.poll(0.1))
     assert refused.value.args[0].code() == confluent_kafka.KafkaError._FATAL
@@ -145,7 +146,7 @@ def refusal(consumer: Consumer) -> str:
 
 def test_a_pattern_that_is_none_is_an_error(clients: Opened, unique: Unique) -> None:
     consumer = clients.consumer(group=unique("group"))
-    consumer.subscribe(r"^(a)\1.*")  # librdkafka itself would take it
+    consumer.subscribe(r"^(a)\1.*")  # librdkafka itself accepts this pattern
     assert "The regular expression is not valid" in refusal(consumer)
 
 
@@ -159,7 +160,7 @@ def test_an_assignor_nobody_has_is_an_error(clients: Opened, topic: TopicFactory
 def test_one_after_the_other_changes_its_protocol(
     clients: Opened, broker: Broker, raw: RawKafka, topic: TopicFactory, unique: Unique
 ) -> None:
-    """A rolling upgrade, and back again, while records come: all of them are read."""
+    """A rolling upgrade and downgrade under load. Every record is consumed."""
     name, group = topic(partitions=PARTITIONS), unique("group")
     read: list[Record] = []
     written = 0
@@ -172,7 +173,8 @@ def test_one_after_the_other_changes_its_protocol(
             read.extend(found)
             for member in members:
                 mine = {at: end for at, end in next_offsets(found).items() if at in member.assignment()}
-                with contextlib.suppress(confluent_kafka.KafkaException):  # it may be another's by now
+                # the partition may have been reassigned
+                with contextlib.suppress(confluent_kafka.KafkaException):
                     member.commit(mine)
 
         for protocol in (old, old, clients, clients, old, old):
@@ -225,9 +227,10 @@ def test_members_go_on_after_a_kill(opened: Opened, server: ServerProcess, uniqu
 def test_a_transaction_with_offsets_over_a_kill(
     opened: Opened, server: ServerProcess, unique: Unique
 ) -> None:
-    """Consume, transform, produce; the broker dies between the offsets and the commit, which holds all the same.
+    """The broker is killed between sending the offsets and committing, and the commit still succeeds.
 
-    Each transaction has its own producer: once a broker died, librdkafka 2.16 sends no group offsets any more.
+    Each transaction uses a new producer, because librdkafka 2.16 stops sending group offsets after a broker has
+    died.
     """
     name, output, group, transactional_id = unique("topic"), unique("output"), unique("group"), unique("tx")
     with RawKafka(server.address) as raw:

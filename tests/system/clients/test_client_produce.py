@@ -1,4 +1,4 @@
-"""What every client can do without transactions: produce, in every compression, and read it back."""
+"""Non-transactional produce and consume with every client and every compression codec."""
 
 from collections.abc import Callable
 
@@ -63,7 +63,7 @@ def test_idempotent_records_come_back_once(clients: Opened, topic: Callable[...,
 
 @shows("plain produce and fetch")
 def test_every_offset_can_be_sought(clients: Opened, topic: Callable[..., str]) -> None:
-    """Also the last offset of a batch: a broker that leaves that batch out loses a record per resume."""
+    """This includes a batch's last offset. A broker that skipped that batch would lose a record on each resume."""
     name = topic()
     producer = clients.producer()
     for size in (1, 4, 2):

@@ -1,7 +1,7 @@
-"""Every client rides over a broker that is killed and started again on its data, and nothing open is lost.
+"""Every client survives a broker kill and restart, and open transactions are not lost.
 
 These tests kill the broker, so they start their own. Against Apache Kafka (SEALOG_TEST_BOOTSTRAP set, without
-SEALOG_TEST_BROKER=sealog) they start an Apache Kafka of their own as well, which takes its time to come back.
+SEALOG_TEST_BROKER=sealog) they start their own Kafka, which restarts slowly.
 """
 
 import os
@@ -48,9 +48,10 @@ def create(server: ServerProcess, name: str, partitions: int) -> str:
 
 
 def kill_and_start(server: ServerProcess, group: str) -> None:
-    """Back when the broker serves again, so that no request of a test meets a missing one.
+    """Kill and restart the broker, and return once it is serving again.
 
-    Apache Kafka answers before it has loaded its groups, which not every client hides: wait for the group's.
+    Apache Kafka responds before it has loaded its groups, which some clients expose, so also wait for `group`'s
+    coordinator.
     """
     server.sigkill()
     server.start()
@@ -65,7 +66,7 @@ def kill_and_start(server: ServerProcess, group: str) -> None:
 
 @shows("survives a broker kill")
 def test_readers_and_writers_ride_over_a_kill(opened: Opened, server: ServerProcess, unique: Unique) -> None:
-    """The reader sees a new leader epoch: it must be able to check its position against it (KIP-320)."""
+    """The consumer sees a new leader epoch and must be able to validate its position against it (KIP-320)."""
     name = create(server, unique("topic"), 2)
     producer = opened.producer(idempotent=opened.can("idempotent"))
     group = unique("group")
@@ -87,7 +88,7 @@ def test_readers_and_writers_ride_over_a_kill(opened: Opened, server: ServerProc
 
 @shows("survives a broker kill")
 def test_an_open_transaction_outlives_a_kill(opened: Opened, server: ServerProcess, unique: Unique) -> None:
-    """The process died, the kernel lived: what was acknowledged is there, and the transaction goes on."""
+    """Acknowledged writes survive a process kill in the page cache, so the transaction can continue."""
     name = create(server, unique("topic"), 1)
     partition = (name, 0)
     producer = opened.producer(transactional_id=unique("tx"))

@@ -45,7 +45,7 @@ def test_committed_transactions_are_read_whole_and_in_order(
 def test_every_compression_inside_transactions(
     clients: Opened, topic: TopicFactory, unique: Unique, compression: str
 ) -> None:
-    """Also next to uncompressed ones, of a predecessor and of a successor with the same transactional id."""
+    """Also mixed with uncompressed transactions from earlier and later producers with the same transactional id."""
     name, transactional_id = topic(), unique("tx")
     for each in ("none", compression, "none"):
         producer = clients.producer(transactional_id=transactional_id, compression=each)
@@ -78,7 +78,7 @@ def test_aborted_run_in_the_middle_is_never_read(
 def test_reader_gets_past_an_aborted_tail(
     clients: Opened, topic: TopicFactory, unique: Unique, committed_before: int
 ) -> None:
-    """Its position reaches the end of the log, from any start, and a later commit reaches it."""
+    """From any start offset, the consumer's position reaches the log end, and it receives a later commit."""
     name = topic()
     partition = (name, 0)
     producer = clients.producer(transactional_id=unique("tx"))
@@ -89,7 +89,7 @@ def test_reader_gets_past_an_aborted_tail(
     consumer = clients.consumer()
     consumer.assign([partition])
     last = committed_before + 11
-    # A broker need not hurry to make aborted records durable, and shows no end beyond what is.
+    # Aborted records may become durable late, and the reported end offset covers only durable data.
     eventually(lambda: consumer.begin_and_end(partition)[1] > last, "the end of the aborted run")
     assert values(take_rest(clients, consumer, partition)) == [b"kept"] * committed_before
 
@@ -219,7 +219,7 @@ def test_a_fenced_producer_can_write_nothing(clients: Opened, topic: TopicFactor
     def write() -> None:
         first.begin()
         first.send(name, 0, b"zombie")
-        # Not flush(): confluent-kafka 2.16.1 answers it with a SystemError once the producer is fenced.
+        # Not flush(): confluent-kafka 2.16.1 raises SystemError from it once the producer is fenced.
         first.commit()
 
     with pytest.raises(Exception) as caught:
@@ -251,7 +251,7 @@ def test_an_idle_open_transaction_is_aborted_by_its_timeout(
 
 @shows("read_committed")
 def test_a_commit_wakes_a_waiting_reader(clients: Opened, topic: TopicFactory, unique: Unique) -> None:
-    """The reader's fetch may wait for twice the time after which the test calls it hung."""
+    """The fetch's maximum wait is twice the test's deadline, so the test passes only if the commit wakes it."""
     name = topic()
     producer = clients.producer(transactional_id=unique("tx"))
     consumer = clients.consumer(
@@ -304,7 +304,7 @@ def test_commits_add_no_offsets(
         if clients.can("position"):
             assert consumer.position(partition) == end
         ends[partition] = end
-    # Lag as every monitor computes it: end offset less committed offset, for the offsets of records read.
+    # Compute lag as monitoring tools do: the end offset minus the offset committed for the consumed records.
     consumer.commit({p: max(r.offset for r in records if r.partition == p[1]) + 1 for p in partitions})
     for partition in partitions:
         assert consumer.committed(partition) == ends[partition]

@@ -1,4 +1,4 @@
-"""What every client really sends is served: each API and version of its requests, taken down by a proxy on the way."""
+"""The broker supports every API version that each client actually sends, as recorded by a proxy."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from tests.system.clients.scenario_tools import take, transaction, values
 from wire.apis import APIS, ApiKey
 
 PRODUCE_AT_LEAST = {client.name: 3 for client in CLIENTS} | {"kafka-clients": 12, "franz-go": 12}
-"""The newest clients write by transactions v2 (KIP-890), where the server has them."""
+"""The lowest Produce version expected of each client. The newest ones use transactions v2 (KIP-890)."""
 
 
 @pytest.fixture(scope="module")
 def recorder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiRecorder]:
-    """A proxy before a broker that gives its clients the proxy's address."""
+    """A proxy in front of a broker that advertises the proxy's address."""
     if "SEALOG_TEST_BOOTSTRAP" in os.environ:
         leave_out(
             "left out: sealog differs from Apache Kafka here on purpose", "it is sealog's table of versions"
@@ -62,7 +62,7 @@ def test_every_request_is_of_a_version_that_is_served(recorder: ApiRecorder, kin
         consumer.commit({(name, 0): 2})
         assert consumer.committed((name, 0)) == 2
 
-    # Of ApiVersions any version is answered: that is how a client finds out.
+    # ApiVersions is exempt: clients use it for version discovery, so any version gets a response.
     asked = {(key, version) for key, version in recorder.sent if key != ApiKey.API_VERSIONS}
     unserved = {
         (key, version)

@@ -1,4 +1,4 @@
-"""The demo finds what it looks for: an auditor that can't fail proves nothing. And it runs, kills included."""
+"""The demo's audit detects each kind of violation, and the demo runs end to end, including the broker kills."""
 
 import subprocess
 import sys
@@ -18,7 +18,7 @@ EXPECTED = Totals(Counter(UA=3, B6=1), Counter(JFK=3, EWR=1), Counter(MIA=4))
 
 
 def honest() -> tuple[Ledger, Seen, Seen]:
-    """Four flights in two transactions, each read in one of stage 2; one aborted; one answer lost."""
+    """A correct run: four flights in two transactions per stage, with one abort and one lost response."""
     ledger = Ledger()
     for report in (
         Report("committed", "flights", 0, "0:1", records=2, flights=2),
@@ -136,7 +136,7 @@ def test_a_lagging_group_is_found() -> None:
 
 
 def test_the_demo_runs_and_holds() -> None:
-    """A small part of the flights, the broker of this checkout, both kills."""
+    """Runs a small subset of the flights against this checkout's broker, with both kills."""
     try:
         data_file()
     except FileNotFoundError as missing:

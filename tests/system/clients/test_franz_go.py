@@ -1,7 +1,8 @@
-"""What franz-go alone has: transactions v2 (KIP-890) in a tight loop, and one client as both ends of a transaction.
+"""Tests specific to franz-go: transactions v2 (KIP-890) in a tight loop, and GroupTransactSession.
 
-Its GroupTransactSession consumes, produces and commits the offsets of what it polled; a rebalance or an abort sets
-it back to what was committed last.
+A GroupTransactSession consumes, produces and commits the polled offsets with one client. A rebalance or an abort
+rewinds
+it to the last committed offsets.
 """
 
 from collections import Counter
@@ -45,13 +46,13 @@ class Session(RemoteConsumer):
         self.producer = RemoteProducer(handle)
 
     def end(self, *, commit: bool) -> bool:
-        """Whether the transaction was committed: where a rebalance got in between it never is."""
+        """End the transaction and return whether it committed. It never commits if a rebalance intervened."""
         committed: bool = self.handle.call("end", commit=commit)
         return committed
 
 
 class Sessions:
-    """Opens sessions of one group and transactional id on one topic; whoever comes later fences who was before."""
+    """Opens sessions with the same group, transactional id and topic. Each new session fences the previous one."""
 
     def __init__(
         self, clients: Opened, stack: ExitStack, name: str, group: str, transactional_id: str
@@ -157,7 +158,7 @@ def test_offsets_are_committed_with_the_transaction_or_not_at_all(
 def test_exactly_once_loop_with_redo(
     clients: Opened, stack: ExitStack, topic: TopicFactory, unique: Unique, crash: str
 ) -> None:
-    """Every third transaction fails: aborted, or left open by a session that its successor fences."""
+    """Every third transaction fails: it is aborted, or left open by a session that its successor then fences."""
     name, output = topic(partitions=PARTITIONS), (topic(), 0)
     fill(clients, name, 30)
     sessions = Sessions(clients, stack, name, unique("group"), unique("tx"))
@@ -186,7 +187,7 @@ def test_exactly_once_loop_with_redo(
 def test_two_sessions_share_and_lose_nothing_when_one_leaves(
     clients: Opened, stack: ExitStack, topic: TopicFactory, unique: Unique
 ) -> None:
-    """A rebalance in the middle of a transaction: it is aborted, and whoever has the partition then does it again."""
+    """A rebalance aborts the open transaction, and the partition's new owner reprocesses its records."""
     name, output, group = topic(partitions=PARTITIONS), (topic(), 0), unique("group")
     fill(clients, name, 30)
     first, second = (Sessions(clients, stack, name, group, unique("tx")).open() for _ in range(2))
@@ -216,7 +217,7 @@ def test_two_sessions_share_and_lose_nothing_when_one_leaves(
 def test_a_session_rides_over_kills(
     opened: Opened, stack: ExitStack, server: ServerProcess, unique: Unique
 ) -> None:
-    """Killed with a transaction open, which goes on and is committed with its offsets."""
+    """The broker is killed during a transaction, which continues and commits with its offsets."""
     name, output, group = unique("topic"), (unique("topic"), 0), unique("group")
     create(server, name, PARTITIONS)
     create(server, output[0], 1)

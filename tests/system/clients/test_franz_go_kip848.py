@@ -1,7 +1,8 @@
-"""The group scenarios once more with franz-go's ServerSideBalancer: the new group protocol (KIP-848).
+"""Reruns the group scenarios with franz-go's opt-in ServerSideBalancer, which uses the KIP-848 protocol.
 
-It has to be asked for; without it this client stays with the classic protocol. A static member of it does not come back
-before its session ends: 1.22.3 leaves with epoch -2 and no instance id, which Apache Kafka refuses as well.
+A static member cannot rejoin before its session expires: franz-go 1.22.3 leaves with epoch -2 and no instance id,
+which
+Apache Kafka rejects too.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ __all__ = (
 
 
 class NewProtocol(FranzGo):
-    """In the driver of all of this client."""
+    """The KIP-848 variant of franz-go. It shares the driver of the other franz-go clients."""
 
     shows = "groups of KIP-848"
 

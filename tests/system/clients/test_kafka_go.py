@@ -1,6 +1,7 @@
-"""kafka-go as the reader of transactions that another client writes: it has none of its own.
+"""kafka-go, which has no transactional producer, consumes transactions that another client writes.
 
-It pays no attention to the control bit: Apache Kafka's markers, and aborted records, reach its applications as data.
+kafka-go ignores the control bit, so on Apache Kafka it delivers markers and aborted records to applications as
+data.
 """
 
 from collections.abc import Callable, Iterator
@@ -43,7 +44,7 @@ def test_it_reads_committed_records_alone_and_gets_past_an_aborted_tail(
     consumer.assign([partition])
     assert [(r.offset, r.value) for r in take(consumer, 3)] == [(0, b"one"), (1, b"two"), (5, b"three")]
 
-    # Nothing visible follows: one control record stands for the run, and takes the reader's position along.
+    # No visible record follows, so one control record replaces the aborted run and advances the position.
     transaction(producer, {partition: [b"no"] * 4}, commit=False)
     assert [(r.offset, r.key) for r in take(consumer, 1)] == [(9, ABORT)]
     assert consumer.position(partition) == 10

@@ -1,8 +1,8 @@
-"""A Kafka Streams application with processing.guarantee=exactly_once_v2: every count comes out once, in order.
+"""A Kafka Streams application with processing.guarantee=exactly_once_v2 emits every count once and in order.
 
-The application (drivers/streams/CountWords.java) hands on each word with its count so far, so whoever reads what is
-committed must find 1, 2, 3 ... for each word: a record that was lost, or counted twice, shows, and so does an output
-that came from a transaction that was aborted.
+The application (drivers/streams/CountWords.java) emits each word with its running count, so a read_committed
+consumer must
+see 1, 2, 3 ... per word. That exposes lost records, duplicates, and output from aborted transactions.
 """
 
 import random
@@ -57,7 +57,7 @@ class Stream:
         self._producer.flush()
 
     def step(self) -> None:
-        """Read what there is. Each count must follow the one before it."""
+        """Read the available output, and check that each count follows the previous one."""
         for record in self._consumer.poll(0.1):
             assert record.key is not None
             assert record.value is not None
@@ -79,7 +79,7 @@ class Stream:
         eventually(done, lambda: f"{goal} counts; came {self.number_read}", step=self.step)
 
     def read_all(self, app: CountWords) -> None:
-        """Everything that was written is counted, and behind it comes nothing."""
+        """Wait until all input is counted, and check that no further output follows."""
         self.read_more(self.written.total() - self.number_read, app)
         assert {word: len(counts) for word, counts in self.read.items()} == self.written
         for partition in range(PARTITIONS):
@@ -101,7 +101,7 @@ class Stream:
         ]
 
     def until_in_a_transaction(self, app: CountWords) -> None:
-        """Write, and read, until the application is at work in a transaction."""
+        """Write and read until the application has an open transaction."""
 
         def busy() -> bool:
             app.check_alive()
@@ -111,7 +111,7 @@ class Stream:
         eventually(busy, "a transaction of the application", step=self.step)
 
     def pause_in_a_transaction(self, app: CountWords) -> None:
-        """Stop the application at work in a transaction, but not in its last steps: it has sent no offsets yet."""
+        """Pause the application during a transaction, before it has sent the transaction's offsets."""
         while True:
             self.until_in_a_transaction(app)
             app.pause()
@@ -136,7 +136,7 @@ def stream(server: ServerProcess, unique: Callable[[str], str]) -> Iterator[Stre
 
 @pytest.fixture
 def app(stream: Stream, tmp_path: Path) -> Iterator[Callable[[str], CountWords]]:
-    """An instance of the application with a state folder of its own, by this name; not started yet."""
+    """Create a named, unstarted application instance with its own state directory."""
     with ExitStack() as stack:
 
         def build(name: str) -> CountWords:
@@ -171,7 +171,7 @@ def test_counts_are_exact_over_kills_of_the_application_and_the_broker(
                 break
             stream.read_more(1, one)
         stream.write(500)
-        # What it left open is for its successor to abort; what it counted after the last commit counts anew.
+        # The successor aborts the open transaction and recounts everything since the last commit.
         stream.read_more(300, one)
         stream.until_in_a_transaction(one)
         server.sigkill()
@@ -184,7 +184,7 @@ def test_counts_are_exact_over_kills_of_the_application_and_the_broker(
             assert changelog["cleanup.policy"] == "compact"
             assert configs(raw, repartition)["cleanup.policy"] == "delete"
             assert configs(raw, repartition)["retention.ms"] == "-1"
-            # It deletes what it has read of its repartition topic itself, by DeleteRecords.
+            # Streams purges consumed records from its repartition topic with DeleteRecords.
             eventually(
                 lambda: any(raw.list_offset(repartition, n, EARLIEST) > 0 for n in range(PARTITIONS)),
                 "the purge of the repartition topic",
@@ -204,10 +204,11 @@ def members(server: ServerProcess, group: str) -> tuple[str, set[str]]:
 def test_an_instance_that_wakes_up_after_its_tasks_were_given_away_adds_nothing(
     server: ServerProcess, stream: Stream, app: Callable[[str], CountWords]
 ) -> None:
-    """It stops in mid-transaction for longer than its session, and another takes its tasks.
+    """An instance pauses in mid-transaction for longer than its session, and another takes over its tasks.
 
-    Its transactional ids are its own, so nobody fences it by them, and its transaction has five minutes: what keeps
-    it from committing is that its member is unknown by now (KIP-447).
+    Its transactional ids are not reused and its transaction timeout is five minutes, so only its unknown member id
+    prevents
+    it from committing (KIP-447).
     """
     with app("first") as first:
         stream.write(300)

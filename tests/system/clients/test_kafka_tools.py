@@ -19,7 +19,9 @@ from wire.records.encoding import Record, build_batch
 
 
 class Served(NamedTuple):
-    """A broker to run the tools on; Apache Kafka where SEALOG_TEST_BOOTSTRAP names one, to prove the tests."""
+    """The broker that the tools run against. With SEALOG_TEST_BOOTSTRAP this is Apache Kafka, to validate the
+    tests.
+    """
 
     tools: KafkaTools
     process: BrokerProcess | None
@@ -45,7 +47,7 @@ def tools(served: Served) -> KafkaTools:
 
 
 def rows(text: str, first_word: str) -> list[list[str]]:
-    """The words of every line that begins with this one."""
+    """Split each line that starts with `first_word` into words."""
     return [line.split() for line in text.splitlines() if line.split()[:1] == [first_word]]
 
 
@@ -278,7 +280,7 @@ def test_transactions(served: Served, tools: KafkaTools, unique: Callable[[str],
         assert raw.list_offset(topic, 0, -1, committed=True) == raw.list_offset(topic, 0, -1)
         assert states()[second] == "Empty", "an InitProducerId came after the abort"
         if served.is_sealog:
-            # Apache Kafka writes a marker and lets the coordinator believe in an open transaction.
+            # Apache Kafka only writes a marker, and its coordinator still considers the transaction open.
             assert states()[first] == "CompleteAbort"
             answer = raw.end_txn(first, *identities[first], commit=True)
             assert answer.error_code is ErrorCode.producer_fenced, "it ended the other way"

@@ -1,4 +1,4 @@
-"""The adapter for clients of other languages itself, against a driver of a few lines that does as it is told."""
+"""Tests of the adapter for non-Python clients, against a minimal scripted driver."""
 
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,4 +1,4 @@
-"""aiokafka, an asyncio client, driven from plain code through a loop in a thread of its own."""
+"""Adapter for aiokafka. Synchronous test code drives it through an event loop in a background thread."""
 
 import asyncio
 import threading
@@ -43,7 +43,7 @@ def _run(coroutine: Coroutine[Any, Any, Any]) -> Any:
 
 
 async def _call(function: Any, *args: Any, **kwargs: Any) -> Any:
-    """Call a plain function on the loop's thread: aiokafka's plain methods are not thread-safe either."""
+    """Call a synchronous function on the loop's thread, because aiokafka's methods are not thread-safe."""
     return function(*args, **kwargs)
 
 
@@ -134,7 +134,7 @@ class AioKafkaConsumer(Consumer):
             _run(self._consumer.seek_to_beginning(*wanted))
 
     def subscribe(self, topic: str) -> None:
-        # Subscribing a started consumer makes it wait for the next poll of the metadata; before is the norm.
+        # Subscribe before starting. A started consumer would wait for its next metadata refresh.
         _run(_call(self._consumer.subscribe, [topic]))
         self._start()
 
@@ -224,6 +224,6 @@ class AioKafka(Client):
         return AioKafkaConsumer(_run(build()), group)
 
     def is_fenced(self, error: BaseException) -> bool:
-        # Its sender may have heard of it before the call: then the call trips over the state that this left.
+        # If the sender task saw the error first, the call fails an assertion on the resulting state instead.
         too_late = isinstance(error, AssertionError) and "TransactionState.FATAL_ERROR ->" in str(error)
         return too_late or isinstance(error, aiokafka.errors.ProducerFenced)

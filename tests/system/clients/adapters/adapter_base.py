@@ -1,8 +1,8 @@
-"""One thin face over each stock Kafka client, so that every scenario is written once.
+"""A thin common interface to the stock Kafka clients, so that each scenario is written once.
 
-An adapter adds nothing to its client: no retries, no waiting beyond what a call itself waits, and the
-client's own exceptions come through (`is_fenced` only classifies them). To add a client: subclass Client,
-Producer and Consumer in a module of its own, and append it to client_adapters.CLIENTS.
+An adapter adds no retries and no waiting, and lets the client's own exceptions through (`is_fenced` only classifies
+them).
+To add a client, subclass Client, Producer and Consumer in a new module and append it to client_adapters.CLIENTS.
 """
 
 from abc import ABC, abstractmethod
@@ -27,7 +27,7 @@ class Record(NamedTuple):
 
 
 class Producer(ABC):
-    """A producer of one client. Times out by its client's own rules."""
+    """A producer. Timeouts are those of the underlying client."""
 
     @abstractmethod
     def init_transactions(self) -> None: ...
@@ -45,11 +45,11 @@ class Producer(ABC):
         key: bytes | None = None,
         headers: Sequence[tuple[str, bytes]] = (),
     ) -> None:
-        """Hand a record to the client; its outcome shows in flush() or commit()."""
+        """Queue a record. A failure is raised by flush() or commit()."""
 
     @abstractmethod
     def flush(self) -> None:
-        """Wait until every record sent has its answer; raises the first failure."""
+        """Wait until every sent record is acknowledged, and raise the first failure."""
 
     @abstractmethod
     def send_offsets(self, consumer: "Consumer", offsets: Mapping[Partition, int]) -> None: ...
@@ -67,7 +67,7 @@ class Producer(ABC):
 class Consumer(ABC):
     @abstractmethod
     def assign(self, partitions: Iterable[Partition], *, from_committed: bool = False) -> None:
-        """Read these from their beginning (or from where the group left off)."""
+        """Read `partitions` from the start, or from the group's committed offsets if `from_committed` is set."""
 
     @abstractmethod
     def subscribe(self, topic: str) -> None: ...
@@ -80,7 +80,7 @@ class Consumer(ABC):
 
     @abstractmethod
     def position(self, partition: Partition) -> int:
-        """The offset that the next fetch asks for (also past records that no application sees)."""
+        """Return the next offset to fetch, which also advances past records that applications never see."""
 
     @abstractmethod
     def commit(self, offsets: Mapping[Partition, int]) -> None: ...
@@ -99,16 +99,16 @@ class Consumer(ABC):
 
 
 class Client(ABC):
-    """The factory of one client's producers and consumers against one broker."""
+    """Creates one client library's producers and consumers for one broker."""
 
     name: ClassVar[str]
     lacks: ClassVar[Mapping[str, str]] = {}
-    """What this client cannot do, and why: a scenario leaves out what it needs of it, or is left out itself."""
+    """Features that this client lacks, with the reason. Scenarios that need one are skipped, wholly or in part."""
 
     elsewhere: ClassVar[frozenset[tuple[str, str]]] = frozenset()
-    """(feature, what is lacking) where tests of this client alone show the feature in the way that it has."""
+    """(feature, missing capability) pairs for which client-specific tests cover the feature instead."""
     shows: str | None = None
-    """What the scenarios show with this variant of a client, in place of what they say."""
+    """The feature that scenarios demonstrate with this client variant, overriding the one that they declare."""
 
     def __init__(self, bootstrap: str) -> None:
         self.bootstrap = bootstrap
@@ -136,4 +136,4 @@ class Client(ABC):
 
     @abstractmethod
     def is_fenced(self, error: BaseException) -> bool:
-        """Whether this is how the client tells an application that another producer took its id."""
+        """Return whether `error` is how this client reports that the producer was fenced."""

@@ -1,4 +1,4 @@
-"""confluent-kafka, which is librdkafka with a Python face."""
+"""Adapter for confluent-kafka, the Python binding of librdkafka."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, ClassVar
@@ -70,14 +70,14 @@ class ConfluentProducer(Producer):
         self._failures.clear()
 
     def close(self) -> None:
-        # The destructor ends its threads and connections; flush() would raise again if it was fenced.
+        # The destructor stops threads and connections. flush() would raise again if the producer was fenced.
         if self._producer is not None:
             self._producer.purge()
             self._producer = None
 
 
 class ConfluentConsumer(Consumer):
-    """librdkafka's position() counts what the application got; its end-of-partition events tell the rest."""
+    """A consumer. librdkafka's position() covers only delivered records, so end-of-partition events supplement it."""
 
     def __init__(self, consumer: confluent_kafka.Consumer) -> None:
         self.consumer = consumer
@@ -99,7 +99,7 @@ class ConfluentConsumer(Consumer):
 
     def poll(self, timeout_s: float) -> list[Record]:
         found = []
-        # consume() waits the whole time for its full number, so wait for one and take what else is there.
+        # consume() blocks until it has the full count, so poll for one record and then take what is ready.
         first = self.consumer.poll(timeout_s)
         messages = [] if first is None else [first, *self.consumer.consume(num_messages=500, timeout=0)]
         for message in messages:
@@ -179,7 +179,7 @@ class Confluent(Client):
     ) -> Consumer:
         config: dict[str, Any] = {
             "bootstrap.servers": self.bootstrap,
-            # librdkafka insists on a group name also where none is used.
+            # librdkafka requires a group id even if no group is used.
             "group.id": group or "unused",
             "isolation.level": isolation,
             "enable.auto.commit": False,

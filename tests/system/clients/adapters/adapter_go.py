@@ -1,4 +1,4 @@
-"""Clients in Go: franz-go, sarama and segmentio's kafka-go, each behind a program of one Go module."""
+"""Adapters for the Go clients franz-go, sarama and kafka-go. Each has a driver program in one Go module."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -19,7 +19,7 @@ class GoClient(RemoteClient):
 
 
 class FranzGo(GoClient):
-    """Its position() is what its control records tell, for which it has to be asked."""
+    """franz-go. Its position() is derived from control records, which it delivers only on request."""
 
     name = "franz-go"
     program = "franz"
@@ -33,7 +33,7 @@ class FranzGo(GoClient):
 
 
 class Sarama(GoClient):
-    """On the newest protocol version it knows. Its transactions are those of the first protocol."""
+    """sarama, with the newest protocol version that it supports. It uses transactions v1."""
 
     name = "sarama"
     program = "sarama"
@@ -46,7 +46,7 @@ class Sarama(GoClient):
 
 
 class KafkaGo(GoClient):
-    """Reads a group through its ConsumerGroup: a Reader with a group tells neither what it holds nor takes a seek."""
+    """kafka-go. Groups use its ConsumerGroup API, because a group Reader neither reports its assignment nor seeks."""
 
     name = "kafka-go"
     program = "kafkago"

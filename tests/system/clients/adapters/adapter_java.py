@@ -1,4 +1,4 @@
-"""Apache Kafka's own client, kafka-clients, in a JVM of its own."""
+"""Adapter for Apache Kafka's Java client, kafka-clients, which runs in a separate JVM."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -9,7 +9,7 @@ from tests.system.clients.adapters.remote import RemoteClient
 
 SOURCES = Path(__file__).parents[1] / "drivers" / "java"
 
-# What the VM itself says, thread dumps and warnings, belongs to stderr: stdout is the protocol's.
+# Send the JVM's own output, such as thread dumps, to stderr, because stdout carries the driver protocol.
 JAVA = ("java", "-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-XX:+DisplayVMOutputToStderr")
 
 

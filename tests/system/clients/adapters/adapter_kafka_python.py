@@ -80,8 +80,8 @@ class KafkaPythonConsumer(Consumer):
 
     def subscribe(self, topic: str) -> None:
         self.consumer.subscribe([topic])
-        # A poll that runs out while 3.0.12 rejoins for news of its topics' partitions loses the assignment for
-        # good. So let there be no news: learn of the partitions before the first join.
+        # kafka-python 3.0.12 loses its assignment permanently if a poll times out during a rejoin caused by new
+        # partition metadata. Fetching the metadata before the first join avoids that rejoin.
         self.consumer.partitions_for_topic(topic)
 
     def seek(self, partition: Partition, offset: int) -> None:

@@ -1,6 +1,7 @@
-"""kafkajs, a client in JavaScript without native parts.
+"""Adapter for kafkajs, a pure JavaScript client.
 
-It reads as a member of a group alone: assign() makes a group of one, of a name of its own where none is given.
+kafkajs can only consume as a group member, so assign() creates a one-member group, with a generated name if none is
+given.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,6 +1,6 @@
-"""Which requests a client really sends, in which versions: a proxy that takes down what goes through it.
+"""A proxy that records the API keys and versions that a client sends.
 
-The broker must advertise the proxy's address, else clients go past it.
+The broker must advertise the proxy's address, or clients will bypass it.
 """
 
 import contextlib

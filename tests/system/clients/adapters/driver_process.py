@@ -1,13 +1,14 @@
-"""The process behind a client of another language: requests in on its stdin, answers out on its stdout.
+"""Runs the driver process of a non-Python client, with requests on its stdin and responses on its stdout.
 
-One JSON object per line each way; bytes are base64 strings, None is null:
+Each message is one line of JSON. Bytes are base64 strings, and None is null:
 
     {"id": 7, "op": "send", "handle": 2, "topic": "t", "partition": 0, "value": "eA==", "key": null, "headers": []}
     {"id": 7, "ok": true, "result": null}
     {"id": 7, "ok": false, "error": {"class": "ProducerFencedException", "message": "...", "fenced": true}}
 
-`op` and the fields are those of the methods of remote.RemoteClient and its kind. A driver serves one request
-after the other, ends when its stdin does, and writes whatever else it has to say to its stderr, which is kept.
+`op` and the fields correspond to the methods of the classes in `remote`. A driver handles one request at a time and
+exits
+when its stdin closes. All other output goes to its stderr, which is captured.
 """
 
 import atexit
@@ -29,11 +30,11 @@ running: "list[DriverProcess]" = []
 
 
 class DriverDied(AssertionError):
-    """The driver broke off, hung, or does not speak the protocol; the end of its stderr is in the message."""
+    """The driver exited, hung or violated the protocol. The message includes the tail of its stderr."""
 
 
 class DriverRefused(Exception):
-    """What the driver said of a request that failed."""
+    """The error that the driver returned for a request."""
 
     def __init__(self, error: dict[str, Any]) -> None:
         super().__init__(f"{error['class']}: {error['message']}")
@@ -42,7 +43,7 @@ class DriverRefused(Exception):
 
 
 class DriverProcess:
-    """Lives until the test session ends, or until it hangs: then its users fail, and it is ended."""
+    """A driver that runs until the test session ends. If it hangs, it is killed and its callers fail."""
 
     def __init__(self, name: str, command: Sequence[str]) -> None:
         self.name = name
@@ -63,7 +64,9 @@ class DriverProcess:
         return self._process.poll() is None
 
     def call(self, op: str, *, within_s: float, **fields: Any) -> Any:
-        """The result of a request; DriverRefused if the client refused it, DriverDied if no answer comes."""
+        """Return a request's result. Raises DriverRefused on a client error, and DriverDied if there is no
+        response.
+        """
         self._last_id += 1
         request = {"id": self._last_id, "op": op, **fields}
         try:
@@ -101,15 +104,15 @@ class DriverProcess:
         return line
 
     def stderr_tail(self) -> str:
-        # pread: the driver writes at the position of the same open file.
+        # Use pread, because the driver shares this file's position.
         size = os.fstat(self._log.fileno()).st_size
         tail = os.pread(self._log.fileno(), STDERR_SHOWN_BYTES, max(0, size - STDERR_SHOWN_BYTES))
         return tail.decode(errors="replace")
 
     def kill(self) -> str:
-        """End it at once; the end of its stderr, with the stacks of its threads if its runtime shows them."""
+        """Kill the driver and return the tail of its stderr, with a thread dump if its runtime prints one."""
         if self.alive:
-            # The JVM and Go's runtime both answer with what every thread is doing.
+            # Both the JVM and the Go runtime print a thread dump on SIGQUIT.
             self._process.send_signal(signal.SIGQUIT)
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.wait(1)
@@ -120,7 +123,7 @@ class DriverProcess:
         return shown
 
     def end(self) -> None:
-        """Close its stdin and wait; kill it if that is not enough."""
+        """Close the driver's stdin and wait for it to exit, killing it if it does not."""
         if self._process.stdin is not None:
             with contextlib.suppress(OSError):
                 self._process.stdin.close()

@@ -1,10 +1,11 @@
-"""Clients of other languages: one adapter for all of them, over a driver process per client.
+"""The adapter for all non-Python clients, each of which runs in a driver process.
 
-To add one: write a driver that speaks the protocol of `driver_process` with the operations used here, subclass
-RemoteClient, and append that to client_adapters.CLIENTS. A driver heartbeats, resets and times out as
-`adapter_base` says for every adapter.
-
-What a client cannot do stands in its `lacks`: the scenarios that need it are left out, and listed.
+To add a client, write a driver that implements the `driver_process` protocol with the operations used here,
+subclass
+RemoteClient, and append the subclass to client_adapters.CLIENTS. A driver must follow the heartbeat, offset reset
+and
+timeout settings in `adapter_base`. List unsupported features in `lacks`; scenarios that need them are skipped and
+reported.
 """
 
 import base64
@@ -26,10 +27,10 @@ from tests.system.clients.adapters.driver_process import DriverProcess, DriverRe
 from tests.system.clients.features import CANNOT, FEATURES
 
 HANG_S = 30.0
-"""How long after its own timeout a call is taken for hung."""
+"""A call counts as hung this long after its own timeout."""
 
 OPTIONS = ("transactional_id", "idempotent", "compression", "group", "instance_id")
-"""Options that a client may lack; also one value of one, as `compression=zstd`."""
+"""Options that a client may lack. It may also lack a single value, such as `compression=zstd`."""
 
 OPERATIONS = (
     "begin_and_end",
@@ -41,13 +42,13 @@ OPERATIONS = (
     "send_offsets",
     "subscribe",
 )
-"""Operations that a client may lack; seek_in_group is the seek of a consumer that has subscribed.
+"""Operations that a client may lack. seek_in_group is a seek by a subscribed consumer.
 
-Those of transactions go with the option transactional_id.
+Transactional operations are covered by the option transactional_id.
 """
 
 PARTS = ("empty_value",)
-"""What a scenario asks about to leave out a part of itself."""
+"""Capabilities that a scenario checks in order to skip only one of its parts."""
 
 
 def encoded(value: bytes | None) -> str | None:
@@ -64,11 +65,11 @@ class RemoteClient(Client):
     @classmethod
     @abstractmethod
     def command(cls) -> Sequence[str]:
-        """What starts the driver, built first if need be. Leaves the test out where a toolchain is missing."""
+        """Build the driver if necessary and return its command. Skips the test if a toolchain is missing."""
 
     @classmethod
     def driver(cls) -> DriverProcess:
-        """The one process of this client, started if there is none, or none any more."""
+        """Return this client's shared driver process, starting one if none is running."""
         if "_driver" not in cls.__dict__ or cls._driver is None or not cls._driver.alive:
             for lacking in cls.lacks:
                 assert lacking.split("=")[0] in (*OPTIONS, *OPERATIONS, *PARTS, *FEATURES), (
@@ -100,7 +101,7 @@ class RemoteClient(Client):
         transaction_timeout_ms: int = 60_000,
         **more: object,
     ) -> Producer:
-        """`more` goes to the driver as it is: settings that only this client's own tests know."""
+        """Create a producer. `more` holds client-specific settings, which are passed to the driver unchanged."""
         return RemoteProducer(
             self.open(
                 "producer",
@@ -141,7 +142,7 @@ class RemoteClient(Client):
 
 
 class RemoteHandle:
-    """A producer or a consumer inside a driver. It ends with that driver, also if a new one was started."""
+    """A producer or consumer inside a driver process. It becomes invalid when that process exits."""
 
     def __init__(self, client: type[RemoteClient], driver: DriverProcess, number: int) -> None:
         self._client = client
@@ -158,7 +159,7 @@ class RemoteHandle:
         return self._driver.call(op, within_s=within_s, handle=self.number, **fields)
 
     def close(self) -> None:
-        """Closing again, or after the driver ended, does nothing."""
+        """Close the handle. Does nothing if it is already closed or the driver has exited."""
         if not self._closed and self._driver.alive:
             self._closed = True
             self.call("close")

@@ -119,18 +119,18 @@ def test_random_bodies_behind_good_headers(broker: Broker, seed: int) -> None:
         for version in (1, 3, 5):
             with RawKafka(broker.bootstrap, timeout_s=20) as raw:
                 raw.send_frame(header(api_key(api), version) + source.randbytes(source.choice([0, 5, 200])))
-                # What is half a request to one broker may be a whole one to another; don't wait for its answer.
+                # A broker may treat this as an incomplete request, so do not wait for a response.
 
 
 def test_unknown_versions_of_api_versions_are_answered_in_version_0(raw: RawKafka) -> None:
-    """Clients start with their newest version. Only key 18 may be listed, or franz-go goes astray."""
+    """Clients start with their newest version. The response may list only key 18, or franz-go misreads it."""
     raw.send_frame(header(18, 77, correlation_id=5) + b"\x00\x04abc\x041.0\x00")
     answer = raw.read_frame()
     correlation_id, error, count = struct.unpack_from(">ihi", answer)
     keys = [struct.unpack_from(">hhh", answer, 10 + 6 * index) for index in range(count)]
     assert (correlation_id, error) == (5, ErrorCode.unsupported_version)
     assert [key for key, _, _ in keys] == [18]
-    # The connection goes on with a version the broker knows.
+    # The connection stays usable with a supported version.
     response = raw.call("api_versions", 3, client_software_name="raw", client_software_version="1")
     assert response.error_code == 0
 
@@ -151,7 +151,7 @@ def test_a_frame_in_single_bytes(broker: Broker) -> None:
 
 
 def test_half_open_connections(broker: Broker) -> None:
-    """200 peers that connect, send the start of something and fall silent."""
+    """200 peers connect, send part of a request, and go silent."""
     opened = [RawKafka(broker.bootstrap) for _ in range(200)]
     for number, each in enumerate(opened):
         each.send_bytes((struct.pack(">i", 100_000) + bytes(5000))[: (number % 5) * 1000])
@@ -187,7 +187,7 @@ def flipped(data: bytes, position: int) -> bytes:
 GOOD = batch([b"one", b"two"])
 CORRUPT = {ErrorCode.corrupt_message}
 INVALID = {ErrorCode.invalid_record}
-# Apache Kafka says INVALID_RECORD to these, where UNSUPPORTED_FOR_MESSAGE_FORMAT says what is wrong.
+# Apache Kafka returns INVALID_RECORD for these, although UNSUPPORTED_FOR_MESSAGE_FORMAT is more precise.
 OLD_FORMAT = {ErrorCode.invalid_record, ErrorCode.unsupported_for_message_format}
 REFUSED = {
     "a value with a flipped bit": (flipped(GOOD, len(GOOD) - 3), CORRUPT),
@@ -287,7 +287,7 @@ def test_writes_with_acks_0_are_not_lost_when_the_producer_closes_at_once(
 
 
 def test_a_producer_without_an_id_of_the_broker(raw: RawKafka, topic: TopicFactory) -> None:
-    """Made up by a client that never asked for one, in a transaction that nobody began."""
+    """A client invents a producer id and writes to a transaction that was never started."""
     name = topic()
     assert raw.init_producer("somebody").error_code is ErrorCode.none
     transactional = batch([b"x"], pid=1 << 40, epoch=0, sequence=0, transactional=True)

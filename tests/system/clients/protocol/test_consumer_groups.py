@@ -1,7 +1,8 @@
-"""The new consumer group protocol (KIP-848), by hand, and classic members beside it.
+"""The KIP-848 consumer group protocol with raw requests, including its interaction with classic members.
 
-Every expectation holds on Apache Kafka 4.3.1 too, unless a test says `sealog_only`. Where Apache Kafka comes to the
-same a few heartbeats later (it resolves patterns and makes assignments in the background), tests wait for it.
+Every expectation also holds on Apache Kafka 4.3.1, unless a test calls `sealog_only`. Kafka resolves patterns and
+computes
+assignments in the background, so the tests allow it a few more heartbeats.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ Share = dict[str, set[int]]
 
 
 class Member:
-    """A member that remembers what it was told, and does nothing by itself."""
+    """A group member that remembers its last response and acts only when the test calls it."""
 
     def __init__(
         self, raw: RawKafka, group: str, member_id: str, topics: Sequence[str], instance: str | None = None
@@ -55,7 +56,7 @@ class Member:
         return self.ask(**whole | {"member_epoch": 0} | fields)
 
     def beat(self, **fields: Any) -> Any:
-        """A heartbeat that says that it owns what it was given."""
+        """Send a heartbeat that acknowledges the current assignment."""
         return self.ask(topic_partitions=self.owned(self.share), **fields)
 
     def owned(self, share: Mapping[str, set[int]]) -> list[dict[str, Any]]:
@@ -82,7 +83,7 @@ def topic_ids(raw: RawKafka, names: Any) -> dict[str, Any]:
 
 
 def settle(*members: Member) -> None:
-    """Heartbeats until a round brings nothing new."""
+    """Send heartbeats until a full round changes nothing."""
 
     def epochs() -> list[Any]:
         return [(member.epoch, member.share) for member in members]
@@ -301,7 +302,7 @@ def fetch(
 def pair(
     member: MemberFactory, topic: TopicFactory
 ) -> tuple[Member, Member, tuple[str, int], tuple[str, int]]:
-    """Two members that share a topic, and a partition of each. The first had both before the second came."""
+    """Set up two members that share a topic, with one partition each. The first member initially owned both."""
     name = topic(partitions=2)
     anna, ben = member("anna", name), member("ben", name)
     anna.join()

@@ -1,4 +1,4 @@
-"""What a fetch may and may not answer: the edges that one client or another can't live with."""
+"""Edge cases of Fetch responses that specific clients depend on."""
 
 import struct
 import time
@@ -123,7 +123,7 @@ def test_an_unknown_topic_id_is_named_as_such(raw: RawKafka) -> None:
 
 
 def control_batch(offset: int, leader_epoch: int, pid: int, epoch: int, timestamp_ms: int) -> bytes:
-    """The one control batch that a log without markers may send, byte by byte."""
+    """Build the exact bytes of the only control batch that a log without markers may return."""
     key = struct.pack(">hh", 0, 0)
     value = struct.pack(">hi", 0, 0)
     body = b"\x00\x00\x00" + b"\x08" + key + b"\x0c" + value + b"\x00"
@@ -143,7 +143,7 @@ def test_an_aborted_tail_is_one_control_batch(
     leader_epoch = next(parse(raw.fetch(name, 0, 0).records)).leader_epoch
     for size in (3, 1, 2):
         write(producer, name, [b"no"] * size, commit=False)
-    # Nobody waits for the records of an aborted transaction to become durable, and none are shown before.
+    # An abort does not wait for its records to be durable, and offsets are visible only once they are.
     eventually(lambda: raw.list_offset(name, 0, -1, committed=True) == 8, "the aborted tail is durable")
     for offset in range(8):
         got = raw.fetch(name, 0, offset)
@@ -173,7 +173,7 @@ def test_read_uncommitted_gets_the_log_as_it_is(
     write(producer, name, [b"a"], commit=True)
     write(producer, name, [b"b"], commit=False)
     producer.produce(name, [b"c"])
-    # Inside a transaction the answer comes before the record is durable, which it must be to be shown.
+    # A transactional write is acknowledged before it is durable, but becomes visible only afterwards.
     eventually(lambda: raw.list_offset(name, 0, -1) == 3, "the open record is durable")
     expect_last_stable_offset(raw, name, 2)
     got = raw.fetch(name, 0, 0, committed=False)
@@ -198,7 +198,7 @@ def test_offsets_of_the_ends(raw: RawKafka, topic: TopicFactory, producer: RawTr
 def test_an_empty_answer_is_held_for_the_whole_wait(
     broker: Broker, raw: RawKafka, topic: TopicFactory, producer: RawTransactions
 ) -> None:
-    """Also while the high watermark moves: a read_committed reader waits for the last stable offset."""
+    """This holds while the high watermark moves, because a read_committed fetch waits for the last stable offset."""
     name = topic()
     assert producer.produce(name, [b"open"]).error_code is ErrorCode.none
     with broker.connect() as reader, ThreadPoolExecutor(1) as pool:
@@ -217,7 +217,7 @@ def test_an_empty_answer_is_held_for_the_whole_wait(
 def test_the_end_of_a_transaction_wakes_waiting_readers(
     broker: Broker, topic: TopicFactory, producer: RawTransactions, end: str
 ) -> None:
-    """They would wait for longer than their sockets do."""
+    """The fetches' maximum wait exceeds their socket timeout, so they succeed only if they are woken."""
     name = topic(partitions=2)
     for partition in (0, 1):
         assert producer.produce(name, [b"x"], partition=partition).error_code is ErrorCode.none
@@ -303,7 +303,7 @@ def test_one_large_batch_passes_any_limit(raw: RawKafka, topic: TopicFactory) ->
 
 @pytest.mark.parametrize("version", [2, 3, 4])
 def test_the_end_of_a_leader_epoch(raw: RawKafka, topic: TopicFactory, version: int) -> None:
-    """OffsetForLeaderEpoch (KIP-320): after every change of epoch a reader asks it before it reads on."""
+    """OffsetForLeaderEpoch (KIP-320), which a consumer sends after each epoch change before it continues."""
     name = topic()
     raw.produce(name, {0: batch([b"x"] * 3)})
     epoch = next(parse(raw.fetch(name, 0, 0).records)).leader_epoch

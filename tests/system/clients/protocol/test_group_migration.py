@@ -1,6 +1,6 @@
-"""Groups that change their protocol while members of both are in them (KIP-848), by hand.
+"""Online migration of groups between the classic and the KIP-848 protocol, with raw requests.
 
-Every expectation holds on Apache Kafka 4.3.1 too, unless a test says `sealog_only`.
+Every expectation also holds on Apache Kafka 4.3.1, unless a test calls `sealog_only`.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def read_share(data: bytes) -> Share:
 
 
 class Classic:
-    """A cooperative consumer of the classic protocol, on a connection of its own: its requests may be held."""
+    """A cooperative classic-protocol consumer. It has its own connection, because its requests may block."""
 
     def __init__(
         self,
@@ -101,7 +101,8 @@ class Classic:
         }
         request |= fields
         if not self.member_id and self.instance is None:
-            answer = self.raw.call("join_group", 7, **request)  # a dynamic member is first told its id
+            # a dynamic member's first join only returns its id
+            answer = self.raw.call("join_group", 7, **request)
             if answer.error_code is not ErrorCode.member_id_required:
                 return lambda: answer
             self.member_id = request["member_id"] = answer.member_id
@@ -161,7 +162,7 @@ class Classic:
         return self.raw.call("leave_group", 4, group_id=self.group, members=[gone]).members[0].error_code
 
     def live(self) -> None:
-        """What a client does about its heartbeat's answer, in a group of the new protocol."""
+        """Send a heartbeat and react to the response as a real client would, in a KIP-848 group."""
         if self.heartbeat() is ErrorCode.rebalance_in_progress:
             assert self.join().error_code is ErrorCode.none
             before = self.share
@@ -212,7 +213,7 @@ def described(raw: RawKafka, group_id: str) -> Any:
 
 
 def share_out(name: str, classics: Sequence[Classic], members: Sequence[Member]) -> None:
-    """Everybody lives on until the four partitions are shared evenly."""
+    """Keep all members running until the four partitions are evenly assigned."""
 
     def even() -> bool:
         shares = [one.share.get(name, set()) for one in (*classics, *members)]
@@ -374,7 +375,7 @@ def test_members_that_wait_are_told_to_join_again(
 def test_a_static_member_changes_its_protocol(
     raw: RawKafka, group: str, classic: ClassicFactory, member: MemberFactory, topic: TopicFactory
 ) -> None:
-    """A rolling upgrade of static members, and back: each takes its predecessor's place and partitions."""
+    """A rolling upgrade and downgrade of static members. Each new instance inherits its predecessor's partitions."""
     name = topic(partitions=2)
     old = classic(name, instance="s")
     old.join()

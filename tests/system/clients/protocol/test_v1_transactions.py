@@ -1,6 +1,6 @@
-"""Transactions protocol 1, by hand: what kafka-python, aiokafka and librdkafka speak, at its sharp edges.
+"""Edge cases of transactions v1, as used by kafka-python, aiokafka and librdkafka, with raw requests.
 
-Every expectation holds on Apache Kafka 4.3.1 too, unless a test says `sealog_only`.
+Every expectation also holds on Apache Kafka 4.3.1, unless a test calls `sealog_only`.
 """
 
 from collections.abc import Callable
@@ -26,7 +26,7 @@ def producer(raw: RawKafka, unique: Unique) -> RawTransactions:
 
 
 def add(producer: RawTransactions, topic: str) -> None:
-    """AddPartitionsToTxn, asked again while Apache Kafka is still writing the last transaction's markers."""
+    """Send AddPartitionsToTxn, retrying while Apache Kafka is writing the previous transaction's markers."""
     while (codes := producer.add_partitions(topic)) == {0: ErrorCode.concurrent_transactions}:
         pass
     assert codes == {0: ErrorCode.none}
@@ -88,7 +88,7 @@ def test_offsets_in_a_transaction(
 
 
 def test_fencing_errors_follow_the_version(topic: TopicFactory, producer: RawTransactions) -> None:
-    """Clients of the first versions know only INVALID_PRODUCER_EPOCH (KIP-588)."""
+    """Older request versions support only INVALID_PRODUCER_EPOCH (KIP-588)."""
     name = topic()
     add(producer, name)
     producer.produce(name, [b"a"], version=PRODUCE)
@@ -105,7 +105,7 @@ def test_fencing_errors_follow_the_version(topic: TopicFactory, producer: RawTra
 def test_a_fenced_producer_cannot_bump_itself_back(
     raw: RawKafka, producer: RawTransactions, version: int, expected: int
 ) -> None:
-    """KIP-360: InitProducerId with a pid and an old epoch is a zombie's, and must not fence its successor."""
+    """KIP-360: InitProducerId with a stale epoch comes from a zombie, and must not fence its successor."""
     assert producer.init_again().error_code is ErrorCode.none
     response = raw.call(
         "init_producer_id",
@@ -121,7 +121,7 @@ def test_a_fenced_producer_cannot_bump_itself_back(
 def test_a_producer_can_bump_its_own_epoch(
     raw: RawKafka, topic: TopicFactory, producer: RawTransactions
 ) -> None:
-    """KIP-360: how a client recovers from a failed batch. What was open is aborted."""
+    """KIP-360: a client recovers from a failed batch by bumping its epoch, which aborts its open transaction."""
     name = topic()
     add(producer, name)
     producer.produce(name, [b"a"], version=PRODUCE)

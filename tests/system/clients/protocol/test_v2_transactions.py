@@ -1,6 +1,6 @@
-"""Transactions protocol 2 (KIP-890 part 2), by hand: no stock Python client speaks it yet, Java and Go do.
+"""Transactions v2 (KIP-890 part 2) with raw requests. Java and Go clients use it, but no stock Python client does.
 
-Every expectation holds on Apache Kafka 4.3.1 too, unless a test says `sealog_only`.
+Every expectation also holds on Apache Kafka 4.3.1, unless a test calls `sealog_only`.
 """
 
 from collections.abc import Callable
@@ -91,7 +91,7 @@ def test_a_repeated_batch_is_stored_once(
 def test_a_repeated_end_answers_as_the_first_did(
     broker: Broker, topic: TopicFactory, producer: RawTransactions, commit: bool
 ) -> None:
-    """A client that lost the answer asks again with its old epoch; the opposite end is an error by then."""
+    """A client that lost the response retries with its old epoch. A retry with the opposite outcome is an error."""
     name = topic()
     assert producer.produce(name, [b"a"]).error_code is ErrorCode.none
     first = producer.end(commit=commit)
@@ -126,7 +126,7 @@ def test_ends_with_epochs_of_others(topic: TopicFactory, producer: RawTransactio
 def test_an_empty_abort_bumps_the_epoch(
     raw: RawKafka, topic: TopicFactory, producer: RawTransactions
 ) -> None:
-    """A record that never left the client makes it abort a transaction that the broker never heard of."""
+    """If a record fails inside the client, the client aborts a transaction that the broker has never seen."""
     name = topic()
     for _ in range(2):
         epoch = producer.epoch
@@ -144,10 +144,10 @@ def test_an_empty_abort_bumps_the_epoch(
 def test_an_empty_commit_is_refused_without_harm(
     broker: Broker, raw: RawKafka, topic: TopicFactory, producer: RawTransactions
 ) -> None:
-    """There is nothing to commit, so a client that believes otherwise must not be told that it was."""
+    """The broker has nothing to commit, so it must not report success to a client that believes it wrote records."""
     name = topic()
     if broker.is_sealog:
-        # Its records may be on their way: the Java client's sender can let the commit go first.
+        # The records may still be in flight, because the Java client can send the commit first.
         assert producer.end(commit=True).error_code is ErrorCode.coordinator_load_in_progress
     assert producer.end(commit=True).error_code is ErrorCode.invalid_txn_state
     assert producer.produce(name, [b"a"]).error_code is ErrorCode.none
@@ -183,7 +183,7 @@ def test_stale_epochs_write_nothing(
 def test_initialising_again_fences_and_aborts(
     raw: RawKafka, topic: TopicFactory, group: str, producer: RawTransactions
 ) -> None:
-    """The bump is 2 with a transaction open: one ends it, one is the new instance's."""
+    """With an open transaction the epoch rises by 2: once for the abort, and once for the new instance."""
     name = topic()
     assert producer.produce(name, [b"of the old"]).error_code is ErrorCode.none
     response = producer.init_again()
@@ -265,7 +265,7 @@ def test_produce_under_a_foreign_or_missing_id(
 def test_first_batch_of_a_transaction_has_sequence_zero(
     topic: TopicFactory, producer: RawTransactions
 ) -> None:
-    """What protocol 2 adds over protocol 1: a lost first batch can't go unnoticed."""
+    """Unlike v1, transactions v2 detects a lost first batch."""
     response = producer.produce(topic(), [b"x"], sequence=5)
     assert response.error_code is ErrorCode.out_of_order_sequence_number
 
@@ -302,7 +302,7 @@ def test_impossible_timeouts_are_refused(raw: RawKafka, unique: Unique, timeout_
 def test_plain_batches_of_a_transactional_producer_stay_plain(
     raw: RawKafka, topic: TopicFactory, producer: RawTransactions
 ) -> None:
-    """Idempotent, without the transactional bit: visible at once, whatever request carried it."""
+    """An idempotent batch without the transactional bit is visible at once, whichever request carried it."""
     name = topic()
     data = batch([b"plain"], pid=producer.pid, epoch=producer.epoch, sequence=0)
     response = raw.produce(name, {0: data}, transactional_id=producer.transactional_id)[0]
