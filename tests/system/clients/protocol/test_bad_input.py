@@ -1,4 +1,4 @@
-"""Whatever arrives, the broker answers it or hangs up on that one connection, serves on, and stays small."""
+"""On any input, the broker responds or closes that one connection, keeps serving others, and bounds its memory."""
 
 import random
 import socket
@@ -42,7 +42,7 @@ def first_rss(broker: Broker) -> int | None:
 
 @pytest.fixture(autouse=True)
 def still_well(broker: Broker, first_rss: int | None, topic: TopicFactory) -> Iterator[None]:
-    """After every test: a new connection can write and read, and the process has not grown out of bounds."""
+    """After every test, check that a new connection can write and read, and that memory use is within bounds."""
     yield
     name = topic()
     with RawKafka(broker.bootstrap) as raw:
@@ -99,7 +99,7 @@ def test_others_are_not_disturbed(broker: Broker, raw: RawKafka, topic: TopicFac
 
 @pytest.mark.parametrize("seed", range(8))
 def test_random_bytes(broker: Broker, seed: int) -> None:
-    """They are read as a length, waited for or refused; nothing more can be asked."""
+    """The broker reads the first bytes as a length, and then either waits for more or closes the connection."""
     source = random.Random(seed)
     with RawKafka(broker.bootstrap) as raw:
         for _ in range(20):
@@ -111,7 +111,7 @@ def test_random_bytes(broker: Broker, seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(4))
 def test_random_bodies_behind_good_headers(broker: Broker, seed: int) -> None:
-    """Each is answered (with an error or not) or its connection is closed; none takes the broker along."""
+    """Each request gets a response or a closed connection, and none crashes the broker."""
     source = random.Random(seed)
     apis = ("produce", "fetch", "list_offsets", "metadata", "offset_commit", "offset_fetch", "join_group")
     apis += ("init_producer_id", "add_partitions_to_txn", "end_txn", "txn_offset_commit", "create_topics")
