@@ -144,8 +144,17 @@ class Gate:
 
     def _audit_auto_creation(self, call: Call, request: Any) -> None:
         if self._node.config.auto_create_topics and getattr(request, "allow_auto_topic_creation", True):
-            topics = self._node.topics
-            missing = [one.name for one in request.topics or () if one.name and topics.get(one.name) is None]
+            topics, wanted = self._node.topics, request.topics or ()
+            if call.version < 12 and any(
+                one.name is None or getattr(one, "topic_id", None) for one in wanted
+            ):
+                return  # The request is invalid as a whole, so its topics were not authorized.
+            missing = [
+                one.name
+                for one in wanted
+                # If an item has a topic id, its name is neither used nor authorized.
+                if one.name and getattr(one, "topic_id", None) is None and topics.get(one.name) is None
+            ]
             if missing:
                 self._access.audit.change(
                     call.caller, "AutoCreateTopics", [name[:MAX_TEXT_CHARS] for name in missing]

@@ -98,6 +98,7 @@ class ScramExchange:
         if "tokenauth=true" in (first["extensions"] or ""):
             raise LoginFailed("delegation tokens are not supported", self.user)
         self._first = first
+        self._credential_of = credential_of
         self._credential = credential = credential_of(mechanism, self.user)
         self._nonce = first["nonce"] + server_nonce
         salt = base64.b64encode(credential.salt).decode()
@@ -118,6 +119,9 @@ class ScramExchange:
         if binding != self._first["header"].encode():
             raise LoginFailed("wrong SCRAM channel binding", self.user)
         credential = self._credential
+        # A re-authentication has no deadline, so the challenge may be older than a revocation.
+        if self._credential_of(credential.mechanism, self.user) != credential:
+            raise LoginFailed("the user's credential changed during the login", self.user)
         signed = b",".join((self._first["bare"].encode(), self.challenge, final["signed"].encode()))
         if not credential.mechanism.is_valid_proof(credential.stored_key, signed, proof):
             raise LoginFailed("unknown user or wrong password", self.user)

@@ -5,6 +5,7 @@ Every API in `wire.apis.APIS` has a row here. With authorization on, a request f
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
@@ -53,7 +54,13 @@ def _rule(*checks: Check) -> Rule:
 
 
 def _change(*checks: Check) -> Rule:
-    return Rule(checks, lambda _: True)
+    return Rule(checks, _has_items)
+
+
+def _has_items(request: Any) -> bool:
+    """A request without items needs no permission and changes nothing, so it must not fill the audit log."""
+    values = (getattr(request, field.name) for field in dataclasses.fields(request))
+    return any(isinstance(value, tuple) and value for value in values)
 
 
 def _own_api(text: str, needs: Callable[[Any], Needs], reads: tuple[type, ...] | None = None) -> Rule:

@@ -1,6 +1,7 @@
 """The ACL, credential and quota APIs, and what the audit log says about them."""
 
 import json
+from uuid import UUID
 
 import pytest
 
@@ -152,6 +153,26 @@ def test_a_flood_of_denials_is_counted_and_does_not_hide_other_addresses():
     world.scheduler.advance(1_001)
     assert len(world.events("denied")) == REFUSALS_PER_SECOND + 1
     assert [event["count"] for event in world.events("suppressed")] == [200 - REFUSALS_PER_SECOND]
+
+
+def test_a_user_without_acls_cannot_write_changes_to_the_audit_log(world):
+    """Changes have no budget, so forged ones could rotate the real ones out of the log."""
+    mallory = world.client("mallory")
+    for key in (
+        ApiKey.CREATE_TOPICS,
+        ApiKey.DELETE_TOPICS,
+        ApiKey.CREATE_PARTITIONS,
+        ApiKey.DELETE_RECORDS,
+        ApiKey.DELETE_GROUPS,
+        ApiKey.ALTER_CONFIGS,
+        ApiKey.INCREMENTAL_ALTER_CONFIGS,
+    ):
+        mallory.call(key)
+    # Version 11 has the field for a topic id, but a request that uses it is invalid as a whole.
+    topics = [{"name": "x", "topic_id": UUID(int=7)}, {"name": "forged", "topic_id": None}]
+    response = mallory.ask(ApiKey.METADATA, 11, topics=topics, allow_auto_topic_creation=True)
+    assert {topic.error_code for topic in response.topics} == {ErrorCode.invalid_request}
+    assert world.events("change") == world.events("result") == []
 
 
 def test_describe_configs_does_not_show_the_security_settings():

@@ -160,6 +160,30 @@ def test_a_session_expires_unless_the_same_user_authenticates_again():
     assert [is_served(client) for client in (renewing, lapsing, switching)] == [True, False, False]
 
 
+@pytest.mark.parametrize("revocation", ["deleted", "new password"])
+def test_a_scram_login_that_began_before_a_revocation_cannot_be_finished_after_it(world, revocation):
+    """A re-authentication has no deadline, so a client could otherwise keep one in reserve for any time."""
+    world.change(ApiKey.ALTER_USER_SCRAM_CREDENTIALS, upsertions=upsertions("alice", "pw"))
+    client = world.sasl_client()
+    log_in(client, "alice", "pw", "SCRAM-SHA-256")
+    change = (
+        {"deletions": [{"name": "alice", "mechanism": number} for number in (1, 2)]}
+        if revocation == "deleted"
+        else {"upsertions": upsertions("alice", "new")}
+    )
+    call = client.call
+
+    def revoke_before_the_proof(key, **fields):
+        if b",p=" in fields.get("auth_bytes", b""):
+            world.change(ApiKey.ALTER_USER_SCRAM_CREDENTIALS, **change)
+        return call(key, **fields)
+
+    client.call = revoke_before_the_proof
+    with pytest.raises(AuthenticationError):
+        log_in(client, "alice", "pw", "SCRAM-SHA-256")
+    assert not is_served(client)
+
+
 def test_no_other_api_is_served_before_authentication():
     world = World(security={"authorization": False})
     for spec in APIS.values():
