@@ -103,13 +103,31 @@ class GroupOffsets:
         return [Delete(key) for key, _ in self._store.scan(keys.group_offsets(group_id))]
 
     def delete_topic_ops(self, topic: str) -> list[Op]:
-        """Return the operations that delete a topic's offsets in every group."""
+        """Return the operations that delete a topic's offsets in every group and in every open transaction.
+
+        A pending offset would otherwise be committed later, and make consumers skip records of a new topic with the
+        same name. Apply the operations at once, and then call `forget_pending`.
+        """
         found: list[Op] = []
         for key, _ in self._store.scan(keys.GROUPS):
             _, rest = keys.parse_group(key)
             if rest.startswith(f"offset/{topic}/"):
                 found.append(Delete(key))
+        for transaction in dict.fromkeys(holder for at, holder in self._held.items() if at[1] == topic):
+            for key, record in self._store.scan(keys.txn_ops(transaction.key)):
+                if record.value["kind"] == "offsets":
+                    kept = [one for one in record.value["offsets"] if one[0] != topic]
+                    found.append(Put(key, {**record.value, "offsets": kept}))
         return found
+
+    def forget_pending(self, topic: str) -> None:
+        """Drop a deleted topic's pending offsets, and resume the requests that wait for them."""
+        ready: list[_Once] = []
+        for at in [at for at in self._held if at[1] == topic]:
+            self._held.pop(at).offsets[at[0]].pop(at[1:], None)
+            ready += self._waiting.pop(at, ())
+        for once in ready:
+            once()
 
     def holder(
         self, group_id: str, offsets: dict[TopicPartition, Any], mine: Transaction

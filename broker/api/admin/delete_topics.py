@@ -76,4 +76,14 @@ def _known_as(node: AdminContext, name: str | None, topic_id: UUID | None) -> st
 
 
 def _delete(node: AdminContext, topic: TopicView, done: Any) -> None:
-    node.topics.delete(topic, node.offsets.delete_topic_ops(topic.name), done)
+    is_refused = False
+
+    def deleted(error: KafkaError | None) -> None:
+        nonlocal is_refused
+        is_refused = error is not None
+        done(error)
+
+    node.topics.delete(topic, node.offsets.delete_topic_ops(topic.name), deleted)
+    # Not in `deleted`: a transaction may commit before the deletion is durable.
+    if not is_refused:
+        node.offsets.forget_pending(topic.name)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from tests.simulation.admin.deployment import Deployment
 from tests.support.sim_admin import BROKER, TOPIC, delete_topic
 from tests.support.sim_node import batch
-from tests.support.sim_producer import Producer
+from tests.support.sim_producer import Producer, list_offset
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -92,6 +94,31 @@ def test_an_idempotent_producer_continues_at_once_in_a_recreated_topic(brokers: 
     brokers.create("t")
     result = brokers.produce("t", batch(b"b", producer_id=7, epoch=0, sequence=1))
     assert (result.error_code, result.base_offset) == (ErrorCode.none, 0)
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_a_recreated_topic_inherits_no_offsets_and_no_open_transaction(
+    brokers: Deployment, restart: bool
+) -> None:
+    for name in ("t", "kept"):
+        brokers.create(name, assignment=[sorted(brokers.nodes, key=lambda node: node != brokers.controller)])
+    producer = Producer(brokers.client(), "txn", timeout_ms=600_000)
+    producer.init()
+    assert producer.commit_offsets("group", {("t", 0): 7}) is ErrorCode.none
+    assert producer.end() is ErrorCode.none
+    assert producer.send("t", {0: [b"open"]}) == {0: ErrorCode.none}
+    assert producer.commit_offsets("group", {("t", 0): 8, ("kept", 0): 9}) is ErrorCode.none
+    assert delete_topic(brokers.client(), "t") is ErrorCode.none
+    brokers.create("t")
+    if restart:
+        brokers.restart()
+        producer.client = brokers.client()
+    assert brokers.produce("t", batch(b"new")).base_offset == 0
+    assert list_offset(brokers.client(brokers.leaders("t")[0]), "t", committed=True) == 1
+    assert producer.end() is ErrorCode.none
+    wanted = [{"name": name, "partition_indexes": (0,)} for name in ("t", "kept")]
+    answer = brokers.client().ask(ApiKey.OFFSET_FETCH, 7, group_id="group", topics=wanted)
+    assert [topic.partitions[0].committed_offset for topic in answer.topics] == [-1, 9]
 
 
 def test_a_new_transactional_id_may_start_from_producer_id_zero(brokers: Deployment) -> None:
