@@ -6,8 +6,10 @@ import pytest
 
 from broker.config.topic_names import RESERVED
 from tests.simulation.admin.deployment import Deployment
+from tests.simulation.cleanup.world import World
 from tests.support.sim_admin import BROKER, SET, TOPIC, change, delete_records, describe
 from tests.support.sim_node import batch
+from tests.support.sim_producer import produce_fields
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 from wire.records.encoding import Record, build_batch
@@ -80,6 +82,8 @@ def test_internal_topic_names_are_reserved(brokers: Deployment, name: str) -> No
     assert brokers.create(name) is ErrorCode.invalid_topic_exception
     for node in brokers.nodes:
         assert brokers.metadata(name, node, auto_create=True).error_code is ErrorCode.invalid_topic_exception
+        answer = brokers.client(node).ask(ApiKey.PRODUCE, 9, **produce_fields(name, {0: batch(b"x")}))
+        assert answer.responses[0].partition_responses[0].error_code is ErrorCode.unknown_topic_or_partition
         assert brokers.metadata(name, node).error_code is ErrorCode.unknown_topic_or_partition
 
 
@@ -97,3 +101,18 @@ def test_an_illegal_name_is_invalid_rather_than_unknown(brokers: Deployment, nam
             cursor=None,
         )
         assert answer.topics[0].error_code is ErrorCode.invalid_topic_exception
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_the_longest_topic_name_fits_in_file_names(size: int) -> None:
+    world = World(size)
+    names = ["x" * 248 + last for last in "ab"]
+    for name in names:
+        world.create_topic({}, name=name)
+        world.write(0, (b"k", name.encode()), name=name)
+    world.restart()
+    for name in names:
+        assert world.read(0, name=name) == [(b"k", name.encode())]
+        for node in world.nodes:
+            for directory in world.directories(node, name):
+                assert max(map(len, [*directory.split("/"), *world.disk(node).list(directory)])) <= 255

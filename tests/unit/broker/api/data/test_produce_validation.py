@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import gzip
 import random
 
-from tests.support.raw_batches import GZIP, batch, batch_of, record
-from tests.support.sim_deployment import SimDeployment, produced, send_produce
+import pytest
+
+from tests.support.raw_batches import CONTROL, GZIP, batch, batch_of, record
+from tests.support.sim_admin import BROKER, SET, TOPIC, change
+from tests.support.sim_deployment import NODE_COUNTS, SimDeployment, produced, send_produce
 from tests.support.sim_node import SimClient
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -13,7 +17,7 @@ from wire.records.batch import BATCH_HEADER_SIZE, COMPRESSION_ZSTD, parse_header
 from wire.records.compression import CODECS
 from wire.records.encoding import Record, build_batch, iterate_records
 
-LATEST = -1
+LATEST, EARLIEST = -1, -2
 
 
 def without_max_timestamp(honest: bytes) -> bytes:
@@ -43,15 +47,42 @@ def test_a_batch_whose_body_contradicts_its_header_leaves_the_log_unchanged(brok
     assert values(brokers, "t") == [b"good"]
 
 
-def test_a_missing_max_timestamp_is_computed_for_look_ups_and_retention(brokers: SimDeployment) -> None:
-    brokers.create_topic("t", retention_ms=20_000, segment_ms=1_000)
+def test_a_batch_with_extra_or_missing_bytes_leaves_the_log_unchanged(brokers: SimDeployment) -> None:
+    brokers.create_topic("t")
+    one = record(0, None, b"v")
+    for malformed in (
+        batch_of(b"", 0),
+        batch_of(one, -1),
+        batch_of(one + b"\0", 1),
+        batch_of(one[:-1], 1),
+        batch_of(one[:-1] + b"\x01", 1),  # a header count of -1
+        batch_of(one[:-1] + b"\x02", 1),  # a header that is not there
+        batch_of(one, 1, attributes=CONTROL),
+        batch_of(one, 1, attributes=5),  # an unknown codec
+        batch_of(gzip.compress(b""), 1, attributes=GZIP),
+        batch_of(gzip.compress(one)[:-4], 1, attributes=GZIP),
+        batch_of(gzip.compress(one) * 2, 1, attributes=GZIP),
+        batch_of(gzip.compress(batch([b"nested"])), 1, attributes=GZIP),
+        batch([b"v"]) + batch_of(b"\xff" * 30, 1),
+    ):
+        assert brokers.produce("t", malformed).error_code is not ErrorCode.none, malformed
+    assert brokers.produce("t", batch([b"good"])).base_offset == 0
+    assert values(brokers, "t") == [b"good"]
+
+
+@pytest.mark.parametrize("nodes", NODE_COUNTS)
+def test_a_missing_max_timestamp_is_computed_for_look_ups_and_retention(nodes: int) -> None:
+    brokers = SimDeployment(nodes, retention_check_interval_ms=500)
+    brokers.create_topic("t", retention_ms=5_000, segment_ms=1_000)
     now_ms = brokers.scheduler.now_ms()
     brokers.produce("t", without_max_timestamp(batch([b"v"], timestamp_ms=now_ms)))
     assert parse_header(brokers.batches("t")[0]).max_timestamp == now_ms
     found = brokers.list_offset("t", now_ms - 1)
     assert (found.offset, found.timestamp) == (0, now_ms)
-    brokers.scheduler.advance(6_000)
+    brokers.scheduler.advance(4_000)
     assert values(brokers, "t") == [b"v"]
+    brokers.scheduler.advance(3_000)
+    assert brokers.list_offset("t", EARLIEST).offset == 1
 
 
 def test_a_missing_max_timestamp_does_not_defeat_the_compaction_lag(brokers: SimDeployment) -> None:
@@ -144,6 +175,26 @@ def test_a_record_above_the_default_limit_is_stored_when_the_topic_allows_it(bro
     ]
     assert [produced(brokers.response(client, one)).base_offset for one in requests] == [0, 1]
     assert values(brokers, "t") == sent
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "setting"), [(TOPIC, "t", "max.message.bytes"), (BROKER, "", "message.max.bytes")]
+)
+def test_a_raised_size_limit_applies_to_an_existing_topic(
+    brokers: SimDeployment, kind: int, name: str, setting: str
+) -> None:
+    brokers.create_topic("t")
+    client = arriving_in_pieces(brokers.leader("t"))
+    value = random.Random(1).randbytes(2_000_000)
+
+    def produce() -> ErrorCode:
+        return produced(brokers.response(client, send_produce(client, "t", batch([value])))).error_code
+
+    assert produce() is ErrorCode.message_too_large
+    assert change(brokers.coordinator(), kind, name, [(setting, SET, "3000000")])[0] is ErrorCode.none
+    brokers.scheduler.advance(300)
+    assert produce() is ErrorCode.none
+    assert values(brokers, "t") == [value]
 
 
 def test_a_later_batch_does_not_overtake_one_that_must_be_retried(brokers: SimDeployment) -> None:

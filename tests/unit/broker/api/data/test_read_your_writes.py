@@ -110,6 +110,20 @@ def test_pipelined_requests_see_the_writes_before_them(brokers: SimDeployment) -
     assert [listed(brokers.response(client, one)).offset for one in (end, start)] == [2, 3]
 
 
+def test_a_pipelined_fetch_sees_the_write_and_the_deletion_before_it(brokers: SimDeployment) -> None:
+    brokers.create_topic("t")
+    client = brokers.leader("t")
+    topics = [{"topic": "t", "partitions": [{"partition": 0, "partition_max_bytes": 1 << 20}]}]
+    send_produce(client, "t", batch([b"a"]))
+    before = client.send(ApiKey.FETCH, 11, topics=topics)
+    send_delete_records(client, 1)
+    after = client.send(ApiKey.FETCH, 11, topics=topics)
+    first, second = (brokers.response(client, one).responses[0].partitions[0] for one in (before, after))
+    assert first.high_watermark == 1
+    assert first.records
+    assert second.error_code is ErrorCode.offset_out_of_range
+
+
 def test_pipelined_admin_and_offset_requests_take_effect_in_order(brokers: SimDeployment) -> None:
     client = brokers.coordinator()
     topic = {"name": "t", "num_partitions": 1, "replication_factor": -1}
