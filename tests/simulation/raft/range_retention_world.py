@@ -112,7 +112,7 @@ class RetentionWorld(World):
         self._look_on(node, node.restore)
 
     def _look_on(self, node, restore):
-        """Watch a snapshot install closely, because the window in which files are swapped is short."""
+        """Poll a snapshot install and sometimes cut the power during the short window in which files are swapped."""
         if self.faulty and restore.step is not Step.OVER and node.restore is restore:
             if restore.step is Step.SWITCHING and self.rng.random() < 0.2:
                 self._cut_shortly(node, "all")

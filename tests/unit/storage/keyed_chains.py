@@ -1,4 +1,4 @@
-"""Replicas whose records have keys, and their compaction as a worker does it."""
+"""Test helpers that build replicas with keyed records and run compaction jobs on them."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ PER_SEGMENT = 7
 
 
 class KeyedChain(Chain):
-    """Segments of records of a few keys; the value says at which entry it was written."""
+    """A chain whose records share a few keys. Each value identifies the entry that wrote it."""
 
     def __init__(self, segments: int = 3, *, terms: bool = False) -> None:
         self.terms = terms
@@ -86,7 +86,7 @@ def job_of(
     recorded: Any = None,
     max_keys: int = 1000,
 ) -> Job:
-    """`dirty`, `over`: segment ids. `join`: the ids of those that are to become one."""
+    """Build a compaction job. `dirty` and `over` are segment ids, and `join` lists the segments to join."""
     becomes = Generations(replica)
 
     def state(segment: Segment) -> Compacted:
@@ -122,7 +122,7 @@ def job_of(
 
 
 def compact(chain: Any, **more: Any) -> Outcome:
-    """`chain` has a disk, a scheduler, a replica and its compaction."""
+    """Run a job on `chain`, which provides a disk, a scheduler, a replica and its compaction."""
     chain.compaction.begin()
     job = job_of(chain.replica, **more)
     outcome = rewrite(chain.disk, job)
@@ -161,7 +161,7 @@ def last_values(replica: Any) -> dict[tuple[int, bytes | None], tuple[int, bytes
 
 
 class KeyedRange:
-    """A replica of a range that succeeds others, in a folder of its own."""
+    """A replica of a child range, in its own directory."""
 
     def __init__(self, disk: SimDisk, scheduler: SimScheduler, replica: RangeReplica) -> None:
         self.disk = disk

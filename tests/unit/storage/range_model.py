@@ -1,7 +1,7 @@
-"""A range log's owner, its clients and an auditor, all in virtual time, for the tests of range logs.
+"""A harness for range log tests, with the log's owner, clients and an auditor in virtual time.
 
-The auditor keeps its own list of every batch ever appended and of what was promised about it, and compares
-what a log gives back, after any crash, with that alone.
+The auditor records every appended batch and whether it was reported durable, and compares the log with that record
+after each crash.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def make_batch(
     transactional: bool = False,
     compression: int = 0,
 ) -> tuple[BatchHeader, bytes]:
-    """A batch with one record per value, one millisecond apart, and its header as a broker has checked it."""
+    """Return a batch with one record per value, one millisecond apart, and its validated header."""
     batch = build_batch(
         [Record(None, value, timestamp=timestamp + number) for number, value in enumerate(values)],
         compression=compression,
@@ -63,7 +63,7 @@ def make_batch(
 def open_range(
     disk: SimDisk, scheduler: Any, *, first: int, last: int, **arguments: Any
 ) -> tuple[RangeLog, RecoveryReport]:
-    """The one range of a topic that has one."""
+    """Open the range of a topic that has only one."""
     (log,), report = open_ranges(disk, scheduler, **arguments)
     assert (log.first, log.last) == (first, last)
     return log, report
@@ -71,7 +71,7 @@ def open_range(
 
 @dataclass
 class Stored:
-    """A batch as it must come back: everything of it but the two fields that the log assigns."""
+    """A batch as a read must return it, without the two fields that the log assigns."""
 
     base_offset: int
     end_offset: int
@@ -84,7 +84,7 @@ class Stored:
 
 @dataclass
 class Owner:
-    """The layout of one range, durable by itself, and the log that serves it in this life."""
+    """Holds the durable layout of one range, and the log that currently serves it."""
 
     seed: int = 0
     partitions: int = 3
@@ -104,8 +104,7 @@ class Owner:
         self.cache = SegmentCache(max_files=2, max_runs=50)
         self.batches: list[list[Stored]] = [[] for _ in range(self.partitions)]
         self.promised = [0] * self.partitions
-        """Per partition, the offset below which durability has been promised, by a callback or a high
-        watermark."""
+        """Per partition, the offset below which a callback or the high watermark has reported durability."""
         self.written_lsn = 0
         self.progress: list[int] = []
         self.sealed: dict[int, dict[int, int]] = {}
@@ -146,7 +145,7 @@ class Owner:
 
     def on_sealed(self, segment_id: int, ends: dict[int, int]) -> None:
         self.sealed[segment_id] = ends
-        # The layout hears of it, unless the crash comes first.
+        # The layout records this unless a crash comes first.
         if self.random.random() < 0.7:
             for number, info in enumerate(self.layout):
                 if info.segment_id == segment_id:
@@ -282,7 +281,7 @@ class Owner:
     # Crashes.
 
     def fork(self, seed: int) -> Owner:
-        """The same owner at the same point, to try another fate of the same disk on."""
+        """Return a copy of the owner, to try a different crash outcome on the same disk."""
         other = copy.copy(self)
         other.random = random.Random(seed)
         other.layout = list(self.layout)
@@ -314,8 +313,9 @@ class Owner:
         return self.log
 
     def recover(self, *, killed: bool = False, interruptions: int = 0, seed: int = 0) -> None:
-        """Open again, with power cuts during recovery, then audit; the auditor forgets what was rightly
-        lost."""
+        """Reopen the log, with `interruptions` power cuts during recovery, and audit it. Permitted losses are
+        accepted.
+        """
         rng = random.Random(seed)
         for _ in range(interruptions):
             self.disk.stop_after(rng.randint(1, 25))
@@ -388,7 +388,7 @@ class Owner:
         assert self.log.partition(partition).epochs == expected
 
     def check_producers(self, partition: int) -> None:
-        """What each producer sent last is known as a duplicate, and the auditor's clients go on behind it."""
+        """Check that each producer's last batch is detected as a duplicate, and resume the clients after it."""
         last: dict[int, list[Stored]] = {}
         for batch in self.batches[partition]:
             if batch.header.producer_id >= 0:
@@ -439,7 +439,7 @@ def fill(owner: Owner, until: Callable[[], bool]) -> None:
 
 @dataclass
 class Crashes:
-    """Counts for a test to make sure that it met what it is about."""
+    """Counters with which a test checks that it reached the cases that it targets."""
 
     cuts: int = 0
     sealed: int = 0

@@ -1,7 +1,7 @@
-"""A replica under a leader's hands that changes its mind, on a disk that loses and mixes: no group, no network.
+"""Drives one replica with random appends, truncations and crashes, without a Raft group or a network.
 
-Whatever it is told to write, it has; whatever it is told to truncate is gone for good once that is durable. Entries are
-all of a size, so that old ones lie just where new ones end.
+Written entries must be present, and truncated ones must never return once the truncation is durable. All entries
+have the same size, so that a stale entry lies exactly where a new one ends.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ def batch_entry(
 
 
 class Model:
-    """What the log must be: a list of entries, and what follows from it."""
+    """The expected log, as a list of entries, and the state derived from it."""
 
     def __init__(self, entries: list[Entry] | None = None) -> None:
         self.entries = entries if entries is not None else []
@@ -138,9 +138,9 @@ class ReplicaWorld:
         self.disk = SimDisk(self.scheduler, flush_delay_ms=lambda _: self.rng.random() * 6)
         self.model = Model()
         self.states: list[list[Entry]] = [[]]
-        """What the device may hold: the log when it was last durable, and after each write since."""
+        """The logs that a crash may leave: the last durable one, and the one after each later write."""
         self.sure = 0
-        """So many entries are in every one of them."""
+        """The number of entries that all of those logs share."""
         self.commit = 0
         self.term = 1
         self.segment_id = 1
@@ -242,7 +242,7 @@ class ReplicaWorld:
         self.states = [found]
         self._forgotten = 0
         self.sure = len(found)
-        # Whoever comes back may have lost what only others made durable; its leader would bring it again.
+        # A restarted replica may lack entries that were committed by other nodes. Its leader would resend them.
         self.commit = min(self.commit, len(found))
         self.replica.commit_to(self.commit)
         self.counts["recoveries"] += 1

@@ -1,4 +1,4 @@
-"""What came before a range is compacted in it: files of its own, all of a job's or none, whenever the power is cut."""
+"""Tests compaction of the segments that a range inherits from its ancestors. A job is atomic across power cuts."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.unit.storage.replica_model import FOLDER, TOPIC, states
 
 
 def retired() -> KeyedChain:
-    """Of partitions 0 and 1: four sealed segments, and the end."""
+    """Return a retired range of partitions 0 and 1 with four sealed segments."""
     chain = KeyedChain(3)
     retire(chain)
     chain.settle()
@@ -30,7 +30,7 @@ def retired() -> KeyedChain:
 
 
 def child_of(chain: KeyedChain, partition: int) -> KeyedRange:
-    """It has one value anew, one deleted, in a sealed segment of its own."""
+    """Return a child whose own sealed segment overwrites one key and deletes another."""
     first = FIRST_OF_CHILD * (partition + 1)
     replica = made(chain.disk, chain.scheduler, [chain.replica], f"c{partition}", partition, partition, first)
     child = KeyedRange(chain.disk, chain.scheduler, replica)
@@ -69,7 +69,7 @@ def is_well(disk: SimDisk, *folders: str) -> bool:
     return bool(found) and all(finding.status == "ok" for finding in found)
 
 
-def test_old_values_go_from_what_came_before() -> None:
+def test_old_values_are_removed_from_ancestor_segments() -> None:
     chain = retired()
     child, other = child_of(chain, 0), child_of(chain, 1)
     before, untouched = shape(child.replica), records(other.replica)
@@ -79,7 +79,7 @@ def test_old_values_go_from_what_came_before() -> None:
     assert shape(child.replica) == before
     left = records(child.replica)[0]
     assert len({key for _, key, _ in left}) == KEYS
-    # The last one of each segment keeps its offset, and its record where that is a key's last.
+    # The last batch of each segment keeps its offset, and its record if that is the latest of its key.
     assert sum(key == b"k0" for _, key, _ in left) == 1
     assert {name: chain.disk.content(f"c1/{name}") for name in files(chain.disk, "c1")} == theirs
     assert records(other.replica) == untouched
@@ -99,7 +99,7 @@ def test_old_values_go_from_what_came_before() -> None:
     assert again.ancestry == child.replica.ancestry
 
 
-def test_what_a_mark_deletes_is_gone_before_the_mark() -> None:
+def test_deleted_value_is_removed_before_its_tombstone() -> None:
     child = child_of(retired(), 0)
     compact(child)
     assert last_values(child.replica)[0, b"k1"][1] is None
@@ -143,7 +143,7 @@ def test_a_crash_at_any_change_leaves_the_old_files_or_the_new_ones(keep: str) -
     assert seen["new"] > 2, seen
 
 
-def test_the_begin_goes_as_ever_when_it_was_written_anew() -> None:
+def test_retention_deletes_compacted_ancestor_segments() -> None:
     child = child_of(retired(), 0)
     compact(child)
     log = child.replica.partition(0)
@@ -162,7 +162,7 @@ def test_the_begin_goes_as_ever_when_it_was_written_anew() -> None:
     assert shape(again) == before
 
 
-# Ranges that were compacted are split and merged again.
+# Splits and merges after compaction.
 
 
 def merged_of(children: list[KeyedRange], folder: str = "m", segment_id: int = 9000) -> KeyedRange:
@@ -182,7 +182,7 @@ def ended_children(*, is_compacted: Callable[[int], bool] = lambda partition: Tr
 
 
 @pytest.mark.parametrize("compacted", [(), (0,), (1,), (0, 1)], ids=str)
-def test_ranges_merge_whoever_has_written_what_they_share_anew(compacted: tuple[int, ...]) -> None:
+def test_ranges_merge_whichever_compacted_their_shared_segments(compacted: tuple[int, ...]) -> None:
     children = ended_children(is_compacted=lambda partition: partition in compacted)
     wanted = [records(child.replica)[number] for number, child in enumerate(children)]
     merged = merged_of(children)
@@ -205,7 +205,7 @@ def test_ranges_merge_whoever_has_written_what_they_share_anew(compacted: tuple[
     again = reopened(merged.disk, merged)
     assert records(again) == left
     assert shape(again)[2][0][3][:1] == before[2][0][3][:1]
-    # And apart again, from the files of the merged one.
+    # Split again, from the files of the merged range.
     chain = KeyedRange(merged.disk, merged.disk.scheduler, again)  # type: ignore[arg-type]
     chain.roll(retires=True)
     for number in (0, 1):
@@ -216,8 +216,8 @@ def test_ranges_merge_whoever_has_written_what_they_share_anew(compacted: tuple[
         assert is_well(chain.disk, f"d{number}")
 
 
-def test_what_is_known_of_a_segment_goes_to_the_children() -> None:
-    """They need not look at it again. Of one that both have as it was written, both have to know it."""
+def test_children_inherit_the_compaction_state_of_segments() -> None:
+    """A shared segment counts as compacted only if both parents have compacted it."""
     for compacted in ((0, 1), (0,), ()):
         merged = merged_of(ended_children(is_compacted=lambda number, known=compacted: number in known))
         replica = merged.replica
@@ -226,7 +226,8 @@ def test_what_is_known_of_a_segment_goes_to_the_children() -> None:
         for segment in replica.segments[:-1]:
             spans = {first for first, _ in replica.spans_of(segment)}
             shared += len(spans) > 1
-            was_sealed = segment.segment_id not in replica.ancestry.lasts  # else only when the range ended
+            # otherwise it was sealed at retirement
+            was_sealed = segment.segment_id not in replica.ancestry.lasts
             is_known = replica.slot_of(segment) in replica.names
             assert is_known == (spans <= set(compacted) and was_sealed)
         assert shared, "something has two spans"
@@ -261,7 +262,7 @@ def test_a_power_cut_while_compacted_ranges_merge_leaves_none_or_a_whole_one(kee
     assert keep != "all" or seen["whole"], seen
 
 
-# Copies.
+# Snapshot installs.
 
 
 def aside_of(disk: SimDisk) -> ChainAside:
@@ -276,7 +277,7 @@ def copied(source: KeyedRange, disk: SimDisk) -> ChainAside:
 
 
 def forgetful() -> KeyedRange:
-    """It knows no more that a key was there, nor that it was deleted."""
+    """Return a range from which compaction has removed both a value and its tombstone."""
     source = child_of(retired(), 0)
     compact(source)
     compact(source, dirty=[], over=[FIRST_OF_CHILD])
@@ -284,8 +285,8 @@ def forgetful() -> KeyedRange:
     return source
 
 
-def test_what_came_before_is_taken_over_with_what_follows() -> None:
-    """Else what a mark had deleted, which is gone from what follows, would be back."""
+def test_snapshot_install_includes_the_ancestor_segments() -> None:
+    """Otherwise a value whose tombstone has expired would reappear."""
     source, target = forgetful(), child_of(retired(), 0)
     assert (0, b"k1") in last_values(target.replica)
     aside = copied(source, target.disk)
@@ -303,7 +304,7 @@ def test_what_came_before_is_taken_over_with_what_follows() -> None:
 
 
 @pytest.mark.parametrize("keep", ["none", "all", "random"])
-def test_a_crash_while_all_of_it_is_taken_over_is_one_more_start(keep: str) -> None:
+def test_snapshot_install_with_ancestors_recovers_from_a_crash(keep: str) -> None:
     source = forgetful()
     new = records(source.replica)
     seen = {"old": 0, "new": 0}
@@ -336,7 +337,7 @@ def test_a_crash_while_all_of_it_is_taken_over_is_one_more_start(keep: str) -> N
     assert seen["new"] > 10, seen
 
 
-def test_a_log_from_its_begin_on_without_what_came_before_is_refused() -> None:
+def test_snapshot_from_the_log_start_without_its_ancestors_is_refused() -> None:
     source, target = forgetful(), child_of(retired(), 0)
     aside = aside_of(target.disk)
     segment = source.replica.own_segments[0]
@@ -350,7 +351,7 @@ def test_a_log_from_its_begin_on_without_what_came_before_is_refused() -> None:
     list(aside.check(name))
 
 
-def test_a_copy_of_before_that_lacks_its_end_is_refused() -> None:
+def test_incomplete_copy_of_the_ancestors_is_refused() -> None:
     source, target = forgetful(), child_of(retired(), 0)
     aside = aside_of(target.disk)
     aside.listed(source.replica.ancestry.packed())
@@ -366,11 +367,11 @@ def test_a_copy_of_before_that_lacks_its_end_is_refused() -> None:
         target.disk.remove(aside.path(name))
 
 
-# Small segments become one.
+# Joining small segments.
 
 
 def small(segments: int = 4) -> KeyedChain:
-    """All compacted."""
+    """Return a chain of small, fully compacted segments."""
     chain = KeyedChain(segments)
     compact(chain)
     return chain
@@ -384,7 +385,7 @@ def whole_shape(replica: RangeReplica) -> Any:
     return shape(replica), records(replica)
 
 
-def test_segments_become_one_which_stands_for_all_of_them() -> None:
+def test_joined_segment_replaces_its_parts() -> None:
     chain = small()
     replica = chain.replica
     before, first_index = whole_shape(replica), replica.first_index
@@ -397,7 +398,7 @@ def test_segments_become_one_which_stands_for_all_of_them() -> None:
     assert files(chain.disk, FOLDER) == [
         segment_name(one.segment_id, one.generation) for one in replica.segments
     ]
-    # And again, with what came since.
+    # Join again, including the newer segments.
     chain.fill(4)
     chain.roll(6)
     chain.settle()
@@ -417,7 +418,7 @@ def test_segments_become_one_which_stands_for_all_of_them() -> None:
 
 
 @pytest.mark.parametrize("keep", ["none", "all", "random", "sectors"])
-def test_a_crash_while_segments_become_one_leaves_them_or_it(keep: str) -> None:
+def test_crash_during_a_join_leaves_the_parts_or_the_joined_segment(keep: str) -> None:
     before = whole_shape(small().replica)
     seen = {3: 0, 5: 0}
     at = 0
@@ -444,7 +445,7 @@ def test_a_crash_while_segments_become_one_leaves_them_or_it(keep: str) -> None:
     assert seen[3] > 2, seen
 
 
-def test_a_chain_of_joined_segments_is_taken_over_as_it_is() -> None:
+def test_snapshot_install_keeps_joined_segments() -> None:
     from tests.unit.storage.replica_chains import aside_of as plain_aside
 
     source, target = small(), small(2)
@@ -465,8 +466,8 @@ def test_a_chain_of_joined_segments_is_taken_over_as_it_is() -> None:
     assert records(replica) == records(theirs)
 
 
-def test_what_came_before_becomes_one_as_well() -> None:
-    """The parts that are there still, when the power went before they were removed, do not count twice."""
+def test_ancestor_segments_are_joined_too() -> None:
+    """Parts that a power cut left behind are not counted twice."""
     at, seen = 0, set()
     while True:
         at += 1

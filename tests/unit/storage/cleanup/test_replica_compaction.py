@@ -1,4 +1,4 @@
-"""A replica's sealed segments written anew: all files of a job count or none does, whenever the power is cut."""
+"""Tests compaction of a replica's sealed segments. A job replaces all of its files or none, across power cuts."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from wire.records.batch import TRANSACTIONAL_BIT
 
 
 def shape(replica: Any) -> Any:
-    """What compaction must not change."""
+    """Return the properties that compaction must not change."""
     return (
         replica.last_index,
         replica.commit_index,
@@ -49,7 +49,7 @@ def shape(replica: Any) -> Any:
 
 
 def reopened(disk: SimDisk) -> Any:
-    """Its group finds all of it committed."""
+    """Reopen the replica and commit its whole log."""
     scheduler = SimScheduler()
     disk.scheduler = scheduler
     replica = open_one(disk, scheduler)
@@ -81,7 +81,7 @@ def test_the_last_value_of_each_key_stays_and_nothing_else_changes() -> None:
         segment_name(3),
         segment_name(4),
     ], "there was nothing to take from the third one, and what was replaced is gone"
-    # What a follower could still get by appends begins behind what was written anew.
+    # Followers can be sent appends only from after the compacted segments.
     assert replica.first_index == 2 * PER_SEGMENT + 1
     assert replica.term_at(2 * PER_SEGMENT) is not None
     assert replica.term_at(2 * PER_SEGMENT - 1) is None
@@ -99,11 +99,11 @@ def test_the_last_value_of_each_key_stays_and_nothing_else_changes() -> None:
     assert {one.cleaned_ms for one in again.names.values()} != {None}
 
 
-def test_it_goes_on_as_a_log() -> None:
+def test_compacted_replica_still_works_as_a_raft_log() -> None:
     chain = KeyedChain()
     compact(chain)
     chain.fill(4)
-    # A roll that is taken back.
+    # A roll that is truncated.
     kept = chain.replica.last_index
     chain.roll(5)
     chain.replica.write(kept + 1, [])
@@ -147,7 +147,7 @@ def test_a_crash_at_any_change_leaves_the_old_files_or_the_new_ones(keep: str) -
         assert found in (old, new)
         seen["new" if found == new else "old"] += 1
         assert len(seg_files(disk)) == 4, "a start removes what does not count"
-        # And the next compaction has the same end.
+        # The next compaction reaches the same result.
         chain.disk, chain.scheduler, chain.replica = disk, disk.scheduler, replica
         chain.compaction = chain.compaction_of()
         compact(chain)
@@ -157,7 +157,7 @@ def test_a_crash_at_any_change_leaves_the_old_files_or_the_new_ones(keep: str) -
     assert seen["new"] > 2, seen
 
 
-def test_a_crash_while_the_begin_goes_after_a_compaction_leaves_no_gap() -> None:
+def test_crash_during_retention_after_a_compaction_leaves_no_gap() -> None:
     at, first = 0, set()
     while True:
         at += 1
@@ -201,7 +201,7 @@ def test_nothing_is_dropped_while_files_are_being_replaced() -> None:
     assert chain.front.drop() == [1, 2]
 
 
-def test_marks_of_deletion_stay_until_their_time_is_over() -> None:
+def test_tombstones_stay_until_they_expire() -> None:
     chain = KeyedChain(2)
     chain.replica.write(None, [chain.keyed(0, b"k0", None, -1, 0)])
     chain.roll(4)
@@ -220,7 +220,7 @@ def test_marks_of_deletion_stay_until_their_time_is_over() -> None:
     assert chain.replica.names[3, 0].cleaned_ms == cleaned, "counted from the first time"
 
 
-def test_what_is_committed_is_found_in_its_place_until_that_is_on_record() -> None:
+def test_committed_batch_stays_in_place_until_its_transaction_is_resolved() -> None:
     """T1: a new coordinator may ask whether the last batch of a transaction is there."""
     chain = KeyedChain(1)
     first = chain.ends[0]
@@ -274,7 +274,7 @@ def test_closing_during_adoption_tells_the_caller() -> None:
     assert [type(error) for error in errors] == [OSError]
 
 
-def test_what_is_aborted_goes_when_that_is_on_record() -> None:
+def test_aborted_records_are_removed_once_their_transaction_is_resolved() -> None:
     chain = KeyedChain(1)
     first = chain.ends[0]
     for value in (b"old", b"aborted", b"aborted too"):
@@ -295,7 +295,7 @@ def test_what_is_aborted_goes_when_that_is_on_record() -> None:
 
 
 @pytest.mark.parametrize("what", ["write", "flush", "rename", "remove", "flush_dir"])
-def test_a_failing_disk_changes_nothing_or_ends_the_replica(what: str) -> None:
+def test_disk_error_changes_nothing_or_fails_the_replica(what: str) -> None:
     chain = KeyedChain()
     before = records(chain.replica)
     chain.compaction.begin()
@@ -320,7 +320,7 @@ def test_a_failing_disk_changes_nothing_or_ends_the_replica(what: str) -> None:
     assert left == before or what == "rename"
 
 
-def test_a_list_that_is_damaged_or_names_what_is_not_whole_is_refused() -> None:
+def test_damaged_manifest_or_incomplete_file_is_refused() -> None:
     chain = KeyedChain()
     compact(chain)
     chain.replica.close()
@@ -336,7 +336,7 @@ def test_a_list_that_is_damaged_or_names_what_is_not_whole_is_refused() -> None:
         reopened(chain.disk)
 
 
-def test_a_named_file_that_is_gone_is_missed() -> None:
+def test_missing_listed_file_is_detected() -> None:
     chain = KeyedChain()
     compact(chain)
     chain.replica.close()
@@ -345,10 +345,10 @@ def test_a_named_file_that_is_gone_is_missed() -> None:
         reopened(chain.disk)
 
 
-# Copies.
+# Snapshot installs.
 
 
-def test_a_chain_that_was_compacted_is_taken_over_as_it_is() -> None:
+def test_snapshot_install_keeps_compacted_segments() -> None:
     source, target = KeyedChain(4, terms=True), KeyedChain(1)
     compact(source)
     assert any(one.header.generation for one in source.replica.segments)
@@ -370,7 +370,7 @@ def test_a_chain_that_was_compacted_is_taken_over_as_it_is() -> None:
     for mine, other in zip(replica._partitions, theirs._partitions, strict=True):
         assert (mine.end_offset, mine.epochs) == (other.end_offset, other.epochs)
         assert states(mine.producers) == states(other.producers)
-    # It does not know when that was done: it looks at all of it again.
+    # The receiver does not know when the segments were compacted, so it treats them all as dirty.
     assert {one.cleaned_ms for one in replica.names.values()} == {None}
     replica.close()
     assert {finding.status for finding in check_directory(target.disk, FOLDER)} == {"ok"}
@@ -396,7 +396,7 @@ def test_a_chain_whose_newest_segment_was_compacted_names_the_same_child() -> No
     assert records(replica) == records(source.replica)
 
 
-def test_a_crash_while_a_compacted_chain_is_taken_over_is_one_more_start() -> None:
+def test_snapshot_install_of_a_compacted_chain_recovers_from_a_crash() -> None:
     source = KeyedChain(4)
     compact(source)
     new = records(source.replica)
@@ -443,6 +443,6 @@ def test_every_byte_of_a_compacted_copy_is_checked() -> None:
     end = segment.end
     for at in (*range(0, 40, 5), *range(4096, len(data) - 1, 3)):
         if end <= at < end + 93:
-            continue  # the end mark counts for nothing behind a footer
+            continue  # the end mark is ignored once the footer exists
         with pytest.raises(CorruptLog):
             check(data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :])

@@ -4,7 +4,7 @@ from storage.io.clock import Paced
 from tests.support.sim_loop import SimScheduler
 
 
-def test_what_is_paced_runs_soon_and_once_for_all_that_come_within_the_interval():
+def test_paced_call_runs_soon_and_coalesces_requests_within_the_interval():
     scheduler = SimScheduler()
     begin, ran = scheduler.monotonic_ms(), []
     paced = Paced(scheduler, 10, lambda: ran.append(scheduler.monotonic_ms() - begin))

@@ -9,7 +9,7 @@ from tests.support.sim_loop import SimScheduler
 
 
 class FakeOwner:
-    """Counts rounds; a test ends them by hand."""
+    """Counts flush rounds, which the test completes by hand."""
 
     def __init__(self, linger_ms: float = 20) -> None:
         self.scheduler = SimScheduler()
@@ -32,7 +32,7 @@ class FakeOwner:
         return told
 
 
-def test_what_is_appended_during_a_flush_is_covered_by_the_next() -> None:
+def test_append_during_a_flush_is_covered_by_the_next_flush() -> None:
     owner = FakeOwner()
     flusher = owner.flusher
     flusher.wrote(10)
@@ -50,10 +50,10 @@ def test_what_is_appended_during_a_flush_is_covered_by_the_next() -> None:
     assert (owner.rounds, flusher.durable_lsn, flusher.state) == (2, 40, "IDLE")
 
 
-def test_waiting_for_what_is_queued_waits_for_its_write() -> None:
+def test_waiter_for_queued_data_waits_for_its_write() -> None:
     owner = FakeOwner()
     owner.flusher.wrote(10)
-    # Bytes are lingering, but a flush now would not cover what is waited for.
+    # Some bytes are unflushed, but a flush now would not cover the awaited position.
     owner.flusher.when_durable(20, owner.waiter("b"))
     assert owner.rounds == 0
     owner.flusher.wrote(20)
@@ -76,7 +76,7 @@ def test_unwaited_bytes_are_flushed_after_the_linger() -> None:
     assert owner.rounds == 1
 
 
-def test_linger_goes_on_after_a_round_that_missed_bytes() -> None:
+def test_linger_restarts_after_a_round_that_missed_bytes() -> None:
     owner = FakeOwner(linger_ms=20)
     owner.flusher.wrote(10)
     owner.flusher.request(10)
@@ -87,7 +87,7 @@ def test_linger_goes_on_after_a_round_that_missed_bytes() -> None:
     assert owner.rounds == 2
 
 
-def test_request_without_anything_new_is_nothing() -> None:
+def test_request_without_new_data_starts_no_flush() -> None:
     owner = FakeOwner()
     owner.flusher.wrote(10)
     owner.flusher.request(10)
@@ -97,7 +97,7 @@ def test_request_without_anything_new_is_nothing() -> None:
     assert owner.rounds == 1
 
 
-def test_durable_already_is_answered_in_a_later_turn() -> None:
+def test_waiter_for_durable_data_is_called_in_a_later_iteration() -> None:
     owner = FakeOwner()
     owner.flusher.when_durable(0, owner.waiter("now"))
     assert owner.told == []
@@ -105,7 +105,7 @@ def test_durable_already_is_answered_in_a_later_turn() -> None:
     assert owner.told == ["now"]
 
 
-def test_stop_tells_all_and_starts_nothing_more() -> None:
+def test_stop_notifies_all_waiters_and_starts_no_more_flushes() -> None:
     owner = FakeOwner()
     owner.flusher.wrote(10)
     owner.flusher.when_durable(10, owner.waiter("a"))
@@ -130,7 +130,7 @@ def test_impossible_transitions_raise() -> None:
         owner.flusher.stop(None)
 
 
-def test_a_raising_callback_takes_no_answer_away() -> None:
+def test_raising_callback_does_not_block_other_waiters() -> None:
     owner = FakeOwner()
 
     def broken(error: Exception | None) -> None:

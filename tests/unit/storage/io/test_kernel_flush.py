@@ -1,4 +1,4 @@
-"""Flushes by the kernel's workers: ends are told once, failures are told, what is not taken goes another way."""
+"""Tests asynchronous flushes in the kernel: completions, errors, and the fallback to threads."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def _no_thread_flushes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "fdatasync", fail)
 
 
-async def test_each_end_is_told_once_and_no_thread_is_there(
+async def test_each_completion_is_reported_once_without_threads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _no_thread_flushes(monkeypatch)
@@ -68,7 +68,7 @@ async def test_each_end_is_told_once_and_no_thread_is_there(
         assert threading.active_count() == before
 
 
-async def test_a_flush_may_begin_in_the_end_of_another(tmp_path: Path) -> None:
+async def test_flush_may_start_in_the_callback_of_another(tmp_path: Path) -> None:
     async with _disk(tmp_path) as disk:
         file = disk.open("f", create=True)
         left = [200]
@@ -96,8 +96,8 @@ async def test_a_descriptor_outlives_its_file_until_the_flush_ended(tmp_path: Pa
             os.fstat(file.fileno())
 
 
-async def test_what_the_kernel_says_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """No disk can be made to fail from here: the event is what a failed one gives."""
+async def test_kernel_errors_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A test cannot make a real disk fail, so it injects the event of a failed flush."""
     async with _disk(tmp_path) as disk:
         assert disk._kernel is not None
         real = disk._kernel.collect
@@ -113,7 +113,7 @@ async def test_what_the_kernel_says_is_told(tmp_path: Path, monkeypatch: pytest.
         assert outcomes[0].errno == errno.EIO
 
 
-async def test_what_fails_in_one_end_does_not_keep_the_others_from_hearing(tmp_path: Path) -> None:
+async def test_raising_callback_does_not_block_other_completions(tmp_path: Path) -> None:
     loop = asyncio.get_running_loop()
     failures: list[object] = []
     loop.set_exception_handler(lambda _, context: failures.append(context["exception"]))
@@ -131,7 +131,7 @@ async def test_what_fails_in_one_end_does_not_keep_the_others_from_hearing(tmp_p
         assert all(isinstance(failure, RuntimeError) for failure in failures)
 
 
-async def test_more_at_once_than_it_takes_go_to_threads(
+async def test_flushes_beyond_the_kernel_queue_use_threads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(real_disk, "KernelFlush", lambda: KernelFlush(2))
@@ -147,7 +147,9 @@ async def test_more_at_once_than_it_takes_go_to_threads(
         assert len(threads) == 3
 
 
-async def test_where_the_kernel_does_not_threads_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_threads_are_used_without_kernel_support(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(kernel_flush.platform, "machine", lambda: "pdp11")
     with pytest.raises(Unsupported, match="pdp11"):
         KernelFlush()
@@ -164,7 +166,7 @@ def test_a_refused_context_says_why() -> None:
         KernelFlush(1 << 30)
 
 
-async def test_a_closed_disk_tells_of_what_was_under_way(tmp_path: Path) -> None:
+async def test_closing_the_disk_reports_pending_flushes(tmp_path: Path) -> None:
     outcomes: list[OSError | None] = []
     async with _disk(tmp_path) as disk:
         for number in range(10):

@@ -26,7 +26,7 @@ from tests.unit.storage.range_model import make_batch, open_range
 
 
 class Loop:
-    """Stands for an event loop: callbacks from other threads run in `run`."""
+    """A minimal event loop. `run` executes the callbacks from other threads."""
 
     def __init__(self) -> None:
         self._ready: list[Callable[[], None]] = []
@@ -123,7 +123,7 @@ def test_short_writes_are_finished(disk: RealDisk, monkeypatch: pytest.MonkeyPat
     file.close()
 
 
-def test_the_kernel_is_told_what_will_be_read(disk: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_ahead_hints_reach_the_kernel(disk: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     told: list[tuple[int, int, int]] = []
     real = os.posix_fadvise
     monkeypatch.setattr(
@@ -248,7 +248,7 @@ def test_closing_during_a_flush_keeps_the_descriptor(
     other.close()
 
 
-def test_close_ends_the_flushes_asked_for(tmp_path: Path, loop: Loop) -> None:
+def test_close_completes_requested_flushes(tmp_path: Path, loop: Loop) -> None:
     disk = RealDisk(tmp_path, loop.call_soon_threadsafe, flush_threads=2)
     outcomes: list[OSError | None] = []
     for number in range(10):
@@ -261,7 +261,7 @@ def test_close_ends_the_flushes_asked_for(tmp_path: Path, loop: Loop) -> None:
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("flush-")]
 
 
-def test_closed_loop_is_nobody_to_tell(tmp_path: Path) -> None:
+def test_completion_after_the_loop_closed_is_dropped(tmp_path: Path) -> None:
     def refuse(*_: Any) -> None:
         raise RuntimeError("Event loop is closed")
 
@@ -270,7 +270,7 @@ def test_closed_loop_is_nobody_to_tell(tmp_path: Path) -> None:
     disk.close()
 
 
-def test_foreign_file_is_a_mistake(disk: RealDisk) -> None:
+def test_file_of_another_disk_is_refused(disk: RealDisk) -> None:
     from tests.support.sim_disk import SimDisk
 
     other = SimDisk().open("f", create=True)
@@ -287,7 +287,7 @@ def test_lock_names_its_holder(disk: RealDisk, tmp_path: Path, loop: Loop) -> No
     disk.lock("LOCK").release()
 
 
-def test_lock_goes_with_its_process(disk: RealDisk, tmp_path: Path) -> None:
+def test_lock_is_released_when_its_process_ends(disk: RealDisk, tmp_path: Path) -> None:
     code = (
         "import sys, time; from storage.io.real_disk import RealDisk\n"
         "lock = RealDisk(sys.argv[1], print).lock('LOCK'); print('held', flush=True); time.sleep(60)"
@@ -311,7 +311,7 @@ def test_lock_goes_with_its_process(disk: RealDisk, tmp_path: Path) -> None:
     disk.lock("LOCK").release()
 
 
-# A range log on it.
+# A range log on the real disk.
 
 
 class LoopScheduler:

@@ -1,4 +1,4 @@
-"""The simulator keeps the promises the tests build on."""
+"""Tests the crash and flush semantics of the simulated disk, on which other tests rely."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_names_are_durable_after_flush_dir_only() -> None:
         return disk
 
     outcomes = {tuple(changed().crash(seed).list("d")) for seed in range(40)}
-    # A rename is whole or not at all, the order of changes is not promised.
+    # A rename is atomic, but directory changes may become durable in any order.
     assert outcomes == {("f",), ("f", "new"), ("f", "newer")}
     disk = changed()
     disk.flush_dir("d")
@@ -129,7 +129,7 @@ def test_failed_flush_never_becomes_a_good_one() -> None:
     assert disk.durable_content("d/f") == b"a"
 
 
-def test_faults_are_met_by_kind_and_path() -> None:
+def test_injected_faults_match_by_operation_and_path() -> None:
     disk = disk_with_file()
     disk.fail("write", "other")
     disk.fail("write", "d/f", error=errno.ENOSPC, times=2)
@@ -140,7 +140,7 @@ def test_faults_are_met_by_kind_and_path() -> None:
     assert file.pwritev([b"x"], 0) == 1
 
 
-def test_two_flushes_of_one_file_at_once_are_a_mistake() -> None:
+def test_concurrent_flushes_of_one_file_are_refused() -> None:
     disk = disk_with_file()
     file = disk.open("d/f")
     disk.start_flush(file, lambda error: None)

@@ -1,4 +1,4 @@
-"""A replica takes over a chain that was copied from another one: the files are the old ones or the new ones."""
+"""Tests installing a snapshot, which is a copy of another replica's segments. The switch of files is atomic."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.unit.storage.replica_model import FOLDER, batch_entry, open_one, stat
 
 @pytest.fixture(scope="module")
 def source() -> Chain:
-    """Its begin is gone."""
+    """Return a chain whose oldest segments are deleted."""
     chain = Chain(4)
     drop_below(chain, 2 * PER_SEGMENT)
     assert chain.replica.first_index == 2 * PER_SEGMENT + 1
@@ -28,7 +28,7 @@ def source() -> Chain:
 
 
 def drop_below(chain: Chain, index: int) -> ReplicaFront:
-    """Everything up to the entry is below the log starts."""
+    """Advance the log starts past entry `index`."""
     replica = chain.replica
     for segment in replica.segments:
         if segment.numbering is not None and segment.numbering.last_index <= index:
@@ -47,7 +47,7 @@ def reopened(disk: SimDisk) -> Any:
 
 
 def go(target: Chain, source: Chain, until: int | None = None) -> None:
-    """As `broker.replicas.raft.range_restore` does it; the power is cut at the change `until`."""
+    """Install as `broker.replicas.raft.range_restore` does, cutting the power at disk change `until`."""
     if until is not None:
         target.disk.stop_after(until)
     aside = aside_of(target.disk)
@@ -61,7 +61,7 @@ def go(target: Chain, source: Chain, until: int | None = None) -> None:
 
 
 def shape(replica: Any) -> Any:
-    """All that there is to see of a log."""
+    """Return the observable state of a log."""
     partitions = replica._partitions
     return (
         content(replica),
@@ -71,7 +71,7 @@ def shape(replica: Any) -> Any:
     )
 
 
-def test_the_new_chain_is_the_sources_up_to_what_it_has_sealed(source: Chain) -> None:
+def test_installed_chain_equals_the_sealed_segments_of_the_source(source: Chain) -> None:
     target = Chain(1, tail=3, committed=False)
     go(target, source)
     replica, theirs = target.replica, source.replica
@@ -85,7 +85,7 @@ def test_the_new_chain_is_the_sources_up_to_what_it_has_sealed(source: Chain) ->
     for mine, other in zip(replica._partitions, theirs._partitions, strict=True):
         assert mine.log_start_offset == other.indexes[0].start_offset
         assert mine.high_watermark == mine.end_offset == theirs.segments[1].end_offsets()[mine.partition]
-    # It goes on with what comes next.
+    # The replica accepts the following entries.
     rest = theirs.entries(last + 1, theirs.last_index, 10_000)
     replica.write(None, rest)
     replica.commit_to(theirs.last_index)
@@ -134,7 +134,7 @@ def test_a_crash_at_any_change_leaves_the_old_chain_or_the_new_one(source: Chain
     assert seen["new"] > 10, seen
 
 
-def test_a_crash_while_a_start_goes_on_with_it_is_one_more_start(source: Chain) -> None:
+def test_install_recovers_from_a_second_crash_during_recovery(source: Chain) -> None:
     whole = Chain(1, tail=3)
     go(whole, source)
     new = shape(whole.replica)
@@ -158,7 +158,7 @@ def test_a_crash_while_a_start_goes_on_with_it_is_one_more_start(source: Chain) 
     assert at > 10
 
 
-def test_a_start_throws_away_what_was_not_named(source: Chain) -> None:
+def test_recovery_discards_unlisted_files(source: Chain) -> None:
     target = Chain(1)
     before = shape(target.replica)
     copy_sealed(source.replica, aside_of(target.disk), target.disk)
@@ -170,7 +170,7 @@ def test_a_start_throws_away_what_was_not_named(source: Chain) -> None:
     assert not any(name.endswith(".seg.tmp") for name in target.disk.list(FOLDER))
 
 
-def test_a_list_that_is_damaged_is_refused(source: Chain) -> None:
+def test_damaged_manifest_is_refused(source: Chain) -> None:
     target = Chain(1)
     aside = aside_of(target.disk)
     copy_sealed(source.replica, aside, target.disk)
@@ -182,7 +182,7 @@ def test_a_list_that_is_damaged_is_refused(source: Chain) -> None:
 
 
 def copied(target: Chain, source: Chain, at: int, *, change: Any = lambda data: data) -> Any:
-    """The check of one segment's copy that may have been changed on the way."""
+    """Copy one segment, applying `change` to its bytes, and verify the copy."""
     segment = source.replica.segments[at]
     aside = aside_of(target.disk)
     file = aside.create((segment.segment_id, segment.generation))
@@ -204,7 +204,7 @@ def test_every_byte_of_a_copy_is_checked(source: Chain) -> None:
     wrong = [*range(0, 40, 5), *range(4096, size - 1, 3)]
     for at in wrong:
         if end <= at < end + 93:
-            continue  # the end mark has told a start what it had to, and counts for nothing behind a footer
+            continue  # the end mark is ignored once the footer exists
         with pytest.raises(CorruptLog):
             copied(target, source, 0, change=flipped(at))
     with pytest.raises(CorruptLog):
@@ -235,7 +235,7 @@ def test_a_copy_of_another_range_is_refused(source: Chain) -> None:
         list(aside.check((segment.segment_id, segment.generation)))
 
 
-def test_a_check_sees_what_a_start_would_do_with_the_files(source: Chain) -> None:
+def test_check_reports_what_recovery_would_do(source: Chain) -> None:
     target = Chain(1)
     copy_sealed(source.replica, aside_of(target.disk), target.disk)
     assert {finding.status for finding in check_directory(target.disk, FOLDER)} == {"ok"}
@@ -253,8 +253,8 @@ def test_a_check_sees_what_a_start_would_do_with_the_files(source: Chain) -> Non
 
 
 @pytest.mark.parametrize("segment_id", [1, 2, 3])
-def test_a_segment_whose_header_block_is_damaged_is_missed(segment_id: int) -> None:
-    """Of the oldest one, too: a begin that was dropped leaves no file."""
+def test_segment_with_a_damaged_header_block_is_detected(segment_id: int) -> None:
+    """This includes the oldest segment, because retention leaves no file behind."""
     chain = Chain(3)
     chain.replica.close()
     chain.disk.overwrite(f"{FOLDER}/{segment_name(segment_id)}", 20, b"\xff\xff")
@@ -263,7 +263,7 @@ def test_a_segment_whose_header_block_is_damaged_is_missed(segment_id: int) -> N
         reopened(chain.disk)
 
 
-def test_a_segment_that_is_gone_from_the_middle_is_missed() -> None:
+def test_missing_middle_segment_is_detected() -> None:
     chain = Chain(3)
     chain.replica.close()
     chain.disk.remove(f"{FOLDER}/{segment_name(2)}")
@@ -271,7 +271,7 @@ def test_a_segment_that_is_gone_from_the_middle_is_missed() -> None:
     assert "the file that continues it is absent" in damaged[0].detail
 
 
-def test_a_child_that_was_being_made_is_no_damage() -> None:
+def test_unfinished_child_segment_is_not_damage() -> None:
     chain = Chain(2)
     chain.replica.close()
     chain.disk.open(f"{FOLDER}/{segment_name(9)}", create=True).close()
@@ -280,10 +280,10 @@ def test_a_child_that_was_being_made_is_no_damage() -> None:
     assert reopened(chain.disk).last_index == chain.replica.last_index
 
 
-# Dropping the begin.
+# Deleting old segments.
 
 
-def test_the_begin_goes_by_whole_segments_below_the_log_starts() -> None:
+def test_whole_segments_below_the_log_starts_are_deleted() -> None:
     chain = Chain(4)
     replica = chain.replica
     before = content(replica)
@@ -328,7 +328,7 @@ def test_the_newest_sealed_segment_stays() -> None:
         )
 
 
-def test_a_crash_while_the_begin_goes_leaves_no_gap() -> None:
+def test_crash_while_deleting_old_segments_leaves_no_gap() -> None:
     first = set()
     at = 0
     while True:
@@ -366,7 +366,7 @@ def test_a_file_that_cannot_be_removed_keeps_those_after_it() -> None:
     assert [chain.disk.exists(f"{FOLDER}/{segment_name(n)}") for n in (1, 2, 3)] == [False] * 3
 
 
-def test_a_replica_whose_begin_is_gone_leads_and_is_truncated_as_any() -> None:
+def test_replica_with_deleted_segments_can_lead_and_be_truncated() -> None:
     chain = Chain(4)
     drop_below(chain, 3 * PER_SEGMENT)
     replica = chain.replica

@@ -1,4 +1,4 @@
-"""Appending, group commit, who is told when, and what a failing disk does to it."""
+"""Tests appends, group commit, the order of callbacks, and disk failures."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def make(config: LogConfig = LARGE, *, flush_ms: float = 5.0) -> Owner:
 
 
 class Told:
-    """Answers, in order of coming."""
+    """Records callback results in order of arrival."""
 
     def __init__(self, owner: Owner) -> None:
         self.owner = owner
@@ -57,7 +57,7 @@ def test_offsets_are_assigned_per_partition_and_lsn_over_all() -> None:
     assert owner.log.partition(0).high_watermark == 0
 
 
-def test_a_turn_is_written_with_one_call_and_partitions_side_by_side() -> None:
+def test_one_iteration_is_one_write_grouped_by_partition() -> None:
     owner = make()
     for number in range(10):
         owner.append(number % 2, b"x" * 30)
@@ -122,7 +122,7 @@ def test_unwaited_appends_become_durable_by_themselves() -> None:
     assert owner.log.partition(0).high_watermark == 2
 
 
-def test_progress_is_told_once_per_flush_and_before_the_waiters() -> None:
+def test_progress_is_reported_once_per_flush_and_before_the_waiters() -> None:
     owner = make(flush_ms=5)
     order: list[str] = []
 
@@ -151,7 +151,7 @@ def test_written_comes_before_durable() -> None:
     assert told.names == ["nothing", "written", "durable"]
 
 
-def test_duplicate_says_where_the_first_one_is_and_waits_for_it() -> None:
+def test_duplicate_returns_the_original_offset_and_waits_for_its_flush() -> None:
     owner = make(flush_ms=5)
     first = owner.append(0, b"a", b"b", producer_id=7)
     header, batch = make_batch(b"a", b"b", producer_id=7)
@@ -175,7 +175,7 @@ def test_producer_errors_append_nothing() -> None:
     with pytest.raises(KafkaError):
         owner.log.append(0, header, batch, require_known_producer=True)
     assert owner.log.partition(0).end_offset == 1
-    # A producer is known per partition.
+    # Producer state is kept per partition.
     assert owner.log.append(1, header, batch).base_offset == 0
 
 
@@ -193,7 +193,7 @@ def test_refused_sizes_and_partitions() -> None:
     assert owner.log.appended_lsn == 0
 
 
-def test_full_disk_refuses_an_append_and_is_forgiven() -> None:
+def test_full_disk_refuses_an_append_without_failing_the_log() -> None:
     owner = make(dataclasses.replace(SMALL, segment_bytes=1 << 20), flush_ms=0)
     while owner.log.active.end + 800 < owner.log.active.allocated:
         owner.append(0, b"x" * 100, producer_id=7)
@@ -204,7 +204,7 @@ def test_full_disk_refuses_an_append_and_is_forgiven() -> None:
     assert caught.value.code is ErrorCode.kafka_storage_error
     assert "space" in str(caught.value)
     assert owner.log.state == "OPEN"
-    # Nothing of it is left: no offset, no sequence.
+    # The refused append consumed no offset and no sequence number.
     appended = owner.append(0, b"x" * 1000, producer_id=7)
     owner.wait_durable(0, appended)
     owner.scheduler.run_until_idle()
@@ -232,7 +232,7 @@ def test_a_failed_write_or_flush_is_final(kind: str) -> None:
     assert lost["a"].code is ErrorCode.kafka_storage_error
     assert (lost["written"] is None) is (kind == "flush")
     assert owner.failures == [owner.log.failure]
-    # Nothing more is taken, and no flush is tried again.
+    # Further appends are refused, and the flush is not retried.
     flushes = owner.disk.flushes[PATH]
     header, batch = make_batch(b"x")
     with pytest.raises(KafkaError, match="failed"):
@@ -246,7 +246,7 @@ def test_a_failed_write_or_flush_is_final(kind: str) -> None:
     assert isinstance(dict(told.answers)["later written"], KafkaError)
     assert dict(told.answers)["old"] is None
     assert owner.disk.flushes[PATH] == flushes
-    # Reads below the high watermark go on.
+    # Reads below the high watermark still work.
     assert owner.log.partition(0).high_watermark == 1
     result = owner.log.read(0, 0, limit_offset=1, max_bytes=1000)
     assert [batch.base_offset for batch in result.batches] == [0]
@@ -281,7 +281,7 @@ def test_close_answers_everyone_and_flushes() -> None:
     assert owner.log.end_offsets() == {0: 1, 1: 1, 2: 0}
 
 
-def test_close_that_cannot_flush_says_so() -> None:
+def test_close_reports_a_failed_flush() -> None:
     owner = make(flush_ms=5)
     told = Told(owner)
     told.when_durable("a", owner.append(0, b"a").lsn)
@@ -292,7 +292,7 @@ def test_close_that_cannot_flush_says_so() -> None:
     assert not owner.disk.open_files
 
 
-def test_close_that_cannot_write_says_so() -> None:
+def test_close_reports_a_failed_write() -> None:
     owner = make(flush_ms=5)
     told = Told(owner)
     told.when_durable("a", owner.append(0, b"a").lsn)
@@ -302,7 +302,7 @@ def test_close_that_cannot_write_says_so() -> None:
     assert isinstance(dict(told.answers)["a"], KafkaError)
 
 
-def test_delete_removes_the_files_and_tells_who_waits() -> None:
+def test_delete_removes_the_files_and_notifies_waiters() -> None:
     owner = make(flush_ms=5)
     told = Told(owner)
     told.when_durable("a", owner.append(0, b"a").lsn)
@@ -317,19 +317,19 @@ def test_delete_removes_the_files_and_tells_who_waits() -> None:
     header, batch = make_batch(b"x")
     with pytest.raises(KafkaError, match="deleted"):
         owner.log.append(0, header, batch)
-    # The flush in flight comes back to nobody.
+    # The completion of the flush in flight is ignored.
     owner.scheduler.run_until_idle()
     assert told.names == ["a"]
 
 
-def test_delete_leaves_strangers_files() -> None:
+def test_delete_keeps_unrelated_files() -> None:
     owner = make(flush_ms=0)
     owner.disk.replace(f"{DIRECTORY}/README", b"mine")
     owner.log.delete()
     assert owner.disk.list(DIRECTORY) == ["README"]
 
 
-def test_hard_end_of_a_segment_that_cannot_roll() -> None:
+def test_segment_that_cannot_roll_stops_at_its_hard_limit() -> None:
     owner = make(flush_ms=0)
     owner.log.active.end = owner.log.active.allocated = (1 << 32) - 100
     header, batch = make_batch(b"x" * 100)

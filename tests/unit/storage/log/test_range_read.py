@@ -1,4 +1,4 @@
-"""Reading: which batches come back, and what is never read."""
+"""Tests which batches a read of a range log returns."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def bases(
 
 
 def look_up(owner: Owner, partition: int, timestamp: int | None, limit: int) -> tuple[int, int] | None:
-    """What ListOffsets does with the candidates. A `timestamp` of None asks for the largest."""
+    """Look up an offset as ListOffsets does. A `timestamp` of None asks for the largest."""
     start = owner.log.partition(partition).log_start_offset
     batches = filter(None, owner.log.timestamp_candidates(partition, timestamp, limit))
     if timestamp is None:
@@ -48,7 +48,7 @@ def look_up(owner: Owner, partition: int, timestamp: int | None, limit: int) -> 
 
 @pytest.fixture
 def three() -> Owner:
-    """Batches 0-2, 3-3, 4-8 of partition 0, between entries of others."""
+    """Return a log with batches 0-2, 3-3 and 4-8 of partition 0, interleaved with other partitions."""
     owner = Owner(config=LogConfig())
     owner.create()
     for count in (3, 1, 5):
@@ -76,7 +76,7 @@ def test_limit_is_exact(three: Owner) -> None:
     assert bases(three, 4, limit=4) == []
 
 
-def test_limit_above_the_high_watermark_is_a_mistake(three: Owner) -> None:
+def test_limit_above_the_high_watermark_raises(three: Owner) -> None:
     three.append(0, b"queued")
     with pytest.raises(AssertionError, match="high watermark"):
         three.log.read(0, 0, limit_offset=10, max_bytes=10)
@@ -131,7 +131,7 @@ def test_log_start_hides_what_is_below(three: Owner) -> None:
         bases(three, 3)
     assert caught.value.code is ErrorCode.offset_out_of_range
     assert bases(three, 4) == [4]
-    # In the middle of a batch: the batch goes out, clients drop what they did not ask for.
+    # A log start inside a batch returns the whole batch, and clients skip the earlier records.
     log.advance_log_start(6)
     assert bases(three, 6) == [4]
     log.advance_log_start(9)
@@ -167,7 +167,7 @@ def mixed() -> Owner:
     return owner
 
 
-def test_skipped_in_the_middle_are_a_gap(mixed: Owner) -> None:
+def test_skipped_batches_in_the_middle_leave_a_gap(mixed: Owner) -> None:
     asked: list[tuple[int, int]] = []
 
     def skip(producer_id: int, base_offset: int) -> bool:
@@ -178,11 +178,11 @@ def test_skipped_in_the_middle_are_a_gap(mixed: Owner) -> None:
     assert [batch.base_offset for batch in result.batches] == [0, 4, 5, 6]
     assert result.last_skipped is None
     assert result.reached_limit
-    # Only transactional batches are asked about.
+    # The filter is called only for transactional batches.
     assert asked == [(9, 1), (9, 2), (9, 3), (9, 5), (9, 6)]
 
 
-def test_result_that_ends_on_skipped_names_the_last(mixed: Owner) -> None:
+def test_result_that_ends_with_skipped_batches_reports_the_last(mixed: Owner) -> None:
     result = mixed.log.read(0, 0, limit_offset=7, max_bytes=1 << 20, skip=lambda _, base: base >= 5)
     assert [batch.base_offset for batch in result.batches] == [0, 1, 2, 3, 4]
     assert result.last_skipped is not None
@@ -265,7 +265,7 @@ def test_latest_timestamp_is_none_without_records(three: Owner) -> None:
 
 
 def test_damage_found_on_the_way_to_an_offset(three: Owner) -> None:
-    """Entries passed over are not sent, but what they say of their length is what the way depends on."""
+    """Skipped entries are not returned, but the search depends on their lengths."""
     owner = Owner(config=LogConfig())
     owner.create()
     for number in range(6):
@@ -302,7 +302,7 @@ def spread(seed: int = 1, batches: int = 90) -> Owner:
     return owner
 
 
-def test_reads_run_on_across_segments() -> None:
+def test_reads_continue_across_segments() -> None:
     owner = spread()
     for partition in range(3):
         end = owner.log.partition(partition).high_watermark
@@ -332,7 +332,7 @@ def test_one_read_of_the_disk_for_adjacent_batches() -> None:
     assert owner.disk.reads[PATH] == 1
 
 
-def test_damage_is_named_and_not_sent() -> None:
+def test_damage_is_reported_and_not_returned() -> None:
     owner = spread()
     segment = owner.log.segments[1]
     index = segment.indexes[0]

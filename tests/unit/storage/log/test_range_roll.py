@@ -1,4 +1,4 @@
-"""Rolling: the child takes over without making an append wait, and the parent gets its footer."""
+"""Tests segment rolls: appends move to the child without waiting, and the parent gets its footer."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_roll_from_beginning_to_end() -> None:
     event = owner.asked[0][0]
     assert (event.parent_id, event.child_id) == (1, 2)
     assert event.parent_end_offsets == owner.log.end_offsets()
-    # The child and its name are durable before anybody is told of it.
+    # The child file and its directory entry are durable before the layout is published.
     assert not [path for path in owner.disk.unflushed() if path in (CHILD, DIRECTORY)]
     assert owner.log.active.segment_id == 1
     # Appends do not wait for the layout; they go to the parent.
@@ -61,7 +61,7 @@ def test_index_that_grows_too_large_is_rolled() -> None:
     assert owner.log.active.runs == 20
 
 
-def test_new_limits_hold_from_the_next_append_on() -> None:
+def test_new_limits_apply_from_the_next_append() -> None:
     owner = hand_owner()
     owner.append(0, b"x" * 200)
     owner.scheduler.run_ready()
@@ -83,7 +83,7 @@ def test_roll_on_request() -> None:
     owner.answer()
     idle(owner)
     assert [segment.state for segment in owner.log.segments] == ["SEALED", "WRITABLE"]
-    # Also of an empty segment, and of one that was never flushed.
+    # An empty segment and a never-flushed one can be rolled too.
     owner.log.roll(lambda _: None)
     owner.scheduler.run_ready()
     owner.answer()
@@ -142,7 +142,7 @@ def test_parent_and_child_in_one_round_count_together() -> None:
     assert told == [None]
 
 
-def test_child_claims_nothing_before_its_parent_is_durable() -> None:
+def test_child_watermark_stays_back_until_its_parent_is_durable() -> None:
     owner = hand_owner()
     fill(owner, lambda: bool(owner.asked))
     owner.disk.flush_delay_ms = lambda path: 10.0 if path == PARENT else 0.0
@@ -158,14 +158,14 @@ def test_child_claims_nothing_before_its_parent_is_durable() -> None:
     assert claims == sorted(claims)
 
 
-def test_failed_publish_ends_the_range() -> None:
+def test_failed_publish_fails_the_range() -> None:
     owner = hand_owner()
     fill(owner, lambda: bool(owner.asked))
     owner.answer(OSError(errno.EIO, "no layout"))
     assert owner.log.state == "FAILED"
     with pytest.raises(KafkaError, match="no layout"):
         owner.append(0, b"x")
-    # Whether or not the layout has it after all: both open.
+    # The range reopens whether or not the layout change became durable.
     kept = [len(batches) for batches in owner.batches]
     for has_it in (False, True):
         fork = owner.fork(1)
@@ -178,7 +178,7 @@ def test_failed_publish_ends_the_range() -> None:
 
 
 @pytest.mark.parametrize("kind", ["create", "allocate", "write"])
-def test_no_space_for_a_child_puts_the_roll_off(kind: str) -> None:
+def test_no_space_for_a_child_postpones_the_roll(kind: str) -> None:
     owner = hand_owner()
     fill(owner, lambda: owner.log.active.end > SMALL.segment_bytes + HEADER_BLOCK_BYTES - 300)
     owner.disk.fail(kind, segment_name(2), error=errno.ENOSPC)
@@ -204,7 +204,7 @@ def test_child_that_cannot_be_flushed_is_given_up(kind: str, path: str) -> None:
 
 @pytest.mark.parametrize("writes", [0, 1, 2, 4])
 def test_no_space_for_a_footer_leaves_a_readable_segment(writes: int) -> None:
-    """Its end mark, any piece of its body, or its trailer."""
+    """The failing write may be the end mark, any part of the body, or the trailer."""
     owner = hand_owner()
     fill(owner, lambda: bool(owner.asked))
     idle(owner)
@@ -216,7 +216,7 @@ def test_no_space_for_a_footer_leaves_a_readable_segment(writes: int) -> None:
     assert owner.log.state == "OPEN"
     assert owner.log.segments[0].state == "FULL"
     assert not owner.sealed
-    # The range goes on and rolls again.
+    # The range keeps working and rolls again.
     fill(owner, lambda: bool(owner.asked))
     owner.answer()
     idle(owner)
@@ -232,7 +232,7 @@ def test_no_space_for_a_footer_leaves_a_readable_segment(writes: int) -> None:
 
 
 @pytest.mark.parametrize("flushes", [0, 1, 2])
-def test_footer_that_cannot_be_flushed_ends_the_range(flushes: int) -> None:
+def test_failed_footer_flush_fails_the_range(flushes: int) -> None:
     owner = hand_owner()
     fill(owner, lambda: bool(owner.asked))
     idle(owner)
@@ -246,7 +246,7 @@ def test_footer_that_cannot_be_flushed_ends_the_range(flushes: int) -> None:
     owner.recover()
 
 
-def test_sealed_segments_checkpoint_goes() -> None:
+def test_checkpoint_is_deleted_when_its_segment_is_sealed() -> None:
     owner = hand_owner()
     fill(owner, lambda: bool(owner.asked))
     idle(owner)
@@ -309,7 +309,7 @@ def test_expired_producers_are_forgotten_at_a_roll() -> None:
     assert set(owner.log.partition(0).producers.states) == {8}
 
 
-def test_failed_write_at_the_switch_ends_the_range() -> None:
+def test_failed_write_at_the_switch_fails_the_range() -> None:
     owner = hand_owner()
     fill(owner, lambda: bool(owner.asked))
     header, batch = make_batch(b"queued")

@@ -1,4 +1,7 @@
-"""A replicated range's log: numbers, truncation, rolls, commit and waiters, apart from any group (docs/raft.md, 7)."""
+"""Tests a replica's log without a Raft group: indexes, truncation, rolls, commits and waiters.
+
+See docs/raft.md, "The range log as a Raft log".
+"""
 
 from __future__ import annotations
 
@@ -47,7 +50,7 @@ SEEDS = campaign_size("SEALOG_REPLICA_SEEDS", 100, soak=200)
 
 
 class Rig:
-    """One replica, led by the test."""
+    """One replica, driven by the test in place of Raft."""
 
     def __init__(self, **more: Any) -> None:
         self.scheduler = SimScheduler()
@@ -75,7 +78,7 @@ class Rig:
         return appended
 
     def write_taken(self, term: int) -> None:
-        """What was proposed comes back to be written."""
+        """Write the proposed entries, as Raft does after accepting them."""
         self.scheduler.run_ready()
         first = self.replica.last_index + 1
         entries = [Entry(term, first + at, NORMAL, payload) for at, payload in enumerate(self.taken)]
@@ -95,10 +98,10 @@ def fill(rig: Rig, terms: list[int], *, partition: int = 0) -> None:
         rig.replica.write(None, [batch_entry(term, rig.replica.last_index + 1, partition, offset)])
 
 
-# Bytes.
+# Encoding.
 
 
-def test_a_header_block_numbers_its_entries_or_does_not() -> None:
+def test_header_block_may_carry_raft_indexes() -> None:
     plain = encode_header_block(TOPIC, 7, 0, 3, 2, 5, (9,))
     assert decode_header_block(plain, "x").numbered is None
     numbered = Numbered(1 << 40, 12, b"members")
@@ -108,7 +111,7 @@ def test_a_header_block_numbers_its_entries_or_does_not() -> None:
 
 
 @pytest.mark.parametrize("size", [0, 5, 52, 53, 54, 300])
-def test_bare_entries_are_whole_or_nothing(size: int) -> None:
+def test_control_entries_are_read_whole_or_not_at_all(size: int) -> None:
     payload = bytes(range(256))[:size] + bytes(max(0, size - 256))
     entry = encode_bare(MEMBERS_FLAG, payload, 3, 0, 99, 4096)
     assert len(entry) == bare_size(payload)
@@ -120,7 +123,7 @@ def test_bare_entries_are_whole_or_nothing(size: int) -> None:
     assert decode_bare(entry[32:-1]) is None
 
 
-def test_payloads_say_what_they_are() -> None:
+def test_payloads_identify_their_kind() -> None:
     entry = batch_entry(4, 1, 1, 10, producer=5)
     found = decode(entry.payload, 4)
     assert isinstance(found, Batch)
@@ -136,7 +139,7 @@ def test_payloads_say_what_they_are() -> None:
             decode(payload, 4)
 
 
-def test_places_are_sparse_and_survive_a_footer() -> None:
+def test_entry_positions_are_sparse_and_survive_a_footer() -> None:
     numbering = Numbering(10)
     for number in range(1000):
         numbering.add(4096 + number * 1000, 1 + number // 400)
@@ -167,7 +170,7 @@ def test_lost_positions() -> None:
 # The log.
 
 
-def test_entries_are_read_by_their_numbers_across_rolls() -> None:
+def test_entries_are_read_by_index_across_rolls() -> None:
     rig = Rig()
     rig.replica.write(None, [Entry(1, 1, NOOP, b"")])
     fill(rig, [1, 1, 2])
@@ -195,7 +198,7 @@ def test_entries_are_read_by_their_numbers_across_rolls() -> None:
     assert again.members_known() == [(0, b"first"), (5, b"others")]
 
 
-def test_no_offset_is_spent_on_what_the_group_says_to_itself() -> None:
+def test_control_entries_take_no_offsets() -> None:
     rig = Rig()
     rig.replica.write(None, [Entry(1, 1, NOOP, b""), Entry(1, 2, MEMBERSHIP, b"m")])
     fill(rig, [1])
@@ -214,7 +217,7 @@ def test_no_offset_is_spent_on_what_the_group_says_to_itself() -> None:
     assert sum(isinstance(entry, BareEntry) for entry in scanner.all()) == 3
 
 
-def test_a_flush_moves_no_high_watermark_and_a_commit_does() -> None:
+def test_high_watermark_advances_on_commit_not_on_flush() -> None:
     moved: list[list[int]] = []
     rig = Rig(on_progress=lambda partitions: moved.append(list(partitions)))
     done: list[Any] = []
@@ -228,7 +231,7 @@ def test_a_flush_moves_no_high_watermark_and_a_commit_does() -> None:
     assert moved == [[0]]
 
 
-def test_a_truncation_is_on_the_device_before_anything_is_written_in_its_place() -> None:
+def test_truncation_is_durable_before_new_entries_are_written() -> None:
     rig = Rig()
     fill(rig, [1, 1, 3, 3])
     rig.replica.when_all_durable(lambda error: None)
@@ -250,7 +253,7 @@ def test_what_is_committed_is_never_truncated() -> None:
         rig.replica.write(2, [batch_entry(2, 2, 0, 1)])
 
 
-def test_a_batch_that_does_not_follow_ends_the_replica() -> None:
+def test_batch_out_of_sequence_fails_the_replica() -> None:
     rig = Rig()
     fill(rig, [1])
     with pytest.raises(OSError, match="ends at 1, the batch begins at 7"):
@@ -298,7 +301,7 @@ def test_an_undone_roll_leaves_no_file_and_the_parent_goes_on() -> None:
     assert [entry.term for entry in read_all(rig.reopen())] == [1, 2]
 
 
-def test_a_child_that_a_power_cut_took_is_made_anew() -> None:
+def test_child_segment_lost_in_a_power_cut_is_recreated() -> None:
     rig = Rig()
     fill(rig, [1])
     rig.replica.write(None, [Entry(1, 2, NORMAL, encode_roll(Roll(2, 44)))])
@@ -310,7 +313,7 @@ def test_a_child_that_a_power_cut_took_is_made_anew() -> None:
     assert [entry.term for entry in read_all(rig.replica)] == [1, 1, 2]
 
 
-def test_ranges_of_a_broker_on_its_own_are_not_replicas() -> None:
+def test_single_broker_range_cannot_be_opened_as_a_replica() -> None:
     rig = Rig()
     rig.replica.close()
     with pytest.raises(Exception, match="belongs to a replicated range"):
@@ -326,7 +329,7 @@ def test_ranges_of_a_broker_on_its_own_are_not_replicas() -> None:
         )
 
 
-def test_a_checkpoint_speaks_of_what_is_committed() -> None:
+def test_checkpoint_covers_only_committed_entries() -> None:
     rig = Rig()
     for number in range(12):
         fill(rig, [1], partition=number % 2)
@@ -347,7 +350,7 @@ def test_a_checkpoint_speaks_of_what_is_committed() -> None:
 # Leading.
 
 
-def test_a_turns_appends_are_proposed_together_and_answered_by_the_commit() -> None:
+def test_appends_of_one_iteration_are_proposed_together_and_acknowledged_on_commit() -> None:
     rig = Rig()
     rig.lead(1)
     first = rig.append(0, number=1)
@@ -377,7 +380,7 @@ def test_a_follower_takes_no_appends() -> None:
     assert refused.value.code is ErrorCode.not_leader_or_follower
 
 
-def test_who_waits_hears_at_once_that_the_leader_stepped_down() -> None:
+def test_waiters_fail_at_once_when_the_leader_steps_down() -> None:
     rig = Rig()
     rig.lead(1)
     rig.append(0, producer=5, number=1)
@@ -407,7 +410,7 @@ def test_who_waits_hears_at_once_that_the_leader_stepped_down() -> None:
 
 
 @pytest.mark.parametrize("kind", [NOOP, NORMAL])
-def test_what_another_leader_replaced_before_it_was_written_is_taken_back(kind: int) -> None:
+def test_unwritten_appends_replaced_by_another_leader_are_rolled_back(kind: int) -> None:
     rig = Rig()
     rig.lead(1)
     rig.append(0, producer=5, number=1)
@@ -435,7 +438,7 @@ def test_a_leaders_own_entries_are_kept_up_to_the_one_that_was_replaced() -> Non
     assert states(log.producers) == {5: (0, [(0, 0, 0, 0)]), 6: (0, [(0, 0, 1, 1)])}
 
 
-def test_what_the_group_does_not_take_is_taken_back() -> None:
+def test_rejected_proposal_is_rolled_back() -> None:
     rig = Rig()
     rig.lead(1)
     rig.refuses = True
@@ -450,7 +453,7 @@ def test_what_the_group_does_not_take_is_taken_back() -> None:
     assert rig.told[1] == (2, None)
 
 
-def test_all_that_was_appended_is_waited_for() -> None:
+def test_waiting_covers_everything_appended() -> None:
     rig = Rig()
     rig.lead(1)
     told: list[Any] = []
@@ -464,7 +467,7 @@ def test_all_that_was_appended_is_waited_for() -> None:
     rig.replica.commit_to(2)
     rig.scheduler.run_ready()
     assert told == [None]
-    # What was taken back is not waited for.
+    # Rolled-back appends are not awaited.
     rig.refuses = True
     rig.append(0)
     rig.scheduler.run_ready()
@@ -480,7 +483,7 @@ def test_all_that_was_appended_is_waited_for() -> None:
     assert told[2].code is ErrorCode.not_leader_or_follower
 
 
-def test_a_repeat_waits_for_what_it_repeats() -> None:
+def test_duplicate_waits_for_the_original() -> None:
     rig = Rig()
     rig.lead(1)
     rig.append(0, producer=5, number=1)
@@ -509,7 +512,7 @@ def test_a_leader_rolls_when_a_segment_is_full_and_says_where_appends_go() -> No
     assert rig.replica._rolled[0].ends[0] == rig.replica.partition(0).end_offset - 1
 
 
-def test_a_full_disk_refuses_an_append_and_ends_a_follower() -> None:
+def test_full_disk_refuses_a_leaders_append_and_fails_a_follower() -> None:
     rig = Rig()
     rig.lead(1)
     rig.disk.fail("allocate", error=28, times=1)
@@ -528,10 +531,10 @@ def test_a_full_disk_refuses_an_append_and_ends_a_follower() -> None:
     assert follower.replica.state == "FAILED"
 
 
-# Many lives.
+# Randomized tests.
 
 
-def test_a_replica_under_changing_leaders_on_a_disk_that_mixes() -> None:
+def test_replica_survives_leader_changes_and_torn_writes() -> None:
     counts: dict[str, int] = {}
     for seed in range(SEEDS):
         world = ReplicaWorld(seed)
@@ -548,7 +551,7 @@ def test_a_replica_under_changing_leaders_on_a_disk_that_mixes() -> None:
     assert counts["sealed"] > SEEDS // 4
 
 
-def test_segments_without_numbers_open_as_before() -> None:
+def test_segments_without_raft_indexes_still_open() -> None:
     disk = SimDisk()
     disk.replace("00000000000000000007.seg", encode_header_block(TOPIC, 7, 0, 3, 2, 5, (9,)) + bytes(4096))
     segment = Segment.open(disk, "", 7, SegmentCache(), readonly=True)

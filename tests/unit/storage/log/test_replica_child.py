@@ -1,4 +1,4 @@
-"""A range splits, and ranges merge: what came before is in the children's folders, whole or not at all."""
+"""Tests splits and merges of replicas: a child's directory gets its ancestors' segments atomically."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ FIRST_OF_CHILD = 1000
 
 
 def retired(segments: int = 3) -> Chain:
-    """A replica whose range has ended, behind `segments` sealed segments and some entries more."""
+    """Return a retired replica with `segments` sealed segments and a few more entries."""
     chain = Chain(segments)
     retire(chain)
     chain.settle()
@@ -130,7 +130,7 @@ def test_a_range_that_is_retired_takes_no_data_and_rolls_no_more() -> None:
     assert again.is_retired
 
 
-def test_an_end_that_is_truncated_never_was() -> None:
+def test_truncation_undoes_a_retirement() -> None:
     chain = Chain(2)
     retire(chain)
     index = chain.replica.last_index
@@ -142,7 +142,7 @@ def test_an_end_that_is_truncated_never_was() -> None:
     assert not opened(chain.disk, FOLDER, 0, PARTITIONS - 1).is_retiring
 
 
-def test_children_have_what_their_parent_had_and_go_on_from_there() -> None:
+def test_children_inherit_their_parents_records_and_continue_from_there() -> None:
     chain = retired()
     parent = chain.replica
     wanted = [shape(parent, partition) for partition in range(PARTITIONS)]
@@ -162,7 +162,7 @@ def test_children_have_what_their_parent_had_and_go_on_from_there() -> None:
     assert records(opened(chain.disk, "c0", 0, 0), 0) == wanted[0][0]
 
 
-def test_ranges_that_were_split_merge_and_what_they_share_is_there_once() -> None:
+def test_merge_after_a_split_keeps_shared_segments_once() -> None:
     chain = retired()
     wanted = [records(chain.replica, partition) for partition in range(PARTITIONS)]
     children = [
@@ -186,8 +186,8 @@ def test_ranges_that_were_split_merge_and_what_they_share_is_there_once() -> Non
     assert merged.ancestry.lasts == (1000, 2000)
 
 
-def test_only_the_part_that_a_parent_had_comes_from_it() -> None:
-    """One of two has dropped its begin: the other one's files hold records of it that are gone."""
+def test_child_inherits_only_the_partitions_of_each_parent() -> None:
+    """One parent has deleted old records that the other parent's files still contain."""
     chain = retired()
     children = [
         made(chain.disk, chain.scheduler, [chain.replica], f"c{n}", n, n, FIRST_OF_CHILD * (n + 1))
@@ -243,7 +243,7 @@ def test_a_power_cut_while_a_child_is_made_leaves_none_or_a_whole_one(keep: str)
     assert keep != "all" or seen["whole"], seen
 
 
-def test_a_start_sees_an_ancestor_that_is_gone_and_one_that_is_damaged() -> None:
+def test_recovery_detects_missing_and_damaged_ancestors() -> None:
     chain = retired()
     child = made(chain.disk, chain.scheduler, [chain.replica], CHILD, 0, 0)
     names = [one.name for one in child.ancestry.segments]
@@ -259,7 +259,7 @@ def test_a_start_sees_an_ancestor_that_is_gone_and_one_that_is_damaged() -> None
         opened(chain.disk, CHILD, 0, 0)
 
 
-def test_a_list_that_does_not_end_where_the_files_do_is_refused() -> None:
+def test_ancestor_list_that_does_not_match_the_files_is_refused() -> None:
     chain = retired()
     child = made(chain.disk, chain.scheduler, [chain.replica], CHILD, 0, 0)
     child.close()

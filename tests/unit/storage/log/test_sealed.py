@@ -1,4 +1,4 @@
-"""A sealed segment read by a stranger: another process, without a broker, in place or copied elsewhere."""
+"""Tests reading a sealed segment from another process without a broker, in place or as a copy."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ print(json.dumps([shape, values, packages]))
 
 @pytest.fixture(scope="module")
 def world() -> SimNode:
-    """A sealed and settled segment of 4 batches in partition 0 and 2 in 1; then an active one."""
+    """Return a node with a sealed, resolved segment (4 batches in partition 0, 2 in partition 1) and an active one."""
     world = SimNode()
     create_topic(world.client(), "t", 3)
     producer = Producer(world.client(), "p")
@@ -55,7 +55,7 @@ def world() -> SimNode:
 
 @pytest.fixture
 def path(world: SimNode, tmp_path: Path) -> Path:
-    """The sealed segment in a real folder."""
+    """Copy the sealed segment to a real directory."""
     (sealed,) = sealed_paths(world)
     return export(world, tmp_path / "data") / sealed
 
@@ -72,7 +72,7 @@ def test_another_process_reads_it(path: Path) -> None:
     assert found == [
         ["t", 1, 6],
         {"0": [[n, "x" * 20_000 if n % 2 else str(n // 2)] for n in (0, 1, 4, 5, 6, 7)], "1": [[1, "3"]]},
-        ["threading"],  # what writes files brings it along; a reader starts none
+        ["threading"],  # imported by the writing code; a reader starts no threads
     ]
     copy = path.parent.parent / "a copy.seg"
     shutil.copy(path, copy)
@@ -96,7 +96,7 @@ def test_every_offset_is_found(path: Path) -> None:
             next(segment.batches(2))
 
 
-def test_one_that_is_open_can_be_read_though_it_is_removed(path: Path) -> None:
+def test_open_segment_stays_readable_after_its_file_is_removed(path: Path) -> None:
     with open_sealed(str(path)) as segment:
         Path(settled_path(str(path))).unlink()
         path.unlink()
@@ -112,7 +112,7 @@ def test_offsets_are_found_by_time() -> None:
     for number in range(10):
         data = {0: batch(b"x" * 9_000, timestamp=1_000 + number)}
         world.client().ask(ApiKey.PRODUCE, 9, **produce_fields("t", data))
-    producer.send("t", {0: [b"aborted"]})  # of a later time than all
+    producer.send("t", {0: [b"aborted"]})  # has the latest timestamp
     producer.end(commit=False)
     seal(world)
     world.scheduler.advance(3_000)
@@ -128,7 +128,7 @@ def test_offsets_are_found_by_time() -> None:
         assert segment.offset_for_timestamp(0, 1_010, committed=False) == (10, 1_700_000_000_000)
 
 
-def test_what_it_cannot_be_is_said_clearly(world: SimNode, path: Path, tmp_path: Path) -> None:
+def test_unusable_files_raise_clear_errors(world: SimNode, path: Path, tmp_path: Path) -> None:
     active = next(tmp_path / "data" / one for one in segment_paths(world) if path.name not in one)
     with pytest.raises(NotSealed, match=active.name):
         open_sealed(str(active))

@@ -66,7 +66,7 @@ def test_every_damaged_byte_of_a_sealed_segment_is_found() -> None:
     content = owner.disk.content(segment.path)
     for position in range(0, len(content) - 64, 31):
         if segment.end <= position < segment.end + GUARDED_BYTES:
-            continue  # the end mark has done its duty
+            continue  # the end mark is ignored once the footer exists
         owner.disk.overwrite(segment.path, position, bytes([content[position] ^ 2]))
         (finding,) = [finding for finding in check(owner) if finding.path == segment.path]
         assert finding.damaged, position
@@ -108,7 +108,7 @@ def test_gap_between_segments() -> None:
     owner = rolled(110)
     assert owner.log.segments[2].state == "SEALED"
     owner.disk.remove(owner.log.segments[1].path)
-    # The third may begin anywhere, since retention takes parents; but what comes before the hole shows it.
+    # The first segment may start anywhere because of retention, but an earlier segment reveals the gap.
     findings = check(owner)
     assert [finding.damaged for finding in findings] == [True] + [False] * (len(findings) - 1)
     assert "the file that continues it is absent" in findings[0].detail
@@ -123,7 +123,7 @@ def test_segments_that_do_not_fit_together() -> None:
     assert "starts at offset" in findings[2].detail
 
 
-def test_child_that_a_start_would_cut() -> None:
+def test_child_that_recovery_would_truncate() -> None:
     owner = hand_owner()
     fill(owner, lambda: bool(owner.asked))
     owner.log.request_flush()
@@ -142,7 +142,7 @@ def test_child_that_a_start_would_cut() -> None:
     assert owner.report.cuts[0].position == findings[1].position
 
 
-def test_files_that_are_no_segments_inside() -> None:
+def test_files_with_invalid_contents() -> None:
     owner = rolled()
     path = owner.log.segments[0].path
     owner.disk.replace(path, b"not a segment")

@@ -1,6 +1,6 @@
-"""Power cuts and kills at every point: nothing promised is lost, nothing torn comes back.
+"""Power cuts and kills at every point lose no acknowledged data and expose no torn writes.
 
-The auditor in range_model.py holds the truth; these tests drive it through many lives.
+The auditor in tests/unit/storage/range_model.py does the checking.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ LIVES = 5
 
 
 @pytest.mark.parametrize("block", range(5))
-def test_many_lives_of_one_log(block: int) -> None:
+def test_log_survives_many_crashes(block: int) -> None:
     met = Crashes()
     for seed in range(block * 16, block * 16 + 16):
         rng = random.Random(seed)
@@ -49,7 +49,7 @@ def test_many_lives_of_one_log(block: int) -> None:
     assert met.orphans
 
 
-def test_clean_lives_lose_nothing_and_scan_little() -> None:
+def test_clean_restarts_lose_nothing_and_scan_little() -> None:
     owner = Owner(seed=5)
     owner.create()
     for _ in range(6):
@@ -66,7 +66,7 @@ def test_clean_lives_lose_nothing_and_scan_little() -> None:
         assert owner.report.bytes_scanned <= SMALL.close_checkpoint_bytes
 
 
-# A short life with everything in it: several partitions and producers, a roll with its seal, a checkpoint.
+# A scripted workload with several partitions and producers, a roll with its seal, and a checkpoint.
 
 
 def scripted_life(owner: Owner) -> None:
@@ -88,7 +88,7 @@ def changes_of(script: Callable[[Owner], None], owner: Owner) -> int:
     return owner.disk.changes
 
 
-def test_scripted_life_meets_everything() -> None:
+def test_scripted_workload_covers_all_cases() -> None:
     owner = Owner(seed=1, config=SCRIPT)
     scripted_life(owner)
     assert len(owner.layout) == 2
@@ -99,7 +99,7 @@ def test_scripted_life_meets_everything() -> None:
 
 @pytest.mark.parametrize("part", range(4))
 def test_power_cut_at_every_change(part: int) -> None:
-    """Cut at each write, flush start, flush end, rename and so on; for each, several fates of what was unflushed."""
+    """Cut the power at each disk change, and try several outcomes for the unflushed data."""
     total = changes_of(scripted_life, Owner(seed=1, config=SCRIPT))
     assert total > 60
     for cut in range(1 + part, total + 1, 4):
@@ -113,7 +113,7 @@ def test_power_cut_at_every_change(part: int) -> None:
             owner = stopped.fork(seed)
             owner.power_cut(cut * 31 + seed, keep=keep)
             owner.recover()
-            # And it goes on from there.
+            # The recovered log keeps working.
             appended = owner.append(1, b"next", producer_id=7)
             owner.wait_durable(1, appended)
             owner.scheduler.advance(100)
@@ -132,7 +132,7 @@ def test_kill_at_every_change(part: int) -> None:
             continue
         owner.kill()
         owner.recover(killed=True)
-        # Had the power gone right after the recovery, nothing more would be lost: all of it was flushed.
+        # Recovery flushed everything, so a power cut right after it loses nothing more.
         ends = owner.log.end_offsets()
         owner.power_cut(cut, keep="none")
         owner.recover()
@@ -198,7 +198,7 @@ def torn_roll(owner: Owner, *, lose_parent: bool) -> None:
     owner.scheduler.run_until(lambda: bool(owner.publishing))
     owner.log.request_flush()
     owner.scheduler.run_ready()
-    # From here on the parent's flush never comes back.
+    # From here on the parent's flush never completes.
     owner.disk.flush_delay_ms = lambda path: 1e6 if path == parent else 0.0
     owner.append(0, b"the parent's last")
     owner.scheduler.run_until(lambda: owner.log.active.segment_id == 2)
@@ -249,7 +249,7 @@ def kept_tail(owner: Owner) -> None:
 
 
 def unsealed_parent(owner: Owner) -> None:
-    """Cut while the parent's end mark is on its way: the parent and entries of the child are durable."""
+    """Cut the power while the parent's end mark is unflushed. The parent's and child's entries are durable."""
     drained_roll(owner)
     parent = f"{DIRECTORY}/{segment_name(1)}"
     owner.disk.flush_delay_ms = lambda path: 1e6 if path == parent else 0.0
@@ -260,7 +260,7 @@ def unsealed_parent(owner: Owner) -> None:
 
 
 def unfinished_footer(owner: Owner) -> None:
-    """Cut while the footer's body is on its way: it is there, and its trailer is not."""
+    """Cut the power when the footer's body is written but its trailer is not."""
     drained_roll(owner)
     parent = f"{DIRECTORY}/{segment_name(1)}"
     owner.scheduler.run_until(lambda: owner.log._roller.state == "WRITING")
@@ -273,7 +273,7 @@ def unfinished_footer(owner: Owner) -> None:
 
 @pytest.mark.parametrize("script", [lost_tail, kept_tail, unsealed_parent, unfinished_footer])
 def test_power_cut_at_every_change_of_a_recovery(script: Callable[[Owner], None]) -> None:
-    """Recovery cuts the child, flushes, and seals the parent; interrupted anywhere, the next one ends the same."""
+    """Recovery truncates the child, flushes and seals the parent. After an interruption it reaches the same state."""
     owner = Owner(seed=3, max_flush_ms=0.0)
     script(owner)
     owner.recover()
@@ -291,7 +291,7 @@ def test_power_cut_at_every_change_of_a_recovery(script: Callable[[Owner], None]
             owner.recover()
             assert owner.log.end_offsets() == ends
             if seed % 8 == 0:
-                # A second cut at once: everything kept is on the device.
+                # Cut the power again at once: everything that recovery kept must be durable.
                 owner.power_cut(seed, keep="none")
                 owner.recover()
                 assert owner.log.end_offsets() == ends

@@ -1,4 +1,4 @@
-"""Opening a range: what is cut, what is refused, and what the layout may say."""
+"""Tests range recovery: which damage is truncated, which is refused, and how the layout is checked."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def refused(owner: Owner) -> CorruptLog:
     before = {path: owner.disk.content(f"{DIRECTORY}/{path}") for path in owner.disk.list(DIRECTORY)}
     with pytest.raises(CorruptLog) as caught:
         owner.open()
-    # Nothing was touched: somebody may want to look at it, or to repair the disk.
+    # The files are unchanged, so that an operator can inspect or repair them.
     assert before == {path: owner.disk.content(f"{DIRECTORY}/{path}") for path in owner.disk.list(DIRECTORY)}
     assert not owner.disk.open_files
     return caught.value
@@ -103,12 +103,12 @@ def test_torn_tail_is_cut_and_reported() -> None:
     assert (cut.path, cut.position, cut.dropped, cut.entries_kept) == (ONE, end, 200, 8)
     assert cut.reason
     assert owner.report.entries_scanned == 8
-    # What is there now is zeros, so nothing of it can come back later.
+    # The tail is zeroed, so that it cannot reappear later.
     owner.append(0, b"z")
     assert not owner.disk.content(ONE)[end:].strip(b"\0")
 
 
-def test_clean_tail_is_no_cut() -> None:
+def test_clean_tail_is_not_truncated() -> None:
     owner = make(8)
     owner.power_cut(0, keep="none")
     owner.recover()
@@ -117,7 +117,7 @@ def test_clean_tail_is_no_cut() -> None:
 
 
 def test_old_bytes_never_come_back() -> None:
-    """An entry beyond a cut, valid in its place, must not follow on what is written over the cut."""
+    """A valid entry beyond the truncation point must not reappear after new entries are written before it."""
     owner = make(4)
     end = entries_of(owner)[-1].end
     owner.append(0, b"first" + b"x" * 50)
@@ -243,7 +243,7 @@ def test_missing_entries_before_a_scanned_child_are_refused() -> None:
 
 @pytest.mark.parametrize("partitions", [(0, 1, 2), (1, 2)])
 def test_parent_shorter_than_its_child_proves_is_refused(partitions: tuple[int, ...]) -> None:
-    """The parent without a footer lost an entry though the child was written to after that was durable."""
+    """The unsealed parent lacks an entry that a later write to the child proves was durable."""
     owner = hand_owner()
     fill(owner, lambda: bool(owner.asked))
     owner.append(0, b"the parent's last")
@@ -256,7 +256,7 @@ def test_parent_shorter_than_its_child_proves_is_refused(partitions: tuple[int, 
     parent = owner.log.segments[0]
     assert parent.state == "FULL"
     last = entries_of(owner)[-1]
-    # Seen by what is left of the entry, or by the gap it leaves in its partition.
+    # Detected by the remains of the entry, or by the gap in its partition.
     damages = [b"\xff"] + [bytes(last.end - last.position)] * (0 in partitions)
     for damage in damages:
         fork = owner.fork(0)
@@ -341,7 +341,7 @@ def test_sealed_tail_is_refused() -> None:
     assert "the last segment of the range is sealed" in refused(owner).reason
 
 
-def test_no_segments_is_a_mistake() -> None:
+def test_empty_segment_list_raises() -> None:
     owner = make(1)
     owner.layout.clear()
     with pytest.raises(ValueError, match="at least one"):
@@ -381,7 +381,7 @@ def test_damaged_checkpoint_costs_a_scan_and_nothing_else(damage: str) -> None:
 
 @pytest.mark.parametrize("limit", [{"checkpoint_bytes": 3000}, {"checkpoint_entries": 30}])
 def test_kills_in_quick_succession_do_not_make_each_start_scan_more(limit: dict[str, int]) -> None:
-    """No life writes enough for a checkpoint; all of them together do."""
+    """No single run writes enough for a checkpoint, but together they do."""
     owner = make(0, dataclasses.replace(PLAIN, **limit))
     scanned = []
     for life in range(1, 41):
@@ -397,7 +397,7 @@ def test_kills_in_quick_succession_do_not_make_each_start_scan_more(limit: dict[
     read_all(owner)
 
 
-def test_small_entries_bring_a_checkpoint_by_their_number() -> None:
+def test_entry_count_triggers_a_checkpoint() -> None:
     owner = make(70, dataclasses.replace(PLAIN, checkpoint_entries=30))
     owner.scheduler.run_until_idle()
     owner.power_cut(0, keep="none")
@@ -407,7 +407,7 @@ def test_small_entries_bring_a_checkpoint_by_their_number() -> None:
 
 
 def test_checkpoints_become_rarer_as_the_index_grows() -> None:
-    """Each has the whole index in it."""
+    """Each checkpoint contains the whole index."""
     owner = make(0, dataclasses.replace(PLAIN, checkpoint_entries=10, run_bytes=1))
     for number in range(600):
         owner.wait_durable(number % 3, owner.append(number % 3, b"x"))
@@ -419,8 +419,8 @@ def test_checkpoints_become_rarer_as_the_index_grows() -> None:
     assert owner.report.entries_scanned <= 600 / 8
 
 
-def test_checkpoint_says_nothing_of_what_is_queued() -> None:
-    """Else a producer's lost batch would be taken for a duplicate after the crash."""
+def test_checkpoint_excludes_queued_batches() -> None:
+    """Otherwise the retry of a batch lost in the crash would be treated as a duplicate."""
     owner = make(30, dataclasses.replace(PLAIN, checkpoint_bytes=1000), each_flushed=False)
     written = owner.log.appended_lsn
     queued = owner.append(0, b"queued", producer_id=77)
@@ -451,7 +451,7 @@ def test_checkpoint_that_fails_harms_nothing(kind: str) -> None:
     owner.recover()
 
 
-def test_checkpoint_of_a_foreign_segment_is_none() -> None:
+def test_checkpoint_of_another_segment_is_ignored() -> None:
     owner = make(10)
     packed = checkpoint.capture(owner.log.active, [])
     checkpoint.write_now(owner.disk, DIRECTORY, owner.log.active, packed)
@@ -465,7 +465,7 @@ def test_checkpoint_of_a_foreign_segment_is_none() -> None:
 # Layouts.
 
 
-def test_orphans_are_removed_and_strangers_are_not() -> None:
+def test_orphans_are_removed_and_unrelated_files_are_kept() -> None:
     owner = make(3)
     owner.power_cut(0, keep="none")
     for name in (segment_name(9), checkpoint_name(9), checkpoint_name(1) + ".tmp", "notes.txt"):
@@ -477,7 +477,7 @@ def test_orphans_are_removed_and_strangers_are_not() -> None:
     assert owner.disk.list(DIRECTORY) == [segment_name(1), "notes.txt"]
 
 
-def test_layout_hears_of_footers_it_does_not_know_of() -> None:
+def test_unrecorded_footers_are_reported_to_the_layout() -> None:
     owner = rolled()
     owner.layout[:] = [dataclasses.replace(info, state="ACTIVE", end_offsets=None) for info in owner.layout]
     sealed = dict(owner.sealed)
@@ -496,7 +496,7 @@ def test_killed_before_the_trailer_was_flushed() -> None:
     segment = owner.log.segments[0]
     inode = owner.disk._inode(segment.path)
     owner.log.close()
-    # As if the last flush had not come back: the page cache has a trailer that the device has not.
+    # Simulate an unfinished flush: the trailer is in the page cache but not on the device.
     inode.pending.append((len(inode.durable) - 64, bytes(inode.durable)[-64:]))
     inode.durable.apply(len(inode.durable) - 64, None)
     owner.kill()
@@ -507,7 +507,7 @@ def test_killed_before_the_trailer_was_flushed() -> None:
 
 
 def test_dropped_parents_leave_offsets_where_they_were() -> None:
-    """Retention took the first segments: footers and the owner's log starts say where the rest begins."""
+    """After retention deleted the first segments, the footers and the owner's log starts give the offsets."""
     owner = rolled()
     owner.append(1, b"x", producer_id=6)
     owner.scheduler.run_until_idle()
@@ -538,13 +538,13 @@ def test_idle_partition_keeps_its_end_when_all_its_entries_are_dropped() -> None
     owner.scheduler.run_until_idle()
     assert len(owner.layout) >= 3
     owner.log.close()
-    # By the footer of a later segment.
+    # The end comes from the footer of a later segment.
     layout = owner.layout[1:]
     owner.term += 1
     log, _ = open_range(owner.disk, owner.scheduler, segments=layout, **owner.hooks())
     assert log.partition(2).end_offset == log.partition(2).log_start_offset == 2
     log.close()
-    # By the owner, where only the active segment is left.
+    # It comes from the owner when only the active segment is left.
     layout = owner.layout[-1:]
     owner.term += 1
     log, _ = open_range(
@@ -629,7 +629,7 @@ def test_full_disk_at_a_start_leaves_the_footer_for_later() -> None:
     owner.append(0, b"the parent's last")
     owner.answer()
     owner.power_cut(0, keep="all")
-    # What is there is written over, which takes no space; the footer does.
+    # Rewriting existing data needs no space, but the footer does.
     owner.disk.fail("write", segment_name(1), error=errno.ENOSPC, after=1)
     owner.recover()
     assert owner.report.sealed == []

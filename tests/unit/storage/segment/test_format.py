@@ -104,10 +104,10 @@ def test_checkpoint_round_trip(body: Any) -> None:
     assert decode_checkpoint(encode_checkpoint(7, body), 7) == body
 
 
-def test_damaged_checkpoint_is_as_good_as_absent() -> None:
+def test_damaged_checkpoint_is_ignored() -> None:
     packed = encode_checkpoint(7, [1, b"abc", [2]])
     for position in range(len(packed)):
-        # The two padding bytes of the frame are the only ones that say nothing.
+        # Only the frame's two padding bytes are unchecked.
         if position not in (10, 11):
             damaged = bytearray(packed)
             damaged[position] ^= 1
@@ -137,7 +137,7 @@ def test_names() -> None:
 
 
 @pytest.mark.parametrize(("version", "size"), [(1, 53), (2, 93)])
-def test_end_mark_is_an_entry_of_its_place_alone(version: int, size: int) -> None:
+def test_end_mark_is_valid_only_at_its_position(version: int, size: int) -> None:
     block = bytearray(encode_header_block(TOPIC, 1, 0, 3, 2, 5, ()))
     block[8:10] = version.to_bytes(2, "big")
     block[-4:] = crc32c(bytes(block[:-4])).to_bytes(4, "big")

@@ -1,7 +1,7 @@
-"""Every bit of a batch's header is guarded by its entry; files of version 1 guard less, and are read and continued.
+"""An entry's checksum covers the whole batch header. Files of format version 1 stay readable and appendable.
 
-Version 1 guards what the batch's own CRC leaves out: what it covers is then checked where a file is scanned, and by
-clients, but not on the way to them.
+Version 1 covers only the fields outside the batch's own CRC. The others are checked by scans and by clients, but
+not on a fetch.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ from wire.records.batch import BATCH_HEADER_SIZE, parse_header
 
 BITS = BATCH_HEADER_SIZE * 8
 
-# Segments 1 and 2, sealed, and 3, active, as the program of before has written them: 7 batches, in turns to partitions
-# 0 and 1; cut behind its last entry.
+# Files in format version 1: sealed segments 1 and 2, and active segment 3, truncated after its last entry. They
+# hold 7 batches that alternate between partitions 0 and 1.
 FILES = {
     1: (
         "c-jkgb@cIf4|Zo@WMIhWk&a_vaA0U)0E1N!3M2!kfta!T{L>7EQ7{Td!6+C7qhJ(_f>AIEM!_f;1*2dT3=MFjg|jVd4X@18<"
@@ -110,8 +110,8 @@ def test_files_of_the_first_version_are_opened_and_continued() -> None:
     assert (values(owner.log, 0), values(owner.log, 1)) == before
 
 
-def test_an_active_file_of_the_first_version_is_continued_by_its_own_rule() -> None:
-    """Else a program of before, or a scan by the file's version, would take the new entries for damage."""
+def test_active_version_1_file_is_continued_in_version_1() -> None:
+    """Otherwise an older release, or a scan that follows the file's version, would treat new entries as damage."""
     owner = of_the_first_version()
     owner.open()
     header, batch = make_batch(b"value 7")
@@ -127,7 +127,7 @@ def test_an_active_file_of_the_first_version_is_continued_by_its_own_rule() -> N
 
 
 @pytest.mark.parametrize("segment_id", [1, 3])
-def test_the_first_versions_own_rule_holds_in_its_files(segment_id: int) -> None:
+def test_version_1_files_are_checked_by_version_1_rules(segment_id: int) -> None:
     owner = of_the_first_version()
     owner.open()
     segment = owner.log.segments[segment_id - 1]
@@ -141,7 +141,7 @@ def test_the_first_versions_own_rule_holds_in_its_files(segment_id: int) -> None
 
 
 class flipped:
-    """One bit of a file, for as long as it lasts."""
+    """Flips one bit of a file for the duration of a `with` block."""
 
     def __init__(self, disk: SimDisk, at: str, start: int, bit: int) -> None:
         self._disk, self._path, self._position = disk, at, start + bit // 8
@@ -164,7 +164,7 @@ def is_damaged(read: Callable[[], object]) -> bool:
 
 
 def three_batches() -> Owner:
-    """Each flushed before the next, so each is claimed by those behind it."""
+    """Write three batches, flushing each one, so that later entries prove the earlier ones durable."""
     owner = Owner(partitions=2, max_flush_ms=0.0, max_publish_ms=0.0)
     owner.create()
     for value in (b"value 0", b"value 1", b"value 2"):
@@ -208,7 +208,7 @@ def test_a_flipped_bit_of_a_batchs_header_is_noticed_at_a_start() -> None:
 
 
 def test_a_flipped_bit_is_noticed_though_the_batchs_own_crc_fits_again() -> None:
-    """Somebody, or something, that makes a batch anew in place: the entry says that it is not what was written."""
+    """The entry's checksum detects a batch that was rewritten in place."""
     owner = three_batches()
     segment = owner.log.active
     start = second(segment)

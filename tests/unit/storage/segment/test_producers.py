@@ -31,7 +31,7 @@ def refusal(producers: ProducerStates, batch: BatchHeader, **options: bool) -> E
     return caught.value.code
 
 
-def test_sequences_go_on_without_a_gap() -> None:
+def test_sequences_must_be_contiguous() -> None:
     producers = states()
     accept(producers, header(0, 3), 0)
     accept(producers, header(3, 2), 3)
@@ -41,7 +41,7 @@ def test_sequences_go_on_without_a_gap() -> None:
 
 
 @pytest.mark.parametrize("last", [4, MAX - 1, MAX])
-def test_what_is_ahead_of_its_turn_is_told_from_what_comes_too_late(last: int) -> None:
+def test_early_sequence_is_distinguished_from_a_late_one(last: int) -> None:
     producers = states()
     accept(producers, header(last))
     for ahead in (2, 3, 1000, 2**30):
@@ -89,7 +89,7 @@ def test_new_epoch_starts_at_zero() -> None:
     accept(producers, header(0, 5, epoch=4))
     assert refusal(producers, header(5, epoch=5)) is ErrorCode.out_of_order_sequence_number
     accept(producers, header(0, 5, epoch=5), 5)
-    # Nothing of the old epoch is remembered: this is a batch of the new one.
+    # The old epoch's batches are forgotten, so this is not a duplicate.
     assert producers.check(header(0, 5, epoch=5), 0) == Duplicate(5, 9)
 
 
@@ -131,7 +131,7 @@ def test_hard_limit_refuses_new_producers_only() -> None:
         accept(producers, header(0, producer_id=number))
     assert refusal(producers, header(0, producer_id=3)) is ErrorCode.throttling_quota_exceeded
     accept(producers, header(1, producer_id=1), 10)
-    # It looks again only after a pause, and then finds the idle ones.
+    # The next search for idle producers happens only after a pause.
     with pytest.raises(KafkaError):
         producers.check(header(0, producer_id=3), 999)
     accept(producers, header(0, producer_id=3), now_ms=1000)
@@ -160,8 +160,8 @@ def test_snapshot_and_restore_through_msgpack() -> None:
         max_size=40,
     )
 )
-def test_against_a_plain_reading_of_the_rules(sent: list[tuple[int, int, int, int]]) -> None:
-    """Whatever is sent: no batch twice within its epoch's last five, no gap within an epoch, no older epoch."""
+def test_producer_states_match_a_naive_model(sent: list[tuple[int, int, int, int]]) -> None:
+    """No duplicate of the last five batches, no gap within an epoch and no older epoch is ever accepted."""
     producers = states()
     accepted: dict[int, list[BatchHeader]] = {}
     offset = 0

@@ -1,4 +1,4 @@
-"""What a scan says of the end of the entries. Entries come from a real log, damage from here."""
+"""Tests how a scan classifies the end of a segment's entries, using damaged files from a real log."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PATH = f"{DIRECTORY}/{segment_name(1)}"
 
 
 def written(entries: int = 6, value: bytes = b"x" * 50) -> tuple[SimDisk, HeaderBlock, list[ScannedEntry]]:
-    """A file with entries, each written and flushed before the next: every entry claims the ones before it."""
+    """Return a file whose entries were flushed one by one, so that each proves the earlier ones durable."""
     owner = Owner(max_flush_ms=0.0)
     owner.create()
     for number in range(entries):
@@ -46,7 +46,7 @@ def test_clean_space_behind_the_entries() -> None:
     assert [entry.durable for entry in found] == [entry.position for entry in found]
 
 
-def test_every_bit_of_an_entry_counts() -> None:
+def test_any_flipped_bit_of_an_entry_is_detected() -> None:
     disk, header, found = written(3)
     content = disk.content(PATH)
     middle = found[1]
@@ -64,7 +64,7 @@ def test_every_bit_of_an_entry_counts() -> None:
         assert rest.claim == found[2].durable > middle.position
 
 
-def test_damage_in_the_last_entry_is_proven_by_nobody() -> None:
+def test_damage_in_the_last_entry_looks_like_a_torn_write() -> None:
     disk, header, found = written(3)
     disk.overwrite(PATH, found[2].position + 40, b"\xff\xff")
     count, scanner = scan(disk, header)
@@ -95,13 +95,13 @@ def test_torn_end_mark_is_no_damage(kept: int) -> None:
     assert rest.reason == ""
 
 
-def test_whole_end_mark_explains_all_behind_it() -> None:
+def test_bytes_after_a_complete_end_mark_are_not_damage() -> None:
     disk, header, found = written(3)
     end = found[2].end
     disk.overwrite(PATH, end, encode_end_mark(header, end) + b"half a footer")
     _, scanner = scan(disk, header)
     assert scanner.rest().ended
-    # Something else there explains nothing.
+    # This holds only for a valid end mark.
     disk.overwrite(PATH, end, b"\0" * GUARDED_BYTES)
     _, scanner = scan(disk, header)
     rest = scanner.rest()
@@ -110,7 +110,7 @@ def test_whole_end_mark_explains_all_behind_it() -> None:
 
 
 def test_entry_quoted_in_a_record_proves_nothing() -> None:
-    """A record may hold a copy of any bytes of any file: a segment backed up into a topic, or malice."""
+    """A record may contain any bytes, such as a backup of a segment or a crafted entry."""
     disk, _, found = written(3)
     quoted = disk.content(PATH)[found[1].position : found[2].end]
     owner = Owner(max_flush_ms=0.0)

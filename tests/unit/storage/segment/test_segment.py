@@ -32,7 +32,7 @@ def make(
 
 
 def fill(segment: Segment, entries: list[tuple[int, int, int]], run_bytes: int = 100) -> None:
-    """(partition, records, size) each; sizes only, as the index does not look at bytes."""
+    """Add (partition, record count, size) entries. The index needs only sizes, not bytes."""
     for partition, records, size in entries:
         index = segment.index_of(partition, 0)
         base = index.end_offset
@@ -162,7 +162,7 @@ def test_impossible_transitions_raise() -> None:
         segment.change_state("FULL")
 
 
-def test_opening_refuses_what_is_not_this_segment() -> None:
+def test_opening_refuses_a_different_segment() -> None:
     disk, segment = make()
     with pytest.raises(CorruptLog, match="absent"):
         Segment.open(disk, "d", 2, SegmentCache())
@@ -179,7 +179,7 @@ def test_every_damaged_byte_of_a_footer_is_noticed() -> None:
     seal(segment, producers)
     content = disk.content(segment.path)
     truth = [segment.indexes[partition].summary() for partition in sorted(segment.indexes)]
-    # From behind the end mark, which nobody reads once the trailer stands.
+    # Start after the end mark, which is not read once the trailer exists.
     for position in range(segment.end + GUARDED_BYTES, len(content)):
         damaged = bytearray(content)
         damaged[position] ^= 0x10
@@ -193,7 +193,7 @@ def test_every_damaged_byte_of_a_footer_is_noticed() -> None:
 
 
 def _opens_sealed(disk: SimDisk, position: int, size: int) -> bool:
-    """A damaged summary is refused at once; a damaged trailer is no trailer, and the entries speak for themselves."""
+    """A damaged summary is refused. A damaged trailer makes the segment look unsealed, so it is scanned."""
     try:
         opened = Segment.open(disk, "d", 1, SegmentCache())
     except CorruptLog:
