@@ -52,29 +52,31 @@ class ArchiveFile(NamedTuple):
 
 
 class Checksum:
-    """A row count and one running hash per column over a sequence of records."""
+    """A row count and running hashes over a sequence of records.
+
+    Lengths and contents have separate hashes, so the result does not depend on how the records are split into chunks.
+    """
 
     def __init__(self) -> None:
         self.rows = 0
-        self._columns = [blake2b(digest_size=16) for _ in range(6)]
+        self._columns = [blake2b(digest_size=16) for _ in range(12)]
 
     def add(self, records: Records) -> None:
         self.rows += len(records)
-        offsets, timestamps, types, keys, values, headers = self._columns
+        offsets, timestamps, types, header_counts, *binary = self._columns
         offsets.update(records.offsets.astype("<i8").tobytes())
         timestamps.update(records.timestamps.astype("<i8").tobytes())
         types.update(records.timestamp_types.astype("<i4").tobytes())
-        _add_binary(keys, records.keys)
-        _add_binary(values, records.values)
         if records.headers is None:
             raise ValueError("the records were decoded without headers")
-        headers.update(_lengths(pc.list_value_length(records.headers)))
+        header_counts.update(_lengths(pc.list_value_length(records.headers)))
         items = records.headers.flatten()
-        _add_binary(headers, items.field("key").cast(pa.binary()))
-        _add_binary(headers, items.field("value"))
+        columns = (records.keys, records.values, items.field("key").cast(pa.binary()), items.field("value"))
+        for lengths, contents, column in zip(binary[::2], binary[1::2], columns, strict=True):
+            _add_binary(lengths, contents, column)
 
     def digest(self) -> str:
-        return "-".join(column.hexdigest() for column in self._columns)
+        return blake2b(b"".join(column.digest() for column in self._columns), digest_size=32).hexdigest()
 
 
 def _lengths(column: pa.Array) -> bytes:
@@ -82,15 +84,15 @@ def _lengths(column: pa.Array) -> bytes:
     return lengths
 
 
-def _add_binary(hash_: Any, column: pa.Array) -> None:
-    hash_.update(_lengths(pc.binary_length(column)))
+def _add_binary(lengths: Any, contents: Any, column: pa.Array) -> None:
+    lengths.update(_lengths(pc.binary_length(column)))
     filled = pc.fill_null(column, b"") if column.null_count else column
     _, offsets, data = filled.buffers()
     if data is None or not len(filled):
         return
     bounds = np.frombuffer(offsets, dtype=np.int32)
     first, last = bounds[filled.offset], bounds[filled.offset + len(filled)]
-    hash_.update(memoryview(data)[first:last])
+    contents.update(memoryview(data)[first:last])
 
 
 class ArchiveTable:

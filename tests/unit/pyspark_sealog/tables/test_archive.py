@@ -3,11 +3,12 @@
 import uuid
 from pathlib import Path
 
+import pyarrow.parquet as pq
 import pytest
 
 from pyspark_sealog.client.partitions import OffsetRange, TopicPartition
 from pyspark_sealog.tables.archive import Archiver
-from pyspark_sealog.tables.archive_table import ArchiveTable
+from pyspark_sealog.tables.archive_table import ArchiveTable, _records
 from tests.unit.pyspark_sealog.tables.segment_data import export_topic, node_with_history
 
 
@@ -47,3 +48,18 @@ def test_damaged_files_recreated_topics_and_concurrent_jobs_are_refused(tmp_path
     with pytest.raises(Exception, match="were deleted before they were archived"):
         Archiver(ArchiveTable(tmp_path / "second"), (str(folder),)).run()
     Archiver(ArchiveTable(tmp_path / "second"), (str(folder),), fail_on_data_loss=False).run()
+
+
+def test_file_written_in_small_chunks_passes_verification(tmp_path: Path) -> None:
+    """Verification reads a file back in chunks of its own size."""
+    folder, table = (
+        export_topic(node_with_history(), tmp_path / "data", "t"),
+        ArchiveTable(tmp_path / "table"),
+    )
+    Archiver(table, (str(folder),)).run()
+    file = max(table.files(TopicPartition("t", 1)), key=lambda one: table.verify(one).rows)
+    chunks = [_records(batch) for batch in pq.ParquetFile(file.path).iter_batches(1)]
+    assert len(chunks) > 1
+    second = ArchiveTable(tmp_path / "second")
+    copy = second.write(file.range, uuid.uuid4(), iter(chunks))
+    assert second.verify(copy).digest() == table.verify(file).digest()
