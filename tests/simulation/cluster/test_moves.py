@@ -454,3 +454,21 @@ def test_vote_requests_of_a_removed_node_do_not_reach_a_range(monkeypatch):
     for source in (3, 1):
         member.received(group, VoteRequest(source, 0, 100, 1000, 99, False))
     assert sources == [1]
+
+
+def test_range_below_its_replication_factor_is_reported_as_under_replicated():
+    cluster = SimRanges(9)
+    cluster.create_topic("t", 1)
+    written(cluster, "t", 1)
+
+    def problems():
+        statuses = [member.monitor.describe_node() for member in cluster.members.values()]
+        return [one.kind for status in statuses for one in status.problems]
+
+    cluster.run_until(lambda: not problems())
+    operator = Operator(cluster)
+    operator.wants("remove", next(node for node in cluster.names if node != cluster.controller().node_id))
+    operator.finish()
+    cluster.run_until(lambda: all(len(one) == 2 for one in holders(cluster).values()))
+    cluster.scheduler.advance(30_000)
+    assert problems() == ["range_under_replicated"]
