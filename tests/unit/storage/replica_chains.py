@@ -1,4 +1,4 @@
-"""Replicas with several sealed segments, and the copying of their files from one to another."""
+"""Test helpers that build replicas with several sealed segments and copy their files."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from tests.support.sim_loop import SimScheduler
 from tests.unit.storage.replica_model import FOLDER, PARTITIONS, TOPIC, batch_entry, create
 
 PER_SEGMENT = 5
-"""Entries: three batches of a producer, one by nobody, and the roll."""
+"""Entries per segment: three batches of a producer, one without a producer id, and the roll."""
 
 
 class Chain:
-    """A replica that follows: `segments` sealed ones of `PER_SEGMENT` entries each, and some entries behind."""
+    """A follower with `segments` sealed segments of `PER_SEGMENT` entries each, and a few more entries."""
 
     def __init__(self, segments: int, *, tail: int = 2, committed: bool = True) -> None:
         self.scheduler = SimScheduler()
@@ -59,7 +59,7 @@ class Chain:
 
 
 def content(replica: RangeReplica) -> list[Entry]:
-    """Every entry that is there."""
+    """Return all entries of the replica."""
     found: list[Entry] = []
     while (first := replica.first_index + len(found)) <= replica.last_index:
         found += replica.entries(first, replica.last_index, 300)
@@ -67,7 +67,7 @@ def content(replica: RangeReplica) -> list[Entry]:
 
 
 def copy_sealed(source: RangeReplica, aside: ChainAside, disk: SimDisk) -> None:
-    """All sealed segments, checked and durable."""
+    """Copy, verify and flush all sealed segments."""
     for segment in source.segments:
         if segment.state == "SEALED":
             name = (segment.segment_id, segment.generation)
