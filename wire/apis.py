@@ -129,7 +129,7 @@ def _spec(
 
 
 _NEVER: Final = 1 << 15
-"""As the first flexible version: there is none."""
+"""The first flexible version of an API that has none."""
 
 _SPECS: Final = (
     # Some versions of librdkafka refuse a broker that does not advertise Produce 0, and never use it.

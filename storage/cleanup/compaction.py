@@ -31,7 +31,7 @@ class Extent:
     dirty: bool
     """It has never been compacted."""
     cleanable: bool
-    """Its transactions have final outcomes, and no undecodable batch is known in it."""
+    """Whether all transactions in the extent have final outcomes, and no batch in it is known to be undecodable."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,13 +45,13 @@ class Candidate:
     extents: Sequence[Extent]
     """Those that reach above their partition's log start offset."""
     available: bool = True
-    """It is sealed and may be rewritten now."""
+    """Whether the segment is sealed and may be rewritten now."""
     expired_bytes: int = 0
-    """What a trim would free."""
+    """The bytes that a trim would free."""
     cleaned_ms: int | None = None
     """The time from which `delete.retention.ms` is counted. None: it has never been compacted."""
     tombstones: bool = False
-    """Its compacted extents contain tombstones."""
+    """Whether the segment's compacted extents contain tombstones."""
     joinable: bool = False
     """A job has processed it or it is empty, and nothing depends on its segment id any more."""
     parent: int | None = None

@@ -1,16 +1,22 @@
-"""Compaction of one replica's sealed segments: the files that were written anew take the place of the old ones.
+"""Atomically replaces a replica's sealed segments with the output of a cleanup job.
 
-    IDLE -> WORKING -> WRITING -> NAMING -> REMOVING -> IDLE        WORKING, WRITING -> IDLE where it comes to nothing
+    IDLE -> WORKING -> WRITING -> NAMING -> REMOVING -> IDLE        (WORKING and WRITING can also return to IDLE)
 
-    WORKING     the new files are written beside the old ones, by another process     a start removes them
-    WRITING     the list that names them is written aside                             likewise
-    NAMING      the list gets its name                                                a start takes the old or the new
-    REMOVING    readers are at the new files; the old ones go                         a start takes the new
+    State       Step                                                    After a crash
+    WORKING     a worker process writes new files next to the old ones  the new files are removed
+    WRITING     the list of current files is written to a temporary     the new files are removed
+    NAMING      the temporary list is renamed into place                either all old or all new files are used
+    REMOVING    readers use the new files; the old ones are removed     the new files are used
 
-Guarantees: all files of a job count or none does, so a mark of deletion never goes before what it deletes; nothing is
-removed before the list that names its successor is durable; nothing else changes the replica's files meanwhile
-(`ReplicaFront` is held). Entries of what was rewritten are no part of the group's log any more: whoever needs them
-fetches segments (docs/raft.md, "Compaction of replicas"). Each replica does it by itself, at its own time.
+Invariants:
+
+- All files of a job take effect or none does, so a tombstone never disappears before the record that it deletes.
+- A file is removed only after the list that names its replacement is durable.
+- `ReplicaFront` is held throughout, so nothing else changes the replica's files.
+
+Each replica compacts independently. A rewritten segment is no longer part of the Raft log, so a follower that needs
+it
+fetches a snapshot. See docs/raft.md, "Compaction of replicas".
 """
 
 from __future__ import annotations
@@ -46,7 +52,7 @@ Done = Callable[[Exception | None], None]
 
 
 class Generations:
-    """Which files a job writes of a replica's segments: of no segment one that was there before."""
+    """Allocates file generations for a job, so that a new segment file never reuses the name of an earlier one."""
 
     def __init__(self, replica: RangeReplica) -> None:
         self._highest: dict[int, int] = {}
@@ -64,7 +70,7 @@ class Generations:
 
 
 class ReplicaCompaction:
-    """Of one replica. Sizes are bytes, times ms."""
+    """Publishes the results of cleanup jobs for one replica, one job at a time."""
 
     def __init__(
         self,
@@ -82,12 +88,12 @@ class ReplicaCompaction:
         self._state: State = "IDLE"
         self._done: Done = lambda _: None
         self._opened: list[tuple[Segment, Segment]] = []
-        """What is there, and the new files, until readers are there."""
+        """Pairs of old and new segment, until readers have switched to the new ones."""
         self._files: dict[tuple[int, ...], Segment] = {}
-        """What is there when a job has ended."""
+        """The replica's segments by (segment id, generation), as of the end of the job."""
         self._joined: Sequence[SegmentFile] = ()
         self._names: Names = {}
-        """What the list will say."""
+        """The contents of the new list of files."""
         self._paths: deque[str] = deque()
 
     @property
@@ -103,12 +109,12 @@ class ReplicaCompaction:
         return self._state == "WORKING"
 
     def begin(self) -> None:
-        """Files are about to be written beside those that there are: `adopt` or `give_up` follows."""
+        """Start a job. Either `adopt` or `give_up` must follow."""
         self._front.hold()
         self._move("WORKING")
 
     def close(self) -> None:
-        """Stop. The next start takes whichever files are named. A caller of `adopt` that still waits gets an error."""
+        """Stop, and fail a pending `adopt`. The next start uses whichever files the durable list names."""
         if self._state in ("WRITING", "NAMING", "REMOVING"):
             self._scheduler.call_soon(self._done, OSError(f"{self._directory} was closed"))
         if self._state != "CLOSED":
@@ -124,7 +130,7 @@ class ReplicaCompaction:
             self._files = {}
 
     def give_up(self, rewritten: Sequence[Rewritten] = ()) -> None:
-        """Nothing becomes of it. What cannot be removed is removed by the next job, or a start."""
+        """Discard the job's files. The next job or restart removes any file that remains."""
         for one in rewritten:
             if one.is_new:
                 path = f"{self._directory}/{segment_name(one.segment_id, one.generation)}"
@@ -134,14 +140,17 @@ class ReplicaCompaction:
         self._move("IDLE")
         self._front.release()
 
-    # The new files.
+    # Publishing the new files.
 
     def adopt(
         self, rewritten: Sequence[Rewritten], done: Done, *, joined: Sequence[SegmentFile] = ()
     ) -> None:
-        """They are whole and on the device: let them take their place. `done(error)`: nothing has changed, or the
-        replica has failed. Never blocks but for the footers that it reads. `joined`: (segment id, generation) of the
-        files before the one in `rewritten` whose content it has as well."""
+        """Replace the old segments with the job's files, which must be complete and flushed.
+
+        Args:
+            done: Called with None on success. After an error, either nothing has changed or the replica has failed.
+            joined: (segment id, generation) of earlier files whose content the file in `rewritten` also contains.
+        """
         self._done = done
         self._joined = joined
         self._files = {(one.segment_id, one.generation): one for one in self._replica.segments}
@@ -184,7 +193,7 @@ class ReplicaCompaction:
                 self._named(failure)
 
         try:
-            # Whoever finds the list finds what it names, and what was removed before does not come back.
+            # The new files, and earlier removals, must be durable in the directory before the list is.
             self._disk.start_flush_dir(self._directory, names_are_durable)
         except OSError as failure:
             self._abandon(rewritten, failure)
@@ -194,7 +203,7 @@ class ReplicaCompaction:
         return self._replica.directory
 
     def _segment(self, *file: int) -> Segment:
-        """(segment id, generation)"""
+        """Return the segment with this (segment id, generation)."""
         return self._files[file]
 
     def _open(self, one: Rewritten) -> Segment:
@@ -220,7 +229,7 @@ class ReplicaCompaction:
         self._done(error)
 
     def _named_by(self, rewritten: Sequence[Rewritten]) -> Names:
-        """Of a segment of which no file is left nothing has to be said any more."""
+        """Return the new list of files, without the entries of segments that have no file left."""
         now_ms = self._scheduler.now_ms()
         left = {
             parsed.segment_id
@@ -240,7 +249,7 @@ class ReplicaCompaction:
         if self._state != "NAMING":
             return
         if error is not None:
-            # Nobody knows which files a start would take, so none of them may be changed any more.
+            # It is unknown which list a restart would find, so the files must not change any more.
             self._replica.fail(error)
             done, self._done = self._done, lambda _: None
             done(error)
@@ -258,7 +267,9 @@ class ReplicaCompaction:
         self._remove_next(None)
 
     def _remove_next(self, _: OSError | None) -> None:
-        """What cannot be removed is removed by a start: the list names another file."""
+        """Remove the next old file. Errors are ignored, because a restart removes files that the list does not
+        name.
+        """
         if self._state != "REMOVING":
             return
         if self._paths:
