@@ -313,7 +313,7 @@ def test_child_segment_lost_in_a_power_cut_is_recreated() -> None:
     assert [entry.term for entry in read_all(rig.replica)] == [1, 1, 2]
 
 
-def test_single_broker_range_cannot_be_opened_as_a_replica() -> None:
+def test_single_broker_refuses_to_open_a_replicated_range() -> None:
     rig = Rig()
     rig.replica.close()
     with pytest.raises(Exception, match="belongs to a replicated range"):
