@@ -27,6 +27,8 @@ class Planted:
     mutant: Mutant
     first_seed: int
     """The seed at which the search starts."""
+    slow: bool = False
+    """The fault shows only as a long stall, so only soak runs plant it."""
 
 
 def describe_detection(error: BaseException) -> str:

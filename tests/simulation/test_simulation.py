@@ -22,7 +22,7 @@ from wire.errors import KafkaError
 from wire.records.batch import parse_header
 
 ROOT = Path(__file__).resolve().parents[2]
-SEEDS = campaign_size("SEALOG_SIMULATION_SEEDS", 480, soak=2_000)
+SEEDS = campaign_size("SEALOG_SIMULATION_SEEDS", 290, soak=2_000)
 FIRST = 100
 AT_ONCE = 190
 

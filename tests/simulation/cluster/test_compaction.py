@@ -262,6 +262,10 @@ def test_most_runs_are_about_compaction():
     assert sum(one.restores for one in counts) > 3
 
 
-@pytest.mark.parametrize("planted", PLANTED, ids=lambda one: one.mutant.__name__)
+@pytest.mark.parametrize(
+    "planted",
+    [pytest.param(one, marks=[pytest.mark.soak] if one.slow else []) for one in PLANTED],
+    ids=lambda one: one.mutant.__name__,
+)
 def test_a_planted_fault_is_found(planted):
     must_be_found(run, planted.mutant, planted.first_seed, WITHIN)

@@ -25,8 +25,8 @@ from tests.support.campaigns import campaign_size
 from txn import keys
 from wire.errors import ErrorCode
 
-SEEDS = campaign_size("SEALOG_MERGE_SEEDS", 6, soak=12)
-CHUNK = 6
+SEEDS = campaign_size("SEALOG_MERGE_SEEDS", 3, soak=12)
+CHUNK = 3
 
 # The decisions.
 

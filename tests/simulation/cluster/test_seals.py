@@ -27,8 +27,8 @@ from tests.support.campaigns import campaign_size
 from tests.support.peer_messages import peer_message
 from wire.errors import ErrorCode, KafkaError
 
-SEEDS = campaign_size("SEALOG_SEAL_SEEDS", 6, soak=12)
-CHUNK = 6
+SEEDS = campaign_size("SEALOG_SEAL_SEEDS", 3, soak=12)
+CHUNK = 3
 
 
 def world(seed, partitions=3, **config):

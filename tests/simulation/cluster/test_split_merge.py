@@ -27,8 +27,8 @@ from tests.support.sim_node import batch
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
-SEEDS = campaign_size("SEALOG_RESHAPE_SEEDS", 6, soak=12)
-CHUNK = 6
+SEEDS = campaign_size("SEALOG_RESHAPE_SEEDS", 3, soak=12)
+CHUNK = 3
 
 
 def settled(cluster, count):

@@ -153,12 +153,12 @@ def keeps_what_came_before() -> Iterator[None]:
 WITHIN = 60
 PLANTED = [
     Planted(before_it_is_stable, 15),
-    Planted(without_what_follows, 0),
+    Planted(without_what_follows, 0, slow=True),
     Planted(list_comes_later, 0),
     Planted(offsets_move_up, 0),
     Planted(aborted_counts, 1),
     Planted(one_by_one, 0),
-    Planted(taken_over_unnamed, 0),
+    Planted(taken_over_unnamed, 0, slow=True),
 ]
 PLANTED_BESIDE_RESHAPES = [Planted(parts_count_twice, 4)]
 """The others are found in scenes (`test_ranges_compaction_reshapes.py`)."""

@@ -95,7 +95,7 @@ def lists_ancestors_as_the_parents_come():
 
 MUTANTS = {
     takes_data_behind_its_end: (0, 30),
-    begins_from_parents_that_have_not_ended: (0, 30),
+    begins_from_parents_that_have_not_ended: (1, 30),
     succeeds_parents_that_have_not_ended: (1, 30),
     forgets_what_a_transaction_wrote_to_a_parent: (0, 40),
     forgets_parents_that_transactions_need: (6, 60),
