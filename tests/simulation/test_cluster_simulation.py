@@ -19,7 +19,8 @@ from tests.support.campaigns import campaign_size
 
 SEEDS = {
     3: range(campaign_size("SEALOG_CLUSTER_SEEDS", 30, soak=150)),
-    5: range(180, 180 + campaign_size("SEALOG_CLUSTER_SEEDS", 16, soak=50)),
+    # 152 and 167 add a blackout, a restart and a refused commit, which the first 16 of the others lack.
+    5: [152, 167, *range(180, 180 + campaign_size("SEALOG_CLUSTER_SEEDS", 16, soak=50))],
 }
 HAPPENS = (
     *(f"fault: {kind}" for kind in CLUSTER_FAULT_KINDS),
