@@ -149,6 +149,10 @@ class Options:
         known: Iterable[str] = (*SOURCE_OPTIONS, *SINK_OPTIONS, *CLIENT_OPTIONS, *IGNORED_OPTIONS),
     ) -> None:
         self._values = {name.lower(): value for name, value in options.items()}
+        if "provider" in self:  # a table property that Spark adds to the options of CREATE TABLE
+            raise OptionError(
+                "CREATE TABLE ... USING sealog is not supported: use CREATE TEMPORARY VIEW ... USING sealog"
+            )
         for name, advice in REJECTED_OPTIONS.items():
             if name in self:
                 raise OptionError(f"option {name} is not supported: {advice}")

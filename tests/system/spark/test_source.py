@@ -74,16 +74,39 @@ def test_offset_ranges_min_partitions_and_selected_columns(
     assert numbers(load(spark, by_time)) == [995, 996, 997, 1_000]
 
 
-def test_string_values_equal_a_cast_and_work_with_from_json(
-    spark: SparkSession, topics: Topics, sealog: Sealog
-) -> None:
-    topic = topics.create()
+def test_string_values_equal_a_cast_and_work_with_from_json(spark: SparkSession, admin: Topics) -> None:
+    topic = admin.create()
     values = [b"", b'{"id":1}', b'{"id":2}', b'{"id":3}\n{"id":4}', b"\xff\xc3 not UTF-8", None]
-    topics.append(topic, [Record(value, value) for value in values])
-    frame = load(spark, sealog(subscribe=topic, valueFormat="string")).selectExpr(
+    admin.append(topic, [Record(value, value) for value in values])
+    frame = load(spark, admin.options(subscribe=topic, valueFormat="string")).selectExpr(
         "hex(value) <=> hex(CAST(key AS STRING)) AS same", "from_json(value, 'id int').id AS id"
     )
     assert [tuple(row) for row in frame.collect()] == [(True, n) for n in (None, 1, 2, 3, None, None)]
+
+
+def test_json_uses_the_session_time_zone_and_reads_a_number_as_text(
+    spark: SparkSession, admin: Topics
+) -> None:
+    topic = admin.create()
+    admin.append(topic, [Record(None, b'{"t":"2024-01-01 10:00:00","s":12}')])
+    spark.conf.set("spark.sql.session.timeZone", "America/New_York")
+    try:
+        frame = load(spark, admin.options(subscribe=topic, valueFormat="string"))
+        parsed = frame.selectExpr("from_json(value, 't timestamp, s string') AS v")
+        rows = parsed.selectExpr("CAST(v.t AS STRING)", "v.s").collect()
+    finally:
+        spark.conf.set("spark.sql.session.timeZone", "UTC")
+    assert [tuple(row) for row in rows] == [("2024-01-01 10:00:00", "12")]
+
+
+def test_create_table_is_refused_and_a_temporary_view_works(spark: SparkSession, admin: Topics) -> None:
+    topic = admin.create()
+    admin.append_numbers(topic, [1])
+    options = ", ".join(f"`{name}` '{value}'" for name, value in admin.options(subscribe=topic).items())
+    with pytest.raises(Exception, match="use CREATE TEMPORARY VIEW"):
+        spark.sql(f"CREATE TABLE refused USING sealog OPTIONS ({options})")
+    spark.sql(f"CREATE OR REPLACE TEMPORARY VIEW accepted USING sealog OPTIONS ({options})")
+    assert numbers(spark.table("accepted")) == [1]
 
 
 def test_each_action_on_a_data_frame_sees_new_records(

@@ -319,7 +319,7 @@ def test_leaders_update_next_and_match_on_success():
 
 
 def test_leaders_backtrack_by_term_after_a_rejection():
-    """The leader has terms 1 1 1 3 and the follower 1 1 2 2 2. One rejection finds the match (section 5.3)."""
+    """The leader has terms 1 1 1 3 and the follower 1 1 2 2 2. One rejection finds the match (Raft paper, 5.3)."""
     rig = Rig(terms=(1, 1, 1, 3), term=4).elect(answer=False)
     append = only(rig.step(AppendResponse, 2, 5, False, 4, 4, 2), AppendRequest)
     assert (append.prev_index, append.prev_term) == (3, 1)
