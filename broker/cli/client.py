@@ -56,7 +56,7 @@ class PrivateClient:
         return self.connection.ask(self.api_key, request)
 
 
-class GroupTransactionClient(PrivateClient):
+class MultiProducerClient(PrivateClient):
     """Enlists members in multi-producer transactions and ends them (T10). Members write with any Kafka client."""
 
     api_key = ApiKey.SEALOG_GROUP_TRANSACTION

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 import click
 
-from broker.cli.client import GroupTransactionClient
+from broker.cli.client import MultiProducerClient
 from broker.cli.connect import ask, server_option
 from wire.admin.multi_producer import Member, Response
 
@@ -21,7 +21,7 @@ def group_transactions() -> None:
 @click.argument("sink")
 def describe(bootstrap_server: str, sink: str) -> None:
     """Show the last committed batch of SINK and its undecided batches."""
-    response = ask(GroupTransactionClient, bootstrap_server, lambda client: client.describe(sink))
+    response = ask(MultiProducerClient, bootstrap_server, lambda client: client.describe(sink))
     if response.batch >= 0:
         click.echo(
             f"last committed: batch {response.batch}, attempt {response.attempt}, {response.members} members"
@@ -52,7 +52,7 @@ def commit(bootstrap_server: str, sink: str, batch: int, attempt: str, members: 
     """Commit BATCH of SINK with the given members."""
     winners = [_member(text) for text in members]
     response = ask(
-        GroupTransactionClient, bootstrap_server, lambda client: client.commit(sink, batch, attempt, winners)
+        MultiProducerClient, bootstrap_server, lambda client: client.commit(sink, batch, attempt, winners)
     )
     click.echo(_outcome(response, "committed"))
 
@@ -64,9 +64,7 @@ def commit(bootstrap_server: str, sink: str, batch: int, attempt: str, members: 
 @click.argument("attempt")
 def abort(bootstrap_server: str, sink: str, batch: int, attempt: str) -> None:
     """Discard ATTEMPT at BATCH of SINK."""
-    response = ask(
-        GroupTransactionClient, bootstrap_server, lambda client: client.abort(sink, batch, attempt)
-    )
+    response = ask(MultiProducerClient, bootstrap_server, lambda client: client.abort(sink, batch, attempt))
     click.echo(_outcome(response, "discarded"))
 
 

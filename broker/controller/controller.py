@@ -55,7 +55,7 @@ from txn.core.id_blocks import IdBlocks
 from txn.core.identities import unavailable
 from txn.core.offsets import GroupOffsets
 from txn.core.stats import TransactionStats
-from txn.multi_producer.state import GroupTransaction
+from txn.multi_producer.state import MultiProducerTransaction
 from txn.participant.partition import Partition
 from txn.retry import apply_with_retry
 from txn.store import Conflict, MetaStore, Op, Put, StoreFailed
@@ -237,7 +237,7 @@ class Controller(StoreServices):
         if held is not None:
             self.coordinator.release(held)
 
-    def _decide(self, transaction: Transaction, group: GroupTransaction | None) -> None:
+    def _decide(self, transaction: Transaction, group: MultiProducerTransaction | None) -> None:
         """Decide a PREPARING transaction (T3). Requests for its id or its multi-producer transaction wait."""
         held = self.coordinator.get(transaction.transactional_id)
         if held is not None and held.open is not transaction:
@@ -267,7 +267,7 @@ class Controller(StoreServices):
         self._ending.settle_prepared(transaction, done, refused_ops=refused)
 
     @staticmethod
-    def _wait_for_votes(group: GroupTransaction) -> None:
+    def _wait_for_votes(group: MultiProducerTransaction) -> None:
         """Block a multi-producer transaction while the vote of any member is undecided."""
         group.busy = any(member.state is State.PREPARING for member in group.members.values())
         if not group.busy:

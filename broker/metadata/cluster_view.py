@@ -148,7 +148,7 @@ class ClusterView(Protocol):
         """
         ...
 
-    def led_lately(self, partition: Partition) -> bool:
+    def became_leader_recently(self, partition: Partition) -> bool:
         """Return whether clients may still have batches in flight to the partition's previous leader."""
         ...
 

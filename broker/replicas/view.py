@@ -33,7 +33,7 @@ from txn.participant.partition import Partition
 from wire.errors import ErrorCode
 
 LATELY_MS: Final = 60_000
-"""How long a leadership counts as recent; see `ClusterView.led_lately`."""
+"""How long a leadership counts as recent; see `ClusterView.became_leader_recently`."""
 GOES_ON_MS: Final = 5_000
 """How long a new leader tolerates a transaction's batches arriving out of order; see `ClusterView.goes_on`."""
 SILENT_TIMEOUTS: Final = 1.5
@@ -154,7 +154,7 @@ class RangesView:
         """Return whether this node is transferring the leadership of the partition's range."""
         return self._topics.group_of(partition) in self._replica_manager.handed_over
 
-    def led_lately(self, partition: Partition) -> bool:
+    def became_leader_recently(self, partition: Partition) -> bool:
         return self._took_over_within(partition, LATELY_MS)
 
     def goes_on(self, partition: Partition) -> bool:

@@ -8,7 +8,7 @@ durability comes from the injected metadata store and range logs.
     open                 begins transactions and enforces deadlines (`open_transactions`)
     ends                 EndTxn (`end_txn`)
     init_producer        InitProducerId (`identities`)
-    group_transactions   multi-producer transactions (`txn.multi_producer`)
+    multi_producer       multi-producer transactions (`txn.multi_producer`)
     id_expiry            expires idle transactional ids (`id_expiry`)
 """
 
@@ -28,8 +28,8 @@ from txn.core.identities import Identities, IdentityReply, InitRequest
 from txn.core.offsets import GroupOffsets
 from txn.core.principal_limits import PrincipalLimits
 from txn.multi_producer.sink_expiry import SinkExpiry
-from txn.multi_producer.state import GroupLimits, GroupTransaction
-from txn.multi_producer.transactions import GroupTransactions
+from txn.multi_producer.state import GroupLimits, MultiProducerTransaction
+from txn.multi_producer.transactions import MultiProducerTransactions
 from txn.participant.partition import Partition
 from txn.store import MetaStore
 from txn.transaction import Transaction, TransactionalId
@@ -87,7 +87,7 @@ class Coordinator:
         self.open = OpenTransactions(
             store, scheduler, self._ids, ending, term=term, max_open=config.max_open_transactions
         )
-        self.group_transactions = GroupTransactions(
+        self.multi_producer = MultiProducerTransactions(
             store,
             scheduler,
             self._ids,
@@ -96,21 +96,23 @@ class Coordinator:
             begin=self.open.begin,
             abort_open=self.open.abort,
         )
-        self.open.forget_member = self.group_transactions.forget_member
+        self.open.forget_member = self.multi_producer.forget_member
         self.admission = Verification(
             store, self._ids, self.open, offsets, max_partitions=config.max_partitions_per_transaction
         )
-        self.ends = EndTxnHandler(self._ids, self.open, ending, self.group_transactions)
-        self.id_expiry = IdExpiry(store, scheduler, self._ids, self.group_transactions.undecided)
+        self.ends = EndTxnHandler(self._ids, self.open, ending, self.multi_producer)
+        self.id_expiry = IdExpiry(store, scheduler, self._ids, self.multi_producer.undecided)
         self._untraced = UntracedSweep(store, scheduler, self._ids)
         if untraced_fence_term is not None:
             self._untraced.configure(IDLE_MS, INTERVAL_MS)
-        self.sink_expiry = SinkExpiry(store, scheduler, self.group_transactions.undecided_sinks)
+        self.sink_expiry = SinkExpiry(store, scheduler, self.multi_producer.undecided_sinks)
 
-    def restore(self, ids: Iterable[TransactionalId], groups: Iterable[GroupTransaction] = ()) -> None:
+    def restore(
+        self, ids: Iterable[TransactionalId], groups: Iterable[MultiProducerTransaction] = ()
+    ) -> None:
         """Load the recovered transactional ids, their open transactions and the multi-producer transactions."""
         self._ids.restore(ids)
-        self.group_transactions.restore(groups)
+        self.multi_producer.restore(groups)
         self.open.restore()
 
     def get(self, transactional_id: str) -> TransactionalId | None:
@@ -131,7 +133,7 @@ class Coordinator:
     def open_transactions(self) -> Iterator[Transaction]:
         """Yield the open transactions and the members of undecided multi-producer transactions."""
         yield from self.open
-        for group in self.group_transactions:
+        for group in self.multi_producer:
             yield from group.members.values()
 
     def init_producer(self, request: InitRequest, reply: IdentityReply) -> None:
@@ -141,7 +143,7 @@ class Coordinator:
     def forget_partition(self, partition: Partition) -> None:
         """Remove a partition of a deleted topic from all undecided transactions, which can still commit."""
         living = [held.open for held in self._ids if held.open is not None]
-        for group in self.group_transactions:
+        for group in self.multi_producer:
             living += group.members.values()
         for transaction in living:
             transaction.partitions.discard((partition.topic, partition.index))
@@ -159,4 +161,4 @@ class Coordinator:
         self.id_expiry.close()
         self.sink_expiry.close()
         self._untraced.close()
-        self.group_transactions.close()
+        self.multi_producer.close()

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from txn.coordinator.open_transactions import OpenTransactions
 from txn.core.commit_protocol import CommitProtocol
 from txn.core.identities import Identities, Identity, IdentityReply, Reply, refusals
-from txn.multi_producer.transactions import GroupTransactions
+from txn.multi_producer.transactions import MultiProducerTransactions
 from txn.store import Op
 from txn.transaction import LastEnd, State, Transaction, TransactionalId
 from wire.errors import ErrorCode, KafkaError
@@ -28,7 +28,7 @@ class EndTxnHandler:
         identities: Identities,
         open_transactions: OpenTransactions,
         ending: CommitProtocol,
-        groups: GroupTransactions,
+        groups: MultiProducerTransactions,
     ) -> None:
         self._ids = identities
         self._open = open_transactions

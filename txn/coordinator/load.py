@@ -19,7 +19,7 @@ from typing import Any
 from txn import keys
 from txn.coordinator.resolution import deletions
 from txn.core.offsets import GroupOffsets
-from txn.multi_producer.state import GroupState, GroupTransaction
+from txn.multi_producer.state import GroupState, MultiProducerTransaction
 from txn.participant.partition import Partition
 from txn.store import Delete, MetaStore, Op, Put
 from txn.transaction import (
@@ -43,7 +43,7 @@ class TakenOver:
     """
 
     ids: dict[str, TransactionalId] = field(default_factory=dict)
-    groups: dict[tuple[str, int], GroupTransaction] = field(default_factory=dict)
+    groups: dict[tuple[str, int], MultiProducerTransaction] = field(default_factory=dict)
     """The undecided multi-producer transactions, without their members."""
     open: list[Transaction] = field(default_factory=list)
     """Transactions that stay open, including multi-producer members and kept KIP-939 transactions."""
@@ -74,7 +74,7 @@ def take_over(
     found = TakenOver()
     decided = {}
     for key, record in store.scan(keys.TXN_GROUPS):
-        group = GroupTransaction.from_record(*keys.parse_txn_group(key), record.value, record.version)
+        group = MultiProducerTransaction.from_record(*keys.parse_txn_group(key), record.value, record.version)
         if group.state is GroupState.OPEN:
             found.groups[group.sink, group.batch] = group
         else:

@@ -20,7 +20,7 @@ from txn import keys
 from txn.coordinator.resolution import Resolution
 from txn.core.id_blocks import IdBlocks
 from txn.core.offsets import GroupOffsets
-from txn.multi_producer.state import GroupState, GroupTransaction
+from txn.multi_producer.state import GroupState, MultiProducerTransaction
 from txn.participant.partition import Partition
 from txn.store import Delete, MetaStore, Op, Put
 from txn.transaction import (
@@ -42,7 +42,7 @@ class Recovered:
     """The result of recovery, with transaction counts. `lsn` must be durable before requests are served."""
 
     ids: list[TransactionalId] = field(default_factory=list)
-    groups: list[GroupTransaction] = field(default_factory=list)
+    groups: list[MultiProducerTransaction] = field(default_factory=list)
     """The undecided multi-producer transactions, with their members."""
     committed: int = 0
     aborted: int = 0
@@ -79,7 +79,7 @@ class TransactionRecovery:
         self._new_ids = IdBlocks(store, keys.PRODUCER_IDS)
         self._resolved_offsets: dict[Partition, int] = {}
         self._batch: list[Op] = []
-        self._groups: dict[tuple[str, int], GroupTransaction] = {}
+        self._groups: dict[tuple[str, int], MultiProducerTransaction] = {}
 
     def run(self) -> Recovered:
         """Decide the pending transactions, rebuild the in-memory state and store the outcomes.
@@ -126,7 +126,9 @@ class TransactionRecovery:
 
     def _load_groups(self) -> None:
         for key, record in self._store.scan(keys.TXN_GROUPS):
-            group = GroupTransaction.from_record(*keys.parse_txn_group(key), record.value, record.version)
+            group = MultiProducerTransaction.from_record(
+                *keys.parse_txn_group(key), record.value, record.version
+            )
             self._groups[group.sink, group.batch] = group
 
     def _collect_groups(self) -> None:

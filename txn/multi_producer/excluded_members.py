@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from txn.core.commit_protocol import CommitProtocol
 from txn.core.identities import Identities, Reply, unavailable
-from txn.multi_producer.state import GroupTransaction
+from txn.multi_producer.state import MultiProducerTransaction
 from txn.store import StoreFailed
 from txn.transaction import AbortCause, State, Transaction, TransactionalId
 from wire.errors import KafkaError
@@ -21,14 +21,14 @@ class ExcludedMembers:
         ending: CommitProtocol,
         abort_open: Callable[[TransactionalId, Transaction, Reply], None],
         *,
-        freed: Callable[[GroupTransaction], None],
+        freed: Callable[[MultiProducerTransaction], None],
     ) -> None:
         self._ids = identities
         self._ending = ending
         self._abort_open = abort_open
         self._freed = freed
 
-    def discard(self, group: GroupTransaction, losers: Sequence[Transaction]) -> None:
+    def discard(self, group: MultiProducerTransaction, losers: Sequence[Transaction]) -> None:
         """Abort and fence these members. `group` stays busy until that is durable."""
         group.busy = True
         left = 1

@@ -53,7 +53,7 @@ OutcomeReply = Callable[[GroupOutcome | KafkaError], None]
 
 
 @dataclass(slots=True, eq=False)
-class GroupTransaction:
+class MultiProducerTransaction:
     """The multi-producer transaction for one batch of one sink."""
 
     sink: str
@@ -129,7 +129,9 @@ class GroupTransaction:
         }
 
     @classmethod
-    def from_record(cls, sink: str, batch: int, record: dict[str, Any], version: int) -> GroupTransaction:
+    def from_record(
+        cls, sink: str, batch: int, record: dict[str, Any], version: int
+    ) -> MultiProducerTransaction:
         return cls(
             sink,
             batch,

@@ -29,7 +29,7 @@ from txn.multi_producer.state import (
     GroupLimits,
     GroupOutcome,
     GroupState,
-    GroupTransaction,
+    MultiProducerTransaction,
     OutcomeReply,
     Winner,
 )
@@ -48,7 +48,7 @@ from wire.errors import ErrorCode, KafkaError
 MAX_TIMER_MS = 60_000
 
 
-class GroupTransactions:
+class MultiProducerTransactions:
     """Coordinates all multi-producer transactions. Each `reply` is called exactly once, synchronously or later."""
 
     def __init__(
@@ -69,10 +69,10 @@ class GroupTransactions:
         self._limits = limits
         self._begin = begin
         self._losers = ExcludedMembers(identities, ending, abort_open, freed=self._free)
-        self._groups: dict[tuple[str, int], GroupTransaction] = {}
+        self._groups: dict[tuple[str, int], MultiProducerTransaction] = {}
         self._timer: Timer | None = None
 
-    def restore(self, groups: Iterable[GroupTransaction]) -> None:
+    def restore(self, groups: Iterable[MultiProducerTransaction]) -> None:
         """Load the undecided multi-producer transactions that recovery found, with their members."""
         self._groups.update(((group.sink, group.batch), group) for group in groups)
         self._arm_timer()
@@ -121,10 +121,10 @@ class GroupTransactions:
         """Return the sinks that have an undecided batch."""
         return {sink for sink, _ in self._groups}
 
-    def get(self, sink: str, batch: int) -> GroupTransaction | None:
+    def get(self, sink: str, batch: int) -> MultiProducerTransaction | None:
         return self._groups.get((sink, batch))
 
-    def __iter__(self) -> Iterator[GroupTransaction]:
+    def __iter__(self) -> Iterator[MultiProducerTransaction]:
         return iter(self._groups.values())
 
     # -- members
@@ -201,20 +201,20 @@ class GroupTransactions:
 
     def _open(
         self, sink: str, batch: int, attempt: str, generation: int, timeout_ms: int
-    ) -> GroupTransaction:
+    ) -> MultiProducerTransaction:
         if len(self._groups) >= self._limits.groups:
             raise KafkaError(
                 ErrorCode.policy_violation,
                 f"this broker has reached its limit of {self._limits.groups} multi-producer transactions",
             )
         deadline_ms = self._scheduler.now_ms() + timeout_ms
-        group = GroupTransaction(sink, batch, attempt, generation, deadline_ms)
+        group = MultiProducerTransaction(sink, batch, attempt, generation, deadline_ms)
         self._put(group)
         self._groups[sink, batch] = group
         self._arm_timer()
         return group
 
-    def _join(self, group: GroupTransaction, held: TransactionalId) -> None:
+    def _join(self, group: MultiProducerTransaction, held: TransactionalId) -> None:
         transaction = held.open
         wanted = Membership(group.sink, group.batch, group.attempt)
         if transaction is None:
@@ -242,7 +242,7 @@ class GroupTransactions:
 
     def _supersede(
         self,
-        group: GroupTransaction,
+        group: MultiProducerTransaction,
         attempt: str,
         generation: int,
         timeout_ms: int,
@@ -301,7 +301,7 @@ class GroupTransactions:
             self._finish_commit(group, chosen, lsn, reply)
 
     def _finish_commit(
-        self, group: GroupTransaction, chosen: Sequence[Transaction], lsn: int, reply: OutcomeReply
+        self, group: MultiProducerTransaction, chosen: Sequence[Transaction], lsn: int, reply: OutcomeReply
     ) -> None:
         """Once the deciding write is durable, expose the winners, reply, and abort the other members."""
         outcome = GroupOutcome(group.batch, group.attempt, len(chosen), False)
@@ -322,7 +322,9 @@ class GroupTransactions:
         self._store.when_durable(lsn, durable)
 
     @staticmethod
-    def _current(group: GroupTransaction | None, sink: str, batch: int, attempt: str) -> GroupTransaction:
+    def _current(
+        group: MultiProducerTransaction | None, sink: str, batch: int, attempt: str
+    ) -> MultiProducerTransaction:
         if group is None:
             raise KafkaError(ErrorCode.invalid_txn_state, f"{sink!r} has no open batch {batch}")
         if group.attempt != attempt:
@@ -334,7 +336,7 @@ class GroupTransactions:
 
     def _apply_commit(
         self,
-        group: GroupTransaction,
+        group: MultiProducerTransaction,
         members: int,
         offsets: dict[str, dict[TopicPartition, PendingOffset]],
         fingerprint: str,
@@ -397,7 +399,7 @@ class GroupTransactions:
 
     # -- cleanup
 
-    def _free(self, group: GroupTransaction) -> None:
+    def _free(self, group: MultiProducerTransaction) -> None:
         """Called when the excluded members are aborted. Drops a decided transaction and resumes waiting requests."""
         if group.state is not GroupState.OPEN:
             self._groups.pop((group.sink, group.batch), None)
@@ -438,7 +440,7 @@ class GroupTransactions:
 
     # -- persistence
 
-    def _put(self, group: GroupTransaction, more: Sequence[Op] = ()) -> int:
+    def _put(self, group: MultiProducerTransaction, more: Sequence[Op] = ()) -> int:
         """Write the record and `more` in one batch, conditional on the record's version, and return the lsn."""
         lsn = self._store.apply([Put(group.key, group.record(), group.version), *more]).lsn
         record = self._store.get(group.key)

@@ -250,13 +250,13 @@ def _append_plain(
     duplicate those that are in doubt in any partition. A transactional producer would abort, so `_append` treats it
     the same way.
     """
-    lately = view.led_lately(partition)
+    is_new_leader = view.became_leader_recently(partition)
     try:
         return partition.log.append(
-            partition.index, header, records, require_known_producer=lately or overtakes
+            partition.index, header, records, require_known_producer=is_new_leader or overtakes
         )
     except SequenceGap as gap:
-        if lately:
+        if is_new_leader:
             raise KafkaError(ErrorCode.not_enough_replicas, gap.message) from gap
         raise
 

@@ -26,7 +26,7 @@ def handle(node: CoordinatorContext, call: Call, request: messages.Request) -> N
             ),
         )
 
-    groups = node.coordinator.group_transactions
+    groups = node.coordinator.multi_producer
     at = (request.sink, request.batch, request.attempt)
     match request:
         case messages.Enlist():
@@ -66,7 +66,7 @@ def _offsets(
 
 
 def _describe(node: CoordinatorContext, call: Call, sink: str) -> None:
-    groups = node.coordinator.group_transactions
+    groups = node.coordinator.multi_producer
     last = groups.last_done(sink)
     undecided = tuple(
         messages.Undecided(

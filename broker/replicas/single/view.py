@@ -64,7 +64,7 @@ class SingleBrokerView:
     def confirm_leadership(self, partitions: Iterable[Partition], done: Callable[[], None]) -> bool:
         return False
 
-    def led_lately(self, partition: Partition) -> bool:
+    def became_leader_recently(self, partition: Partition) -> bool:
         return False
 
     def goes_on(self, partition: Partition) -> bool:

@@ -17,7 +17,7 @@ from tests.unit.broker.replicas.test_outcomes import View
 from txn import keys
 from txn.coordinator.load import take_over
 from txn.core.commit_protocol import CommitProtocol
-from txn.multi_producer.state import GroupState, GroupTransaction
+from txn.multi_producer.state import GroupState, MultiProducerTransaction
 from txn.store import Put, StoreFailed
 from txn.transaction import (
     NEVER_MS,
@@ -118,7 +118,7 @@ def test_the_next_one_goes_on_beside_one_that_is_preparing():
 def test_a_member_goes_on_as_long_as_its_group_is_undecided(attempt, goes_on):
     one = transaction(membership=Membership("s", 1, attempt))
     view = recorded(one, epoch=3)
-    group = GroupTransaction("s", 1, "a", 1, NEVER_MS)
+    group = MultiProducerTransaction("s", 1, "a", 1, NEVER_MS)
     assert group.state is GroupState.OPEN
     view.put(keys.txn_group("s", 1), group.record())
     view.records[keys.txn_group("s", 1)].version = 1

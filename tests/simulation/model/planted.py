@@ -166,7 +166,7 @@ PLANTED = [
     Planted(
         "a group's commit does not wait for its write",
         "group",
-        transactions.GroupTransactions,
+        transactions.MultiProducerTransactions,
         "_finish_commit",
         "self._store.when_durable(lsn, durable)",
         "self._store.when_written(durable)",
@@ -174,7 +174,7 @@ PLANTED = [
     Planted(
         "a group's losers are left as they are",
         "group",
-        transactions.GroupTransactions,
+        transactions.MultiProducerTransactions,
         "_finish_commit",
         "self._losers.discard(group, list(group.members.values()))",
         "self._free(group)",

@@ -12,7 +12,7 @@ from urllib.parse import quote, urlsplit
 import pytest
 from confluent_kafka import Consumer, KafkaException, TopicPartition
 
-from broker.cli.client import GroupTransactionClient
+from broker.cli.client import MultiProducerClient
 from broker.cli.connect import split_servers
 from broker.http.catalog import METRICS
 from broker.http.server import MAX_CONNECTIONS
@@ -114,7 +114,7 @@ def test_a_member_that_has_voted_is_found_and_aborted_with_its_attempt(site: Sit
     producer.begin_transaction()
     site.write(producer, topic, [b"voted"])
     holder = site.api(f"topics/{topic}/why")["blocked"][0]["transaction"]
-    with GroupTransactionClient(site.bootstrap.split(",")[0]) as client:
+    with MultiProducerClient(site.bootstrap.split(",")[0]) as client:
         member = Member("sink-0", holder["producer_id"], holder["producer_epoch"])
         client.enlist("sink", 7, "first", member, timeout_ms=600_000)
     producer.commit_transaction()

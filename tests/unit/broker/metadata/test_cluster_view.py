@@ -45,7 +45,7 @@ class View:
     def down_nodes(self):
         return ()
 
-    def led_lately(self, partition):
+    def became_leader_recently(self, partition):
         return self.is_new
 
     def confirm_leadership(self, partitions, done):
