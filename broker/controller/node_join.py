@@ -1,7 +1,7 @@
-"""How a node enters a cluster: as one of its founders, or by being added to a running cluster.
+"""How a node enters a cluster: in the cluster bootstrap, or by being added to a running cluster.
 
-The node takes part in no Raft group before that. `ClusterBootstrap` holds the rules; this module stores their state and
-handles their messages. See docs/internals/peer-protocol.md, "Node join".
+The node takes part in no Raft group before that. `ClusterBootstrap` holds the rules; this module stores their state
+and handles their messages. See docs/internals/peer-protocol.md, "Node join".
 """
 
 from __future__ import annotations

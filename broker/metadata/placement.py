@@ -75,7 +75,7 @@ class RangeView:
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """Limits of moves. Times in milliseconds."""
+    """Limits on how many leaders and replicas move at once, and the cooldowns before a balancing move."""
 
     replication_factor: int = 3
     leader_cooldown_ms: int = 30_000

@@ -31,7 +31,13 @@ Winner = tuple[str, int, int]
 
 @dataclass(frozen=True, slots=True)
 class GroupOutcome:
-    """The result for a batch, as returned to a committer or member. `repeated` means it was decided earlier."""
+    """The result of a request about one batch of a multi-producer transaction.
+
+    Attributes:
+        members: The number of member transactions.
+        repeated: The batch was already committed, or the attempt to abort was already gone. Nothing was changed.
+        fingerprint: If `repeated`, the client's opaque tag that was stored with the sink's last commit.
+    """
 
     batch: int
     attempt: str

@@ -77,7 +77,10 @@ Guard = Callable[[Body], Body]
 
 @cache
 def guard_for(entity: EntityClass, max_items: int = MAX_ITEMS) -> Guard:
-    """The guard of one message class. It raises MalformedRequest."""
+    """Return a function that checks an encoded `entity` before it is decoded.
+
+    That function raises MalformedRequest. For a response class, `MAX_RESPONSE_ITEMS` replaces `max_items`.
+    """
     guard = _guard(entity)
     if getattr(entity, "__type__", None) is EntityType.response:
         max_items = MAX_RESPONSE_ITEMS

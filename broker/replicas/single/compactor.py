@@ -65,10 +65,10 @@ class LayoutPublisher:
         return (self._log_of(topic) for topic in topics if topic not in self._unopened)
 
     def begin(self, log: TopicLog) -> None:
-        """Nothing is locked: if retention deletes one of the job's segments, the layout write fails."""
+        """Do nothing. No lock is needed: if retention deletes one of the job's segments, the layout write fails."""
 
     def abandon(self, log: TopicLog) -> None:
-        """The next job, or the next start, removes what the job has written."""
+        """Do nothing. The abandoned job's files are removed by the next job or by recovery."""
 
     def publish(
         self, log: TopicLog, job: Job, outcome: Outcome, done: Callable[[Exception | None], None]

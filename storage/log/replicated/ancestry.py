@@ -225,7 +225,10 @@ def _within(spans: Iterable[Span], first: int, last: int) -> tuple[Span, ...]:
 
 
 def _has_any(segment: Segment, spans: Sequence[Span]) -> bool:
-    """Offsets count even if their batches were trimmed: recovery requires each partition's offsets to have no gap."""
+    """Return whether the segment covers any offset of the partitions in `spans`.
+
+    Offsets whose batches were removed count too, because recovery rejects a gap in a partition's offsets.
+    """
     return any(
         index.start_offset < index.end_offset and counts(spans, partition)
         for partition, index in segment.indexes.items()
