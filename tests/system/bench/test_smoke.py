@@ -111,7 +111,7 @@ def test_records_that_are_refused_give_no_rate(tmp_path: Path, load: JavaLoad) -
     with Setting(tmp_path).system(SEALOG, settings={"message_max_bytes": 50_000}) as broker:
         load.ask("topic", broker, topic="t", partitions=1)
         assert throughput.produce(load, broker, "t", records=8, record_bytes=40_000).megabytes_per_s > 0
-        with pytest.raises(LoadFailed, match="does not say that it sent 8 records"):
+        with pytest.raises(LoadFailed, match="did not report 8 records sent"):
             throughput.produce(load, broker, "t", records=8, record_bytes=60_000)
 
 
