@@ -48,6 +48,8 @@ class HostedReplica:
         self.compaction: ReplicaCompaction | None = None
         self.damage: str | None = None
         """Why the replica's files must be rebuilt. It may still be serving."""
+        self.durable_ends: dict[int, int] = {}
+        """While offline: the flushed bytes of each unsealed segment, so that damage is not taken for a torn tail."""
         self.repair: TaskScope | None = None
         """The running repair, if there is one."""
         self.led_since_ms = self.led_since_monotonic_ms = 0

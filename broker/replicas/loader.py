@@ -233,7 +233,9 @@ class ReplicaLoader:
             hooks=self._hooks(hosted),
             config=self._log_config(record),
             cache=self._owner.cache,
+            durable_ends=hosted.durable_ends,
         )
+        hosted.durable_ends = {}
         for tail in report.cuts:
             log.warning("%s: a torn tail of %d bytes was cut at %d", tail.path, tail.dropped, tail.position)
         return replica

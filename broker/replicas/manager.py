@@ -233,6 +233,8 @@ class ReplicaManager:
         if hosted.stage is Stage.HERE:
             hosted.move(Stage.FAILED)
         self._stop(hosted)
+        if hosted.replica is not None:
+            hosted.durable_ends = {one.segment_id: one.durable_end for one in hosted.replica.unsealed}
         hosted.range = hosted.front = hosted.compaction = hosted.replica_waiters = None
         self._events.on_gone(hosted.number)
 
@@ -284,13 +286,19 @@ class ReplicaManager:
         self.restores.forget(group)
         if group in self._host.groups:
             self._host.remove(group)
+        self._close_replica(hosted)
+
+    def _close_replica(self, hosted: HostedReplica) -> None:
         hosted.stop_cleanup()
-        replica = hosted.replica
+        group, replica = hosted.number, hosted.replica
         if replica is not None:
             try:
                 replica.close()
             except OSError as error:
-                log.warning("cannot close %s: %s", replica.directory, error)
+                log.error("cannot close %s: %s", replica.directory, error)
+                if group in self._hard_states:
+                    # The final flush failed, so entries that were reported as written may be gone.
+                    self._hard_states.write(group, self._hard_states.state(group).marked_suspect())
 
     def _free(self, group: int) -> None:
         self._hard_states.remove(group)
@@ -333,13 +341,7 @@ class ReplicaManager:
         self.disk_guard.close()
         for hosted in self.hosted.values():
             hosted.stop_repair()
-            hosted.stop_cleanup()
-            replica = hosted.replica
-            if replica is not None:
-                try:
-                    replica.close()
-                except OSError as error:
-                    log.error("cannot close %s cleanly: %s", replica.directory, error)
+            self._close_replica(hosted)
 
 
 def _is_range(group: int) -> bool:

@@ -161,7 +161,7 @@ class ReplicaRepair:
             if was_serving:
                 await self._reopen(hosted)
             return False
-        hosted.damage = None
+        hosted.damage, hosted.durable_ends = None, {}
         if not await self._reopen(hosted):
             return False
         log.warning("The replica in %s has been rebuilt from its peers", directory(hosted.number))

@@ -318,7 +318,7 @@ class Group:
         self.failure = error
         self._lose_lingering()
         self._fail_proposals(GroupFailed)
-        if isinstance(error, OSError):
+        if isinstance(error, OSError) or isinstance(error.__cause__, OSError):
             # After a failed write or flush, the kernel may drop pages that this node has reported as written.
             self._host.hard_states.write(self.number, self.raft.outbox.hard_state.marked_suspect())
         barriers = self.raft.outbox.output.barriers

@@ -105,6 +105,23 @@ def test_a_replica_whose_write_fails_for_lack_of_space_rejoins(role: str) -> Non
     assert found == [b"before", b"during", b"after"] or (not acknowledged and found == [b"before", b"after"])
 
 
+def test_a_replica_whose_flush_fails_becomes_suspect() -> None:
+    """The kernel may drop the pages, so the replica's vote must not vouch for entries that it reported as written."""
+    world = World(3)
+    world.create_topic({})
+    assert produce(world, b"before") is ErrorCode.none
+    world.advance(100)
+    follower = (world.leaders("t")[0] + 1) % 3
+    manager = world.node(follower).replica_manager
+    (group,) = manager.hosted
+    assert not manager._hard_states.state(group).suspect
+    world.disk(follower).fail("flush", ".seg")
+    assert produce(world, b"during") is ErrorCode.none
+    world.cluster.run_until(lambda: manager.hosted[group].has_failed)
+    world.advance(100)
+    assert manager._hard_states.state(group).suspect
+
+
 def test_a_cleanup_job_leaves_the_reserve_alone_and_removes_its_files(world: World) -> None:
     world.create_topic({"cleanup.policy": "compact", "min.compaction.lag.ms": 1_000})
     world.write(0, (b"k", b"old"), (b"k", b"new"))

@@ -134,6 +134,24 @@ def test_a_working_replica_stays_in_its_group_while_another_node_is_down() -> No
     assert_repaired(world, [*RECORDS, (b"k", b"meanwhile")])
 
 
+def test_a_failed_rebuild_does_not_rejoin_without_its_damaged_last_entry() -> None:
+    """Recovery alone would take the last entry for a torn tail and cut it off."""
+    world = cluster()
+    leader = world.leaders("t")[0]
+    node = (leader + 1) % 3
+    hosted = replica_of(world, node)
+    last = hosted.replica.active
+    world.disk(node).overwrite(last.path, last.end - 1, b"\xff")
+    hosted.mark_damaged(OSError("the last entry is damaged"))
+    world.cluster.run_until(lambda: hosted.range is None)
+    world.cluster.cut_power(leader)
+    world.advance(10_000)
+    assert hosted.range is None
+    world.cluster.start(leader)
+    world.advance(1_000)
+    assert_repaired(world, RECORDS)
+
+
 @pytest.mark.parametrize("after_ms", [0, 4, 8, 12, 16])
 def test_a_power_cut_during_the_copy(after_ms: int) -> None:
     world = cluster()
