@@ -1,13 +1,13 @@
-"""A small world of consumer group members on virtual time, for the scenario tests.
+"""A virtual-time harness for scenario tests of classic consumer groups.
 
     world = World()
     anna, ben = world.members("anna", "ben")
-    world.settle(anna, ben)          # join, sync, until the group is stable
-    world.advance(10_000)            # time passes, whatever is due fires
+    world.settle(anna, ben)          # join and sync until the group is stable
+    world.advance(10_000)            # advance time and fire due deadlines
     assert ben.heartbeat() is ErrorCode.none
 
-Members remember what they were told, as a client does. Every request checks that it is answered at most once;
-`World.unanswered` lists those still held.
+Like real clients, members keep the state from their responses. The harness checks that each request gets at most
+one response. `World.unanswered` lists the pending requests.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ RANGE = (("range", b"topics"),)
 
 
 class Call:
-    """One request and its answer."""
+    """One request and its response."""
 
     def __init__(self, world: World, what: str) -> None:
         self.what = what
         self.answers: list[Any] = []
         self.then: Callable[[Any], None] | None = None
-        """Called with a late answer."""
+        """Called if the response arrives later."""
         self._world = world
         world.calls.append(self)
 
@@ -65,7 +65,7 @@ class Call:
 
 
 class World:
-    """A coordinator, a store that may be slow or fail, and a clock that only this moves."""
+    """A group coordinator with a store that can be slow or fail, and a manual clock."""
 
     def __init__(self, *, slow_store: bool = False, **config: int) -> None:
         self.config = GroupConfig(**config)
@@ -110,7 +110,7 @@ class World:
         return msgpack.unpackb(self.durable[group_id])
 
     def restart(self, **config: int) -> None:
-        """The broker dies and comes back with what is durable; held requests are lost with their connections."""
+        """Restart the coordinator from its durable state. Pending requests are lost with their connections."""
         if config:
             self.config = GroupConfig(**config)
         self.stores_in_flight.clear()
@@ -122,7 +122,7 @@ class World:
     # -- time
 
     def advance(self, ms: int) -> None:
-        """Let time pass; deadlines fire at their own time."""
+        """Advance time, and fire each deadline at its due time."""
         end_ms = self.now_ms + ms
         while (due_ms := self.coordinator.next_deadline()) is not None and due_ms <= end_ms:
             self.now_ms = max(self.now_ms, due_ms)
@@ -130,7 +130,7 @@ class World:
         self.now_ms = end_ms
 
     def advance_heartbeating(self, ms: int, *members: FakeMember) -> None:
-        """Let time pass while these members live."""
+        """Advance time while `members` send heartbeats."""
         for _ in range(ms // 1_000):
             self.advance(1_000)
             for member in members:
@@ -145,7 +145,7 @@ class World:
         return [self.member(name, **settings) for name in names]
 
     def settle(self, *members: FakeMember) -> None:
-        """Everybody joins, learns of the rebalances this sets off, joins again, and syncs: a stable group."""
+        """Let the members join, rejoin and sync until the group is stable."""
         for member in members:
             member.join()
         for member in members:
@@ -155,7 +155,7 @@ class World:
         assert self.state(members[0].group_id) is GroupState.STABLE
 
     def sync_all(self, *members: FakeMember) -> None:
-        """Followers sync first, then the leader with an assignment for everybody."""
+        """Sync the followers first, and then the leader with the assignment."""
         for member in sorted(members, key=lambda member: member.leads):
             member.sync()
 
@@ -178,7 +178,7 @@ class World:
 
 
 class FakeMember:
-    """A client's side of the protocol, without its own will: it does what the test says."""
+    """The client side of the protocol. It sends only the requests that the test asks for."""
 
     def __init__(
         self,
@@ -239,7 +239,7 @@ class FakeMember:
         return call
 
     def join(self) -> Call:
-        """JoinGroup, and once more with the member id where one is required."""
+        """Send JoinGroup, and repeat it with the member id after MEMBER_ID_REQUIRED."""
         call = self.join_once()
         if not call.held and call.answer.error is ErrorCode.member_id_required:
             call = self.join_once()
@@ -258,7 +258,7 @@ class FakeMember:
             self.generation_id = -1
 
     def sync(self, **changes: Any) -> Call:
-        """SyncGroup; a leader assigns everybody a plan that names its generation and owner."""
+        """Send SyncGroup. A leader sends assignments that name their generation and owner."""
         fields: dict[str, Any] = {
             "group_id": self.group_id,
             "generation_id": self.generation_id,

@@ -1,4 +1,4 @@
-"""What outlives a member: offset commits as signs of life, restarts of the broker, listing, describing, deleting."""
+"""Classic groups: offset commits as heartbeats, coordinator restarts, and listing, describing and deleting."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class TestOffsetCommits:
         world.advance(SESSION_MS)
         assert anna.commit() is ErrorCode.unknown_member_id
 
-    def test_a_transactional_commit_or_a_refused_one_does_not(self) -> None:
+    def test_transactional_or_rejected_commit_is_not_a_heartbeat(self) -> None:
         world = World()
         anna = world.member("anna")
         world.settle(anna)
@@ -49,7 +49,7 @@ class TestOffsetCommits:
 
 
 class TestRestart:
-    def test_members_go_on_as_if_nothing_had_happened(self) -> None:
+    def test_members_continue_after_a_restart(self) -> None:
         world = World()
         anna = world.member("anna")
         ben = world.member("ben", instance="i-ben", protocols=(("range", b"b"), ("sticky", b"b")))
@@ -75,7 +75,7 @@ class TestRestart:
         world.advance(1)
         assert world.member_ids() == [anna.member_id]
 
-    def test_generations_go_on_counting(self) -> None:
+    def test_generation_id_continues_after_a_restart(self) -> None:
         world = World()
         anna = world.member("anna")
         world.settle(anna)
@@ -86,7 +86,7 @@ class TestRestart:
         world.settle(anna)
         assert anna.generation_id == 3
 
-    def test_a_generation_that_was_not_durable_never_was(self) -> None:
+    def test_generation_that_was_not_durable_is_lost(self) -> None:
         world = World()
         anna, ben = world.members("anna", "ben")
         world.settle(anna)
@@ -110,7 +110,7 @@ class TestRestart:
         anna.leave()
         assert ben.join().answer.leader_id == ben.member_id
 
-    def test_keys_that_others_add_are_left_alone(self) -> None:
+    def test_unknown_record_keys_are_tolerated(self) -> None:
         world = World()
         anna = world.member("anna")
         world.settle(anna)
@@ -131,7 +131,7 @@ class TestRestart:
             {"members": {"a": {"instance": 1, "protocols": [["range"]]}}},
         ],
     )
-    def test_a_record_that_cannot_be_is_refused(self, damage: dict[str, Any]) -> None:
+    def test_invalid_record_is_rejected(self, damage: dict[str, Any]) -> None:
         world = World()
         world.settle(world.member("anna"))
         fresh = world._new_coordinator()
@@ -180,12 +180,12 @@ class TestListAndDescribe:
         assert description.protocol_name == ""
         assert description.members[0].metadata == b""
 
-    def test_an_unknown_group_is_nothing(self) -> None:
+    def test_unknown_group_has_no_description(self) -> None:
         assert World().coordinator.describe(GROUP) is None
 
 
 class TestDelete:
-    def test_an_empty_group_goes_when_that_is_durable(self) -> None:
+    def test_empty_group_is_removed_once_its_deletion_is_durable(self) -> None:
         world = World()
         anna = world.member("anna")
         world.settle(anna)
@@ -210,12 +210,12 @@ class TestDelete:
         assert answers == [ErrorCode.non_empty_group]
         assert anna.heartbeat() is ErrorCode.none
 
-    def test_a_group_that_is_not_there(self) -> None:
+    def test_deleting_an_unknown_group(self) -> None:
         answers: list[ErrorCode] = []
         World().coordinator.delete(GROUP, answers.append)
         assert answers == [ErrorCode.group_id_not_found]
 
-    def test_a_deletion_that_fails_says_so(self) -> None:
+    def test_failed_deletion_is_reported(self) -> None:
         world = World()
         anna = world.member("anna")
         world.settle(anna)
@@ -226,7 +226,7 @@ class TestDelete:
         world.finish_stores(OSError("EIO"))
         assert answers == [ErrorCode.coordinator_not_available]
 
-    def test_handed_out_ids_go_with_their_group(self) -> None:
+    def test_pending_member_ids_are_deleted_with_their_group(self) -> None:
         world = World()
         anna = world.member("anna")
         anna.join_once()

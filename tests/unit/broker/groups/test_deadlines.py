@@ -1,4 +1,4 @@
-"""Deadlines against a model that simply looks at all of them."""
+"""The deadline queue, checked against a model that scans a plain list."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def test_clients_that_come_and_go_do_not_pile_up() -> None:
     assert len(deadlines._heap) <= 64
 
 
-def test_a_deadline_that_moves_to_and_fro_does_not_pile_up() -> None:
+def test_repeatedly_moved_deadline_does_not_pile_up() -> None:
     deadlines = Deadlines()
     session = Deadline(lambda _now_ms: None)
     for due_ms in range(100_000, 0, -1):

@@ -1,7 +1,6 @@
-"""Which error, in which state, in which order: one row per case.
+"""Tables of the error codes of classic groups, by group state and request defect.
 
-Each row asks a group in one state with one defect in the request, or several: then the row shows which is seen
-first. The table follows Apache Kafka's classic groups.
+Rows with several defects show which check comes first. The tables follow Apache Kafka.
 """
 
 from __future__ import annotations
@@ -56,7 +55,7 @@ def scene(state: str, instance: str | None = None) -> tuple[World, FakeMember]:
     return world, anna
 
 
-# state, changes to a proper request, expected
+# state, changes to a valid request, expected error
 MEMBER_CASES = [
     ("none", {}, ErrorCode.unknown_member_id),
     ("none", {"group_id": ""}, ErrorCode.invalid_group_id),
@@ -221,7 +220,7 @@ def test_leave(member_id: str, instance: str | None, expected: ErrorCode) -> Non
     assert (world.state() is GroupState.EMPTY) is (expected is OK)
 
 
-def test_leave_of_groups_that_are_not() -> None:
+def test_leave_of_unknown_groups() -> None:
     world = World()
     leaving = [LeavingMember(member_id="a"), LeavingMember(member_id="b")]
     result = world.coordinator.leave(LeaveRequest(group_id="", members=leaving), world.now_ms)
@@ -232,7 +231,7 @@ def test_leave_of_groups_that_are_not() -> None:
     assert [left.error for left in result.members] == [ErrorCode.unknown_member_id] * 2
 
 
-def test_sync_of_a_group_that_is_not() -> None:
+def test_sync_of_an_unknown_group() -> None:
     world = World()
     answers: list[Any] = []
     request = SyncRequest(group_id="nothing", generation_id=1, member_id="a")

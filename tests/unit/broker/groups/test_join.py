@@ -1,4 +1,4 @@
-"""JoinGroup: newcomers, returning members, the leader's view, the initial delay and the limits."""
+"""JoinGroup: new and returning members, the leader's response, the initial delay and the limits."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_a_second_member_makes_the_first_join_again() -> None:
     assert ben.view.leader_id == anna.member_id
 
 
-def test_everybody_gets_the_protocol_that_all_have_and_most_prefer() -> None:
+def test_group_selects_the_common_protocol_with_the_most_votes() -> None:
     world = World()
     anna = world.member("anna", protocols=(("sticky", b"a-s"), ("range", b"a-r"), ("only-anna", b"")))
     ben = world.member("ben", protocols=(("range", b"b-r"), ("sticky", b"b-s")))
@@ -56,7 +56,7 @@ def test_everybody_gets_the_protocol_that_all_have_and_most_prefer() -> None:
     assert [member.metadata for member in anna.view.members] == [b"a-r", b"b-r", b"c-r"]
 
 
-def test_an_even_vote_goes_to_the_eldest() -> None:
+def test_oldest_member_breaks_a_tied_vote() -> None:
     world = World()
     anna = world.member("anna", protocols=(("sticky", b""), ("range", b"")))
     ben = world.member("ben", protocols=(("range", b""), ("sticky", b"")))
@@ -65,7 +65,7 @@ def test_an_even_vote_goes_to_the_eldest() -> None:
 
 
 def test_cooperative_members_move_to_a_new_assignor_one_by_one() -> None:
-    """The rolling bounce from eager to cooperative (KIP-429): first both are offered, then only the new one."""
+    """The rolling bounce from eager to cooperative (KIP-429): members first offer both, then only the new one."""
     both = (("cooperative-sticky", b"c"), ("range", b"r"))
     world = World()
     anna, ben = world.members("anna", "ben")
@@ -123,7 +123,7 @@ def test_a_refused_first_join_leaves_no_group_behind() -> None:
 
 
 class TestReturningMembers:
-    def test_a_follower_without_news_is_told_the_current_generation(self) -> None:
+    def test_unchanged_follower_gets_the_current_generation(self) -> None:
         world = World()
         anna, ben = world.members("anna", "ben")
         world.settle(anna, ben)
@@ -149,7 +149,7 @@ class TestReturningMembers:
         assert anna.join().held
         assert ben.join().answer.generation_id == 3
 
-    def test_a_lost_answer_is_repeated_while_the_generation_completes(self) -> None:
+    def test_lost_response_is_repeated_while_the_generation_completes(self) -> None:
         world = World()
         anna, ben = world.members("anna", "ben")
         world.settle(anna)
@@ -186,7 +186,7 @@ class TestReturningMembers:
         ben.join()
         assert second.answer.generation_id == 3
 
-    def test_a_stranger_with_a_member_id_is_sent_back(self) -> None:
+    def test_unknown_member_id_is_rejected(self) -> None:
         world = World()
         anna, ben = world.members("anna", "ben")
         ben.member_id = "ben-from-elsewhere"
@@ -198,18 +198,18 @@ class TestReturningMembers:
 
 
 class TestHandedOutIds:
-    def test_a_rebalance_waits_for_them(self) -> None:
+    def test_rebalance_waits_for_pending_members(self) -> None:
         world = World()
         anna, ben = world.members("anna", "ben")
         world.settle(anna)
         ben.join_once()
-        assert world.state() is GroupState.STABLE  # an id alone disturbs nobody
+        assert world.state() is GroupState.STABLE  # a pending member does not start a rebalance
         assert anna.join().held
         ben.join_once()
         assert anna.last_join.answer.generation_id == 2
         assert len(anna.view.members) == 2
 
-    def test_they_lapse_with_the_session_timeout(self) -> None:
+    def test_pending_members_expire_after_the_session_timeout(self) -> None:
         world = World()
         anna, ben = world.members("anna", "ben")
         world.settle(anna)
@@ -219,7 +219,7 @@ class TestHandedOutIds:
         assert anna.last_join.answer.generation_id == 2
         assert ben.join_once().answer.error is ErrorCode.unknown_member_id
 
-    def test_they_can_be_given_back(self) -> None:
+    def test_pending_members_can_leave(self) -> None:
         world = World()
         anna, ben = world.members("anna", "ben")
         world.settle(anna)
@@ -229,7 +229,7 @@ class TestHandedOutIds:
         assert joining.answer.generation_id == 2
         assert ben.join_once().answer.error is ErrorCode.unknown_member_id
 
-    def test_the_last_member_does_not_wait_for_them_to_leave(self) -> None:
+    def test_last_member_leaves_without_waiting_for_pending_members(self) -> None:
         world = World()
         anna, ben = world.members("anna", "ben")
         world.settle(anna)
@@ -238,7 +238,7 @@ class TestHandedOutIds:
         assert world.state() is GroupState.EMPTY
         assert ben.join_once().answer.generation_id == 3
 
-    def test_a_group_of_nothing_else_does_not_stay(self) -> None:
+    def test_group_with_only_pending_members_is_not_kept(self) -> None:
         world = World()
         world.member("anna").join_once()
         assert world.state() is GroupState.EMPTY
@@ -274,7 +274,7 @@ class TestInitialDelay:
         assert start_ms + 10_000 <= world.now_ms <= start_ms + 12_000
         assert len(members[0].view.members) == 5
 
-    def test_the_wait_is_sat_out_even_when_everybody_has_left(self) -> None:
+    def test_initial_delay_runs_out_even_if_all_members_have_left(self) -> None:
         world = World(initial_rebalance_delay_ms=3_000)
         anna = world.member("anna", instance="a")
         anna.join()
@@ -287,7 +287,7 @@ class TestInitialDelay:
 
 
 class TestLimits:
-    def test_members_of_a_group(self) -> None:
+    def test_member_limit(self) -> None:
         world = World(max_members_per_group=2)
         anna, ben, carl = world.members("anna", "ben", "carl")
         world.settle(anna, ben)
@@ -300,14 +300,14 @@ class TestLimits:
         world.settle(anna, carl)
         assert len(world.member_ids()) == 2
 
-    def test_of_handed_out_ids_no_more_join_than_there_is_room_for(self) -> None:
+    def test_pending_members_cannot_exceed_the_member_limit(self) -> None:
         world = World(max_members_per_group=2)
         members = world.members("anna", "ben", "carl")
         for member in members[:2]:
             assert member.join_once().answer.error is ErrorCode.member_id_required
         assert members[2].join_once().answer.error is ErrorCode.group_max_size_reached
 
-    def test_a_group_over_its_limit_sheds_those_who_come_last(self) -> None:
+    def test_group_over_its_limit_drops_the_last_members_to_join(self) -> None:
         world = World()
         members = world.members("anna", "ben", "carl")
         world.settle(*members)
@@ -320,7 +320,7 @@ class TestLimits:
         assert ben.last_join.answer.generation_id == carl.last_join.answer.generation_id == 3
         assert sorted(world.member_ids()) == sorted([ben.member_id, carl.member_id])
 
-    def test_groups(self) -> None:
+    def test_group_limit(self) -> None:
         world = World(max_groups=1)
         anna = world.member("anna")
         world.settle(anna)
@@ -330,7 +330,7 @@ class TestLimits:
         world.coordinator.delete(GROUP, lambda _error: None)
         world.settle(other)
 
-    def test_memory_of_metadata(self) -> None:
+    def test_metadata_memory_limit(self) -> None:
         world = World(max_memory_bytes=10_000)
         anna = world.member("anna")
         world.settle(anna)
@@ -341,14 +341,14 @@ class TestLimits:
         assert world.state() is GroupState.STABLE
         assert anna.heartbeat() is ErrorCode.none
 
-    def test_memory_that_a_member_has_already_counts_once(self) -> None:
+    def test_existing_member_memory_is_counted_once(self) -> None:
         world = World(max_memory_bytes=10_000)
         anna = world.member("anna", protocols=(("range", bytes(6_000)),))
         world.settle(anna)
         anna.protocols = (("range", bytes(7_000)),)
         assert anna.join().answer.error is ErrorCode.none
 
-    def test_memory_is_given_back(self) -> None:
+    def test_memory_is_released(self) -> None:
         world = World()
         budget = world.coordinator._rebalancer.budget
         anna = world.member("anna", instance="a")

@@ -1,7 +1,7 @@
-"""Many members that do what clients do, and what they should not, over a store that is slow and fails.
+"""Randomized test of classic groups with well-behaved and misbehaving members, and a slow, failing store.
 
-After every step the books of the coordinator are checked; every answer is checked against all that was said before;
-in the end the members that are left must find a stable group, and those that vanish must leave nothing behind.
+The coordinator's accounting is checked after every step, and each response is checked against all earlier ones. At
+the end, the remaining members must form a stable group, and vanished members must leave no state.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ PROTOCOLS = (
 
 
 class Auditor:
-    """Remembers what members were told and finds contradictions. It knows nothing of how groups work inside."""
+    """A black-box checker that records responses and detects contradictions between them."""
 
     def __init__(self, world: World) -> None:
         self.world = world
-        # A generation that was not durable may be counted again after a restart, so they are told apart by life.
+        # A generation id that was not durable may be reused after a restart, so keys include the restart count.
         self.life = 0
         self.leaders: dict[tuple[int, int], set[str]] = defaultdict(set)
         self.protocols: dict[tuple[int, int], set[tuple[str | None, str | None]]] = defaultdict(set)
@@ -69,7 +69,7 @@ class Auditor:
 
 
 class Client(FakeMember):
-    """A member with a will: `step` is the next thing a proper client would do."""
+    """An autonomous member. `step` does what a correct client would do next."""
 
     def __init__(self, world: World, auditor: Auditor, name: str, **settings: Any) -> None:
         super().__init__(world, name, **settings)
@@ -126,7 +126,7 @@ class Client(FakeMember):
 
 
 def _then(call: Call, told: Any) -> None:
-    """Run `told` with the call's answer, when there is one."""
+    """Call `told` with the response once it arrives."""
     if call.held:
         call.then = told
     else:
@@ -179,13 +179,13 @@ class Chaos:
         elif roll < 0.31:
             world.restart()
             self.auditor.life += 1
-            for client in self.clients:  # connections are gone, and what was asked on them
+            for client in self.clients:  # connections and their pending requests are lost
                 lost = client.last_join.held or client.last_sync.held
                 client.must_join = client.must_join or lost
                 client.last_join = client.last_sync = Call(world, "nothing")
                 client.last_join(JoinResult(member_id=client.member_id))
         elif roll < 0.34:
-            self.random.choice(alive).alive = False  # vanishes without a word
+            self.random.choice(alive).alive = False  # disappears without leaving the group
         elif roll < 0.37:
             leaver = self.random.choice(alive)
             leaver.leave()
@@ -197,7 +197,7 @@ class Chaos:
         return None
 
     def orderly(self) -> None:
-        """Half a second in which every client does its next thing."""
+        """Run half a second in which every client takes its next step."""
         if self.random.random() < 0.8:
             self.finish_stores()
         self.world.advance(500)
@@ -211,7 +211,7 @@ class Chaos:
     def misbehave(self, client: Client) -> None:
         roll = self.random.randrange(7)
         if roll == 0:
-            client.ask_join()  # again, whatever it waits for
+            client.ask_join()  # even if a request is pending
         elif roll == 1 and client.generation_id >= 0:
             client.ask_sync()
         elif roll == 2:
@@ -232,7 +232,7 @@ class Chaos:
 
 
 def check_books(world: World) -> None:
-    """The coordinator's counts against what they count."""
+    """Assert that the coordinator's counters match its actual state."""
     rebalancer = world.coordinator._rebalancer
     used_bytes = 0
     for group in rebalancer.groups.values():
@@ -275,7 +275,7 @@ def check_group(group: Group) -> None:
 
 
 def calm(chaos: Chaos) -> None:
-    """The store works again and every client behaves: they must come to rest together."""
+    """Stop all faults, and assert that the group becomes stable."""
     world = chaos.world
     world.finish_stores()
     world.slow_store = False
@@ -301,7 +301,7 @@ def calm(chaos: Chaos) -> None:
 
 
 def silence(chaos: Chaos) -> None:
-    """Every client vanishes: sessions end, and nothing is left but an empty group."""
+    """Stop all clients, and assert that only an empty group remains after their sessions expire."""
     world = chaos.world
     world.advance(1_000_000)
     assert world.unanswered == []
@@ -313,7 +313,7 @@ def silence(chaos: Chaos) -> None:
 
 
 @pytest.mark.parametrize("seed", range(150))
-def test_whatever_happens(seed: int) -> None:
+def test_invariants_hold_under_random_faults(seed: int) -> None:
     chaos = Chaos(seed)
     for _ in range(STEPS):
         chaos.step()
@@ -322,8 +322,8 @@ def test_whatever_happens(seed: int) -> None:
     silence(chaos)
 
 
-def test_the_chaos_reaches_every_corner() -> None:
-    """The test above is worth nothing if its members never meet what it is about."""
+def test_random_runs_reach_every_situation() -> None:
+    """Guards against the test above passing because its runs never reach the interesting states."""
     errors: Counter[ErrorCode] = Counter()
     seen = Counter[str]()
     for seed in range(80):

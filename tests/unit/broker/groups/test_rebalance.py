@@ -1,4 +1,4 @@
-"""From joins to a stable group: syncs, durability of assignments, every timeout, members that go."""
+"""Classic rebalances: SyncGroup, durability of assignments, timeouts and LeaveGroup."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class TestSync:
         assert ben.assignment == b"g2 for ben-2"
         assert world.state() is GroupState.STABLE
 
-    def test_who_is_not_assigned_anything_gets_nothing(self) -> None:
+    def test_unassigned_member_gets_an_empty_assignment(self) -> None:
         world = World()
         anna, ben = world.members("anna", "ben")
         world.settle(anna)
@@ -34,7 +34,7 @@ class TestSync:
         assert (anna.assignment, ben.assignment) == (b"all", b"")
         assert set(world.record()["members"]) == {anna.member_id, ben.member_id}
 
-    def test_a_follower_may_come_after_the_leader_and_repeat_itself(self) -> None:
+    def test_follower_may_sync_after_the_leader_and_retry(self) -> None:
         world = World()
         anna, ben = world.members("anna", "ben")
         world.settle(anna)
@@ -43,7 +43,7 @@ class TestSync:
         anna.sync()
         assert ben.sync().answer.assignment == ben.sync().answer.assignment == b"g2 for ben-2"
 
-    def test_an_assignment_from_a_follower_is_not_the_groups(self) -> None:
+    def test_assignment_from_a_follower_is_ignored(self) -> None:
         world = World()
         anna, ben = world.members("anna", "ben")
         world.settle(anna)
@@ -67,7 +67,7 @@ class TestSync:
 
 
 class TestDurability:
-    def test_nobody_hears_of_an_assignment_before_it_is_durable(self) -> None:
+    def test_assignment_is_not_returned_before_it_is_durable(self) -> None:
         world = World(slow_store=True)
         anna = world.member("anna")
         anna.join()
@@ -79,7 +79,7 @@ class TestDurability:
         assert syncing.answer.assignment == b"g1 for anna-1"
         assert world.state() is GroupState.STABLE
 
-    def test_a_leader_that_repeats_itself_is_stored_once(self) -> None:
+    def test_retried_leader_sync_is_stored_once(self) -> None:
         world = World(slow_store=True)
         anna = world.member("anna")
         anna.join()
@@ -91,7 +91,7 @@ class TestDurability:
         assert len(world.store_calls) == 1
         assert world.record()["members"]["anna-1"]["assignment"] == b"first"
 
-    def test_a_rebalance_that_begins_meanwhile_wins(self) -> None:
+    def test_rebalance_during_the_write_supersedes_the_assignment(self) -> None:
         world = World(slow_store=True)
         anna, ben = world.members("anna", "ben")
         anna.join()
@@ -158,7 +158,7 @@ class TestDurability:
 
 
 class TestTimeouts:
-    def test_a_silent_member_is_out_after_its_session_timeout(self) -> None:
+    def test_silent_member_is_removed_after_its_session_timeout(self) -> None:
         world = World()
         anna, ben = world.members("anna", "ben")
         world.settle(anna, ben)
@@ -189,13 +189,13 @@ class TestTimeouts:
         world.advance(SESSION_MS)
         assert world.member_ids() == [patient.member_id]
 
-    def test_a_rebalance_goes_on_without_those_who_do_not_join(self) -> None:
+    def test_rebalance_completes_without_members_that_do_not_rejoin(self) -> None:
         world = World()
         anna, ben, carl = world.members("anna", "ben", "carl")
         world.settle(anna, ben)
         carl.join()
         ben.join()
-        world.advance_heartbeating(REBALANCE_MS - 1_000, anna)  # lives, but never joins
+        world.advance_heartbeating(REBALANCE_MS - 1_000, anna)  # sends heartbeats but never rejoins
         assert ben.last_join.held
         world.advance(1_000)
         assert ben.last_join.answer.leader_id == ben.member_id
@@ -214,7 +214,7 @@ class TestTimeouts:
         world.advance_heartbeating(1_000, anna)
         assert not ben.last_join.held
 
-    def test_version_0_has_the_session_timeout_for_both(self) -> None:
+    def test_version_0_uses_the_session_timeout_as_rebalance_timeout(self) -> None:
         world = World()
         anna, ben, carl = world.members("anna", "ben", "carl", rebalance_ms=-1)
         world.settle(anna, ben)
@@ -223,7 +223,7 @@ class TestTimeouts:
         world.advance_heartbeating(SESSION_MS, anna)
         assert ben.last_join.answer.error is ErrorCode.none
 
-    def test_a_held_join_stops_the_session_clock(self) -> None:
+    def test_pending_join_suspends_the_session_timeout(self) -> None:
         world = World()
         anna, ben, carl = world.members("anna", "ben", "carl")
         world.settle(anna, ben)
@@ -237,7 +237,7 @@ class TestTimeouts:
         world.advance(SESSION_MS - 1)
         assert ben.heartbeat() is ErrorCode.none
 
-    def test_a_held_sync_stops_the_session_clock(self) -> None:
+    def test_pending_sync_suspends_the_session_timeout(self) -> None:
         world = World()
         anna, ben = world.members("anna", "ben")
         world.settle(anna)
@@ -250,7 +250,7 @@ class TestTimeouts:
         world.advance(SESSION_MS - 1)
         assert ben.heartbeat() is ErrorCode.none
 
-    def test_a_sync_is_a_sign_of_life(self) -> None:
+    def test_sync_counts_as_a_heartbeat(self) -> None:
         world = World()
         anna, ben = world.members("anna", "ben")
         world.settle(anna, ben)
@@ -274,7 +274,7 @@ class TestTimeouts:
         anna.join()
         assert len(anna.view.members) == 1
 
-    def test_who_never_syncs_is_out_after_the_rebalance_timeout(self) -> None:
+    def test_member_that_never_syncs_is_removed_after_the_rebalance_timeout(self) -> None:
         world = World()
         anna, ben = world.members("anna", "ben")
         world.settle(anna)
@@ -287,7 +287,7 @@ class TestTimeouts:
         assert world.member_ids() == [anna.member_id]
         assert world.state() is GroupState.PREPARING_REBALANCE
 
-    def test_a_leader_that_never_syncs_sets_the_others_free(self) -> None:
+    def test_followers_are_released_if_the_leader_never_syncs(self) -> None:
         world = World()
         anna, ben = world.members("anna", "ben")
         world.settle(anna)
@@ -298,7 +298,7 @@ class TestTimeouts:
         assert ben.last_sync.answer.error is ErrorCode.rebalance_in_progress
         assert ben.join().answer.leader_id == ben.member_id
 
-    def test_once_all_have_synced_nothing_is_waited_for_but_sessions(self) -> None:
+    def test_only_session_deadlines_remain_after_all_members_have_synced(self) -> None:
         world = World()
         anna, ben = world.members("anna", "ben")
         world.settle(anna, ben)
@@ -320,7 +320,7 @@ class TestTimeouts:
 
 
 class TestLeaving:
-    def test_the_others_rebalance_at_once(self) -> None:
+    def test_leaving_starts_a_rebalance_immediately(self) -> None:
         world = World()
         anna, ben = world.members("anna", "ben")
         world.settle(anna, ben)
@@ -338,7 +338,7 @@ class TestLeaving:
         assert anna.last_join.answer.generation_id == 3
         assert len(anna.view.members) == 2
 
-    def test_the_last_one_leaves_an_empty_durable_group(self) -> None:
+    def test_last_member_leaves_a_durable_empty_group(self) -> None:
         world = World()
         anna = world.member("anna")
         world.settle(anna)
@@ -353,7 +353,7 @@ class TestLeaving:
             "members": {},
         }
 
-    def test_a_leaver_whose_requests_are_held_gets_them_answered(self) -> None:
+    def test_pending_requests_of_a_leaving_member_get_responses(self) -> None:
         world = World()
         anna, ben = world.members("anna", "ben")
         world.settle(anna, ben)
@@ -369,7 +369,7 @@ class TestLeaving:
         assert ben.leave() is ErrorCode.none
         assert syncing.answer.error is ErrorCode.unknown_member_id
 
-    def test_several_at_once_set_off_one_rebalance(self) -> None:
+    def test_several_members_leaving_together_cause_one_rebalance(self) -> None:
         world = World()
         members = anna, ben, carl, dora = world.members("anna", "ben", "carl", "dora")
         world.settle(*members)
@@ -386,7 +386,7 @@ class TestLeaving:
         assert [left.member_id for left in result.members][3] == "nobody"
         assert dora.join().answer.generation_id == generation + 1
 
-    def test_a_handed_out_id_given_back_disturbs_nobody(self) -> None:
+    def test_pending_member_leaves_without_a_rebalance(self) -> None:
         world = World()
         anna, ben = world.members("anna", "ben")
         world.settle(anna)
@@ -396,8 +396,8 @@ class TestLeaving:
 
 
 class TestCallsFromReplies:
-    def test_a_reply_may_call_straight_back(self) -> None:
-        """Three members whose every answer sends their next request, inside the very callback."""
+    def test_response_callback_may_reenter_the_coordinator(self) -> None:
+        """Three members send their next request from inside each response callback."""
         world = World()
         assigned: dict[str, bytes] = {}
 
@@ -439,12 +439,12 @@ class TestCallsFromReplies:
 
         for name in ("anna", "ben", "carl"):
             drive(name)
-        world.advance(SESSION_MS)  # anna's first generation is stable and she does not heartbeat: out
+        world.advance(SESSION_MS)  # anna sends no heartbeats in her stable first generation, and is removed
         assert set(assigned) >= {"ben-2", "carl-3"}
         assert world.state() is GroupState.STABLE
         assert assigned["ben-2"] == b"ben-2"
 
-    def test_a_thousand_replies_that_call_back_do_not_pile_up(self) -> None:
+    def test_thousand_reentrant_callbacks_do_not_nest(self) -> None:
         world = World()
         members = world.members(*[f"m{number}" for number in range(1_000)], two_steps=False)
         world.settle(*members)
@@ -457,7 +457,7 @@ class TestCallsFromReplies:
         assert world.state() is GroupState.STABLE
         assert world.unanswered == []
 
-    def test_a_reply_that_fails_does_not_cost_others_theirs(self) -> None:
+    def test_failing_callback_does_not_block_other_responses(self) -> None:
         world = World()
         anna, ben = world.members("anna", "ben")
         world.settle(anna)

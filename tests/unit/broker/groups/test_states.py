@@ -1,4 +1,4 @@
-"""The table of states: complete, and the only way."""
+"""The transition table of classic groups is complete and is enforced."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def test_every_state_has_its_row() -> None:
 
 
 @pytest.mark.parametrize(("current", "wanted"), list(product(GroupState, GroupState)))
-def test_only_what_the_table_allows(current: GroupState, wanted: GroupState) -> None:
+def test_only_listed_transitions_are_allowed(current: GroupState, wanted: GroupState) -> None:
     group = Group("orders", Budget(1))
     group.state = current
     if wanted in TRANSITIONS[current]:
@@ -27,6 +27,6 @@ def test_only_what_the_table_allows(current: GroupState, wanted: GroupState) -> 
         assert group.state is current
 
 
-def test_dead_is_the_end_and_can_be_reached_from_empty_only() -> None:
+def test_dead_is_final_and_reachable_only_from_empty() -> None:
     assert not TRANSITIONS[GroupState.DEAD]
     assert [state for state in GroupState if GroupState.DEAD in TRANSITIONS[state]] == [GroupState.EMPTY]

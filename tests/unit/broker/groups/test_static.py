@@ -10,7 +10,7 @@ from wire.errors import ErrorCode
 
 
 def restarted(member: FakeMember) -> FakeMember:
-    """The same static member in a new process, which knows nothing but its instance id."""
+    """Return the same static member after a process restart, which keeps only its instance id."""
     return FakeMember(
         member.world,
         f"{member.name}2",
@@ -35,7 +35,7 @@ def test_a_static_member_joins_in_one_step_and_its_id_carries_its_instance() -> 
 
 
 @pytest.mark.parametrize("can_skip", [False, True])
-def test_a_restarted_follower_goes_on_without_a_rebalance(can_skip: bool) -> None:
+def test_restarted_follower_continues_without_a_rebalance(can_skip: bool) -> None:
     world = World()
     anna, ben = static_pair(world, can_skip=can_skip)
     ben2 = restarted(ben)
@@ -49,7 +49,7 @@ def test_a_restarted_follower_goes_on_without_a_rebalance(can_skip: bool) -> Non
     assert anna.heartbeat() is ben2.heartbeat() is ErrorCode.none
 
 
-def test_a_restarted_leader_of_old_versions_is_told_its_former_id_leads() -> None:
+def test_restarted_leader_sees_its_former_id_as_leader_in_old_versions() -> None:
     world = World()
     anna, _ben = static_pair(world, can_skip=False)
     anna2 = restarted(anna)
@@ -144,7 +144,7 @@ def test_a_replacement_stored_during_a_rebalance_waits_for_the_new_generation() 
     assert not ben2.last_join.answer.skip_assignment
 
 
-def test_two_restarts_in_a_row_leave_the_last_one() -> None:
+def test_last_of_two_consecutive_restarts_wins() -> None:
     world = World()
     _anna, ben = static_pair(world)
     world.slow_store = True
@@ -171,7 +171,7 @@ def test_a_restart_that_changes_the_protocol_rebalances() -> None:
     assert ben2.view.protocol_name == "sticky"
 
 
-def test_a_restart_while_the_group_rebalances_takes_the_place() -> None:
+def test_restart_during_a_rebalance_replaces_the_member() -> None:
     world = World()
     anna, ben = static_pair(world)
     anna.join()
@@ -180,7 +180,7 @@ def test_a_restart_while_the_group_rebalances_takes_the_place() -> None:
     assert len(anna.view.members) == 2
 
 
-def test_a_restart_while_its_own_join_is_held_fences_that() -> None:
+def test_restart_fences_the_pending_join_of_the_old_instance() -> None:
     world = World()
     anna, ben = static_pair(world)
     carl = world.member("carl")
@@ -236,7 +236,7 @@ def test_missing_rebalances_does_not_prolong_a_session() -> None:
     start_ms = world.now_ms
     carl = world.member("carl")
     carl.join()
-    world.advance(REBALANCE_MS)  # a generation of carl, and of anna in her absence
+    world.advance(REBALANCE_MS)  # the new generation has carl and the absent anna
     carl.sync()
     carl_lives = REBALANCE_MS
     while carl_lives < 99_000:
@@ -300,11 +300,11 @@ def test_an_administrator_removes_members_by_instance() -> None:
     assert len(anna.view.members) == 1
 
 
-def test_a_silent_static_member_is_out_after_its_session_timeout() -> None:
+def test_silent_static_member_is_removed_after_its_session_timeout() -> None:
     world = World()
     anna, ben = static_pair(world)
     world.advance(SESSION_MS // 2)
     anna.heartbeat()
     world.advance(SESSION_MS // 2)
     assert world.member_ids() == [anna.member_id]
-    assert restarted(ben).join().held  # an ordinary newcomer now
+    assert restarted(ben).join().held  # now treated as a new member

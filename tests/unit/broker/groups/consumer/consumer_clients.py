@@ -1,6 +1,6 @@
-"""The members of consumer_world: a client of the new protocol, and a classic consumer whose metadata can be read.
+"""Test clients for `consumer_world`: a KIP-848 consumer, and a classic consumer with real subscription metadata.
 
-They do what the test says, one request at a time, or with `live` what a client would do now.
+A test either sends single requests, or calls `live` to take the step that a real client would take next.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ REBALANCE_MS = 60_000
 
 
 class Consumer:
-    """A client of the new protocol. `beat` is one heartbeat; `live` is what a client would do now."""
+    """A KIP-848 consumer. `beat` sends one heartbeat; `live` takes a real client's next step."""
 
     def __init__(
         self,
@@ -55,19 +55,19 @@ class Consumer:
         self.member_id = name if member_id is None else member_id
         self.epoch = 0
         self.stubborn = stubborn
-        """Does not give up what it was told to give up."""
+        """If set, the consumer does not give up partitions that are revoked."""
         self.target: dict[UUID, set[int]] = {}
         self.owned: dict[UUID, set[int]] = {}
         self._said: dict[UUID, set[int]] | None = None
         self.last: Call
         self.errors: list[ErrorCode] = []
         self.lost_track = False
-        """An answer failed to come or was an error: the next heartbeat says everything."""
+        """Set after a lost response or an error. The next heartbeat then carries all fields."""
 
     # -- requests
 
     def request(self, **fields: Any) -> Call:
-        """One ConsumerGroupHeartbeat as given."""
+        """Send one ConsumerGroupHeartbeat with these fields."""
         call = Call(self.world, f"heartbeat of {self.name}")
         self.last = call
         defaults: dict[str, Any] = {
@@ -90,20 +90,20 @@ class Consumer:
         return call
 
     def join(self, **fields: Any) -> Call:
-        """The first request: all there is to say."""
+        """Send the joining heartbeat, which carries all fields."""
         self.epoch = 0
         self.target, self.owned, self._said = {}, {}, {}
         return self.request(**self._all() | {"owned": {}} | fields)
 
     def beat(self, **fields: Any) -> Call:
-        """A heartbeat that says what it owns where that has changed."""
+        """Send a heartbeat, with the owned partitions if they have changed."""
         if self._said != self.owned and "owned" not in fields:
             fields["owned"] = {topic_id: frozenset(numbers) for topic_id, numbers in self.owned.items()}
             self._said = {topic_id: set(numbers) for topic_id, numbers in self.owned.items()}
         return self.request(**fields)
 
     def beat_in_full(self, **fields: Any) -> Call:
-        """What a client sends that missed an answer."""
+        """Send a heartbeat with all fields, as a client does after a lost response."""
         owned = {topic_id: frozenset(numbers) for topic_id, numbers in self.owned.items()}
         return self.request(**self._all() | {"owned": owned} | fields)
 
@@ -118,7 +118,7 @@ class Consumer:
         return self.beat(topics=topics, pattern=pattern)
 
     def live(self) -> None:
-        """Join, come again, or join again after being fenced."""
+        """Join, send a heartbeat, or rejoin after being fenced."""
         if hasattr(self, "last") and self.last.held:
             return
         lost_track, self.lost_track = self.lost_track, False
@@ -129,7 +129,7 @@ class Consumer:
         else:
             self.beat()
 
-    # -- what it has
+    # -- assignment
 
     @property
     def has(self) -> dict[str, set[int]]:
@@ -137,7 +137,7 @@ class Consumer:
 
     @property
     def target_partitions(self) -> dict[UUID, frozenset[int]]:
-        """What it was told to have."""
+        """The partitions that the coordinator last assigned."""
         return {topic_id: frozenset(numbers) for topic_id, numbers in self.target.items()}
 
     @property
@@ -145,7 +145,7 @@ class Consumer:
         return self.epoch > 0 and self._said == self.owned == self.target
 
     def commit(self, *partitions: tuple[str, int], **fields: Any) -> ErrorCode:
-        """Whether it may commit offsets of these partitions."""
+        """Return the error code that an offset commit for these partitions would get."""
         named = [(self.world.topics.get(topic).id, number) for topic, number in partitions]
         settings: dict[str, Any] = {
             "transactional": False,
@@ -189,7 +189,7 @@ class Consumer:
             self.owned.setdefault(topic_id, set()).update(numbers)
 
     def give_up(self) -> None:
-        """Let go of what is not assigned any more."""
+        """Release the partitions that are no longer assigned."""
         kept = {
             topic_id: numbers & self.target.get(topic_id, set()) for topic_id, numbers in self.owned.items()
         }
@@ -199,7 +199,7 @@ class Consumer:
 def subscription(
     topics: tuple[str, ...], owned: Mapping[str, set[int]] | None = None, *, version: int = 1
 ) -> bytes:
-    """A classic consumer's subscription as it stands in JoinGroup."""
+    """Encode a classic consumer's subscription for JoinGroup."""
 
     def string(text: str) -> bytes:
         return len(text).to_bytes(2, "big") + text.encode()
@@ -220,7 +220,7 @@ def subscription(
 
 
 class ClassicConsumer(FakeMember):
-    """A classic consumer that rebalances cooperatively, or eagerly: then it owns nothing while it joins."""
+    """A classic consumer that rebalances cooperatively or eagerly. An eager one owns nothing while it joins."""
 
     def __init__(
         self,
@@ -246,7 +246,7 @@ class ClassicConsumer(FakeMember):
         return super().join_once(**{"protocols": self.protocols} | changes)
 
     def plan(self) -> list[tuple[str, bytes]]:
-        """As the leader of a classic group: by turns; but what another member still holds is only taken from it."""
+        """Assign round-robin as the group leader. A partition that another member still owns is only revoked."""
         assert self.view is not None
         said = {member.member_id: read_subscription(member.metadata) for member in self.view.members}
         holders = {
@@ -269,7 +269,7 @@ class ClassicConsumer(FakeMember):
         ]
 
     def live(self) -> None:
-        """Join when it has to, sync after each join, and come again."""
+        """Join if necessary, sync after each join, and otherwise send a heartbeat."""
         if self.last_join.held or (self.last_sync.held and not self.must_join):
             return
         if self.must_join:
@@ -316,7 +316,7 @@ class ClassicConsumer(FakeMember):
         lost = any(numbers - assigned.get(topic, frozenset()) for topic, numbers in self.owned.items())
         self.owned = {topic: set(numbers) for topic, numbers in assigned.items()}
         if lost and not self.eager:
-            self.must_join = True  # a cooperative consumer says at once what it has given up
+            self.must_join = True  # a cooperative consumer rejoins immediately after it revokes partitions
 
     @property
     def has(self) -> dict[str, set[int]]:

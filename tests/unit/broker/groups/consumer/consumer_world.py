@@ -1,12 +1,13 @@
-"""A small world of members of the new consumer group protocol on virtual time, beside the classic ones of groups_world.
+"""A virtual-time harness for KIP-848 consumer groups. It extends the classic harness in `groups_world`.
 
     world = ConsumerWorld(orders=4)              # a topic with four partitions
     anna, ben = world.consumers("anna", "ben")
-    world.settle(anna, ben)                      # they join and come again until everybody has its share
+    world.settle(anna, ben)                      # join and heartbeat until the assignment is stable
     assert anna.has == {"orders": {0, 1}}
 
-A Consumer does what a client does: it takes what it is given, gives up what it is told to, and says so when it comes
-next. Every request checks that it is answered at most once; `unanswered` lists those still held.
+A `Consumer` behaves like a client: it accepts assigned partitions, gives up revoked ones, and reports that in its
+next heartbeat. The harness checks that each request gets at most one response. `unanswered` lists the pending
+requests.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ class Topic:
 
 
 class Topics:
-    """The broker's topics, made, grown and deleted by the test."""
+    """The broker's topics, which the test creates, grows and deletes."""
 
     def __init__(self) -> None:
         self.changes = 0
@@ -73,7 +74,7 @@ class Topics:
 
 
 class ConsumerWorld(World):
-    """Groups of both protocols, a store that may be slow or fail, topics, and a clock that only this moves."""
+    """Groups of both protocols, with topics, a store that can be slow or fail, and a manual clock."""
 
     coordinator: Groups
 
@@ -111,7 +112,7 @@ class ConsumerWorld(World):
     def _store_change(
         self, group_id: str, change: GroupChange, done: Callable[[Exception | None], None]
     ) -> None:
-        # Packing fails on anything but plain data, and keeps what it was at this moment.
+        # Packing rejects anything but plain data, and takes a snapshot of the record.
         data = msgpack.packb([change.state, change.members, change.assignments, change.whole])
         self.changes_in_flight.append((group_id, data, done))
         if not self.slow_store:
@@ -143,7 +144,7 @@ class ConsumerWorld(World):
             del self.stored[group_id]
 
     def restart(self, **config: Any) -> None:
-        """The broker dies and comes back with what is durable; held requests are lost with their connections."""
+        """Restart the coordinator from its durable state. Pending requests are lost with their connections."""
         self.changes_in_flight.clear()
         self.calls = [call for call in self.calls if not call.held]
         self.coordinator = self._new_coordinator()
@@ -161,7 +162,7 @@ class ConsumerWorld(World):
         return ClassicConsumer(self, name, topics or ("orders",), **settings)
 
     def settle(self, *members: Consumer | ClassicConsumer) -> None:  # type: ignore[override]
-        """Everybody does the next thing a client would do, until nobody has anything to do."""
+        """Let every member take its next step until none has anything left to do."""
         for _ in range(20):
             for member in members:
                 member.live()
@@ -189,7 +190,7 @@ class ConsumerWorld(World):
         return self.coordinator.describe_consumer_group(GROUP).epoch
 
     def owners(self, group_id: str = GROUP) -> dict[tuple[str, int], list[str]]:
-        """Who owns each partition, by the group's own account."""
+        """Return the owners of each partition according to the coordinator."""
         found: dict[tuple[str, int], list[str]] = {}
         description = self.coordinator.describe_consumer_group(group_id)
         for member in description.members if description else ():

@@ -1,4 +1,4 @@
-"""Server side assignors: complete, fair, sticky, and the same for the same input."""
+"""Server-side assignors are complete, balanced, sticky and deterministic."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def sizes(assigned: dict[str, Partitions], members: dict[str, Subscriber]) -> li
 
 
 def moves(before: dict[str, Partitions], after: dict[str, Partitions]) -> int:
-    """Partitions that somebody had and another has now."""
+    """Count the partitions that changed owner."""
     now = owners(after)
     return sum(now[at] != held for at, held in owners(before).items() if at in now)
 
@@ -59,10 +59,10 @@ counts = st.fixed_dictionaries({topic: st.integers(1, 12) for topic in TOPICS})
 
 @pytest.mark.parametrize("name", ASSIGNORS)
 @given(members=subscribers, partitions=counts)
-def test_everything_subscribed_has_one_owner_who_wants_it(
+def test_every_subscribed_partition_has_one_subscribed_owner(
     name: str, members: dict[str, Subscriber], partitions: dict[UUID, int]
 ) -> None:
-    """Whatever was assigned before, be it twice, to the wrong one, or no longer there."""
+    """This holds even if the previous assignment has duplicates, wrong owners or deleted partitions."""
     assigned = ASSIGNORS[name](members, partitions)
     found = owners(assigned)
     wanted = {topic for member in members.values() for topic in member.topics}
@@ -77,10 +77,10 @@ def test_everything_subscribed_has_one_owner_who_wants_it(
 @given(
     number=st.integers(1, 12), partitions=counts, topics=st.frozensets(st.sampled_from(TOPICS), min_size=1)
 )
-def test_uniform_is_even_and_moves_as_little_as_that_takes(
+def test_uniform_is_balanced_with_minimal_moves(
     number: int, partitions: dict[UUID, int], topics: frozenset[UUID]
 ) -> None:
-    """A member comes, and then the first one goes."""
+    """A member joins, and then the first member leaves."""
     members = everyone(*(f"m{n:02}" for n in range(number)), topics=topics)
     total = sum(partitions[topic] for topic in topics)
     first = assign_uniform(members, partitions)
@@ -108,10 +108,10 @@ def with_current(members: dict[str, Subscriber], assigned: dict[str, Partitions]
 
 
 @given(members=subscribers, partitions=counts)
-def test_uniform_leaves_nothing_to_even_out(
+def test_uniform_result_cannot_be_balanced_further(
     members: dict[str, Subscriber], partitions: dict[UUID, int]
 ) -> None:
-    """No partition could go to a member with two less: with few topics the rounds always come to that."""
+    """No partition could move to a member that has two fewer. With few topics, balancing always gets that far."""
     assigned = assign_uniform(members, partitions)
     load = {m: sum(len(n) for n in assigned.get(m, {}).values()) for m in members}
     for (topic, _), (owner,) in owners(assigned).items():
@@ -120,7 +120,7 @@ def test_uniform_leaves_nothing_to_even_out(
 
 
 @given(members=subscribers, partitions=counts)
-def test_uniform_that_is_done_stays_as_it_is(
+def test_uniform_keeps_its_own_result_unchanged(
     members: dict[str, Subscriber], partitions: dict[UUID, int]
 ) -> None:
     assigned = assign_uniform(members, partitions)
@@ -136,13 +136,13 @@ def test_uniform_spreads_each_topic() -> None:
     }
 
 
-def test_uniform_serves_those_first_who_can_choose_least() -> None:
+def test_uniform_serves_the_most_constrained_members_first() -> None:
     members = {"a": Subscriber(topics=frozenset({A, B})), "b": Subscriber(topics=frozenset({A}))}
     assigned = assign_uniform(members, {A: 2, B: 2})
     assert assigned == {"a": {B: frozenset({0, 1})}, "b": {A: frozenset({0, 1})}}
 
 
-def test_range_is_in_the_order_of_members() -> None:
+def test_range_assigns_in_member_order() -> None:
     members = everyone("c", "a", topics=frozenset({A, B})) | {
         "z": Subscriber(topics=frozenset({A, B}), instance_id="i2"),
         "y": Subscriber(topics=frozenset({A, B}), instance_id="i1"),
@@ -169,6 +169,6 @@ def test_topics_with_the_same_number_of_partitions_are_split_alike() -> None:
 
 
 @pytest.mark.parametrize("name", ASSIGNORS)
-def test_nobody_and_nothing(name: str) -> None:
+def test_no_members_or_no_topics_give_an_empty_assignment(name: str) -> None:
     assert ASSIGNORS[name]({}, {}) == {}
     assert ASSIGNORS[name](everyone("a", topics=frozenset()), {}) == {}

@@ -1,4 +1,4 @@
-"""Classic members in a group of the new protocol: what they are given, told and refused (KIP-848)."""
+"""Assignments and errors of classic members in a KIP-848 group."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_a_classic_member_that_joins_and_never_syncs(mixed: Mixed) -> None:
     assert carl.has == {"orders": {0, 1, 2, 3}}
 
 
-def test_a_member_that_waits_hears_when_its_partitions_are_free(mixed: Mixed) -> None:
+def test_waiting_member_is_notified_when_its_partitions_are_free(mixed: Mixed) -> None:
     world, anna, carl = mixed
     carl.stubborn = True
     carl.subscribe("orders")
@@ -79,7 +79,7 @@ def test_a_member_that_waits_hears_when_its_partitions_are_free(mixed: Mixed) ->
     assert all_shares(anna, ben, carl) == [("orders", number) for number in range(5)]
 
 
-def test_sync_in_a_rebalance(mixed: Mixed) -> None:
+def test_sync_during_a_rebalance_gets_rebalance_in_progress(mixed: Mixed) -> None:
     world, anna, _ = mixed
     world.consumer("ben").join()
     assert anna.sync().answer.error is ErrorCode.rebalance_in_progress
@@ -133,7 +133,7 @@ def test_more_classic_joins_that_are_refused() -> None:
     assert world.classic("anna", *many).join().answer.error is ErrorCode.group_max_size_reached
 
 
-def test_what_classic_requests_hear(mixed: Mixed) -> None:
+def test_error_codes_of_classic_requests(mixed: Mixed) -> None:
     world, anna, _ = mixed
     other = world.consumer("static", instance="s")
     other.join()

@@ -1,4 +1,4 @@
-"""Who may commit and fetch offsets in a group of the new protocol, by member epochs (KIP-848, KIP-1251)."""
+"""Member epoch checks on offset commits and fetches in a KIP-848 group (KIP-1251)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def world() -> ConsumerWorld:
 
 @pytest.fixture
 def anna(world: ConsumerWorld) -> Consumer:
-    """Anna had everything in epoch 2; in epoch 3 she shares with Ben."""
+    """Anna owned all partitions in epoch 2, and shares them with Ben in epoch 3."""
     anna, ben = world.consumers("anna", "ben")
     anna.join()
     ben.join()
@@ -30,7 +30,7 @@ def anna(world: ConsumerWorld) -> Consumer:
 NONE, STALE, UNKNOWN = ErrorCode.none, ErrorCode.stale_member_epoch, ErrorCode.unknown_member_id
 
 
-def test_epochs(anna: Consumer) -> None:
+def test_old_epoch_may_commit_only_partitions_owned_since_then(anna: Consumer) -> None:
     assert anna.commit(HERS) is NONE
     assert anna.commit(HERS, epoch=2) is NONE, "it was hers then as well"
     assert anna.commit(HERS, HIS, epoch=2) is STALE, "one of them is hers no more"
@@ -41,7 +41,7 @@ def test_epochs(anna: Consumer) -> None:
     assert anna.commit(HIS) is NONE, "in its present epoch a member is trusted"
 
 
-def test_what_is_being_given_up_may_still_be_committed(world: ConsumerWorld, anna: Consumer) -> None:
+def test_partition_being_revoked_may_still_be_committed(world: ConsumerWorld, anna: Consumer) -> None:
     anna.stubborn = True
     carl, dora = world.consumers("carl", "dora")
     carl.join()
@@ -55,7 +55,7 @@ def test_what_is_being_given_up_may_still_be_committed(world: ConsumerWorld, ann
     assert anna.commit(("orders", 1), epoch=2) is STALE
 
 
-def test_strangers(world: ConsumerWorld, anna: Consumer) -> None:
+def test_commits_of_unknown_members(world: ConsumerWorld, anna: Consumer) -> None:
     stranger = world.consumer("carl", member_id="")
     assert stranger.commit(HERS, epoch=-1) is UNKNOWN
     assert stranger.commit(HERS, epoch=-1, transactional=True) is NONE, "TxnOffsetCommit need not say who"
@@ -64,14 +64,14 @@ def test_strangers(world: ConsumerWorld, anna: Consumer) -> None:
     assert stranger.commit(HERS, epoch=3, transactional=True) is UNKNOWN
 
 
-def test_in_a_transaction(anna: Consumer) -> None:
+def test_transactional_commit_with_a_stale_epoch_gets_illegal_generation(anna: Consumer) -> None:
     assert anna.commit(HERS, transactional=True, knows_epochs=False) is NONE
     assert anna.commit(HERS, epoch=2, transactional=True) is NONE
     assert anna.commit(HIS, epoch=2, transactional=True) is ErrorCode.illegal_generation
     assert anna.commit(HERS, epoch=4, transactional=True) is ErrorCode.illegal_generation
 
 
-def test_without_members(world: ConsumerWorld) -> None:
+def test_empty_group_accepts_only_commits_without_an_epoch(world: ConsumerWorld) -> None:
     anna = world.consumer("anna")
     anna.join()
     anna.leave()
@@ -79,14 +79,14 @@ def test_without_members(world: ConsumerWorld) -> None:
     assert anna.commit(HERS, epoch=3) is UNKNOWN
 
 
-def test_without_a_group(world: ConsumerWorld) -> None:
+def test_unknown_group_accepts_only_commits_without_an_epoch(world: ConsumerWorld) -> None:
     anna = world.consumer("anna")
     assert anna.commit(HERS, epoch=2) is ErrorCode.group_id_not_found
     assert anna.commit(HERS, epoch=2, knows_epochs=False) is ErrorCode.illegal_generation
     assert anna.commit(HERS, epoch=-1) is NONE
 
 
-def test_fetches(world: ConsumerWorld, anna: Consumer) -> None:
+def test_offset_fetch_checks_the_member_epoch(world: ConsumerWorld, anna: Consumer) -> None:
     check = world.coordinator.validate_offset_fetch
     assert check(GROUP, "anna", 3) is NONE
     assert check(GROUP, None, -1) is NONE

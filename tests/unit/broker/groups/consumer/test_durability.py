@@ -1,4 +1,4 @@
-"""Nothing is told that is not durable; what is durable is there after a restart; what fails is undone."""
+"""Responses reveal only durable group state, that state survives a restart, and failed writes are rolled back."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from wire.errors import ErrorCode, KafkaError
 
 
 def books(world: ConsumerWorld) -> tuple[Any, ...]:
-    """All there is to say of the group, whatever the order of its members."""
+    """Return the group's complete state, independent of member order."""
     group = world.description
     return group.state, group.epoch, group.assignment_epoch, {one.member_id: one for one in group.members}
 
 
-def test_an_answer_waits_until_what_it_tells_is_durable() -> None:
+def test_response_waits_until_its_state_is_durable() -> None:
     world = ConsumerWorld(slow_store=True)
     anna = world.consumer("anna")
     call = anna.join()
@@ -27,7 +27,7 @@ def test_an_answer_waits_until_what_it_tells_is_durable() -> None:
     assert anna.has == {"orders": {0, 1, 2, 3}}
 
 
-def test_an_answer_without_news_waits_for_what_is_on_its_way() -> None:
+def test_response_without_changes_waits_for_writes_in_flight() -> None:
     world = ConsumerWorld(slow_store=True)
     anna, ben = world.consumers("anna", "ben")
     anna.join()
@@ -42,7 +42,7 @@ def test_an_answer_without_news_waits_for_what_is_on_its_way() -> None:
     assert (joining.answer.member_epoch, beat.answer.member_epoch) == (3, 2)
 
 
-def test_a_call_is_one_atomic_change() -> None:
+def test_each_request_is_one_atomic_write() -> None:
     world = ConsumerWorld(slow_store=True)
     anna, ben = world.consumers("anna", "ben")
     anna.join()
@@ -51,7 +51,7 @@ def test_a_call_is_one_atomic_change() -> None:
     assert len(world.changes_in_flight) == 1
 
 
-def test_members_go_on_after_a_restart() -> None:
+def test_members_continue_after_a_restart() -> None:
     world = ConsumerWorld({"orders": 4, "bills": 2})
     anna, ben = world.consumers("anna", "ben", topics=None, pattern=".*")
     carl = world.consumer("carl", topics=("orders",), instance="c", assignor="range")
@@ -76,7 +76,7 @@ def test_sessions_start_afresh_with_a_restart() -> None:
     assert world.group_state is ConsumerGroupState.EMPTY
 
 
-def test_a_revocation_goes_on_after_a_restart() -> None:
+def test_revocation_continues_after_a_restart() -> None:
     world = ConsumerWorld()
     anna, ben = world.consumers("anna", "ben")
     anna.join()
@@ -92,7 +92,7 @@ def test_a_revocation_goes_on_after_a_restart() -> None:
     assert ben.has == {"orders": {2, 3}}
 
 
-def test_its_time_is_kept_after_a_restart() -> None:
+def test_revocation_timeout_applies_after_a_restart() -> None:
     world = ConsumerWorld()
     anna, ben = world.consumers("anna", "ben")
     anna.join()
@@ -113,12 +113,12 @@ def test_topics_that_changed_while_the_broker_was_down() -> None:
     world.settle(anna, ben)
     world.restart()
     world.topics.grow("orders", 6)
-    world.topics.changes = 1  # a start counts anew
+    world.topics.changes = 1  # the counter resets at a restart
     world.settle(anna, ben)
     assert [len(member.has["orders"]) for member in (anna, ben)] == [3, 3]
 
 
-def test_an_empty_group_is_there_after_a_restart() -> None:
+def test_empty_group_survives_a_restart() -> None:
     world = ConsumerWorld()
     (anna,) = world.consumers("anna")
     anna.join()
@@ -148,7 +148,7 @@ def test_a_group_that_is_deleted() -> None:
 # -- a store that fails
 
 
-def test_a_group_that_cannot_be_stored_is_none() -> None:
+def test_group_that_cannot_be_stored_is_not_created() -> None:
     world = ConsumerWorld(slow_store=True)
     (anna,) = world.consumers("anna")
     call = anna.join()
@@ -182,7 +182,7 @@ def test_a_change_that_cannot_be_stored_is_undone() -> None:
     assert carl.beat(member_epoch=4).answer.error is ErrorCode.unknown_member_id
 
 
-def test_what_was_stored_before_the_failure_stays() -> None:
+def test_changes_stored_before_the_failure_are_kept() -> None:
     world = ConsumerWorld(slow_store=True)
     anna, ben = world.consumers("anna", "ben")
     first = anna.join()
@@ -196,7 +196,7 @@ def test_what_was_stored_before_the_failure_stays() -> None:
     assert [member.member_id for member in world.description.members] == ["anna"]
 
 
-def test_a_member_whose_removal_failed_has_its_session_again() -> None:
+def test_member_whose_removal_failed_gets_its_session_back() -> None:
     world = ConsumerWorld(slow_store=True)
     (anna,) = world.consumers("anna")
     anna.join()
@@ -220,7 +220,7 @@ def test_a_member_whose_removal_failed_has_its_session_again() -> None:
         (RuntimeError("?"), ErrorCode.coordinator_not_available),
     ],
 )
-def test_what_members_hear_of_it(error: Exception, code: ErrorCode) -> None:
+def test_store_errors_map_to_error_codes(error: Exception, code: ErrorCode) -> None:
     world = ConsumerWorld(slow_store=True)
     call = world.consumer("anna").join()
     world.finish_stores(error)
@@ -264,14 +264,14 @@ BAD: dict[str, Any] = {
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_records_that_are_refused(stored: StoredGroup, name: str) -> None:
+def test_invalid_records_are_rejected(stored: StoredGroup, name: str) -> None:
     read_group(GROUP, stored)
     BAD[name](stored)
     with pytest.raises(BadGroupRecord):
         read_group(GROUP, stored)
 
 
-def test_classic_groups_are_read_beside_them() -> None:
+def test_classic_group_records_are_loaded_too() -> None:
     world = ConsumerWorld()
     classic, anna = world.classic("ben", group_id="classic"), world.consumer("anna")
     classic.live()

@@ -1,4 +1,4 @@
-"""The messages inside JoinGroup and SyncGroup, against kio's: read, written, and refused when they are none."""
+"""The consumer protocol messages inside JoinGroup and SyncGroup, checked against kio's codec."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def listed(module: Any, partitions: dict[str, frozenset[int]]) -> tuple[Any, ...
     user_data=st.none() | st.binary(max_size=9),
     rack=st.none() | names,
 )
-def test_subscriptions(
+def test_subscriptions_are_decoded(
     version: int,
     topics: frozenset[str],
     owned: dict[str, frozenset[int]],
@@ -68,7 +68,9 @@ def test_subscriptions(
 
 
 @given(version=st.integers(0, 3), partitions=shares, user_data=st.none() | st.binary(max_size=9))
-def test_assignments(version: int, partitions: dict[str, frozenset[int]], user_data: bytes | None) -> None:
+def test_assignments_are_decoded(
+    version: int, partitions: dict[str, frozenset[int]], user_data: bytes | None
+) -> None:
     module = schema("assignment", version)
     entity = module.ConsumerProtocolAssignment(
         assigned_partitions=listed(module, partitions), user_data=user_data
@@ -77,7 +79,7 @@ def test_assignments(version: int, partitions: dict[str, frozenset[int]], user_d
 
 
 @given(version=st.integers(0, 3), partitions=shares)
-def test_assignments_that_are_written(version: int, partitions: dict[str, frozenset[int]]) -> None:
+def test_assignments_are_encoded(version: int, partitions: dict[str, frozenset[int]]) -> None:
     data = write_assignment(version, partitions)
     assert struct.unpack_from(">h", data) == (version,)
     read, size = entity_reader(schema("assignment", version).ConsumerProtocolAssignment)(data, 2)
@@ -86,7 +88,7 @@ def test_assignments_that_are_written(version: int, partitions: dict[str, frozen
     assert read.user_data is None
 
 
-def test_versions_of_the_future_are_read_as_the_last_one_known() -> None:
+def test_future_versions_are_read_as_the_latest_known_version() -> None:
     module = schema("subscription", 3)
     entity = module.ConsumerProtocolSubscription(topics=("a",), user_data=None, owned_partitions=())
     read = read_subscription(encode(9, entity) + b"more")
@@ -113,14 +115,14 @@ def test_a_topic_that_is_named_twice() -> None:
         b"\0\0" + struct.pack(">ii", 0, -2),
     ],
 )
-def test_what_is_none(data: bytes) -> None:
+def test_malformed_messages_are_rejected(data: bytes) -> None:
     for read in (read_subscription, read_assignment):
         with pytest.raises(MalformedProtocol):
             read(data)
 
 
 @given(data=st.binary(max_size=60))
-def test_any_bytes(data: bytes) -> None:
+def test_arbitrary_bytes_raise_only_malformed_protocol(data: bytes) -> None:
     for read in (read_subscription, read_assignment):
         try:
             read(data)

@@ -1,4 +1,4 @@
-"""Every refusal of ConsumerGroupHeartbeat, and that a refused request changes nothing."""
+"""Every error of ConsumerGroupHeartbeat. A rejected request changes nothing."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ def test_a_refused_request_makes_no_group(name: str) -> None:
         assert world.coordinator.list_groups() == []
 
 
-def test_a_full_group() -> None:
+def test_member_limit() -> None:
     world = ConsumerWorld(classic={"max_members_per_group": 2})
     anna, ben, carl = world.consumers("anna", "ben", "carl")
     world.settle(anna, ben)
@@ -127,7 +127,7 @@ def test_a_full_group() -> None:
     assert carl.join().answer.error is ErrorCode.none
 
 
-def test_a_full_broker() -> None:
+def test_group_limit() -> None:
     world = ConsumerWorld(classic={"max_groups": 2})
     world.consumer("anna").join()
     classic = world.classic("ben", group_id="classic")
@@ -139,7 +139,7 @@ def test_a_full_broker() -> None:
     assert world.consumer("emil").join().answer.error is ErrorCode.none
 
 
-def test_full_memory() -> None:
+def test_memory_limit() -> None:
     world = ConsumerWorld(classic={"max_memory_bytes": 20_000})
     (anna,) = world.consumers("anna")
     anna.join()
@@ -166,7 +166,7 @@ def test_too_many_patterns(monkeypatch: pytest.MonkeyPatch) -> None:
     assert ben.join().answer.error is ErrorCode.none, "the same pattern is one"
 
 
-def test_the_group_s_books_after_all_that() -> None:
+def test_group_accounting_is_consistent_after_errors() -> None:
     world = ConsumerWorld()
     members = world.consumers("anna", "ben", "carl")
     world.settle(*members)

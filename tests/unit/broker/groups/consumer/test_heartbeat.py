@@ -1,4 +1,4 @@
-"""ConsumerGroupHeartbeat: joining, sharing, leaving, and everything that moves a group on (KIP-848)."""
+"""ConsumerGroupHeartbeat (KIP-848): joining, leaving, and the events that change a group's assignment."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from tests.unit.broker.groups.consumer.consumer_world import GROUP, REBALANCE_MS
 from wire.errors import ErrorCode
 
 
-def test_a_member_is_given_everything_by_its_first_request() -> None:
+def test_first_member_gets_all_partitions_in_its_first_response() -> None:
     world = ConsumerWorld()
     (anna,) = world.consumers("anna")
     answer = anna.join().answer
@@ -17,7 +17,7 @@ def test_a_member_is_given_everything_by_its_first_request() -> None:
     assert world.group_state is ConsumerGroupState.STABLE
 
 
-def test_a_heartbeat_without_news_tells_none_and_stores_none() -> None:
+def test_heartbeat_without_changes_returns_and_stores_nothing() -> None:
     world = ConsumerWorld()
     (anna,) = world.consumers("anna")
     anna.join()
@@ -83,7 +83,7 @@ def test_a_member_that_leaves_frees_its_partitions_at_once() -> None:
     assert anna.epoch == epoch + 1, "the epochs of a group do not repeat"
 
 
-def test_a_member_that_vanishes_is_out_after_its_session() -> None:
+def test_silent_member_is_removed_after_its_session_timeout() -> None:
     world = ConsumerWorld()
     anna, ben = world.consumers("anna", "ben")
     world.settle(anna, ben)
@@ -97,7 +97,7 @@ def test_a_member_that_vanishes_is_out_after_its_session() -> None:
     assert anna.beat().answer.error is ErrorCode.unknown_member_id
 
 
-def test_a_member_that_does_not_give_up_in_time_is_out() -> None:
+def test_member_that_does_not_revoke_in_time_is_removed() -> None:
     world = ConsumerWorld()
     anna, ben = world.consumers("anna", "ben")
     anna.join()
@@ -112,7 +112,7 @@ def test_a_member_that_does_not_give_up_in_time_is_out() -> None:
     assert anna.errors == [ErrorCode.unknown_member_id]
 
 
-def test_time_to_give_up_ends_with_the_revocation() -> None:
+def test_completed_revocation_cancels_its_timeout() -> None:
     world = ConsumerWorld()
     anna, ben = world.consumers("anna", "ben")
     anna.join()
@@ -126,7 +126,7 @@ def test_time_to_give_up_ends_with_the_revocation() -> None:
     assert anna.errors == ben.errors == []
 
 
-def test_a_fenced_member_joins_again_and_goes_on() -> None:
+def test_fenced_member_rejoins_and_continues() -> None:
     world = ConsumerWorld()
     anna, ben = world.consumers("anna", "ben")
     world.settle(anna, ben)
@@ -139,7 +139,7 @@ def test_a_fenced_member_joins_again_and_goes_on() -> None:
     assert world.epoch == epoch
 
 
-def test_an_answer_that_was_lost_is_given_again() -> None:
+def test_lost_response_is_repeated() -> None:
     world = ConsumerWorld()
     anna, ben = world.consumers("anna", "ben")
     world.settle(anna, ben)
@@ -153,7 +153,7 @@ def test_an_answer_that_was_lost_is_given_again() -> None:
     assert anna.has == {"orders": {0, 1, 2, 3}}
 
 
-def test_an_old_epoch_with_partitions_that_are_another_s_is_fenced() -> None:
+def test_old_epoch_with_partitions_of_another_member_is_fenced() -> None:
     world = ConsumerWorld()
     anna, ben = world.consumers("anna", "ben")
     anna.join()
@@ -165,7 +165,7 @@ def test_an_old_epoch_with_partitions_that_are_another_s_is_fenced() -> None:
     assert anna.request().answer.error is ErrorCode.fenced_member_epoch, "an old epoch must say what it owns"
 
 
-def test_topics_that_are_made_grown_and_deleted_move_the_group_on() -> None:
+def test_creating_growing_and_deleting_topics_changes_the_assignment() -> None:
     world = ConsumerWorld({"orders": 2})
     anna, ben = world.consumers("anna", "ben", topics=("orders", "bills"))
     world.settle(anna, ben)
@@ -223,7 +223,7 @@ def test_members_with_different_subscriptions() -> None:
     assert ben.has == {"bills": {0, 1, 2, 3}}
 
 
-def test_a_topic_that_is_not_there_is_no_error() -> None:
+def test_subscribing_to_an_unknown_topic_is_not_an_error() -> None:
     world = ConsumerWorld()
     (anna,) = world.consumers("anna", topics=("nothing",))
     assert anna.join().answer.assignment == {}
@@ -238,7 +238,7 @@ def test_a_member_without_topics_is_a_member() -> None:
     assert world.description.members[0].member_id == "anna"
 
 
-def test_the_server_names_members_of_version_0() -> None:
+def test_server_assigns_member_ids_in_version_0() -> None:
     world = ConsumerWorld()
     (anna,) = world.consumers("anna")
     answer = anna.join(member_id="", names_itself=False).answer
@@ -249,7 +249,7 @@ def test_the_server_names_members_of_version_0() -> None:
 # -- assignors
 
 
-def test_the_assignor_most_members_ask_for() -> None:
+def test_assignor_is_chosen_by_majority() -> None:
     world = ConsumerWorld({"orders": 3, "bills": 3}, assignors=("uniform", "range"))
     topics = ("orders", "bills")
     anna, ben = world.consumers("anna", "ben", topics=topics, assignor="range")
@@ -276,7 +276,7 @@ def test_the_first_assignor_is_the_default() -> None:
 # -- patterns
 
 
-def test_a_pattern_subscribes_to_what_it_matches_from_end_to_end() -> None:
+def test_pattern_must_match_the_whole_topic_name() -> None:
     world = ConsumerWorld({"orders": 1, "orders.eu": 1, "my.orders": 1})
     (anna,) = world.consumers("anna", topics=None, pattern="^orders.*")
     anna.join()
@@ -285,7 +285,7 @@ def test_a_pattern_subscribes_to_what_it_matches_from_end_to_end() -> None:
     assert set(anna.has) == {"orders"}
 
 
-def test_a_pattern_finds_topics_as_they_come_and_go() -> None:
+def test_pattern_follows_created_and_deleted_topics() -> None:
     world = ConsumerWorld({"orders": 1})
     anna, ben = world.consumers("anna", "ben", topics=None, pattern="(orders|bills).*")
     world.settle(anna, ben)
@@ -310,7 +310,7 @@ def test_names_and_a_pattern_at_once() -> None:
     assert set(anna.has) == {"orders"}
 
 
-def test_patterns_nobody_uses_any_more_are_forgotten() -> None:
+def test_unused_patterns_are_dropped() -> None:
     world = ConsumerWorld()
     anna, ben = world.consumers("anna", "ben", topics=None, pattern="o.*")
     patterns = world.coordinator._consumer._core.patterns
@@ -324,10 +324,10 @@ def test_patterns_nobody_uses_any_more_are_forgotten() -> None:
     assert len(patterns) == 0
 
 
-# -- pace
+# -- pacing
 
 
-def test_few_members_are_asked_to_come_often_and_many_not() -> None:
+def test_heartbeat_interval_grows_with_group_size() -> None:
     world = ConsumerWorld(heartbeat_interval_ms=3_000)
     anna = world.consumer("anna")
     assert anna.join().answer.heartbeat_interval_ms == 500
@@ -340,7 +340,7 @@ def test_few_members_are_asked_to_come_often_and_many_not() -> None:
     assert ben.join().answer.heartbeat_interval_ms == 500, "it waits for what Anna has to give up"
 
 
-def test_a_large_group_is_not_assigned_anew_with_each_member() -> None:
+def test_large_group_is_not_reassigned_for_each_new_member() -> None:
     world = ConsumerWorld({"orders": 5_000}, assignment_interval_ms=1_000)
     anna, ben, carl = world.consumers("anna", "ben", "carl")
     anna.join()
@@ -352,7 +352,7 @@ def test_a_large_group_is_not_assigned_anew_with_each_member() -> None:
     assert sorted(len(member.has["orders"]) for member in (anna, ben, carl)) == [1666, 1667, 1667]
 
 
-def test_one_group_s_members_do_not_see_another_s() -> None:
+def test_groups_are_isolated_from_each_other() -> None:
     world = ConsumerWorld()
     anna, ben = world.consumer("anna", group_id="a"), world.consumer("ben", group_id="b")
     anna.join()

@@ -1,4 +1,4 @@
-"""Groups that change their protocol, and classic members in groups of the new one (KIP-848)."""
+"""Online migration of groups between the classic protocol and KIP-848."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from wire.errors import ErrorCode
 
 
 def classic_group(world: ConsumerWorld, *names: str, **settings: Any) -> list[ClassicConsumer]:
-    """A stable classic group."""
+    """Create a stable classic group."""
     members = [world.classic(name, **settings) for name in names]
     world.settle(*members)
     assert world.coordinator.describe(GROUP).state is GroupState.STABLE
@@ -30,11 +30,11 @@ def all_shares(*members: Any) -> list[tuple[str, int]]:
 EVERYTHING = [("orders", number) for number in range(4)]
 
 
-# -- up
+# -- upgrade
 
 
 @pytest.mark.parametrize("eager", [False, True])
-def test_a_classic_group_takes_a_member_of_the_new_protocol(eager: bool) -> None:
+def test_classic_group_accepts_a_member_of_the_new_protocol(eager: bool) -> None:
     world = ConsumerWorld()
     anna, ben = classic_group(world, "anna", "ben", eager=eager)
     generation = anna.generation_id
@@ -51,7 +51,7 @@ def test_a_classic_group_takes_a_member_of_the_new_protocol(eager: bool) -> None
     assert world.coordinator.describe(GROUP).group_type == "consumer"
 
 
-def test_the_upgrade_is_one_change() -> None:
+def test_upgrade_is_one_atomic_write() -> None:
     world = ConsumerWorld()
     anna, _ = classic_group(world, "anna", "ben")
     stored = world.changes_stored
@@ -76,7 +76,7 @@ def test_a_rolling_upgrade() -> None:
     assert {member.speaks_classic for member in world.description.members} == {False}
 
 
-def test_held_joins_and_syncs_are_told_to_join_again() -> None:
+def test_pending_joins_and_syncs_are_told_to_rejoin() -> None:
     world = ConsumerWorld()
     anna, ben = classic_group(world, "anna", "ben")
     ben.topics = ("orders", "bills")
@@ -101,7 +101,7 @@ def test_held_joins_and_syncs_are_told_to_join_again() -> None:
     assert all_shares(anna, ben, carl) == EVERYTHING
 
 
-def test_ids_that_were_handed_out_are_good_in_the_new_group() -> None:
+def test_pending_member_ids_stay_valid_after_the_upgrade() -> None:
     world = ConsumerWorld()
     (anna,) = classic_group(world, "anna")
     ben = world.classic("ben")
@@ -125,7 +125,7 @@ def test_a_group_in_its_first_rebalance_is_upgraded() -> None:
     assert all_shares(ben, carl) == EVERYTHING
 
 
-def test_an_empty_classic_group_gives_way() -> None:
+def test_empty_classic_group_is_replaced() -> None:
     world = ConsumerWorld()
     (anna,) = classic_group(world, "anna")
     anna.leave()
@@ -142,12 +142,12 @@ REFUSED: dict[str, Any] = {
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_classic_groups_that_are_left_alone(name: str) -> None:
+def test_classic_groups_that_are_not_upgraded(name: str) -> None:
     world = ConsumerWorld()
     anna = world.classic("anna")
     anna.join_once()
     anna.join_once(**REFUSED[name])
-    anna.leads = False  # it makes no plan of its own
+    anna.leads = False  # so it computes no assignment
     anna.sync(assignments=[(anna.member_id, b"")])
     answer = world.consumer("carl").join().answer
     assert answer.error is ErrorCode.group_id_not_found
@@ -163,7 +163,7 @@ def test_classic_groups_that_are_left_alone(name: str) -> None:
         pytest.param(b"\0\1\xff\xff\xff\xff", id="no assignment"),
     ],
 )
-def test_assignments_that_only_their_assignor_understands(assignment: bytes) -> None:
+def test_assignments_with_custom_assignor_data(assignment: bytes) -> None:
     world = ConsumerWorld()
     anna = world.classic("anna")
     anna.join()
@@ -172,7 +172,7 @@ def test_assignments_that_only_their_assignor_understands(assignment: bytes) -> 
     assert anna.heartbeat() is ErrorCode.none
 
 
-def test_a_group_whose_leader_gave_a_partition_twice_is_left_alone() -> None:
+def test_group_with_a_doubly_assigned_partition_is_not_upgraded() -> None:
     world = ConsumerWorld()
     anna, ben = world.classic("anna"), world.classic("ben")
     anna.join()
@@ -186,7 +186,7 @@ def test_a_group_whose_leader_gave_a_partition_twice_is_left_alone() -> None:
     assert "orders" not in answer.message or anna.heartbeat() is ErrorCode.none
 
 
-def test_an_assignment_of_what_is_not_there_is_let_go() -> None:
+def test_assignment_of_unknown_partitions_is_dropped() -> None:
     world = ConsumerWorld()
     anna = world.classic("anna")
     anna.join()
@@ -198,7 +198,7 @@ def test_an_assignment_of_what_is_not_there_is_let_go() -> None:
     assert ("nothing", 1) not in owners
 
 
-def test_the_policy_forbids_it() -> None:
+def test_migration_policy_can_forbid_the_upgrade() -> None:
     for policy in ("disabled", "downgrade"):
         world = ConsumerWorld(migration=policy)
         (anna,) = classic_group(world, "anna")
@@ -206,7 +206,7 @@ def test_the_policy_forbids_it() -> None:
         assert anna.heartbeat() is ErrorCode.none
 
 
-def test_a_full_classic_group() -> None:
+def test_full_classic_group_is_not_upgraded() -> None:
     world = ConsumerWorld(classic={"max_members_per_group": 1})
     (anna,) = classic_group(world, "anna")
     assert world.consumer("carl").join().answer.error is ErrorCode.group_max_size_reached
@@ -243,7 +243,7 @@ def test_an_upgrade_in_mid_rebalance_that_cannot_be_stored() -> None:
     assert world.coordinator.describe(GROUP).group_type == "classic"
 
 
-def test_the_classic_group_s_memory_is_given_back() -> None:
+def test_memory_of_the_classic_group_is_released() -> None:
     world = ConsumerWorld()
     anna, ben = classic_group(world, "anna", "ben")
     carl = world.consumer("carl")
@@ -254,10 +254,10 @@ def test_the_classic_group_s_memory_is_given_back() -> None:
     assert world.coordinator.next_deadline() is None
 
 
-# -- down
+# -- downgrade
 
 
-def test_the_last_of_the_new_protocol_leaves() -> None:
+def test_downgrade_when_the_last_new_protocol_member_leaves() -> None:
     world = ConsumerWorld()
     anna, ben = classic_group(world, "anna", "ben")
     carl = world.consumer("carl")
@@ -276,7 +276,7 @@ def test_the_last_of_the_new_protocol_leaves() -> None:
     assert all_shares(anna, ben) == EVERYTHING
 
 
-def test_the_last_of_the_new_protocol_vanishes() -> None:
+def test_downgrade_when_the_last_new_protocol_member_times_out() -> None:
     world = ConsumerWorld(session_timeout_ms=20_000)
     anna, ben = classic_group(world, "anna", "ben")
     carl = world.consumer("carl")
@@ -313,7 +313,7 @@ def test_the_downgrade_is_durable_before_it_is_answered() -> None:
     assert anna.heartbeat() is ErrorCode.none, "the rebalance is over"
 
 
-def test_the_policy_keeps_the_group() -> None:
+def test_migration_policy_can_forbid_the_downgrade() -> None:
     world = ConsumerWorld()
     anna, ben = classic_group(world, "anna", "ben")
     carl = world.consumer("carl")
@@ -335,7 +335,7 @@ def restarted(world: ConsumerWorld, policy: str) -> ConsumerWorld:
     return other
 
 
-def test_classic_members_alone_notice_that_topics_change() -> None:
+def test_group_with_only_classic_members_notices_topic_changes() -> None:
     world = ConsumerWorld(migration="upgrade")
     anna, ben = classic_group(world, "anna", "ben")
     carl = world.consumer("carl")
@@ -347,7 +347,7 @@ def test_classic_members_alone_notice_that_topics_change() -> None:
     assert [len(member.has["orders"]) for member in (anna, ben)] == [3, 3]
 
 
-def test_an_empty_group_of_the_new_protocol_gives_way() -> None:
+def test_empty_group_of_the_new_protocol_is_replaced() -> None:
     world = ConsumerWorld()
     carl = world.consumer("carl")
     carl.join()
@@ -361,7 +361,7 @@ def test_an_empty_group_of_the_new_protocol_gives_way() -> None:
     assert world.coordinator._consumer.groups == {}
 
 
-def test_an_empty_group_does_not_give_way_to_a_ghost() -> None:
+def test_empty_group_is_not_replaced_for_an_unknown_member() -> None:
     world = ConsumerWorld()
     carl = world.consumer("carl")
     carl.join()
@@ -375,7 +375,7 @@ def test_an_empty_group_does_not_give_way_to_a_ghost() -> None:
     assert world.group_state is ConsumerGroupState.EMPTY
 
 
-# -- static members change sides
+# -- static members that change protocol
 
 
 def test_a_static_member_is_upgraded_in_place() -> None:
@@ -411,7 +411,7 @@ def test_a_static_member_is_downgraded_in_place_without_a_rebalance() -> None:
     assert anna.has == kept
 
 
-def test_with_a_rebalance_while_others_have_yet_to_give_up() -> None:
+def test_static_downgrade_rebalances_while_others_still_revoke() -> None:
     world = ConsumerWorld()
     anna = world.classic("anna")
     anna.live()

@@ -1,8 +1,7 @@
-"""Members of both protocols that do what clients do, and what they should not, over a store that is slow and fails,
-and topics that come, grow and go.
+"""Randomized test with well-behaved and misbehaving members of both protocols, a faulty store and changing topics.
 
-After every step the books of the coordinator are checked, and that no partition is in use by two clients that the
-group knows; in the end the members that are left share everything, and those that vanish leave nothing behind.
+After every step, the test checks the coordinator's accounting and that no two current members use the same
+partition. At the end, the remaining members must own all partitions, and vanished members must leave no state.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ SUBSCRIPTIONS: tuple[tuple[tuple[str, ...] | None, str | None], ...] = (
 
 
 class NewClient(Consumer):
-    """A client of the new protocol, which may be slow to give up what it should."""
+    """A KIP-848 client that may be slow to give up revoked partitions."""
 
     alive = True
 
@@ -141,7 +140,7 @@ class Chaos:
         elif roll < 0.30:
             self.restart()
         elif roll < 0.33:
-            self.random.choice(alive).alive = False  # vanishes without a word
+            self.random.choice(alive).alive = False  # disappears without leaving the group
         elif roll < 0.37:
             self.leave(self.random.choice(alive))
         elif roll < 0.43:
@@ -152,7 +151,7 @@ class Chaos:
             self.random.choice(alive).live()
 
     def orderly(self) -> None:
-        """Half a second in which every client does its next thing."""
+        """Run half a second in which every client takes its next step."""
         if self.random.random() < 0.8:
             self.finish_stores()
         self.world.advance(500)
@@ -165,7 +164,7 @@ class Chaos:
     def restart(self) -> None:
         self.seen["restart"] += 1
         self.world.restart()
-        for client in self.clients:  # connections are gone, and what was asked on them
+        for client in self.clients:  # connections and their pending requests are lost
             if isinstance(client, OldClient):
                 lost = client.last_join.held or client.last_sync.held
                 client.must_join = client.must_join or lost
@@ -231,10 +230,10 @@ class Chaos:
         elif roll == 3:
             client.stubborn = not client.stubborn
         elif client.epoch > 0:
-            client.beat_in_full()  # as if its last answer got lost
+            client.beat_in_full()  # as if its last response was lost
 
 
-# -- what must hold
+# -- invariants
 
 
 def check_books(chaos: Chaos) -> None:
@@ -297,7 +296,7 @@ def check_group(group: ConsumerGroup) -> None:
 
 
 def check_use(chaos: Chaos) -> None:
-    """No partition is used by two clients that the group counts as members in their present epoch."""
+    """Assert that no partition is used by two clients that are members in their current epoch."""
     group = chaos.world.coordinator._consumer.groups.get(GROUP)
     if group is None:
         return
@@ -317,7 +316,7 @@ def check_use(chaos: Chaos) -> None:
 
 
 def calm(chaos: Chaos) -> None:
-    """The store works again and every client behaves: they must come to rest together, with everything shared."""
+    """Stop all faults, and assert that the group becomes stable with every partition assigned."""
     world = chaos.world
     world.finish_stores()
     world.slow_store = False
@@ -365,7 +364,7 @@ def subscribes(world: ConsumerWorld, client: Client, topic: str) -> bool:
 
 
 def silence(chaos: Chaos) -> None:
-    """Every client vanishes: sessions end, and nothing is left but an empty group."""
+    """Stop all clients, and assert that only an empty group remains after their sessions expire."""
     world = chaos.world
     world.advance(1_000_000)
     assert world.unanswered == []
@@ -379,7 +378,7 @@ def silence(chaos: Chaos) -> None:
 
 
 @pytest.mark.parametrize("seed", range(80))
-def test_whatever_happens(seed: int) -> None:
+def test_invariants_hold_under_random_faults(seed: int) -> None:
     chaos = Chaos(seed)
     for _ in range(STEPS):
         chaos.step()
@@ -389,8 +388,8 @@ def test_whatever_happens(seed: int) -> None:
     silence(chaos)
 
 
-def test_the_chaos_reaches_every_corner() -> None:
-    """The test above is worth nothing if its members never meet what it is about."""
+def test_random_runs_reach_every_situation() -> None:
+    """Guards against the test above passing because its runs never reach the interesting states."""
     errors: Counter[ErrorCode] = Counter()
     seen: Counter[str] = Counter()
     for seed in range(40):

@@ -1,4 +1,4 @@
-"""One step of a member towards its target, by itself; and the table of a member's states."""
+"""One reconciliation step of a member towards its target assignment, and the member state machine."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def shape(member: Member) -> tuple[MemberState, int, Partitions, Partitions]:
 STABLE, REVOKING, WAITING = MemberState.STABLE, MemberState.REVOKING, MemberState.WAITING
 
 
-def test_a_new_member_takes_what_is_free() -> None:
+def test_new_member_takes_free_partitions() -> None:
     member = step(a_member(MemberState.JOINING, 0), numbers(a={0, 1}), owned={})
     assert shape(member) == (STABLE, 6, numbers(a={0, 1}), {})
     assert member.assignment_epoch_of(A, 0) == 6
@@ -90,12 +90,12 @@ def test_a_new_member_waits_for_the_rest() -> None:
     assert shape(member) == (WAITING, 6, {}, {})
 
 
-def test_a_settled_member_stays_as_it_is() -> None:
+def test_stable_member_is_unchanged() -> None:
     member = a_member(assigned=numbers(a={0}))
     assert step(member, numbers(a={0, 1}), epoch=5) is member
 
 
-def test_what_is_taken_away_is_given_up_first() -> None:
+def test_revocation_comes_before_new_partitions() -> None:
     member = a_member(assigned=numbers(a={0, 1}))
     told = step(member, numbers(a={1, 2}))
     assert shape(told) == (REVOKING, 5, numbers(a={1}), numbers(a={0})), "nothing new before that"
@@ -110,19 +110,19 @@ def test_what_is_taken_away_is_given_up_first() -> None:
     ) == (3, 6, None)
 
 
-def test_what_was_given_up_before_it_was_asked_for() -> None:
+def test_partitions_given_up_before_they_were_revoked() -> None:
     member = a_member(assigned=numbers(a={0, 1}))
     assert shape(step(member, numbers(a={1}), owned=numbers(a={1}))) == (STABLE, 6, numbers(a={1}), {})
 
 
-def test_silence_is_no_revocation() -> None:
+def test_heartbeat_without_owned_partitions_does_not_confirm_a_revocation() -> None:
     member = a_member(REVOKING, assigned=numbers(a={1}), revoking=numbers(a={0}))
     assert step(member, numbers(a={1}), owned=None) is member
 
 
 def test_a_target_that_changes_while_it_revokes() -> None:
     member = a_member(REVOKING, assigned=numbers(a={1, 2}), revoking=numbers(a={0}))
-    taken = numbers(a={0, 1, 2})  # by itself
+    taken = numbers(a={0, 1, 2})  # held by the member itself
     back = step(member, numbers(a={0, 1, 2}), epoch=7, owned=numbers(a={1, 2}), taken=taken)
     assert shape(back) == (STABLE, 7, numbers(a={0, 1, 2}), {}), (
         "what it gave up was its own: it may have it back"
@@ -189,7 +189,7 @@ some_partitions = st.builds(lambda a, b: numbers(a=set(a), b=set(b)), some_numbe
     subscribed=st.frozensets(st.sampled_from([A, B])),
     changed=st.booleans(),
 )
-def test_whatever_the_state(
+def test_step_invariants_hold_in_every_state(
     member: Member,
     target: Partitions,
     owned: Partitions | None,
@@ -225,12 +225,12 @@ def test_whatever_the_state(
             assert without_epochs(after.assigned) == {t: n for t, n in target.items() if t in subscribed}
 
 
-# -- the table
+# -- state transitions
 
 
 @pytest.mark.parametrize("state", MemberState)
 @pytest.mark.parametrize("wanted", MemberState)
-def test_moves_follow_the_table(state: MemberState, wanted: MemberState) -> None:
+def test_transitions_follow_the_table(state: MemberState, wanted: MemberState) -> None:
     member = a_member(state)
     if wanted in TRANSITIONS[state]:
         assert member.moved(wanted, epoch=9).state is wanted

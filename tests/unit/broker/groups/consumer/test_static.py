@@ -1,4 +1,4 @@
-"""Static members in groups of the new protocol (KIP-345 in KIP-848)."""
+"""Static members (KIP-345) in KIP-848 groups."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def pair(world: ConsumerWorld) -> tuple[Consumer, Consumer]:
 Pair = tuple[Consumer, Consumer]
 
 
-def test_its_place_is_kept_while_it_is_away(world: ConsumerWorld, pair: Pair) -> None:
+def test_assignment_is_kept_during_a_temporary_leave(world: ConsumerWorld, pair: Pair) -> None:
     anna, ben = pair
     epoch = world.epoch
     assert anna.leave(-2).answer.member_epoch == -2
@@ -40,7 +40,7 @@ def test_its_place_is_kept_while_it_is_away(world: ConsumerWorld, pair: Pair) ->
     assert [member.member_id for member in world.description.members] == ["ben", "anna2"]
 
 
-def test_it_may_return_under_its_old_member_id(world: ConsumerWorld, pair: Pair) -> None:
+def test_member_may_return_with_its_old_member_id(world: ConsumerWorld, pair: Pair) -> None:
     anna, _ = pair
     epoch = anna.epoch
     anna.leave(-2)
@@ -51,7 +51,9 @@ def test_it_may_return_under_its_old_member_id(world: ConsumerWorld, pair: Pair)
     assert anna.has == {"orders": {0, 1}}
 
 
-def test_its_place_is_free_when_it_does_not_return_in_time(world: ConsumerWorld, pair: Pair) -> None:
+def test_assignment_is_released_if_the_member_does_not_return_in_time(
+    world: ConsumerWorld, pair: Pair
+) -> None:
     anna, ben = pair
     anna.leave(-2)
     for _ in range(SESSION_MS // 1_000):
@@ -62,7 +64,7 @@ def test_its_place_is_free_when_it_does_not_return_in_time(world: ConsumerWorld,
     assert anna.beat(member_epoch=3).answer.error is ErrorCode.unknown_member_id
 
 
-def test_it_may_leave_for_good(world: ConsumerWorld, pair: Pair) -> None:
+def test_member_may_leave_permanently(world: ConsumerWorld, pair: Pair) -> None:
     anna, ben = pair
     anna.leave(-2)
     anna.leave(-1)
@@ -70,7 +72,7 @@ def test_it_may_leave_for_good(world: ConsumerWorld, pair: Pair) -> None:
     assert ben.has == {"orders": {0, 1, 2, 3}}
 
 
-def test_what_it_was_giving_up_is_free_when_it_goes_away(world: ConsumerWorld) -> None:
+def test_partitions_being_revoked_are_released_on_a_temporary_leave(world: ConsumerWorld) -> None:
     anna, ben = world.consumer("anna", instance="a", stubborn=True), world.consumer("ben")
     anna.join()
     ben.join()
@@ -83,14 +85,14 @@ def test_what_it_was_giving_up_is_free_when_it_goes_away(world: ConsumerWorld) -
     assert again.has == {"orders": {0, 1}}
 
 
-def test_nobody_takes_the_place_of_one_that_is_there(world: ConsumerWorld, pair: Pair) -> None:
+def test_active_instance_cannot_be_replaced(world: ConsumerWorld, pair: Pair) -> None:
     anna, _ = pair
     thief = world.consumer("thief", instance="a")
     assert thief.join().answer.error is ErrorCode.unreleased_instance_id
     assert anna.beat().answer.error is ErrorCode.none
 
 
-def test_the_one_that_was_there_is_fenced(world: ConsumerWorld, pair: Pair) -> None:
+def test_previous_instance_is_fenced(world: ConsumerWorld, pair: Pair) -> None:
     anna, _ = pair
     epoch = anna.epoch
     anna.leave(-2)
@@ -109,7 +111,7 @@ def test_a_static_member_that_lost_track_joins_again(world: ConsumerWorld, pair:
     assert anna.has == {"orders": {0, 1}}
 
 
-def test_a_member_away_keeps_its_place_over_a_restart(world: ConsumerWorld, pair: Pair) -> None:
+def test_temporary_leave_survives_a_restart(world: ConsumerWorld, pair: Pair) -> None:
     anna, ben = pair
     epoch = anna.epoch
     anna.leave(-2)
@@ -121,7 +123,7 @@ def test_a_member_away_keeps_its_place_over_a_restart(world: ConsumerWorld, pair
     assert again.has == {"orders": {0, 1}}
 
 
-def test_it_comes_back_to_a_group_that_has_moved_on(world: ConsumerWorld, pair: Pair) -> None:
+def test_member_returns_to_a_group_that_has_changed(world: ConsumerWorld, pair: Pair) -> None:
     anna, ben = pair
     anna.leave(-2)
     carl = world.consumer("carl")
@@ -132,7 +134,7 @@ def test_it_comes_back_to_a_group_that_has_moved_on(world: ConsumerWorld, pair: 
     assert again.has["orders"] <= {0, 1}
 
 
-def test_it_comes_back_with_another_subscription(world: ConsumerWorld, pair: Pair) -> None:
+def test_member_returns_with_another_subscription(world: ConsumerWorld, pair: Pair) -> None:
     anna, ben = pair
     world.topics.make("bills", 2)
     anna.leave(-2)
@@ -141,7 +143,7 @@ def test_it_comes_back_with_another_subscription(world: ConsumerWorld, pair: Pai
     assert (again.has, ben.has) == ({"bills": {0, 1}}, {"orders": {0, 1, 2, 3}})
 
 
-def test_a_dynamic_member_that_takes_a_name(world: ConsumerWorld) -> None:
+def test_dynamic_member_takes_an_instance_id(world: ConsumerWorld) -> None:
     (anna,) = world.consumers("anna")
     anna.join()
     anna.instance = "a"
@@ -152,7 +154,7 @@ def test_a_dynamic_member_that_takes_a_name(world: ConsumerWorld) -> None:
     assert again.has == {"orders": {0, 1, 2, 3}}
 
 
-def test_a_static_member_that_changes_its_name(world: ConsumerWorld, pair: Pair) -> None:
+def test_static_member_changes_its_instance_id(world: ConsumerWorld, pair: Pair) -> None:
     anna, _ = pair
     anna.instance = "other"
     assert anna.join().answer.error is ErrorCode.none
@@ -161,7 +163,7 @@ def test_a_static_member_that_changes_its_name(world: ConsumerWorld, pair: Pair)
     assert new.join().answer.error is ErrorCode.none
 
 
-def test_it_comes_back_to_a_full_group() -> None:
+def test_member_returns_to_a_full_group() -> None:
     world = ConsumerWorld(classic={"max_members_per_group": 1})
     anna = world.consumer("anna", instance="a")
     anna.join()

@@ -1,4 +1,4 @@
-"""Topic patterns, the hash of a group's topics, and the settings of groups of the new protocol."""
+"""Topic patterns, the hash of a group's topics, and the settings of KIP-848 groups."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def topics() -> Topics:
     return topics
 
 
-def test_a_pattern_is_matched_from_end_to_end(topics: Topics) -> None:
+def test_pattern_must_match_the_whole_name(topics: Topics) -> None:
     patterns = TopicPatterns(topics)
     for pattern, found in {
         "orders": {"orders"},
@@ -40,7 +40,7 @@ def test_a_pattern_is_matched_from_end_to_end(topics: Topics) -> None:
         assert patterns.matches(pattern) == found, pattern
 
 
-def test_what_it_matches_follows_the_topics(topics: Topics) -> None:
+def test_matches_follow_topic_changes(topics: Topics) -> None:
     patterns = TopicPatterns(topics)
     patterns.acquire("o.*")
     before = patterns.matches("o.*")
@@ -67,15 +67,15 @@ def test_patterns_that_are_refused(topics: Topics, pattern: str) -> None:
     assert refused.value.code is ErrorCode.invalid_regular_expression
 
 
-def test_a_pattern_made_to_be_slow_is_not(topics: Topics) -> None:
-    """A backtracking matcher would need longer than the world has existed."""
+def test_pathological_pattern_is_matched_quickly(topics: Topics) -> None:
+    """A backtracking regex engine would not finish on this pattern."""
     topics.make("a" * 200 + "!", 1)
     patterns = TopicPatterns(topics)
     patterns.acquire("(a|a?)+(a|a?)+(a|a?)+b")
     assert patterns.matches("(a|a?)+(a|a?)+(a|a?)+b") == frozenset()
 
 
-def test_the_hash_tells_of_ids_counts_and_names(topics: Topics) -> None:
+def test_hash_covers_topic_ids_partition_counts_and_names(topics: Topics) -> None:
     names = {"orders", "bills", "nothing"}
     before = topics_hash(topics, names)
     assert topics_hash(topics, sorted(names)) == before
@@ -108,7 +108,7 @@ def test_settings_that_contradict_each_other(settings: dict[str, Any]) -> None:
         ConsumerConfig(**settings)
 
 
-def test_policies() -> None:
+def test_migration_policies() -> None:
     assert {policy: (policy.may_upgrade, policy.may_downgrade) for policy in MigrationPolicy} == {
         MigrationPolicy.BIDIRECTIONAL: (True, True),
         MigrationPolicy.UPGRADE: (True, False),
@@ -134,7 +134,7 @@ def test_a_configuration_that_is_refused(tmp_path: Path, line: str) -> None:
         load(str(file))
 
 
-def test_a_configuration(tmp_path: Path) -> None:
+def test_settings_are_loaded_from_a_file(tmp_path: Path) -> None:
     file = tmp_path / "sealog.toml"
     file.write_text('group_consumer_assignors = ["range"]\ngroup_consumer_migration_policy = "upgrade"')
     config = load(str(file))
