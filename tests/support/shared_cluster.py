@@ -18,7 +18,7 @@ class SharedCluster(Brokers):
     def __init__(self, folder: Path, config: str = "") -> None:
         folder.mkdir(parents=True, exist_ok=True)
         super().__init__(folder)
-        # A busy test machine must not cause an election, which would abort open transactions.
+        # A busy test machine must not cause an election, which would move leaders in the middle of a test.
         self.config = f"election_timeout_ms = 3000\n{config}"
 
     @property

@@ -1,4 +1,4 @@
-"""`sealog cluster ...`: records of nodes, what the handler answers, and what people see."""
+"""`sealog cluster`: node records, the request handler and the command output."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ from wire.admin.cluster import Add, Drain, Range, Remove, Response, Status
 from wire.apis import ApiKey
 from wire.errors import ErrorCode, KafkaError
 
-# -- records
+# -- node records
 
 
 @pytest.mark.parametrize("standing", [None, *NodeState])
 @pytest.mark.parametrize("event", ["found", "add", "start", "drain", "undrain", "remove", "emptied"])
-def test_every_event_in_every_state(standing, event):
+def test_node_state_transitions(standing, event):
     before = None if standing is None else NodeRecord(standing.value, "a:1", "p:1", "r", 5)
     if standing in REPEATS.get(event, ()):
         assert after(before, event, 9) is before
@@ -53,7 +53,7 @@ def test_every_event_in_every_state(standing, event):
             after(before, event, 9)
 
 
-def test_a_node_that_starts_says_where_it_is_and_its_age_stays():
+def test_node_start_updates_address_and_keeps_state_timestamp():
     record = NodeRecord("UP", "a:1", "p:1", "r", 5)
     assert after(record, "start", 9, address="a:1") is record
     assert after(record, "start", 9, address="b:1") == NodeRecord("UP", "b:1", "p:1", "r", 5)
@@ -66,7 +66,7 @@ def test_a_node_that_starts_says_where_it_is_and_its_age_stays():
         )
     )
 )
-def test_some_node_always_stays(events):
+def test_at_least_one_node_remains_up_or_joining(events):
     nodes = {1: NodeRecord("UP"), 2: NodeRecord("UP")}
     store = _Store(nodes)
     registry = NodeRegistry(store, lambda: 7)
@@ -80,7 +80,7 @@ def test_some_node_always_stays(events):
 
 
 class _Store:
-    """As much of a store as the registry uses."""
+    """A fake metadata store with only the methods that `NodeRegistry` uses."""
 
     def __init__(self, nodes):
         self.records = {keys.cluster_node(number): (asdict(one), 1) for number, one in nodes.items()}
@@ -107,7 +107,7 @@ class _Record:
         self.value, self.version = value, version
 
 
-def test_what_placement_hears_of_nodes():
+def test_node_records_are_converted_to_placement_views():
     nodes = {
         1: NodeRecord("UP", rack="a", since_ms=3),
         2: NodeRecord("DRAINING"),
@@ -123,7 +123,7 @@ def test_what_placement_hears_of_nodes():
     assert [one.state for one in views(nodes, away=[1, 2, 3])] == ["away", "away", "leaving"]
 
 
-# -- the handler, on a simulated node among three
+# -- the handler, on one simulated node with a fake view of three
 
 
 class View:
@@ -178,7 +178,7 @@ def ask(world, request):
     return told[0]
 
 
-def test_status_has_nodes_and_ranges(world):
+def test_status_lists_nodes_and_ranges(world):
     found = ask(world, Status())
     assert [(one.id, one.state, one.away) for one in found.nodes] == [
         (1, "UP", False),
@@ -191,7 +191,7 @@ def test_status_has_nodes_and_ranges(world):
     assert found.plan == ("nothing to move: every range is where it should be",)
 
 
-def test_a_node_is_added_drained_and_removed_and_that_is_durable(world):
+def test_add_drain_and_remove_survive_power_cut(world):
     assert ask(world, Remove(node=3)).changed
     assert "node 3 is leaving" in ask(world, Add(node=4, peer="n4:1", rack="r")).message
     registry = NodeRegistry(world.node.store, world.scheduler.now_ms)
@@ -219,19 +219,19 @@ def test_a_node_is_added_drained_and_removed_and_that_is_durable(world):
         (Drain(node=1, undo=True, dry_run=True), None),
     ],
 )
-def test_what_is_not_possible_is_said(world, request_, said):
+def test_impossible_change_is_refused_with_a_reason(world, request_, said):
     found = ask(world, request_)
     assert (found.message, found.error) == (said, int(ErrorCode.invalid_request) if said else 0)
 
 
-def test_where_members_are_fixed_only_draining_is_possible(world):
+def test_fixed_membership_allows_only_draining(world):
     world.node.cluster = View(fixed_members=True)
     for request in (Add(node=4, peer="n4:1"), Remove(node=3)):
         assert "fixed members" in ask(world, request).message
     assert ask(world, Drain(node=3)).changed
 
 
-def test_another_node_takes_changes(world):
+def test_non_controller_redirects_changes_to_controller(world):
     world.node.cluster = View(controller=2)
     found = ask(world, Drain(node=1))
     assert (found.error, found.redirect) == (int(ErrorCode.not_controller), "n2:9002")
@@ -243,7 +243,7 @@ def test_another_node_takes_changes(world):
 
 
 class Server(threading.Thread):
-    """Answers cluster requests by a function, one connection at a time; None: the connection is closed."""
+    """A fake broker that serves one connection at a time. It closes the connection if `answer` returns None."""
 
     def __init__(self, answer):
         super().__init__(daemon=True)
@@ -274,7 +274,7 @@ def run(server, *words):
     return CliRunner().invoke(main, ["cluster", *words, "--bootstrap-server", server.address])
 
 
-def test_commands_follow_the_node_that_takes_changes():
+def test_commands_follow_redirect_to_controller():
     asked = []
 
     def controller(request):
@@ -299,7 +299,7 @@ def test_commands_follow_the_node_that_takes_changes():
     assert "the cluster has no controller" in refused.output
 
 
-def test_a_node_that_knows_no_leader_for_a_moment_is_asked_again(monkeypatch):
+def test_command_retries_closed_connection_until_timeout(monkeypatch):
     answers = iter([None, None, Response(changed=True)])
     server = Server(lambda request: next(answers))
     assert run(server, "drain", "3").output == "node 3 is being drained\n"
@@ -309,7 +309,7 @@ def test_a_node_that_knows_no_leader_for_a_moment_is_asked_again(monkeypatch):
     assert "the broker closed the connection" in given_up.output
 
 
-def test_a_broker_by_itself_shows_itself_and_changes_nothing(tmp_path):
+def test_single_broker_shows_status_and_refuses_changes(tmp_path):
     with BrokerProcess(tmp_path / "data") as server:
         shown = run(server, "status").output
         assert "1 node, 0 ranges, the controller is node 1" in shown

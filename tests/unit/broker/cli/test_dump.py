@@ -1,4 +1,4 @@
-"""`sealog dump`: all that is in a file, for people and for programs; what is damaged is named, never a traceback."""
+"""`sealog dump`: text and JSON output of data files. Damage is reported as a problem, never as a traceback."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ from wire.records.encoding import Record, build_batch
 
 @pytest.fixture(scope="module")
 def exported(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A settled segment, a sealed one with an open transaction, an active one; partitions 0 to 2 of "t"."""
+    """Return a data directory with partitions 0 to 2 of topic "t".
+
+    It has a settled segment, a sealed segment with an open transaction, and an active segment.
+    """
     world = SimNode()
     create_topic(world.client(), "t", 3)
     producer = Producer(world.client(), "p")
@@ -75,7 +78,7 @@ def segments(data: Path) -> list[Path]:
     return sorted((data / "topics").glob("t.*/*.seg"))
 
 
-def test_a_topic_of_a_data_folder(data: Path) -> None:
+def test_topic_dump_lists_segments_batches_and_records(data: Path) -> None:
     found = items(data / "t", "--records")
     assert [(one["state"], one["settled"], one["topic"]) for one in of("segment", found)] == [
         ("SEALED", True, "t"),
@@ -111,7 +114,7 @@ def test_a_topic_of_a_data_folder(data: Path) -> None:
     assert found == items(next((data / "topics").iterdir()), "--records"), "the same by its folder"
 
 
-def test_what_is_asked_for(data: Path) -> None:
+def test_partition_offset_and_limit_filters(data: Path) -> None:
     def batches(*arguments: object) -> list[tuple[int, int]]:
         return [(one["partition"], one["base_offset"]) for one in of("batch", items(data / "t", *arguments))]
 
@@ -126,7 +129,7 @@ def test_what_is_asked_for(data: Path) -> None:
     assert [one["offset"] for one in records] == [1]
 
 
-def test_a_file_that_was_copied_elsewhere(data: Path, tmp_path: Path) -> None:
+def test_copied_segment_shows_outcomes_only_with_its_settled_file(data: Path, tmp_path: Path) -> None:
     elsewhere = tmp_path / "else" / "where" / "deep"
     elsewhere.mkdir(parents=True)
     copy = elsewhere / "copy.seg"
@@ -142,7 +145,7 @@ def test_a_file_that_was_copied_elsewhere(data: Path, tmp_path: Path) -> None:
     )
 
 
-def test_lines_for_people_have_nothing_a_terminal_would_act_on(data: Path) -> None:
+def test_text_output_is_readable_and_escapes_control_characters(data: Path) -> None:
     result = run(data / "t", "--records")
     assert result.exit_code == 0
     assert "\x1b" not in result.output
@@ -156,7 +159,7 @@ def test_lines_for_people_have_nothing_a_terminal_would_act_on(data: Path) -> No
 
 
 @pytest.mark.parametrize("number", [0, 1, 2])
-def test_every_kind_of_damage_has_its_position(data: Path, number: int) -> None:
+def test_damage_is_reported_with_path_and_position(data: Path, number: int) -> None:
     path = segments(data)[number]
     content = path.read_bytes()
     sealed = number < 2
@@ -181,7 +184,7 @@ def test_every_kind_of_damage_has_its_position(data: Path, number: int) -> None:
     assert run(path).exit_code == 0
 
 
-def test_what_is_no_file_of_ours(data: Path, tmp_path: Path) -> None:
+def test_unrecognized_or_missing_path_is_an_error(data: Path, tmp_path: Path) -> None:
     stranger = tmp_path / "x.txt"
     stranger.write_bytes(b"hello" * 2_000)
     for path, said in (
@@ -199,7 +202,7 @@ def test_what_is_no_file_of_ours(data: Path, tmp_path: Path) -> None:
     assert run(stranger).exit_code == 1
 
 
-def test_the_metadata_store(data: Path) -> None:
+def test_metadata_store_dump_lists_operations_and_damage(data: Path) -> None:
     found = items(data / "metadata")
     puts = {one["key"]: one["value"] for one in of("put", found)}
     assert puts["/topic/t"]["partitions"] == 3
@@ -216,7 +219,7 @@ def test_the_metadata_store(data: Path) -> None:
     assert problem["position"] == of("put", found)[3]["position"]
 
 
-def test_a_segment_of_a_replicated_range_shows_its_numbers_and_what_its_group_says(tmp_path: Path) -> None:
+def test_replicated_segment_dump_shows_raft_indexes_and_control_entries(tmp_path: Path) -> None:
     chain = Chain(2)
     last = chain.replica.last_index
     packed = encode(Membership(frozenset({1, 2}), frozenset({9})))

@@ -1,4 +1,4 @@
-"""What clients hear of a cluster on the wire: leaders, coordinators, hints (KIP-951), near replicas (KIP-392)."""
+"""The cluster as clients see it: leaders, coordinators, leader hints (KIP-951) and follower fetching (KIP-392)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ BROKERS = (Broker(1, "one", 9001, "a"), Broker(2, "two", 9002, "b"), Broker(3, "
 
 
 class View:
-    """Three nodes, of which the simulated one is 1. Node `leader` leads everything, in epoch 7."""
+    """A fake view of three nodes, as seen from node 1. Node `leader` leads every partition, in leader epoch 7."""
 
     node_id = 1
 
@@ -113,11 +113,11 @@ def leader(result):
     return int(result.current_leader.leader_id), int(result.current_leader.leader_epoch)
 
 
-# -- who is there
+# -- brokers, leaders and coordinators
 
 
 @pytest.mark.parametrize("version", [0, 1, 9, 12, 13])
-def test_metadata_names_brokers_racks_and_leaders(world, client, version):
+def test_metadata_lists_brokers_racks_and_leaders(world, client, version):
     world.node.cluster = View(2)
     answer = client.ask(ApiKey.METADATA, version, topics=None if version else ())
     assert [(int(one.node_id), one.host, int(one.port)) for one in answer.brokers] == [
@@ -133,20 +133,20 @@ def test_metadata_names_brokers_racks_and_leaders(world, client, version):
         assert int(answer.controller_id) == 3
 
 
-def test_metadata_says_that_there_is_no_leader(world, client):
+def test_metadata_reports_leader_not_available(world, client):
     world.node.cluster = View(NO_NODE)
     partition = client.ask(ApiKey.METADATA, 12, topics=None).topics[0].partitions[0]
     assert partition.error_code is ErrorCode.leader_not_available
     assert int(partition.leader_id) == -1
 
 
-def test_a_broker_by_itself_shows_its_rack(world, client):
+def test_single_broker_reports_its_rack(world, client):
     answer = client.ask(ApiKey.METADATA, 12, topics=None)
     assert [(int(one.node_id), one.rack) for one in answer.brokers] == [(1, "a")]
     assert [one.rack for one in client.ask(ApiKey.DESCRIBE_CLUSTER, 1, endpoint_type=1).brokers] == ["a"]
 
 
-def test_the_cluster_is_described(world, client):
+def test_describe_cluster_lists_controller_and_brokers(world, client):
     world.node.cluster = View(2)
     answer = client.ask(ApiKey.DESCRIBE_CLUSTER, 1, endpoint_type=1)
     assert int(answer.controller_id) == 3
@@ -154,7 +154,7 @@ def test_the_cluster_is_described(world, client):
 
 
 @pytest.mark.parametrize(("kind", "node"), [(0, (2, "two", 9002)), (1, (3, "three", 9003))])
-def test_coordinators_are_on_their_nodes(world, client, kind, node):
+def test_find_coordinator_returns_the_coordinator_node(world, client, kind, node):
     world.node.cluster = View(1)
     answer = client.ask(ApiKey.FIND_COORDINATOR, 4, key_type=kind, coordinator_keys=("k", "nowhere"))
     first, second = answer.coordinators
@@ -168,7 +168,7 @@ def test_coordinators_are_on_their_nodes(world, client, kind, node):
     ("factor", "code"),
     [(-1, ErrorCode.none), (2, ErrorCode.none), (4, ErrorCode.invalid_replication_factor)],
 )
-def test_a_topic_s_replication_factor_is_checked(world, client, factor, code):
+def test_create_topics_validates_replication_factor(world, client, factor, code):
     world.node.cluster = View(1)
     topic = {
         "name": "new",
@@ -183,11 +183,11 @@ def test_a_topic_s_replication_factor_is_checked(world, client, factor, code):
         assert int(answer.topics[0].replication_factor) == (3 if factor == -1 else factor)
 
 
-# -- hints
+# -- leader hints
 
 
 @pytest.mark.parametrize("version", [8, 9, 10, 12, 13])
-def test_produce_names_the_leader_from_version_10_on(world, client, version):
+def test_produce_returns_leader_hint_from_version_10(world, client, version):
     world.node.cluster = View(2)
     answer = produce(world, client, version)
     results = answer.responses[0].partition_responses
@@ -199,7 +199,7 @@ def test_produce_names_the_leader_from_version_10_on(world, client, version):
     assert produce(world, client, version).responses[0].partition_responses[0].error_code is ErrorCode.none
 
 
-def test_nobody_is_named_where_nobody_leads(world, client):
+def test_produce_returns_no_leader_hint_without_a_leader(world, client):
     world.node.cluster = View(NO_NODE)
     answer = produce(world, client, 12)
     assert leader(answer.responses[0].partition_responses[0]) == (-1, -1)
@@ -207,7 +207,7 @@ def test_nobody_is_named_where_nobody_leads(world, client):
 
 
 @pytest.mark.parametrize("version", [4, 11, 12, 15, 16, 18])
-def test_fetch_names_the_leader_from_version_16_on(world, client, version):
+def test_fetch_returns_leader_hint_from_version_16(world, client, version):
     world.node.cluster = View(3)
     answer, result = fetch(world, client, version)
     assert result.error_code is ErrorCode.not_leader_or_follower
@@ -217,10 +217,10 @@ def test_fetch_names_the_leader_from_version_16_on(world, client, version):
         assert endpoints(answer) == [(3, "three", 9003, "b")]
 
 
-# -- near replicas
+# -- follower fetching
 
 
-def test_the_leader_sends_a_consumer_to_the_replica_in_its_rack_at_once(world, client):
+def test_leader_redirects_consumer_to_replica_in_its_rack_without_waiting(world, client):
     near = [Replica(2, "b", 0, 2), Replica(3, "b", 0, 1)]
     world.node.cluster = View(1, near)
     _, result = fetch(world, client, 11, rack="b", offset=2, wait_ms=60_000)
@@ -232,7 +232,7 @@ def test_the_leader_sends_a_consumer_to_the_replica_in_its_rack_at_once(world, c
         assert version < 11 or int(result.preferred_read_replica) == -1
 
 
-def test_a_follower_answers_whoever_names_a_rack(world, client):
+def test_follower_serves_fetch_that_has_a_rack_id(world, client):
     world.node.cluster = View(2)
     _, result = fetch(world, client, 12, rack="a")
     assert result.error_code is ErrorCode.none
@@ -259,12 +259,12 @@ CHOICES = [
 @pytest.mark.parametrize(
     ("rack", "followers", "chosen"), [c[1:] for c in CHOICES], ids=[c[0] for c in CHOICES]
 )
-def test_the_choice_of_a_replica(rack, followers, chosen):
+def test_preferred_read_replica_selection(rack, followers, chosen):
     assert preferred(rack, "a", followers, 5) == chosen
 
 
 @given(st.integers(0, 20), st.integers(0, 20), st.integers(0, 20))
-def test_a_follower_s_answer(offset, start, length):
+def test_follower_fetch_error_depends_on_offset(offset, start, length):
     error = follower_error(offset, start, start + length)
     expected = (
         ErrorCode.offset_out_of_range
@@ -276,7 +276,7 @@ def test_a_follower_s_answer(offset, start, length):
     assert error is expected
 
 
-# -- batches ahead of their turn
+# -- sequence gaps after a leader change
 
 
 def send(client, producer_id, sequence, *, epoch=0):
@@ -286,19 +286,19 @@ def send(client, producer_id, sequence, *, epoch=0):
 
 
 @pytest.mark.parametrize("known", [True, False])
-def test_a_batch_ahead_of_its_turn_is_asked_for_again_as_long_as_the_leader_is_new(world, client, known):
+def test_sequence_gap_gets_retriable_error_while_leader_is_new(world, client, known):
     world.node.cluster = View(1, is_new=True)
     producer_id = 1000 + known
     first = 5 if known else 0
     if known:
         for sequence in range(first):
             assert send(client, producer_id, sequence) is ErrorCode.none
-    # What comes before it failed at the leader of before, and is sent again after this one (librdkafka's race).
+    # A race in librdkafka: the preceding batch failed at the previous leader and is resent after this one.
     assert send(client, producer_id, first + 1) is ErrorCode.not_enough_replicas
     assert send(client, producer_id, first) is ErrorCode.none
     assert send(client, producer_id, first + 1) is ErrorCode.none
     assert send(client, producer_id, 1, epoch=1) is ErrorCode.not_enough_replicas
-    # What is behind its turn, and no repeat that is known, does not get right by being sent again.
+    # A retry cannot fix an old sequence number that is no longer recognized as a duplicate.
     for sequence in range(2, 9):
         send(client, producer_id, first + sequence)
     assert send(client, producer_id, 0) is ErrorCode.out_of_order_sequence_number

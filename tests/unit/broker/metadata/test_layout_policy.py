@@ -1,4 +1,4 @@
-"""decide(): a table of cases, each with the reason that a person would want to read."""
+"""The split and merge policy: a table of range loads with the decisions and reasons that `decide` returns."""
 
 from __future__ import annotations
 
@@ -95,8 +95,7 @@ def test_decide(case: str) -> None:
         assert one.reason
 
 
-def test_what_was_split_is_not_merged_at_once() -> None:
-    """A split and a merge never undo each other at the same load."""
+def test_split_range_is_not_merged_again_at_the_same_load() -> None:
     for rate in (1, 2, 10, 25, 49, 50, 60, 200):
         (first, *_) = decide([load(0, 3, rate * MB)], POLICY, NOW)
         if first.action != "split":

@@ -1,4 +1,4 @@
-"""Placement of replicas and leaders: cases to read, then properties over random clusters."""
+"""Placement of replicas and leaders: example cases, then properties of random clusters."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ POLICY = Policy()
 
 
 def nodes(*states, racks=None):
-    """Nodes 1, 2, ... in these states; `racks` one letter each, "-" for none."""
+    """Return nodes 1, 2, ... in the given states. `racks` has one letter per node, or "-" for no rack."""
     letters = racks or "-" * len(states)
     return [
         NodeView(number, None if rack == "-" else rack, state)
@@ -35,7 +35,7 @@ def nodes(*states, racks=None):
 
 
 def ranges(*rows):
-    """A range per row, the first of its replicas leads, all are current: "123" is led by 1."""
+    """Return one range per row of node ids. The first node leads ("123" is led by 1), and all replicas are in sync."""
     return [
         RangeView(f"t {number}", tuple(map(int, row)), int(row[0]), current=frozenset(map(int, row)))
         for number, row in enumerate(rows)
@@ -110,18 +110,18 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_a_case(name):
+def test_planned_moves(name):
     given_nodes, given_ranges, expected = CASES[name]
     assert moves(given_nodes, given_ranges) == expected
 
 
-def test_a_learner_is_waited_for_and_given_up_when_its_node_goes_away():
+def test_learner_is_kept_while_its_node_is_up_and_removed_when_it_is_down():
     one = RangeView("t", (1, 2, 3), 1, learners=(4,), current=frozenset((1, 2, 3)))
     assert moves(nodes(*UP3, "up"), [one]) == []
     assert moves(nodes(*UP3, "away"), [one]) == ["t -4"]
 
 
-def test_no_leader_is_moved_to_a_replica_that_is_behind():
+def test_leadership_is_not_moved_to_a_lagging_replica():
     one = replace(ranges("123")[0], current=frozenset((1, 3)))
     assert moves(nodes("draining", "up", "up"), [one]) == ["t 0 1>3"]
     plan = decide(nodes("draining", "up", "up"), [replace(one, current=frozenset((1,)))], POLICY, LATE_MS)
@@ -129,7 +129,7 @@ def test_no_leader_is_moved_to_a_replica_that_is_behind():
     assert "no other replica can lead yet" in plan.waiting[0]
 
 
-def test_a_returned_node_leads_again_after_its_cooldown_and_a_young_leader_stays():
+def test_cooldowns_delay_leader_moves_except_when_draining():
     returned = [*nodes("up", "up"), NodeView(3, since_ms=LATE_MS - 1)]
     led = ranges("123", "213", "123", "213")
     assert moves(returned, led) == []
@@ -137,23 +137,23 @@ def test_a_returned_node_leads_again_after_its_cooldown_and_a_young_leader_stays
     assert moves(returned, led, now_ms=later) == ["t 0 1>3"]
     young = [replace(one, led_since_ms=later - 1) for one in led]
     assert moves(returned, young, now_ms=later) == []
-    # Draining knows no cooldown.
+    # Draining ignores the cooldown.
     assert len(moves(nodes("draining", "up", "up"), young, now_ms=later)) == 2
 
 
-def test_moves_of_leaders_are_bounded():
+def test_leader_moves_per_plan_are_limited():
     many = ranges(*["123"] * 100)
     assert len(moves(nodes("draining", "up", "up"), many)) == POLICY.max_leader_moves
     assert len(moves(nodes(*UP3), many)) == POLICY.max_leader_moves
 
 
-def test_no_replica_is_removed_where_the_rest_had_no_majority():
+def test_replica_is_not_removed_if_the_rest_would_lack_a_majority():
     plan = decide(nodes("up", "away", "away", "draining"), ranges("1234"), POLICY, LATE_MS)
     assert plan.moves == ()
     assert "no majority" in " ".join(plan.waiting)
 
 
-def test_a_dry_run_says_why_in_words():
+def test_plan_lines_explain_moves_and_waits():
     plan = decide(nodes("draining", "up", "up"), ranges("123"), POLICY, LATE_MS)
     assert plan.lines()[0] == "t 0: move the leader from node 1 to node 2: node 1 is draining"
     assert len(plan.lines()) == 1
@@ -166,7 +166,7 @@ def test_a_dry_run_says_why_in_words():
     ]
 
 
-def test_a_new_range_goes_over_racks_and_to_the_nodes_that_hold_least():
+def test_new_range_is_spread_over_racks_and_least_loaded_nodes():
     six = nodes(*["up"] * 6, racks="aabbcc")
     assert set(place(six, ranges("135"), 3)) == {2, 4, 6}
     assert place(nodes(*UP3), ranges("123", "231"), 3)[0] == 3, "the first leads: the one that leads least"
@@ -177,7 +177,7 @@ def test_a_new_range_goes_over_racks_and_to_the_nodes_that_hold_least():
 @pytest.mark.parametrize(
     ("states", "factor"), [(("up", "up"), 3), (("up", "draining", "up"), 3), (("up", "away", "away"), 3)]
 )
-def test_there_may_be_no_place(states, factor):
+def test_placement_fails_without_enough_usable_nodes(states, factor):
     with pytest.raises(NoPlace, match="replicas are asked for"):
         place(nodes(*states), [], factor)
 
@@ -221,7 +221,7 @@ def applied(move, one):
 
 
 def settle(views, made, policy):
-    """All moves until none is left: (rounds' moves, ranges)."""
+    """Apply plans until no move is left, checking each move. Return (all moves, resulting ranges)."""
     up = {node.id for node in views if node.state == "up"}
     done = []
     for _ in range(400):
@@ -246,11 +246,11 @@ def settle(views, made, policy):
 
 @settings(max_examples=150)
 @given(clusters())
-def test_moves_come_to_an_end_and_leave_things_better(cluster):
+def test_moves_converge_to_a_valid_placement(cluster):
     views, made, policy = cluster
     done, after = settle(views, made, policy)
     up = {node.id for node in views if node.state == "up"}
-    # No oscillation: a replica that was added is never taken away again, nor the other way round.
+    # No oscillation: no replica is removed twice, and the number of moves is bounded.
     added = [(move.range, move.node) for move in done if isinstance(move, AddReplica)]
     removed = [(move.range, move.node) for move in done if isinstance(move, RemoveReplica)]
     assert len(set(removed)) == len(removed)
@@ -272,7 +272,7 @@ def test_moves_come_to_an_end_and_leave_things_better(cluster):
 
 @settings(max_examples=60)
 @given(st.integers(3, 6), st.integers(1, 12))
-def test_an_added_node_costs_no_more_moves_than_its_share(count, number_of_ranges):
+def test_adding_a_node_moves_about_its_share_of_replicas(count, number_of_ranges):
     views = nodes(*["up"] * count)
     made = []
     for number in range(number_of_ranges):
@@ -284,7 +284,7 @@ def test_an_added_node_costs_no_more_moves_than_its_share(count, number_of_range
     done, after = settle(grown, made, POLICY)
     share = 3 * number_of_ranges // (count + 1)
     assert sum(isinstance(move, AddReplica) for move in done) <= share + 1
-    # And when it goes again, what it holds moves, and little else.
+    # Removing the node again moves its replicas and at most two others.
     held = sum(count + 1 in one.replicas for one in after)
     back, _ = settle(views, after, POLICY)
     assert held <= sum(isinstance(move, AddReplica) for move in back) <= held + 2

@@ -1,4 +1,4 @@
-"""Records of ranges that are split and merged: pure steps."""
+"""The state transitions of range records during splits and merges."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ LED = LeaderStatus(2, 4, (1, 2, 3), (1, 2), 0, is_retired=True, before=(16,))
 CHILDREN = ((20, 0, 2), (21, 3, 5))
 
 
-def test_a_record_is_what_was_packed_of_it():
+def test_range_record_round_trips_through_msgpack():
     record = replace(succession.requested(PARENT, CHILDREN), before=(1, 2), base_term=9)
     assert RangeRecord.of(msgpack.unpackb(msgpack.packb(record.value()))) == record
     assert RangeRecord.of({key: one for key, one in PARENT.value().items() if key != "becomes"}) == PARENT
@@ -33,11 +33,11 @@ def test_a_record_is_what_was_packed_of_it():
         ((6,), [(0, 5)]),
     ],
 )
-def test_a_range_is_cut_where_others_shall_begin(at, spans):
+def test_cut_starts_a_span_at_each_split_point(at, spans):
     assert succession.cut(0, 5, at) == spans
 
 
-def test_a_range_that_is_to_be_succeeded_does_not_move_and_one_that_moves_is_not_succeeded():
+def test_replica_moves_and_splits_exclude_each_other():
     wished = succession.requested(PARENT, CHILDREN)
     assert ordered(wished, AddReplica("r", 4, "why")) is None
     assert ordered(wished, RemoveReplica("r", 1, "why")) is None
@@ -47,7 +47,7 @@ def test_a_range_that_is_to_be_succeeded_does_not_move_and_one_that_moves_is_not
     assert succession.is_at_rest(PARENT)
 
 
-def test_a_range_has_ended_when_its_leader_says_so_of_the_members_on_record():
+def test_range_has_ended_when_leader_reports_it_retired_with_the_recorded_members():
     wished = succession.requested(PARENT, CHILDREN)
     assert succession.has_ended(wished, LED)
     assert not succession.has_ended(wished, None)
@@ -56,7 +56,7 @@ def test_a_range_has_ended_when_its_leader_says_so_of_the_members_on_record():
     assert not succession.has_ended(wished, msgspec.structs.replace(LED, learners=(4,)))
 
 
-def test_a_split_gives_each_part_to_a_range_that_begins_where_the_parent_ended():
+def test_split_creates_children_that_inherit_from_the_parent():
     wished = succession.requested(PARENT, CHILDREN)
     retired, children = succession.succeeded({16: wished}, {16: LED}, 50)
     assert retired == {16: replace(wished, retired=True)}
@@ -68,7 +68,7 @@ def test_a_split_gives_each_part_to_a_range_that_begins_where_the_parent_ended()
     assert succession.alive({21: children[21]}) == {16, 21}
 
 
-def test_a_merge_has_all_parents_and_as_many_replicas_as_they_should_have():
+def test_merged_range_inherits_all_parents_and_their_replication_factor():
     left = replace(PARENT, last=2, becomes=((30, 0, 5),), began=(1, 2), wanted=0)
     right = replace(PARENT, first=3, becomes=((30, 0, 5),))
     leds = {18: LED, 17: msgspec.structs.replace(LED, leader=3, term=9, before=(5, 17))}
@@ -83,7 +83,7 @@ def test_a_merge_has_all_parents_and_as_many_replicas_as_they_should_have():
     assert not succession.same_members([left, replace(right, replicas=(1, 2))])
 
 
-def test_a_parent_is_not_needed_when_every_member_of_every_successor_has_its_replica():
+def test_parent_can_be_deleted_once_all_children_have_all_replicas():
     retired, children = succession.succeeded({16: succession.requested(PARENT, CHILDREN)}, {16: LED}, 50)
     ranges = {**retired, **children}
     there = msgspec.structs.replace(LED, all_have_replica=True)
@@ -93,6 +93,6 @@ def test_a_parent_is_not_needed_when_every_member_of_every_successor_has_its_rep
     assert not succession.is_over(
         retired[16], ranges, {20: there, 21: msgspec.structs.replace(there, voters=(1, 2))}
     )
-    # One that was succeeded itself, and is gone, was whole.
+    # A child that was itself split or merged and then deleted no longer needs the parent.
     del ranges[21]
     assert succession.is_over(retired[16], ranges, {20: there, 21: None})

@@ -1,5 +1,8 @@
-"""Large Produce requests that lie: the answer is the one that the same bytes get where all of them are kept, that
-connection alone is harmed, and its memory comes back."""
+"""Malformed and oversized large Produce requests.
+
+The response is the same whether the broker buffers the whole request or discards parts of it. Other connections are
+not affected, and the request's memory is released.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ SMALL = batch(b"small")
 
 
 def head(length: int, magic: int = 2) -> bytes:
-    """A batch's header that claims so many bytes behind its first 12."""
+    """Return a batch header whose length field, which excludes the first 12 bytes, is `length`."""
     return struct.pack(">qiib", 0, length, -1, magic) + bytes(BATCH_HEADER_SIZE - 17)
 
 
@@ -42,7 +45,7 @@ def produce(
     sizes: dict[int, int] | None = None,
     correlation: int = 1,
 ) -> bytes:
-    """A frame of version 3, by hand; `sizes`: what is claimed of single records fields."""
+    """Encode a Produce v3 frame by hand. `sizes` overrides the declared size of records fields, by position."""
     out = bytearray(struct.pack(">hhihhhii", ApiKey.PRODUCE, 3, correlation, -1, -1, acks, 1000, 1))
     out += struct.pack(">h", len(topic)) + topic + struct.pack(">i", len(records))
     for at, one in enumerate(records):
@@ -125,11 +128,13 @@ CASES: list[tuple[str, bytes, list[ErrorCode] | str]] = [
 
 
 @pytest.mark.parametrize(("frame", "expected"), [case[1:] for case in CASES], ids=[case[0] for case in CASES])
-def test_it_is_answered_as_if_all_were_kept(frame: bytes, expected: list[ErrorCode] | str) -> None:
+def test_response_is_the_same_whether_request_arrives_whole_or_in_pieces(
+    frame: bytes, expected: list[ErrorCode] | str
+) -> None:
     world, other = world_of_topic()
     assert outcome(world, frame, len(frame)) == expected, "in one piece, so that nothing is left out"
     assert outcome(world, frame, PIECE) == expected
-    # Others write on, and what follows on the same connection is read from its beginning.
+    # Other clients can still produce, and the next request on the same connection is framed correctly.
     send(other, [produce([SMALL], correlation=50)], PIECE)
     if expected != "closed":
         client = world.client()
@@ -140,7 +145,7 @@ def test_it_is_answered_as_if_all_were_kept(frame: bytes, expected: list[ErrorCo
     assert codes(other.answers[50]) == [E.none]
 
 
-def test_one_that_is_refused_between_two_that_are_taken() -> None:
+def test_oversized_batches_do_not_affect_pipelined_requests() -> None:
     world, client = world_of_topic(max_message_bytes="3000000")
     taken = [batch(bytes(2_000_000)) for _ in range(3)]
     frames = [
@@ -160,8 +165,8 @@ def test_one_that_is_refused_between_two_that_are_taken() -> None:
 
 
 @pytest.mark.parametrize("records", [b"", SMALL])
-def test_very_many_partitions_take_turns(records: bytes) -> None:
-    """Though all of them come in one small request: whoever else is there waits for a few hundred."""
+def test_request_with_many_partitions_does_not_block_other_clients(records: bytes) -> None:
+    """The request is small in bytes, but its partitions are still spread over many event-loop iterations."""
     world, client = world_of_topic()
     other = world.client()
     many = 5_000
@@ -180,7 +185,7 @@ def test_very_many_partitions_take_turns(records: bytes) -> None:
     )
 
 
-def test_more_items_than_partitions_can_be_end_the_connection() -> None:
+def test_request_with_too_many_items_closes_the_connection() -> None:
     world, client = world_of_topic()
     send(client, [produce([b""] * (MAX_ITEMS + 1))], 1 << 20)
     world.scheduler.run_ready()
@@ -199,8 +204,8 @@ def set_limit(client: SimClient, most: int) -> None:
     assert [one.error_code for one in answer.responses] == [E.none]
 
 
-def test_the_limit_is_the_topics() -> None:
-    """What a topic with a higher limit takes is kept; where the limit changes meanwhile no part of it is appended."""
+def test_batch_size_limit_follows_topic_max_message_bytes() -> None:
+    """A topic with a higher limit accepts the batch. If the limit changes while it arrives, nothing is appended."""
     world, other = world_of_topic(max_message_bytes=str(2 * SIZE))
     frame = produce([batch(b"v" * SIZE)])
     assert outcome(world, frame, PIECE) == [E.none]
@@ -222,8 +227,7 @@ def test_the_limit_is_the_topics() -> None:
     assert topic.partitions[0].log.partition(0).end_offset == 1
 
 
-def test_memory_of_a_connection_that_ends_comes_back_by_itself() -> None:
-    """Nobody waits for a collection of garbage, which may be far off."""
+def test_memory_of_closed_connection_is_released_without_garbage_collection() -> None:
     world, client = world_of_topic()
     due: list[tuple[Any, ...]] = []
     pool = LargeRequests(lambda *call: due.append(call), lambda _, step: due.append((step,)), 3 * SIZE)

@@ -1,5 +1,9 @@
-"""Large requests: their memory comes back in pieces and is bounded, their records are not copied, and a large Produce
-is appended over several turns in which others are served, in the order of its connection."""
+"""Memory and scheduling of large requests.
+
+Their memory is bounded and released in pieces, and their records are not copied. A large Produce request is
+appended over several event-loop iterations, so other clients are served meanwhile. Requests on one connection stay
+in order.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ SIZE = LARGE_FRAME_BYTES + PIECE_BYTES + 100
 
 
 class Turns:
-    """As much of a loop as is asked for."""
+    """A minimal fake event loop. Each call of `run` is one iteration."""
 
     def __init__(self) -> None:
         self.due: list[tuple[Callable[..., Any], tuple[Any, ...]]] = []
@@ -44,7 +48,7 @@ class Turns:
             callback(*args)
 
 
-def test_memory_comes_back_in_pieces_when_the_last_view_is_gone() -> None:
+def test_memory_is_released_in_pieces_after_last_view_is_dropped() -> None:
     turns = Turns()
     pool = LargeRequests(turns.call_soon, turns.call_later, 10 * SIZE)
     reader = FrameReader(SIZE, pool.allocate)
@@ -68,7 +72,7 @@ def test_memory_comes_back_in_pieces_when_the_last_view_is_gone() -> None:
     assert held == [*range(SIZE - PIECE_BYTES, 0, -PIECE_BYTES), 0]
 
 
-def test_it_comes_back_from_a_cycle_and_from_another_thread() -> None:
+def test_memory_is_released_when_another_thread_collects_a_reference_cycle() -> None:
     turns = Turns()
     pool = LargeRequests(turns.call_soon, turns.call_later, 10 * SIZE)
     cycle: list[Any] = [pool.allocate(SIZE)]
@@ -82,7 +86,7 @@ def test_it_comes_back_from_a_cycle_and_from_another_thread() -> None:
     assert pool.held_bytes == 0
 
 
-def test_all_together_have_a_limit() -> None:
+def test_total_memory_of_large_requests_is_limited() -> None:
     turns = Turns()
     pool = LargeRequests(turns.call_soon, turns.call_later, 2 * SIZE)
     begin = struct.pack(">i", SIZE)
@@ -109,7 +113,7 @@ def test_all_together_have_a_limit() -> None:
         (ApiKey.OFFSET_COMMIT, 8, MAX_OTHER_REQUEST_BYTES + 1, "no records"),
     ],
 )
-def test_a_large_request_is_refused_by_its_beginning(
+def test_large_request_is_checked_by_its_api_key_version_and_size(
     api_key: int, version: int, size: int, refused: str | None
 ) -> None:
     connection = Connection(max_frame_bytes=100 << 20)
@@ -128,7 +132,7 @@ def parts(records: list[Any]) -> list[dict[str, Any]]:
 
 
 def produce(version: int, records: list[Any], transactional_id: str | None = None) -> bytes:
-    """A frame of one topic with a partition for each."""
+    """Encode a Produce frame for one topic, with one partition per item of `records`."""
     entity = codec.build_request(
         ApiKey.PRODUCE,
         version,
@@ -142,7 +146,7 @@ def produce(version: int, records: list[Any], transactional_id: str | None = Non
 
 
 @pytest.mark.parametrize("version", [3, 8, 9, 12])
-def test_large_ones_are_decoded_as_all_others_without_a_copy(version: int) -> None:
+def test_large_produce_is_decoded_without_copying_records(version: int) -> None:
     large = [bytes([number]) * (3 << 20) for number in range(3)]
     records = [large[0], None, b"", b"small", *large[1:]]
     (request,) = Connection(max_frame_bytes=64 << 20).receive(produce(version, records))
@@ -153,7 +157,7 @@ def test_large_ones_are_decoded_as_all_others_without_a_copy(version: int) -> No
     assert topic.partition_data[-1].records.obj is request.body.obj
 
 
-def test_what_is_large_beside_records_is_refused() -> None:
+def test_produce_with_large_non_record_fields_or_truncated_body_is_malformed() -> None:
     frame = produce(9, [b"x"], transactional_id="t" * (LARGE_FRAME_BYTES + 1))
     (request,) = Connection(max_frame_bytes=64 << 20).receive(frame)
     with pytest.raises(MalformedRequest, match="beside its records"):
@@ -206,7 +210,7 @@ def end_offsets(world: SimNode) -> int:
     )
 
 
-def test_it_takes_turns_and_the_next_request_waits_for_it() -> None:
+def test_large_produce_yields_to_other_clients_and_keeps_request_order() -> None:
     world, client = world_of_topic()
     other = world.client()
     numbers = [send(client, 0), send(client, 1), send(client, 2, 1)]
@@ -221,7 +225,7 @@ def test_it_takes_turns_and_the_next_request_waits_for_it() -> None:
     assert [set(codes(client.answers[number])) for number in numbers] == [{ErrorCode.none}] * 3
 
 
-def test_of_a_connection_that_is_lost_no_more_is_appended() -> None:
+def test_appending_stops_when_connection_is_lost() -> None:
     world, client = world_of_topic()
     send(client, 0)
     world.scheduler.run_turn()
@@ -231,7 +235,7 @@ def test_of_a_connection_that_is_lost_no_more_is_appended() -> None:
     assert 0 < appended == end_offsets(world) < PARTITIONS
 
 
-def test_a_transaction_that_ends_meanwhile_takes_no_more() -> None:
+def test_remaining_batches_are_refused_when_transaction_ends_during_produce() -> None:
     world, client = world_of_topic()
     other = world.client()
     held = other.ask(ApiKey.INIT_PRODUCER_ID, 3, transactional_id="id", transaction_timeout=60_000)

@@ -1,4 +1,4 @@
-"""What a consumer that is behind will ask for next is in memory by then, within bounds, and never anything else."""
+"""Read-ahead for lagging consumers: the next fetch is served from bounded memory, and never with the wrong data."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ANSWER_BYTES = 4_000
 
 
 def filled(partitions: int, **limits: int) -> tuple[SimNode, SimClient]:
-    """Each partition of the topic t holds batches of about 1 KB, each with a byte of its own."""
+    """Fill each partition of topic "t" with batches of about 1 KB. The value of batch n repeats the byte n."""
     world = SimNode(limits=Limits(fetch_answer_bytes=ANSWER_BYTES, **limits))
     client = SimClient(world.node, world.scheduler)
     create_topic(client, "t", partitions)
@@ -41,7 +41,7 @@ def fetch(client: SimClient, offsets: dict[int, int], *, partition_bytes: int = 
 
 
 def settle(world: SimNode) -> None:
-    """Let everything that is due now be done: the client works on its answer."""
+    """Run all ready callbacks, as happens while the client processes a response."""
     world.scheduler.run_ready()
 
 
@@ -50,9 +50,7 @@ def reads(world: SimNode) -> int:
 
 
 @pytest.mark.parametrize(("partitions", "partition_bytes"), [(1, 2_500), (3, 2_500), (3, 1 << 20)])
-def test_a_consumer_that_is_behind_finds_its_next_answer_in_memory(
-    partitions: int, partition_bytes: int
-) -> None:
+def test_lagging_consumer_is_served_from_read_ahead(partitions: int, partition_bytes: int) -> None:
     world, client = filled(partitions)
     offsets = dict.fromkeys(range(partitions), 0)
     seen: dict[int, list[bytes]] = {p: [] for p in offsets}
@@ -70,11 +68,11 @@ def test_a_consumer_that_is_behind_finds_its_next_answer_in_memory(
     assert answers > 5
     for several in seen.values():
         assert [one[-20] for one in several] == list(range(BATCHES)), "each batch once, in order"
-    # Beside its own answer's, which it takes from memory, a fetch reads where some room was left.
+    # A fetch takes its data from memory, but may still read from disk to fill the room left in the response.
     assert waited <= answers
 
 
-def test_the_device_is_told_of_all_that_comes_next_before_anything_is_read() -> None:
+def test_prefetch_hints_are_issued_before_read_ahead_reads() -> None:
     world, client = filled(3)
     fetch(client, dict.fromkeys(range(3), 0), partition_bytes=2_500)
     before = reads(world)
@@ -82,11 +80,11 @@ def test_the_device_is_told_of_all_that_comes_next_before_anything_is_read() -> 
         assert world.scheduler.run_turn()
     assert reads(world) == before
     settle(world)
-    # Two answers and the rests of runs, with what lies between batches.
+    # The hints cover two responses, the remainders of runs, and the bytes between batches.
     assert ANSWER_BYTES < sum(size for _, _, size in world.disk.hints) < 4 * ANSWER_BYTES
 
 
-def test_another_question_is_answered_by_the_log() -> None:
+def test_fetch_at_another_offset_is_served_from_the_log() -> None:
     world, client = filled(1)
     fetch(client, {0: 0})
     settle(world)
@@ -96,7 +94,7 @@ def test_another_question_is_answered_by_the_log() -> None:
         settle(world)
 
 
-def test_a_log_start_that_moved_past_what_is_kept_wins() -> None:
+def test_read_ahead_data_below_log_start_is_not_served() -> None:
     world, client = filled(1)
     taken = len(batches(fetch(client, {0: 0})[0].records))
     settle(world)
@@ -104,7 +102,7 @@ def test_a_log_start_that_moved_past_what_is_kept_wins() -> None:
     assert fetch(client, {0: taken})[0].error_code is ErrorCode.offset_out_of_range
 
 
-def test_nothing_is_read_at_the_end_or_where_it_is_switched_off() -> None:
+def test_no_read_ahead_at_log_end_or_when_disabled() -> None:
     world, client = filled(1)
     fetch(client, {0: BATCHES - 2})
     before = reads(world)
@@ -118,7 +116,7 @@ def test_nothing_is_read_at_the_end_or_where_it_is_switched_off() -> None:
     assert reads(world) == before
 
 
-def test_clients_share_a_bound_and_leave_nothing_behind() -> None:
+def test_read_ahead_budget_is_shared_and_released_on_disconnect() -> None:
     world, _ = filled(1, read_ahead_bytes=2 * ANSWER_BYTES)
     clients = [SimClient(world.node, world.scheduler) for _ in range(5)]
     taken = 0
@@ -127,7 +125,7 @@ def test_clients_share_a_bound_and_leave_nothing_behind() -> None:
         settle(world)
     budget = world.node.read_ahead_budget
     assert 0 <= budget._left < 2 * ANSWER_BYTES
-    # Who came last has it, who came first must wait for the log.
+    # The last client's data is still in memory. The first client's data was evicted and is read from disk.
     for client, waits in ((clients[0], True), (clients[-1], False)):
         before = reads(world)
         fetch(client, {0: taken})

@@ -1,5 +1,8 @@
-"""A client that sends much at once is read in pieces, a turn of the loop each, so that no other waits for all of it;
-those that send large requests take turns, and what will be refused goes past."""
+"""Fair reading from client sockets.
+
+A burst from one client is read one piece per event-loop iteration, so it does not delay other clients. Connections
+with large requests are read round-robin, and bytes that will be refused are discarded in the kernel.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ PIECE = bytes(READ_AT_ONCE_BYTES // 2)
 
 
 class Transport:
-    """As much of asyncio's as is asked for; reading is switched by turns, never twice to the same."""
+    """A minimal fake asyncio transport. It asserts that pausing and resuming alternate."""
 
     def __init__(self) -> None:
         self.reading = True
@@ -75,7 +78,7 @@ def connected() -> tuple[SimNode, ClientProtocol, Transport]:
     return world, *joined(Server(world.node))
 
 
-def test_after_so_many_bytes_it_rests_for_a_turn() -> None:
+def test_reading_pauses_for_one_iteration_after_byte_limit() -> None:
     world, client, transport = connected()
     client.data_received(struct.pack(">i", 10 * len(PIECE)))
     for _ in range(4):
@@ -87,7 +90,7 @@ def test_after_so_many_bytes_it_rests_for_a_turn() -> None:
         assert transport.reading
 
 
-def test_in_a_large_request_the_rest_is_longer() -> None:
+def test_reading_pauses_longer_within_a_large_request() -> None:
     world, client, transport = connected()
     begin = struct.pack(">ihh", 2 * LARGE_REQUEST_BYTES, ApiKey.PRODUCE, 9)
     client.data_received(begin + bytes(LARGE_REQUEST_BYTES - 4))
@@ -100,7 +103,7 @@ def test_in_a_large_request_the_rest_is_longer() -> None:
     assert transport.reading
 
 
-def test_a_session_that_wants_nothing_is_not_read_from_after_the_rest() -> None:
+def test_reading_stays_paused_while_session_has_disabled_it() -> None:
     world, client, transport = connected()
     client.data_received(struct.pack(">i", 10 * len(PIECE)) + PIECE + PIECE)
     client.set_reading(False)
@@ -110,7 +113,7 @@ def test_a_session_that_wants_nothing_is_not_read_from_after_the_rest() -> None:
     assert transport.reading
 
 
-def test_a_session_that_wants_to_read_on_waits_for_the_end_of_the_rest() -> None:
+def test_session_cannot_resume_reading_before_the_pause_ends() -> None:
     world, client, transport = connected()
     client.data_received(struct.pack(">i", 10 * len(PIECE)) + PIECE + PIECE)
     client.set_reading(False)
@@ -120,7 +123,7 @@ def test_a_session_that_wants_to_read_on_waits_for_the_end_of_the_rest() -> None
     assert transport.reading
 
 
-def test_what_was_closed_meanwhile_is_left_alone() -> None:
+def test_closed_connection_is_neither_resumed_nor_paused() -> None:
     world, client, transport = connected()
     client.data_received(struct.pack(">i", 10 * len(PIECE)) + PIECE + PIECE)
     client.session.close("the test says so")
@@ -133,8 +136,8 @@ def test_what_was_closed_meanwhile_is_left_alone() -> None:
     assert transport.reading
 
 
-def test_large_requests_take_turns() -> None:
-    """One rest, one turn, however many there are; each in its order, also one that comes again in its turn."""
+def test_large_requests_are_read_round_robin() -> None:
+    """One waiter runs per pause, in FIFO order. A waiter that queues again goes to the back."""
     world = SimNode()
     reading = LargeReading(world.scheduler.call_later)
     turns: list[str] = []
@@ -167,7 +170,7 @@ def tcp() -> Iterator[tuple[socket.socket, socket.socket]]:
 
 
 def discarded(receiver: socket.socket, size: int) -> int:
-    """Once something is there."""
+    """Wait for data, discard up to `size` bytes of it, and return the number discarded."""
     end = time.monotonic() + 20
     while time.monotonic() < end:
         if gone := discard(receiver.fileno(), size):
@@ -180,7 +183,7 @@ needs_linux = pytest.mark.skipif(not CAN_DISCARD, reason="TCP discards by MSG_TR
 
 
 @needs_linux
-def test_what_is_discarded_is_so_many_bytes_and_no_more() -> None:
+def test_discard_drops_only_the_requested_bytes() -> None:
     with tcp() as (sender, receiver):
         assert discard(receiver.fileno(), 10) == 0, "nothing is there"
         sender.sendall(b"0123456789abc")
@@ -196,8 +199,8 @@ def test_what_is_discarded_is_so_many_bytes_and_no_more() -> None:
 
 
 @needs_linux
-def test_what_will_be_refused_goes_past_the_transport() -> None:
-    """By rests, to its last byte; what follows it is left to the transport."""
+def test_refused_records_are_discarded_without_passing_through_transport() -> None:
+    """The bytes are discarded between pauses. The transport reads whatever follows them."""
     world = SimNode()
     to = Server(world.node)
     client, transport = joined(to)
@@ -225,7 +228,7 @@ def test_what_will_be_refused_goes_past_the_transport() -> None:
         sender.sendall(frame[1000 : 1000 + 50_000])
         end = time.monotonic() + 20
         while client.session.unwanted_bytes > unwanted - 50_000 and time.monotonic() < end:
-            if transport.reading:  # less was there than could have been: it waits, as it does elsewhere
+            if transport.reading:  # the socket ran empty, so the server resumed normal reading
                 transport.pause_reading()
                 client._rests = True
                 to.large_reading.wait(client._discard)
@@ -233,7 +236,7 @@ def test_what_will_be_refused_goes_past_the_transport() -> None:
         assert client.session.unwanted_bytes == unwanted - 50_000
         world.scheduler.advance(REST_MS)
         assert transport.reading
-    # The rest, which comes some other way, and what follows it.
+    # Deliver the remainder through the transport, followed by the start of the next request.
     client.data_received(bytes(unwanted - 50_000))
     client.data_received(frame[1000 + unwanted :] + frame[:4])
     world.scheduler.run_ready()
@@ -242,8 +245,8 @@ def test_what_will_be_refused_goes_past_the_transport() -> None:
     assert not transport.aborted
 
 
-def test_who_takes_too_long_makes_room_for_others() -> None:
-    """Where all memory of large requests is claimed: the one that has been arriving longest, when clients give up."""
+def test_overdue_large_request_is_dropped_when_memory_is_exhausted() -> None:
+    """The server closes the connection with the oldest incomplete request, but only after `LATE_MS`."""
     world = SimNode(limits=Limits(large_requests_bytes=5 * LARGE_REQUEST_BYTES // 2))
     to = Server(world.node)
     begin = struct.pack(">ihh", LARGE_REQUEST_BYTES, ApiKey.PRODUCE, 9)

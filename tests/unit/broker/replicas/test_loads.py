@@ -1,4 +1,4 @@
-"""What leaders say of the load of their ranges, and when the policy acts on it: by parts, without a cluster."""
+"""Load reports from range leaders, and the conditions for automatic splits and merges, without a cluster."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ INTERVAL_MS = 1000
 
 @dataclass
 class Replica:
-    """As far as measuring goes."""
+    """A fake replica with only the attributes that `LoadMeter` reads."""
 
     appended_lsn: int = 0
     flush_ms: float = 2.0
@@ -44,7 +44,7 @@ class Replica:
 
 
 class Pair:
-    """A node 1 that measures, and a controller that hears what is not lost."""
+    """The `LoadMeter` of node 1 and the controller's `Loads`. Reports are dropped while `lost` is set."""
 
     def __init__(self):
         self.now_ms = 0
@@ -54,7 +54,7 @@ class Pair:
         self.lost = False
 
     def turn(self):
-        """Return the groups in the next report."""
+        """Advance by one interval, send a report, and return the Raft groups that it lists."""
         self.now_ms += INTERVAL_MS
         self.node.measure(self.led, self.now_ms)
         report = self.node.report(0)
@@ -68,7 +68,7 @@ class Pair:
         return found[0].bytes_per_s if found is not None else None
 
 
-def test_hundreds_of_idle_ranges_are_told_once():
+def test_idle_ranges_are_reported_only_once():
     pair = Pair()
     pair.led = {group: Replica() for group in range(400)}
     assert len(pair.turn()) == 400
@@ -76,7 +76,7 @@ def test_hundreds_of_idle_ranges_are_told_once():
     assert all(pair.rate(group) == 0 for group in pair.led)
 
 
-def test_a_rate_is_told_when_it_changes_and_ends_at_nothing():
+def test_rate_is_reported_on_change_and_decays_to_zero():
     pair = Pair()
     pair.led = {1: Replica(), 2: Replica()}
     pair.turn()
@@ -93,7 +93,7 @@ def test_a_rate_is_told_when_it_changes_and_ends_at_nothing():
     assert pair.turn() == []
 
 
-def test_a_busy_range_says_where_its_bytes_go():
+def test_busy_range_reports_bytes_per_partition():
     pair = Pair()
     pair.led = {1: Replica()}
     pair.turn()
@@ -110,7 +110,7 @@ def test_a_busy_range_says_where_its_bytes_go():
     assert pair.controller.busy == set()
 
 
-def test_what_was_missed_is_told_again():
+def test_lost_report_triggers_a_full_resend():
     pair = Pair()
     pair.led = {1: Replica(), 2: Replica()}
     pair.turn()
@@ -125,7 +125,7 @@ def test_what_was_missed_is_told_again():
     assert pair.rate(2) is None, "it leads that no more, and said so in the note that was lost"
 
 
-def test_silence_is_no_load_at_all():
+def test_load_becomes_unknown_when_node_stops_reporting():
     pair = Pair()
     pair.led = {1: Replica()}
     pair.turn()
@@ -137,7 +137,7 @@ def test_silence_is_no_load_at_all():
     assert pair.controller.of(1, 2) is None, "another node has said nothing"
 
 
-def test_another_controller_and_another_life_begin_anew():
+def test_loads_are_reset_by_new_controller_or_node_restart():
     pair = Pair()
     pair.led = {1: Replica()}
     pair.turn()
@@ -154,7 +154,7 @@ def test_another_controller_and_another_life_begin_anew():
     assert pair.rate(2) == 0
 
 
-def test_a_note_of_a_life_that_is_not_known_counts_only_if_it_has_all():
+def test_partial_report_is_refused_from_unknown_incarnation_or_after_a_gap():
     controller = Loads(lambda: 0, lambda: 0)
     assert not controller.apply(1, LoadReport(7, 5, INTERVAL_MS, False, {1: Load(1)}, ()))
     assert controller.of(1, 1) is None
@@ -179,11 +179,11 @@ AT_REST = RangeRecord("t", b"", 0, 2, (0, 1, 2), 0)
         (replace(AT_REST, becomes=((9, 0, 2),), retired=True), (), "t 0-2 is being changed"),
     ],
 )
-def test_nothing_is_changed_beside_anything_else(record, away, said):
+def test_automatic_changes_wait_for_down_nodes_and_other_changes(record, away, said):
     assert held_back([AT_REST, record], away) == said
 
 
-def test_a_topic_keeps_a_range_for_each_node_and_merges_move_no_data():
+def test_merge_respects_min_ranges_and_requires_the_same_nodes():
     def cold(first, last, nodes=(0, 1, 2)):
         return RangeLoad(first, last, 0.0, 1.0, 0, {}, frozenset(nodes))
 

@@ -1,4 +1,4 @@
-"""What a replica makes of transactions by its log and the metadata, when one of the two is ahead of the other."""
+"""How a replica derives transaction outcomes from its log and the metadata when one is ahead of the other."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from txn.store import Change
 from txn.transaction import State
 
 FIRST = first_segment(20)
-"""Of a range's segments."""
+"""The id of the first segment of the range under test."""
 
 
 class View:
-    """Records by their keys."""
+    """A fake metadata store."""
 
     def __init__(self):
         self.records = {}
@@ -35,7 +35,7 @@ class View:
 
 
 class Place:
-    """A partition of a replica whose segments begin at these offsets."""
+    """A fake partition whose segments start at the given offsets."""
 
     index = 0
     log_start_offset = 0
@@ -77,19 +77,19 @@ def seq(term, number=1):
 
 
 def ahead():
-    """The metadata know of a segment, and of a coordinator, that came after what this replica has."""
+    """Return `Outcomes` whose metadata has a later segment and a later coordinator term than the replica's log."""
     view = View()
     view.put(keys.NODE, {RECOVERED_TERM: 3})
     view.put(keys.resolved(FIRST + 1), {0: 30})
     view.put(keys.aborted(FIRST + 1, 0, 20), [22, 5])
-    # Of the range after this one, which is none of its business.
+    # These records belong to the next range and must be ignored.
     view.put(keys.resolved(first_segment(21)), {0: 90})
     view.put(keys.aborted(first_segment(21), 0, 8), [8, 4])
     return Outcomes(lambda: view, lambda key: None)
 
 
-def test_what_is_settled_further_on_in_the_log_than_this_replica_is_committed():
-    """Its header is gone, and the coordinator of its term, too: without the record it would count as aborted."""
+def test_batch_resolved_in_a_later_segment_is_committed():
+    """The batch has no header and an old coordinator term, so without the `/resolved` record it would be aborted."""
     outcomes = ahead()
     place = Place(0)
     assert outcomes.resolved(place) == 30
@@ -98,7 +98,7 @@ def test_what_is_settled_further_on_in_the_log_than_this_replica_is_committed():
     assert place.last_stable_offset == place.end_offset
 
 
-def test_what_was_aborted_further_on_is_known_when_it_comes():
+def test_abort_recorded_for_a_later_segment_applies_when_the_batch_arrives():
     outcomes = ahead()
     place = Place(0)
     outcomes.committed(place, batch(8, 8, (4, 0, seq(1))))
@@ -110,7 +110,7 @@ def test_what_was_aborted_further_on_is_known_when_it_comes():
     assert not place.transactions.is_aborted(4, 23)
 
 
-def test_what_comes_after_its_header_has_gone_is_decided_when_that_is_on_record():
+def test_batch_without_header_is_decided_once_its_offset_is_resolved():
     view = View()
     view.put(keys.NODE, {RECOVERED_TERM: 1})
     outcomes = Outcomes(lambda: view, lambda key: None)
@@ -129,8 +129,8 @@ def test_what_comes_after_its_header_has_gone_is_decided_when_that_is_on_record(
     assert place.last_stable_offset == place.end_offset
 
 
-def test_where_an_aborted_transaction_wrote_is_known_until_its_header_is_gone():
-    """A leader that took over may hear of the abort before it is asked what was written."""
+def test_writes_of_aborted_transaction_are_kept_until_its_header_is_deleted():
+    """A new leader may learn of the abort before the coordinator asks it for the transaction's writes."""
     view = View()
     view.put(keys.NODE, {RECOVERED_TERM: 3})
     outcomes = Outcomes(lambda: view, lambda key: None)
@@ -140,7 +140,7 @@ def test_where_an_aborted_transaction_wrote_is_known_until_its_header_is_gone():
     view.put(keys.txn(before), {"state": State.OPEN.value})
     for first in (2, 12):
         outcomes.committed(place, batch(first, first + 1, before))
-    # By a note, ahead of the record.
+    # The abort arrives in a peer message, before the metadata record.
     outcomes.decide(before, aborted=True)
     view.put(keys.txn(before), {"state": State.ABORTED.value})
     view.put(keys.txn(after), {"state": State.ABORTED.value})
@@ -158,8 +158,8 @@ def test_where_an_aborted_transaction_wrote_is_known_until_its_header_is_gone():
     assert not outcomes._aborted
 
 
-def test_transactions_that_end_in_the_same_segments_are_aborted_each_under_its_own_name():
-    """The records of aborted ranges are told apart by their segment and first offset."""
+def test_aborted_transactions_in_the_same_segments_get_distinct_records():
+    """The key of an `/aborted` record includes the segment and the first offset."""
     view = View()
     outcomes = Outcomes(lambda: view, lambda key: None)
     place = Place(0, 10)
@@ -178,7 +178,7 @@ def test_transactions_that_end_in_the_same_segments_are_aborted_each_under_its_o
     for key, value in named.items():
         view.put(key, value)
     view.put(keys.resolved(FIRST + 1), {0: 20})
-    # As another replica learns it from the records alone, when the headers are gone.
+    # After the headers are deleted, another replica derives the same outcomes from these records alone.
     for key in (one, other):
         del view.records[keys.txn(key)]
     learning = Outcomes(lambda: view, lambda key: None)
@@ -188,8 +188,8 @@ def test_transactions_that_end_in_the_same_segments_are_aborted_each_under_its_o
         assert again.transactions.is_aborted(key[0], first)
 
 
-def test_what_is_wholly_below_the_log_start_holds_no_reader_back():
-    """Its header is gone, and so is the record of what was resolved: nothing else would ever decide it."""
+def test_transaction_below_log_start_does_not_hold_back_last_stable_offset():
+    """Its header and its `/resolved` record are both deleted, so nothing else would ever decide it."""
     outcomes = Outcomes(View, lambda key: None)
     place = Place(0)
     outcomes.committed(place, batch(2, 5, (4, 0, seq(1))))

@@ -1,4 +1,4 @@
-"""The pure parts of nodes whose ranges have groups of their own: founding, leaders, assignment."""
+"""Cluster components that do no I/O: cluster bootstrap, leader tracking and range assignment."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def tell(source, target):
     return target.apply_state(source.node_id, state.founders, state.directory_ids)
 
 
-def test_a_cluster_is_founded_when_all_its_nodes_have_met():
+def test_bootstrap_completes_when_all_founders_have_exchanged_directory_ids():
     one, two, three = founding(1, 10), founding(2, 20), founding(3, 30)
     assert tell(two, one)
     assert not one.is_done
@@ -32,14 +32,14 @@ def test_a_cluster_is_founded_when_all_its_nodes_have_met():
     assert tell(three, one)
     assert one.is_done
     assert ClusterBootstrap.unpacked(1, one.packed()).directory_ids == {1: 10, 2: 20, 3: 30}
-    # A founder tells a node that has not met all of them yet: its own number is right, and only its own is new.
+    # A node learns only the sender's directory id from a message, even if the sender knows all of them.
     assert tell(one, two)
     assert not two.is_done
     assert tell(three, two)
     assert two.directory_ids == one.directory_ids
 
 
-def test_a_node_with_another_folder_than_it_began_with_is_found_out():
+def test_node_with_replaced_data_directory_is_detected():
     one = founding(1, 10)
     tell(founding(2, 20), one)
     tell(founding(3, 30), one)
@@ -50,14 +50,14 @@ def test_a_node_with_another_folder_than_it_began_with_is_found_out():
         tell(one, again)
 
 
-def test_a_folder_that_is_lost_before_all_have_met_is_no_matter_but_to_itself():
+def test_data_directory_may_be_replaced_before_bootstrap_completes():
     one = founding(1, 10)
     tell(founding(2, 20), one)
     assert tell(founding(2, 21), one)
     assert one.directory_ids == {1: 10, 2: 21}
 
 
-def test_nodes_that_were_told_of_other_peers_are_no_part_of_it():
+def test_bootstrap_ignores_non_founders_and_different_peer_lists():
     one = founding(1, 10)
     assert not one.apply_state(2, (1, 2), {2: 20})
     assert not one.apply_state(4, PEERS, {4: 40})
@@ -68,7 +68,7 @@ def status(leader, term, since_ms=0):
     return LeaderStatus(leader, term, (1, 2, 3), (1, 2), since_ms)
 
 
-def test_the_latest_term_says_who_leads():
+def test_leader_report_with_highest_term_wins():
     leaders = Leaders()
     assert leaders.apply_all(1, {16: status(1, 3), 17: status(1, 1)}) == {16, 17}
     assert leaders.apply_all(1, {16: status(1, 3), 17: status(1, 1)}) == set()
@@ -79,7 +79,7 @@ def test_the_latest_term_says_who_leads():
     assert (leaders.get(16).leader, leaders.get(16).term) == (2, 4)
     assert leaders.apply_all(1, {}) == {17}
     assert leaders.get(17) is None
-    # Of others a node may know more, and never takes anything back.
+    # A node can report other nodes' leadership but cannot withdraw it.
     assert leaders.apply_all(3, {17: status(2, 5), 16: status(2, 4)}) == {17}
     assert leaders.apply_all(3, {}) == set()
     assert leaders.apply_all(2, {17: status(2, 5, since_ms=7), 16: status(2, 4)}) == {17}
@@ -88,7 +88,7 @@ def test_the_latest_term_says_who_leads():
     assert leaders.get(17) is None
 
 
-def test_what_is_told_of_some_takes_nothing_from_the_others():
+def test_incremental_leader_changes_leave_other_groups_unchanged():
     leaders = Leaders()
     leaders.apply_all(1, {16: status(1, 3), 17: status(1, 1)})
     assert leaders.apply_changes(1, {18: status(1, 1)}, []) == {18}
@@ -99,7 +99,7 @@ def test_what_is_told_of_some_takes_nothing_from_the_others():
     assert [leaders.get(group).leader for group in (17, 18)] == [2, 1]
 
 
-def test_partitions_are_split_into_ranges_that_follow_each_other():
+def test_partitions_are_split_into_even_contiguous_ranges():
     for first in (0, 7):
         for count in range(1, 12):
             for ranges in range(1, 5):
@@ -117,7 +117,7 @@ def test_leaders_of_new_ranges_are_spread_over_the_nodes():
     placed = assign(nodes, {}, {}, split_evenly(0, 6, 3), 3)
     assert sorted(one[0] for one in placed) == [1, 2, 3]
     there = {16: RangeRecord("t", b"", 0, 0, (1, 2, 3), 0), 17: RangeRecord("t", b"", 1, 1, (1, 2, 3), 0)}
-    # By who leads now, where that is known, not by who was meant to.
+    # The current leader counts if it is known. Otherwise the preferred leader counts.
     assert assign(nodes, there, {16: 3, 17: 2}, [(2, 2)], 3)[0][0] == 1
     assert assign(nodes, there, {}, [(2, 2)], 3)[0][0] in (2, 3)
     with pytest.raises(KafkaError) as refused:
@@ -125,7 +125,7 @@ def test_leaders_of_new_ranges_are_spread_over_the_nodes():
     assert refused.value.code is ErrorCode.invalid_replication_factor
 
 
-def test_a_replication_factor_is_at_most_the_number_of_nodes():
+def test_replication_factor_is_limited_to_node_count():
     assert replication_factor(-1, 3, 5) == 3
     assert replication_factor(-1, 5, 3) == 3
     assert replication_factor(2, 3, 3) == 2

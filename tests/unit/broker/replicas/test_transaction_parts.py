@@ -14,7 +14,7 @@ from txn.transaction import SegmentWrite, State, Transaction
 
 
 class Place:
-    """A partition."""
+    """A fake partition."""
 
     index = 0
 
@@ -33,8 +33,8 @@ class Store:
         self.deleted += [op.key for op in ops if isinstance(op, Delete)]
 
 
-def test_a_report_from_before_an_abort_says_nothing_of_what_it_wrote():
-    """That nothing is above the limit was true then. Without its header the batches would be open for ever."""
+def test_report_requested_before_abort_does_not_resolve_the_transaction():
+    """Its batches may have arrived after the report. If its header were deleted, they would stay open forever."""
     scheduler, store = SimScheduler(), Store()
     partition = Place()
     topics = SimpleNamespace(ranges={}, group_of=lambda _: 7, partitions_of=lambda _: {0: partition})
@@ -54,15 +54,15 @@ def test_a_report_from_before_an_abort_says_nothing_of_what_it_wrote():
     asked.pop()(OutcomesResponse([PartitionOutcomes(0, 5, True, [(70, 5)], [(70, 0, 4, 1)])]))
     assert len(store.deleted) == 1
     scheduler.advance(PASS_DELAY_MS)
-    # Asked after its end: what is above the limit can never come.
+    # This report was requested after the abort, so writes above the limit were lost and cannot appear later.
     asked.pop()(OutcomesResponse([PartitionOutcomes(0, 5, True, [], [])]))
     assert len(store.deleted) == 2
     scheduler.advance(PASS_DELAY_MS)
     assert not asked
 
 
-def test_a_report_tells_two_aborted_transactions_apart_where_a_segment_begins():
-    """One reaches over from the segment before, another begins where the segment does: each is a record of its own."""
+def test_report_distinguishes_aborted_transactions_at_a_segment_boundary():
+    """One continues from the previous segment and the other starts at the boundary. Each needs its own record."""
     transactions = PartitionTransactions()
     transactions.add_aborted(1, 2, 7)
     transactions.add_aborted(4, 5, 5)
@@ -80,5 +80,5 @@ def test_a_report_tells_two_aborted_transactions_apart_where_a_segment_begins():
     index, limit, is_all, segments, ranges = reports._of(partition)
     assert (index, limit, is_all) == (0, 9, True)
     assert sorted(ranges) == [(70, 2, 4, 1), (71, 2, 7, 1), (71, 5, 5, 4)]
-    # Each segment says so by itself: a replica that is behind may have the first one alone.
+    # The limit is reported per segment, because a lagging replica may have only the first one.
     assert segments == [(70, 5), (71, 9)]

@@ -1,4 +1,4 @@
-"""What is refused before nodes come and go, what is said, and how progress is told."""
+"""Adding and removing nodes: validation, fault tolerance warnings and progress messages."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ def group(*voters):
         ),
     ],
 )
-def test_what_is_refused_of_a_node_that_would_come(request_, nodes, error, said):
+def test_invalid_node_addition_is_refused(request_, nodes, error, said):
     with pytest.raises(KafkaError, match=said) as refused:
         check_add(request_, nodes, group(1, 2, 3))
     assert refused.value.code is error
 
 
-def test_an_even_number_is_said_to_be_no_better():
+def test_membership_change_reports_resulting_fault_tolerance():
     add, remove = Add(node=4, peer="h:1"), Remove(node=3)
     assert (
         "4-node cluster tolerates 1 node failure, the same as a 3-node"
@@ -55,7 +55,7 @@ def test_an_even_number_is_said_to_be_no_better():
     assert check_remove(remove, UP, group(1, 3), []) == ("a 1-node cluster tolerates no node failure",)
 
 
-def test_what_is_refused_of_a_node_that_would_go():
+def test_unsafe_node_removal_is_refused():
     with pytest.raises(KafkaError, match="node 1 is the last one"):
         check_remove(Remove(node=1), UP, group(1), [])
     with pytest.raises(KafkaError, match=r"\(1, 3\) must be up, but 3 is down: start or remove it first"):
@@ -80,7 +80,7 @@ def seen(*nodes, voters=(1, 2, 3), learners=(), leader=1, lag=None, joining=None
     )
 
 
-def test_the_stages_of_coming_and_going():
+def test_progress_messages_for_joining_and_leaving_nodes():
     assert coming_in(4, seen(1, 2, 3)) == ("node 4 was removed before it joined", True)
     assert "--peers 4@n4:1," in coming_in(4, seen(1, 2, 3, 4)).said
     learner = coming_in(4, seen(1, 2, 3, 4, learners=(4,), lag={4: 1234}))

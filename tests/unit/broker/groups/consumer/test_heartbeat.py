@@ -327,7 +327,7 @@ def test_unused_patterns_are_dropped() -> None:
 # -- pacing
 
 
-def test_heartbeat_interval_grows_with_group_size() -> None:
+def test_heartbeat_interval_grows_with_total_member_count() -> None:
     world = ConsumerWorld(heartbeat_interval_ms=3_000)
     anna = world.consumer("anna")
     assert anna.join().answer.heartbeat_interval_ms == 500
