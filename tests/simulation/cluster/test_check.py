@@ -1,4 +1,4 @@
-"""What `sealog check` says of a node's folder besides its segments, and what `sealog dump` takes from it."""
+"""Tests of what `sealog check` reports about a node's data directory, apart from its segments."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def damage(disk):
 
 
 def stopped(seed=1, **config):
-    """The folder of a node that has lost its power, with some ranges."""
+    """Return a cluster with some ranges, and the disk of its node 0 after a power cut."""
     cluster = SimRanges(seed, **config)
     cluster.create_topic("t", 6)
     written(cluster, "t", 6)
@@ -37,7 +37,7 @@ def stopped(seed=1, **config):
     return cluster, cluster.disks[0].crash(seed)
 
 
-def test_a_sound_folder_is_sound():
+def test_healthy_data_directory_passes():
     _, disk = stopped()
     assert not damage(disk)
     assert [one.status for one in findings(disk)] == ["ok", "ok"]
@@ -45,8 +45,8 @@ def test_a_sound_folder_is_sound():
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_what_a_power_cut_leaves_is_no_damage(seed):
-    """At any moment: leaders change, ranges move, transactions are under way."""
+def test_power_cut_is_not_reported_as_damage(seed):
+    """The power is cut during elections, replica moves and transactions."""
     cluster = SimRanges(seed, snapshot_log_bytes=20_000)
     rng = random.Random(seed)
     cluster.create_topic("t", 6)
@@ -72,12 +72,12 @@ def test_what_a_power_cut_leaves_is_no_damage(seed):
     take_turns(cluster.rng, transactors, 25)
 
 
-def test_damage_is_named():
+def test_each_kind_of_damage_is_reported():
     cluster = SimRanges(3)
     cluster.create_topic("t", 6)
     written(cluster, "t", 6, count=60)
     for _ in range(2):
-        # Terms of the metadata and of ranges, and the note of what is durable of their log.
+        # Force elections, so that terms rise and the metadata log records a durable watermark.
         cluster.cut_power(cluster.controller().node_id)
         cluster.advance(2000)
         cluster.heal()
@@ -107,7 +107,7 @@ def test_damage_is_named():
 
 
 def _promise(disk, group):
-    """Less than it has."""
+    """Overwrite the group's hard state with a term lower than the one in its log."""
     places = HardStateTable(disk, SimScheduler(), HARD_STATES)
     places.recover(
         group, places.since(group), HardState(0, None) if group == METADATA_GROUP else HardState(0, 1)
@@ -116,7 +116,7 @@ def _promise(disk, group):
     places.close()
 
 
-def test_a_damaged_snapshot_is_named():
+def test_damaged_snapshot_is_reported():
     cluster = SimRanges(2, snapshot_log_bytes=2000)
     for number in range(12):
         cluster.create_topic(f"t{number}", 2)

@@ -1,6 +1,6 @@
-"""Compacted topics on ranges with groups of their own: every replica by itself, and what readers see of any of them.
+"""Tests of compacted topics on the simulated cluster, where each replica compacts independently.
 
-SEALOG_COMPACTION_SEEDS: how many seeds of faults, 6 by default. Faults that are planted: `compaction_mutants.py`.
+SEALOG_COMPACTION_SEEDS sets the number of random-fault seeds.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ SEEDS = range(campaign_size("SEALOG_COMPACTION_SEEDS", 3, soak=6))
 
 
 def world(seed, **settings):
-    """A topic of one partition, and who writes to it."""
+    """Return a cluster with a one-partition topic, and a writer for it."""
     cluster = SimRanges(seed, **SMALL)
     settings = {**SETTINGS, **settings}
     assert cluster.create_topic("t", 1, **settings).error_code is ErrorCode.none
@@ -55,7 +55,7 @@ def hosted_at(cluster):
 
 
 def rewritten(cluster, node):
-    """How many of its segments compaction has written."""
+    """Return how many of the node's segments compaction has rewritten."""
     return sum(one.header.generation > 0 for one in hosted_at(cluster)[node].replica.segments)
 
 
@@ -74,7 +74,7 @@ def check(cluster, writer):
         assert last_of(shown(partition)) == expected(writer), f"node {node}"
 
 
-def test_every_replica_keeps_the_last_value_of_each_key_and_lets_go_of_the_rest():
+def test_every_replica_keeps_the_last_value_of_each_key():
     cluster, writer = world(1)
     write(writer, 120)
     cluster.whole()
@@ -91,7 +91,7 @@ def test_every_replica_keeps_the_last_value_of_each_key_and_lets_go_of_the_rest(
         assert len(names) == len(replica.segments)
     check(cluster, writer)
     assert epochs.count(epochs[0]) == 3
-    # By any node that leads, and after a start.
+    # The result survives a restart, whichever node becomes leader.
     for node in cluster.names:
         cluster.cut_power(node)
     cluster.heal()
@@ -101,7 +101,7 @@ def test_every_replica_keeps_the_last_value_of_each_key_and_lets_go_of_the_rest(
     check(cluster, writer)
 
 
-def test_a_topic_that_is_not_compacted_is_left_alone():
+def test_topic_with_delete_policy_is_not_compacted():
     cluster, writer = world(2, cleanup_policy="delete")
     write(writer, 60)
     cluster.advance(3000)
@@ -126,14 +126,14 @@ def test_records_without_keys_are_refused():
     assert answer.responses[0].partition_responses[0].error_code is ErrorCode.invalid_record
 
 
-def test_a_node_that_was_away_gets_what_was_left_and_marks_of_deletion_do_not_come_back():
+def test_lagging_node_fetches_compacted_segments_and_deleted_keys_stay_deleted():
     cluster, writer = world(4)
     write(writer, 20)
     cluster.whole()
     away = next(node for node in cluster.names if node != cluster.leader("t", 0)[0])
     cluster.cut_power(away)
     write(writer, 150)
-    # Marks are gone for good where they were seen.
+    # Let the tombstones expire on the running nodes.
     cluster.advance(10_000)
     others = [node for node in cluster.names if node != away]
     assert all(rewritten(cluster, node) > 3 for node in others)
@@ -150,7 +150,7 @@ def test_a_node_that_was_away_gets_what_was_left_and_marks_of_deletion_do_not_co
     check(cluster, writer)
 
 
-def test_a_leader_leaves_alone_what_a_follower_that_answers_has_not_got():
+def test_leader_does_not_compact_entries_that_a_live_follower_needs():
     cluster, writer = world(5)
     write(writer, 3)
     cluster.whole()
@@ -181,7 +181,7 @@ def test_a_leader_leaves_alone_what_a_follower_that_answers_has_not_got():
     assert rewritten(cluster, leader) > 1
 
 
-def test_segments_that_are_being_fetched_are_left_alone():
+def test_segments_are_not_compacted_while_a_peer_fetches_them():
     cluster, writer = world(6)
     write(writer, 60)
     cluster.whole()
@@ -199,7 +199,7 @@ def test_segments_that_are_being_fetched_are_left_alone():
     assert rewritten(cluster, leader) > before
 
 
-def test_small_segments_that_are_compacted_become_one_and_then_there_is_rest():
+def test_small_compacted_segments_are_joined_and_compaction_then_stops():
     cluster, writer = world(8, segment_bytes=1 << 16, segment_ms=1000, delete_retention_ms=10)
     for _ in range(10):
         write(writer, 5)
@@ -225,8 +225,8 @@ def test_small_segments_that_are_compacted_become_one_and_then_there_is_rest():
     check(cluster, writer)
 
 
-def test_it_keeps_what_a_broker_on_its_own_keeps_of_the_same_input():
-    """When all of it is sealed and compacted: the same records at the same offsets."""
+def test_cluster_keeps_the_same_records_as_a_single_broker():
+    """Once everything is sealed and compacted, both hold the same records at the same offsets."""
     seal = {"segment_ms": 20_000, "delete_retention_ms": 10**9}
     cluster, writer = world(7, **seal)
     write(writer, 100)
@@ -245,17 +245,17 @@ def test_it_keeps_what_a_broker_on_its_own_keeps_of_the_same_input():
     kept = shown(place)
     assert len(kept) < 20
     for _, partition in partitions_at(cluster, 0):
-        # Of a segment's last batch the offset stays, and where segments end is not the same.
+        # The records match although the segment boundaries differ.
         assert shown(partition) == kept
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_the_last_values_stay_under_faults(seed):
+def test_last_values_survive_random_faults(seed):
     assert run(seed).records
 
 
-def test_most_runs_are_about_compaction():
-    """Now and then two nodes of three are away for nearly all of one."""
+def test_random_runs_exercise_compaction():
+    """Counts are summed over several seeds, because a single run may lack a quorum for most of its time."""
     counts = [run(seed) for seed in (0, 1, 2)]
     assert sum(one.rewritten for one in counts) > 30
     assert sum(one.gone for one in counts) > 300
@@ -267,5 +267,5 @@ def test_most_runs_are_about_compaction():
     [pytest.param(one, marks=[pytest.mark.soak] if one.slow else []) for one in PLANTED],
     ids=lambda one: one.mutant.__name__,
 )
-def test_a_planted_fault_is_found(planted):
+def test_planted_fault_is_detected(planted):
     must_be_found(run, planted.mutant, planted.first_seed, WITHIN)

@@ -1,6 +1,6 @@
-"""Compacted topics whose ranges are split and merged: what came before a range goes on being compacted in it.
+"""Tests of compaction across splits and merges: a range keeps compacting the segments that it inherited.
 
-SEALOG_COMPACTION_SEEDS: how many seeds of faults, 6 by default.
+SEALOG_COMPACTION_SEEDS sets the number of random-fault seeds.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def split(cluster, *at):
 
 
 def asked(cluster, what, **fields):
-    """Again where the metadata's leader moves in that moment."""
+    """Send a layout request, retrying in case the controller changes at that moment."""
     for _ in range(3):
         cluster.controller()
         answer = layout(cluster, what, "t", **fields)
@@ -74,7 +74,7 @@ def asked(cluster, what, **fields):
 
 
 def settled(cluster, count):
-    """Only so many ranges are on record, and every node has its replicas of them."""
+    """Wait until the metadata lists exactly `count` ranges and every node has opened its replicas of them."""
 
     def is_so(member):
         hosted = member.replica_manager.hosted
@@ -97,7 +97,7 @@ def expected(writer):
 
 
 def check(cluster, writers):
-    """Every node shows the last value of every key, and nothing that was deleted."""
+    """Check that every node serves the last value of every key, and no deleted key."""
     cluster.run_until(lambda: all(one.topics.get("t") is not None for one in cluster.members.values()))
     cluster.whole()
     for writer in writers:
@@ -113,7 +113,7 @@ def rewritten(replica, *, own):
 
 
 def is_known(cluster):
-    """All replicas have looked at all that is sealed."""
+    """Check that compaction has scanned every sealed segment with data on every replica."""
     for node in cluster.names:
         for replica in replicas(cluster, node):
             sealed = [one for one in replica.segments if one.state == "SEALED" and one.runs]
@@ -134,7 +134,7 @@ def until_a_key_is_deleted(writers):
             writer.step()
 
 
-def test_what_came_before_is_compacted_in_the_range_that_a_split_began():
+def test_inherited_segments_are_compacted_after_a_split():
     cluster, writers = world(1, segment_ms=1000)
     write(writers, 40)
     merge(cluster, 2)
@@ -154,7 +154,7 @@ def test_what_came_before_is_compacted_in_the_range_that_a_split_began():
                     assert set(one.indexes) <= set(range(replica.first, replica.last + 1))
             (writer,) = [one for one in writers if one.partition == replica.first]
             kept = shown(cluster.members[node].topics.get("t").partitions[replica.first])
-            # Of the newest ones, which are not sealed yet, there may be more than one.
+            # The active segment may still hold several values of a key.
             active = replica.active.indexes.get(replica.first)
             begin = active.start_offset if active is not None else len(writer.acked)
             sealed = [key for offset, key, _ in kept if offset < begin]
@@ -164,7 +164,7 @@ def test_what_came_before_is_compacted_in_the_range_that_a_split_began():
     check(cluster, writers)
 
 
-def test_ranges_merge_that_have_written_what_they_share_anew_and_part_again():
+def test_ranges_merge_and_split_again_after_each_compacted_a_shared_segment():
     cluster, writers = world(3, partitions=3, segment_ms=1000)
     write(writers, 30)
     merge(cluster, 3)
@@ -192,8 +192,8 @@ def test_ranges_merge_that_have_written_what_they_share_anew_and_part_again():
     check(cluster, writers)
 
 
-def test_a_part_of_a_segment_goes_by_its_own_age():
-    """Of one segment two ranges have made files of their own; in one range again, each part is as old as it is."""
+def test_each_part_of_a_segment_expires_by_its_own_age():
+    """Two ranges each rewrite their part of a shared segment. After they merge, the parts expire separately."""
     cluster, writers = world(9, cleanup_policy="compact,delete", retention_ms=60_000)
     merge(cluster, 2)
     began_ms = cluster.scheduler.now_ms()
@@ -221,7 +221,7 @@ def test_a_part_of_a_segment_goes_by_its_own_age():
 
 
 def deleted_while_one_was_away(seed):
-    """The others know no more that a key was there, nor that it was deleted; it has a value in what came before."""
+    """A key is deleted, and its tombstone expires, while a node with an inherited value of that key is down."""
     cluster, writers = world(seed, segment_ms=1000)
     write(writers, 30)
     merge(cluster, 2)
@@ -264,7 +264,7 @@ def open_beside(seed):
 
 
 def transactions_in_a_joined_segment(seed):
-    """They were settled when theirs was a segment of its own, and none came after them."""
+    """The transactions are resolved before their segment is joined with others, and none follows them."""
     cluster, (writer,) = world(
         seed, partitions=1, segment_bytes=1 << 16, segment_ms=1000, delete_retention_ms=10
     )
@@ -290,7 +290,7 @@ def transactions_in_a_joined_segment(seed):
 
 
 def holding(cluster, offset):
-    """How many segments that one stands for, on each node, in which this offset of partition 0 is."""
+    """Return, for each node, how many original segments make up the file that holds `offset` of partition 0."""
     found = []
     for node in cluster.names:
         (replica,) = replicas(cluster, node)
@@ -299,8 +299,8 @@ def holding(cluster, offset):
     return found
 
 
-def test_segments_are_joined_when_their_outcomes_are_on_record():
-    """Until then the record of one may come under the name of a joined segment, which others have as several."""
+def test_segments_are_joined_only_after_their_outcomes_are_recorded():
+    """Otherwise an outcome could be recorded under the id of a joined segment that other replicas hold as several."""
     small = {"segment_bytes": 1 << 16, "segment_ms": 1000, "delete_retention_ms": 10}
     cluster, (writer,) = world(11, partitions=1, **small)
     transactor = KeyedTransactor(cluster, "x", "t", [0], 2)
@@ -325,7 +325,7 @@ SCENES = [deleted_while_one_was_away, open_beside, transactions_in_a_joined_segm
 
 @pytest.mark.parametrize("scene", SCENES, ids=lambda one: one.__name__)
 @pytest.mark.parametrize("seed", range(3))
-def test_a_scene(scene, seed):
+def test_scenario_passes_without_a_planted_fault(scene, seed):
     scene(seed)
 
 
@@ -337,16 +337,16 @@ def test_a_scene(scene, seed):
     ],
     ids=lambda one: one.__name__,
 )
-def test_a_planted_fault_is_found_in_a_scene(scene, mutant):
+def test_planted_fault_is_detected_by_its_scenario(scene, mutant):
     must_be_found(scene, mutant, 0, 10)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_the_last_values_stay_under_faults_beside_changes_of_ranges(seed):
+def test_last_values_survive_random_faults_during_splits_and_merges(seed):
     assert run_with_reshapes(seed).records
 
 
-def test_most_runs_are_about_what_came_before():
+def test_random_runs_exercise_inherited_segments():
     counts = [run_with_reshapes(seed) for seed in range(3, 8)]
     assert sum(one.reshapes for one in counts) > 40
     assert sum(one.before for one in counts) > 40
@@ -355,5 +355,5 @@ def test_most_runs_are_about_what_came_before():
 
 
 @pytest.mark.parametrize("planted", PLANTED_BESIDE_RESHAPES, ids=lambda one: one.mutant.__name__)
-def test_a_planted_fault_is_found(planted):
+def test_planted_fault_is_detected(planted):
     must_be_found(run_with_reshapes, planted.mutant, planted.first_seed, WITHIN)

@@ -1,4 +1,4 @@
-"""Nodes that lead no more and have not noticed yet: nothing may rest on their word. In virtual time."""
+"""Tests that nothing relies on the answers of a leader that has been deposed and does not know it yet."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class Scene:
         self.end(values, commit=False)
 
     def commit_at(self, node):
-        """The answer to one EndTxn of the first protocol, if one comes."""
+        """Send one transactions v1 commit to `node`. Return the response, or None if none arrives."""
         producer = self.producer
         return producer.ask(
             ApiKey.END_TXN,
@@ -84,8 +84,10 @@ class Scene:
 
     @contextlib.contextmanager
     def unaware(self, node, group):
-        """Another node leads the group, and this one hears nothing of that, nor do its timers tell it: as in the first
-        turn after a pause."""
+        """Keep `node` believing that it leads `group` while another node is elected, and yield the new leader.
+
+        The node gets no messages or timer ticks for that group, as if it had just resumed from a pause.
+        """
         cluster = self.cluster
         groups = {number: member.host.groups[group] for number, member in cluster.members.items()}
         with (
@@ -144,8 +146,8 @@ def is_question(message):
 
 
 @pytest.mark.parametrize("protocol", [1, 2])
-def test_a_coordinator_that_has_handed_over_lets_nothing_in(protocol):
-    """A leader's question comes in one turn with the successor's request for a vote, and behind it."""
+def test_write_verified_during_a_coordinator_transfer_is_part_of_the_commit(protocol):
+    """A range leader's request reaches the old coordinator right after the successor's vote request."""
     scene = Scene(protocol)
     cluster, producer = scene.cluster, scene.producer
     scene.write({scene.beside: b"second"})
@@ -172,13 +174,13 @@ def test_a_coordinator_that_has_handed_over_lets_nothing_in(protocol):
     scene.end({scene.beside: b"second", scene.place: b"second"}, commit=True)
     ops = cluster.controller().metadata.view.scan(keys.TXN_OPS)
     assert {index for _, op in ops for index, _, _ in op.value["writes"]} == {scene.beside, scene.place}
-    # A leader that was not told of the end would take the next transaction's batches for that one's.
+    # A leader that missed the commit would attribute the next transaction's batches to this one.
     cluster.run_until(lambda: not headers(cluster))
     scene.commit({scene.place: b"third"})
     scene.judge()
 
 
-def test_a_deposed_leader_takes_no_batch_under_a_transaction_that_ended_at_its_successor():
+def test_deposed_leader_rejects_writes_after_the_transaction_ended_at_its_successor():
     scene = Scene()
     producer = scene.producer
     scene.write({scene.place: b"aborted"})
@@ -265,8 +267,8 @@ def test_deposed_leader_answers_nothing_from_memory(scenario):
         scenario()
 
 
-def test_a_deposed_coordinator_reports_what_it_could_not_record_itself():
-    """By its own store an abort is on record, which no majority has. It leads the range still."""
+def test_deposed_coordinator_reports_an_abort_that_it_could_not_replicate():
+    """The abort is recorded only in the old coordinator's own store, and that node still leads the range."""
     scene = Scene()
     cluster = scene.cluster
     scene.abort({scene.beside: b"aborted"})
@@ -282,8 +284,8 @@ def test_a_deposed_coordinator_reports_what_it_could_not_record_itself():
     scene.judge()
 
 
-def test_a_deposed_leader_does_not_close_for_whoever_leads():
-    """What a new coordinator asks, which does not know who let a transaction in."""
+def test_deposed_leader_does_not_answer_a_close_request_for_the_current_leader():
+    """A new coordinator sends this request, because it does not know which leader accepted the writes."""
     scene = Scene()
     cluster, answers = scene.cluster, []
     request = CloseRequest((7, 0, 1), scene.group, {scene.place: -1}, False, True)
@@ -296,7 +298,7 @@ def test_a_deposed_leader_does_not_close_for_whoever_leads():
 
 
 def test_producer_keeps_its_sequence_numbers_when_a_leader_fails_during_an_abort():
-    """Under the first protocol its sequences count on, and a gap in them would be its end."""
+    """Under transactions v1 sequence numbers continue across transactions, and a gap is fatal to the producer."""
     scene = Scene()
     cluster = scene.cluster
     scene.write({scene.place: b"aborted"})
@@ -307,8 +309,8 @@ def test_producer_keeps_its_sequence_numbers_when_a_leader_fails_during_an_abort
     scene.judge()
 
 
-def test_an_end_that_waited_at_another_node_does_not_end_the_next_transaction():
-    """The node stood still, and the producer has had its commit from the coordinator itself meanwhile."""
+def test_end_txn_delayed_at_another_node_does_not_end_the_next_transaction():
+    """While the node was paused, the producer may have committed at the coordinator and begun a new transaction."""
     scene = Scene()
     scene.write({scene.place: b"aborted"})
     assert scene.commit_at(scene.third).error_code is ErrorCode.not_coordinator

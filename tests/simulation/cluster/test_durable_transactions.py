@@ -59,7 +59,7 @@ def test_records_and_offsets_survive(failure, protocol):
 
 
 @both_protocols
-def test_the_timeout_stays_in_force_under_a_new_coordinator(protocol):
+def test_timeout_still_applies_under_a_new_coordinator(protocol):
     cluster = world()
     producer = DurableTransactor(cluster, protocol, timeout_ms=61_000)
     producer.aborted.append(prepared(producer))

@@ -214,7 +214,7 @@ def test_write_waits_until_the_coordinator_has_replicated_its_partition():
         assert scenario() is ErrorCode.none
 
 
-def test_surviving_leader_does_not_mix_up_transactions_after_the_metadata_had_a_loss():
+def test_surviving_leader_does_not_mix_up_transactions_after_a_metadata_loss():
     """Under transactions v1 the next transaction has the same epoch as the one that the new coordinator aborted."""
 
     def scenario():
@@ -255,7 +255,7 @@ def test_transaction_aborts_when_a_range_loses_replicated_writes(protocol, write
         scenario()
 
 
-def test_transaction_aborts_when_the_metadata_lose_its_record():
+def test_transaction_aborts_when_the_metadata_group_loses_its_record():
     def scenario():
         scene = Scene(2)
         scene.stall_flushes("raft/metadata")

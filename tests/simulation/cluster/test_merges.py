@@ -1,6 +1,6 @@
-"""Merges of ranges that are on different nodes: the decisions by themselves, and whole clusters in virtual time.
+"""Tests of merging ranges that live on different nodes: the placement decisions, then simulated clusters.
 
-SEALOG_MERGE_SEEDS: how many seeds of faults, 12 by default.
+SEALOG_MERGE_SEEDS sets the number of random-fault seeds.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from wire.errors import ErrorCode
 SEEDS = campaign_size("SEALOG_MERGE_SEEDS", 3, soak=12)
 CHUNK = 3
 
-# The decisions.
+# Placement decisions.
 
 NODES = [NodeView(node) for node in range(5)]
 UP = {0, 1, 2, 3, 4}
@@ -42,7 +42,7 @@ LEFT, RIGHT = one(0, 2, 0, 1, 2), one(3, 5, 2, 3, 4)
 MERGE = MergeRecord(b"", 0, 5, (0, 1, 2))
 
 
-def test_they_come_together_where_the_fewest_bytes_have_to_be_copied():
+def test_merge_chooses_the_nodes_that_need_the_least_copying():
     parents = {7: LEFT, 8: RIGHT}
     assert merges.choose(parents, NODES, {7: 100, 8: 10}.__getitem__) == (0, 1, 2)
     assert merges.choose(parents, NODES, {7: 10, 8: 100}.__getitem__) == (2, 3, 4)
@@ -61,12 +61,12 @@ def test_they_come_together_where_the_fewest_bytes_have_to_be_copied():
         ("up", {7: LEFT, 8: RIGHT}, (0, 1, 2)),
     ],
 )
-def test_where_they_cannot_come_together_others_are_taken(state, parents, home):
+def test_merge_avoids_unsuitable_nodes(state, parents, home):
     nodes = [replace(NODES[0], state=state), *NODES[1:]]
     assert merges.choose(parents, nodes, {7: 100, 8: 10}.__getitem__) == home
 
 
-def test_there_may_be_no_place_at_all():
+def test_merge_fails_when_no_set_of_nodes_is_suitable():
     nodes = [*NODES[:2], replace(NODES[2], state="draining"), *NODES[3:]]
     with pytest.raises(NoPlace, match="node 2 is draining"):
         merges.choose({7: LEFT, 8: RIGHT}, nodes, {7: 1, 8: 1}.__getitem__)
@@ -79,7 +79,9 @@ def moves(record, up=UP, room=4):
 
 
 def steps(record):
-    """All moves of it, as its group carries them out."""
+    """Apply moves until the ranges are on the same nodes. Return N for each added node N, and -N for each removed
+    one.
+    """
     found = []
     while not merges.are_together(MERGE, {7: LEFT, 8: record}):
         (move,) = moves(record)
@@ -94,7 +96,7 @@ def steps(record):
     return found
 
 
-def test_a_new_replica_is_there_before_an_old_one_goes():
+def test_new_replica_is_added_before_an_old_one_is_removed():
     assert steps(RIGHT) == [0, -3, 1, -4]
     assert steps(one(3, 5, 0, 1, 3)) == [2, -3]
     assert steps(one(3, 5, 0, 1)) == [2]
@@ -105,7 +107,7 @@ def test_a_new_replica_is_there_before_an_old_one_goes():
     assert moves(replace(RIGHT, left=(0,))) == [], "until all know that it had left"
 
 
-def test_who_is_away_goes_first_and_what_was_on_its_way_there_is_given_up():
+def test_unreachable_replica_is_removed_first_and_a_move_to_it_is_cancelled():
     four = one(3, 5, 0, 2, 3, 4)
     assert moves(four, up={0, 1, 2, 3}) == [RemoveReplica("t 3-5", 4, "")]
     assert moves(four, up={0, 2}) == [RemoveReplica("t 3-5", 3, "")]
@@ -114,7 +116,7 @@ def test_who_is_away_goes_first_and_what_was_on_its_way_there_is_given_up():
     assert moves(coming, up={1, 2, 3, 4}, room=0) == [RemoveReplica("t 3-5", 0, "")]
 
 
-def test_what_people_read_of_it():
+def test_progress_text_and_record_round_trip():
     parents = {7: LEFT, 8: replace(RIGHT, target=(2, 3, 4, 0))}
     assert merges.progress(MERGE, parents) == (
         "merge of 0-5: replicas move to nodes 0, 1, 2: 0-2 is there; 3-5 on 2, 3, 4, 0 is coming"
@@ -125,7 +127,7 @@ def test_what_people_read_of_it():
     assert MergeRecord.of(MERGE.value()) == MERGE
 
 
-# Clusters.
+# Simulated clusters.
 
 
 def world(seed, nodes=3, factor=2, partitions=3):
@@ -152,7 +154,7 @@ def check(cluster, writers):
 
 
 def records(cluster):
-    """The ranges of the topic as the newest view has them."""
+    """Return the topic's live ranges from the most up-to-date node."""
     member = max(cluster.members.values(), key=lambda one: one.metadata.replicated.applied_lsn)
     return {
         group: record
@@ -171,7 +173,7 @@ def on_record(cluster):
 
 
 def ask(cluster, first, last):
-    """By whoever is the controller; the answer comes into the list."""
+    """Request a merge from the current controller. Return a list that will receive the result."""
     answers = []
     controller = cluster.controller().node.controller
     controller.layouts.merge(controller.topics.get("t"), first, last, answers.append)
@@ -199,7 +201,7 @@ def test_ranges_on_different_nodes_are_merged(nodes, factor, partitions):
 
 
 def fewest_moves(seed):
-    """How often members changed, and how often they had to."""
+    """Run a merge. Return (membership changes made, changes needed, lowest replica count seen)."""
     cluster, writers = world(seed, 5, 3, 6)
     before = records(cluster)
     targets = Counter()
@@ -223,22 +225,22 @@ def fewest_moves(seed):
     return sum(targets.values()), needed, min(least.values())
 
 
-def test_nothing_moves_to_and_fro_and_never_fewer_replicas_than_wanted():
+def test_merge_makes_the_fewest_moves_and_keeps_the_replication_factor():
     made, needed, least = fewest_moves(82)
     assert made == needed > 0
     assert least == 3
 
 
-def test_a_placement_that_moves_them_too_is_found():
+def test_planted_rebalancing_during_a_merge_is_detected():
     with mock.patch.object(Merging, "groups", return_value=()):
         try:
             made, needed, _ = fewest_moves(82)
         except AssertionError:
-            return  # it comes to no end
+            return  # the merge never finishes
         assert made > needed
 
 
-def test_old_replicas_that_go_first_are_found():
+def test_planted_removal_before_addition_is_detected():
     def mutant(merge, record, up):
         for node in record.replicas:
             if node not in merge.nodes and len(record.replicas) > 1:
@@ -266,11 +268,11 @@ def over_a_change_of_controllers(seed):
 
 
 @pytest.mark.parametrize("seed", range(83, 87))
-def test_the_next_controller_goes_on_with_it(seed):
+def test_next_controller_continues_the_merge(seed):
     over_a_change_of_controllers(seed)
 
 
-def test_it_goes_on_when_all_nodes_were_without_power():
+def test_merge_continues_after_a_power_cut_of_all_nodes():
     cluster, writers = world(94, 5, 3, 6)
     ask(cluster, 0, 5)
     cluster.run_until(lambda: any(record.target for record in records(cluster).values()))
@@ -283,7 +285,7 @@ def test_it_goes_on_when_all_nodes_were_without_power():
     assert on_record(cluster) is None
 
 
-def test_it_is_given_up_where_no_replica_comes():
+def test_merge_is_abandoned_when_no_move_progresses():
     with (
         mock.patch.object(merging, "STEP_TIMEOUT_MS", 8000),
         mock.patch.object(ReplicaMoves, "order", return_value=None),
@@ -297,7 +299,7 @@ def test_it_is_given_up_where_no_replica_comes():
     check(cluster, writers)
 
 
-def test_what_only_the_first_controller_knows_is_found():
+def test_planted_merge_known_only_to_the_first_controller_is_detected():
     begin, look, begun = Merging.begin, Merging.reconcile, set()
 
     def begins(self, *more):
@@ -312,7 +314,7 @@ def test_what_only_the_first_controller_knows_is_found():
         over_a_change_of_controllers(83)
 
 
-def test_it_is_given_up_when_a_node_of_it_is_gone_and_nothing_is_lost():
+def test_merge_is_abandoned_without_data_loss_when_a_target_node_dies():
     cluster, writers = world(88, 5, 3, 6)
     before = spans(cluster, "t")
     answers = ask(cluster, 0, 5)
@@ -323,7 +325,7 @@ def test_it_is_given_up_when_a_node_of_it_is_gone_and_nothing_is_lost():
     shown = layout(cluster, "show", "t").progress
     assert any(line.startswith("merge of 0-5: replicas move to nodes") for line in shown), shown
     cluster.run_until(lambda: answers, max_ms=100_000)
-    # Whoever asked was told how far it is, at the latest when it had waited for 30 s, or that it is given up.
+    # The caller gets a timeout with the merge's progress, or learns that the merge was abandoned.
     assert answers[0].code in (ErrorCode.request_timed_out, ErrorCode.invalid_replica_assignment), answers
     cluster.run_until(lambda: on_record(cluster).given_up, max_ms=100_000)
     assert on_record(cluster).given_up == f"node {gone} is away"
@@ -333,7 +335,7 @@ def test_it_is_given_up_when_a_node_of_it_is_gone_and_nothing_is_lost():
     cluster.run_until(lambda: not cluster.controller().view.down_nodes())
     check(cluster, writers)
     write_more(writers, 1)
-    # Placement puts right what was one too many.
+    # Placement removes the surplus replicas.
     cluster.run_until(
         lambda: all(len(one.replicas) == 3 and not one.target for one in records(cluster).values()),
         max_ms=100_000,
@@ -343,7 +345,7 @@ def test_it_is_given_up_when_a_node_of_it_is_gone_and_nothing_is_lost():
     check(cluster, writers)
 
 
-def test_a_merge_that_waits_for_ever_is_found():
+def test_planted_merge_that_waits_forever_is_detected():
     cluster, _ = world(88, 5, 3, 6)
     ask(cluster, 0, 5)
     cluster.run_until(lambda: any(record.target for record in records(cluster).values()))
@@ -355,7 +357,7 @@ def test_a_merge_that_waits_for_ever_is_found():
     cluster.run_until(lambda: on_record(cluster).given_up)
 
 
-def test_a_node_that_is_started_anew_does_not_end_it():
+def test_merge_survives_the_restart_of_a_target_node():
     cluster, writers = world(89, 5, 3, 6)
     answers = ask(cluster, 0, 5)
     cluster.run_until(lambda: any(record.target for record in records(cluster).values()))
@@ -368,7 +370,7 @@ def test_a_node_that_is_started_anew_does_not_end_it():
     check(cluster, writers)
 
 
-def test_a_split_that_says_otherwise_ends_it():
+def test_conflicting_split_cancels_the_merge():
     cluster, writers = world(90, 5, 3, 6)
     before = spans(cluster, "t")
     answers = ask(cluster, 0, 5)
@@ -386,7 +388,7 @@ def test_a_split_that_says_otherwise_ends_it():
     check(cluster, writers)
 
 
-def test_a_drain_ends_it():
+def test_draining_a_target_node_cancels_the_merge():
     cluster, writers = world(91, 5, 3, 6)
     answers = ask(cluster, 0, 5)
     cluster.run_until(lambda: any(record.target for record in records(cluster).values()))
@@ -400,7 +402,7 @@ def test_a_drain_ends_it():
     check(cluster, writers)
 
 
-def test_a_topic_that_is_deleted_takes_it_along():
+def test_deleting_the_topic_cancels_the_merge():
     cluster, _ = world(92, 5, 3, 6)
     answers = ask(cluster, 0, 5)
     cluster.run_until(lambda: any(record.target for record in records(cluster).values()))
@@ -411,7 +413,7 @@ def test_a_topic_that_is_deleted_takes_it_along():
     cluster.run_until(lambda: on_record(cluster) is None)
 
 
-def test_whoever_waits_for_long_is_told_how_far_it_is():
+def test_merge_request_that_times_out_reports_progress():
     with mock.patch.object(split_merge, "TIMEOUT_MS", 300):
         cluster, _ = world(93, 5, 3, 6)
         answer = layout(cluster, "merge", "t", first=0, last=5)
@@ -421,7 +423,7 @@ def test_whoever_waits_for_long_is_told_how_far_it_is():
 
 
 def merge_through_faults(seed):
-    """Five nodes, so that ranges are on different ones; splits that end merges, too."""
+    """Run random splits and merges under faults, on five nodes so that ranges have different replica sets."""
     reshapers, begun = [], Counter()
     begin, give_up = Merging.begin, Merging.give_up
 
@@ -444,7 +446,7 @@ def merge_through_faults(seed):
 
 
 @pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
-def test_transactions_pass_through_merges_over_nodes_under_faults(first):
+def test_transactions_survive_cross_node_merges_under_faults(first):
     counts = add_up(merge_through_faults, range(first, min(first + CHUNK, SEEDS)))
     print(counts)
     assert counts["committed"] > CHUNK
@@ -452,7 +454,7 @@ def test_transactions_pass_through_merges_over_nodes_under_faults(first):
 
 
 def merges_where_they_are():
-    """A range of nodes that have not got all of the parents."""
+    """Planted fault: ranges are merged before their replicas are on the same nodes."""
 
     def mutant(merge, parents):
         return not any(one.target for one in parents.values())
@@ -461,7 +463,7 @@ def merges_where_they_are():
 
 
 def keeps_the_intention():
-    """It is on record still when the ranges are succeeded: they are merged again and again."""
+    """Planted fault: the merge record is not deleted when the merge completes."""
     return mock.patch.object(Merging, "done_ops", return_value=[])
 
 
@@ -481,5 +483,5 @@ def test_merge_scenario_passes_without_a_planted_fault():
 
 
 @pytest.mark.parametrize("mutant", [merges_where_they_are, keeps_the_intention])
-def test_a_wrong_broker_is_found(mutant):
+def test_planted_fault_is_detected(mutant):
     must_be_found(lambda seed: merge_and_check(), mutant, 0, 1)

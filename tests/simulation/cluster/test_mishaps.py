@@ -1,4 +1,4 @@
-"""What the simulation of whole clusters has found, each in a scene of its own: late notes, disks that fail."""
+"""Regression tests for bugs that the cluster simulation found, such as late messages and failing disks."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def scene():
 
 
 @pytest.mark.parametrize("question", ["forget", "close"])
-def test_a_late_question_about_a_lost_transaction_lets_nothing_of_the_next_one_in_twice(scene, question):
+def test_late_message_about_a_lost_transaction_causes_no_duplicate_in_the_next(scene, question):
     cluster = scene.cluster
     one = Transactor(cluster, "x", "t", PARTITIONS, 1)
     list(one.begin())
@@ -69,8 +69,8 @@ def test_a_late_question_about_a_lost_transaction_lets_nothing_of_the_next_one_i
     assert all_seen(cluster)[scene.place] == [b"once"]
 
 
-def test_a_leader_whose_log_fails_beside_its_writes_is_replaced(scene):
-    """As where a segment cannot be sealed: no write of the group's meets the failure."""
+def test_leader_is_replaced_when_its_log_fails_outside_a_write(scene):
+    """No Raft write sees this failure, as happens when sealing a segment fails."""
     write_more([scene.writer], 3)
     scene.cluster.whole()
     scene.replica(scene.leader).fail(OSError(errno.EIO, "the device says no"))
@@ -78,7 +78,7 @@ def test_a_leader_whose_log_fails_beside_its_writes_is_replaced(scene):
 
 
 @pytest.mark.parametrize("how", ["error", "damage"])
-def test_a_leader_that_cannot_read_what_a_follower_needs_is_replaced(scene, how):
+def test_leader_is_replaced_when_it_cannot_read_entries_for_a_follower(scene, how):
     cluster = scene.cluster
     cluster.cut_power(scene.third)
     write_more([scene.writer], 3)
@@ -93,7 +93,7 @@ def test_a_leader_that_cannot_read_what_a_follower_needs_is_replaced(scene, how)
     scene.goes_on_elsewhere()
 
 
-def test_a_follower_that_cannot_write_what_is_committed_does_not_take_it_for_its_own(scene):
+def test_follower_does_not_advance_its_commit_index_after_a_failed_write(scene):
     cluster = scene.cluster
     cluster.isolate(scene.third)
     write_more([scene.writer], 3)
@@ -106,7 +106,7 @@ def test_a_follower_that_cannot_write_what_is_committed_does_not_take_it_for_its
 
 
 @pytest.mark.parametrize("operation", ["write", "flush"])
-def test_a_node_that_cannot_keep_its_promises_ends(scene, operation):
+def test_node_stops_when_it_cannot_persist_its_hard_state(scene, operation):
     cluster = scene.cluster
     cluster.disks[scene.third].fail(operation, "hard-states")
     cluster.cut_power(scene.leader)
@@ -114,8 +114,8 @@ def test_a_node_that_cannot_keep_its_promises_ends(scene, operation):
     assert "hard-states" in str(cluster.fatal[0])
 
 
-def test_a_fetch_waits_until_a_new_leader_knows_its_end(scene):
-    """A reader that reads up to the high watermark would stop before what was acknowledged."""
+def test_fetch_waits_until_a_new_leader_has_committed_in_its_term(scene):
+    """Otherwise a consumer that reads up to the high watermark would miss acknowledged records."""
     cluster = scene.cluster
     write_more([scene.writer], 3)
     cluster.isolate(scene.leader)
@@ -132,7 +132,7 @@ def test_a_fetch_waits_until_a_new_leader_knows_its_end(scene):
     assert values_in(client.answers[number].responses[0].partitions[0].records, 0) == list(scene.writer.acked)
 
 
-def test_a_report_of_a_leader_that_knows_less_takes_nothing_from_an_aborted_range(scene):
+def test_stale_outcome_report_does_not_shrink_an_aborted_offset_range(scene):
     controller = scene.cluster.controller().node.controller
     segment = scene.replica(scene.leader).active.segment_id
     for limit in (20, 14):
@@ -144,8 +144,8 @@ def test_a_report_of_a_leader_that_knows_less_takes_nothing_from_an_aborted_rang
     assert list(controller.store.get(keys.aborted(segment, scene.place, 11)).value) == [19, 7]
 
 
-def test_a_node_that_stops_is_away_at_once_and_until_it_serves_again(scene):
-    """Or it would be handed leaderships, and a rolling restart would go on to the next node without it."""
+def test_stopping_node_counts_as_down_at_once_and_until_it_serves_again(scene):
+    """Otherwise it would be given leaderships, and a rolling restart would move on to the next node too early."""
     cluster = scene.cluster
     view = cluster.controller().view
     cluster.stop(scene.leader)
@@ -157,8 +157,8 @@ def test_a_node_that_stops_is_away_at_once_and_until_it_serves_again(scene):
     assert len(cluster.members[scene.leader].replica_manager.active()) == 3
 
 
-def test_a_node_that_knows_no_controller_cuts_off_who_asks_for_a_coordinator(scene):
-    """With a real client: test_finding_coordinators.py."""
+def test_node_without_a_controller_closes_the_connection_on_find_coordinator(scene):
+    """test_finding_coordinators.py covers this with a real client."""
     cluster = scene.cluster
     question = {"key_type": 0, "key": "g"}
     assert cluster.ask(scene.third, ApiKey.FIND_COORDINATOR, 3, **question).node_id == scene.controller
@@ -171,8 +171,8 @@ def test_a_node_that_knows_no_controller_cuts_off_who_asks_for_a_coordinator(sce
     assert not client.answers
 
 
-def test_a_start_from_an_old_snapshot_does_not_make_a_range_again_that_is_gone():
-    """Empty, and without its promises: several such nodes would elect a leader in a term that has had one."""
+def test_restart_from_an_old_snapshot_does_not_recreate_a_deleted_range():
+    """The replica would have no log and no hard state, so several such nodes could elect a second leader in a term."""
     scene = Scene()
     cluster = scene.cluster
     cluster.members[scene.third].metadata.snapshot()

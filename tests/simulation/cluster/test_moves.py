@@ -1,6 +1,6 @@
-"""Nodes come and go, and replicas move, where ranges have groups of their own: in virtual time, under faults.
+"""Tests of membership changes and replica moves on the simulated cluster.
 
-SEALOG_MOVES_SEEDS: how many seeds of faults, 4 by default.
+SEALOG_MOVES_SEEDS sets the number of random-fault seeds.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from tests.support.sim_disk import SimDisk
 from tests.support.sim_loop import SimScheduler
 
 SEEDS = [*range(campaign_size("SEALOG_MOVES_SEEDS", 2, soak=4)), 345]
-"""In the last one a leader is lost with all that it had noted of a newcomer, which has it in its log."""
+"""In seed 345 a leader fails and loses the entry that added a new replica, while that replica has the entry."""
 
 
 def written(cluster, topic, partitions, count=3):
@@ -49,7 +49,7 @@ def voters(cluster):
     return {tuple(sorted(one.membership.voters())) for one in cluster.members.values()}
 
 
-def test_a_node_comes_in_with_an_empty_folder_and_is_named_to_clients():
+def test_new_node_joins_with_an_empty_data_directory_and_is_advertised():
     cluster = SimRanges(1)
     cluster.create_topic("t", 3)
     written(cluster, "t", 3)
@@ -62,7 +62,7 @@ def test_a_node_comes_in_with_an_empty_folder_and_is_named_to_clients():
     assert set(cluster.members[3].topics.ranges) == set(cluster.members[0].topics.ranges)
     leader = cluster.leader("t", 0)
     cluster.run_until(lambda: cluster.leader("t", 0, asking=3) == leader)
-    # It counts: two of four are no majority.
+    # The new node is a voter, so two of the four nodes are not a majority.
     away = [node for node in (0, 1, 2) if node != cluster.controller().node_id]
     for node in away:
         cluster.cut_power(node)
@@ -76,7 +76,7 @@ def test_a_node_comes_in_with_an_empty_folder_and_is_named_to_clients():
     assert any(3 in record.replicas for record in cluster.members[3].topics.ranges.values())
 
 
-def test_a_node_that_came_later_and_lost_its_folder_is_refused():
+def test_joined_node_that_lost_its_data_directory_is_refused():
     cluster = SimRanges(2)
     operator = Operator(cluster)
     operator.wants("add", 3)
@@ -91,8 +91,8 @@ def test_a_node_that_came_later_and_lost_its_folder_is_refused():
     assert cluster.members[3].membership.group is None
 
 
-def test_a_folder_that_is_lost_on_the_way_in_does_not_become_a_member_unnoticed():
-    """Its number is on record before it may vote, so another folder is not taken for the one that voted."""
+def test_node_that_loses_its_data_directory_while_joining_is_refused():
+    """The directory's id is recorded before the node may vote, so a new directory cannot pass for one that voted."""
     cluster = SimRanges(3)
     operator = Operator(cluster)
     operator.wants("add", 3)
@@ -107,7 +107,7 @@ def test_a_folder_that_is_lost_on_the_way_in_does_not_become_a_member_unnoticed(
     assert "another data directory" in str(cluster.fatal[0])
 
 
-def test_a_node_that_holds_nothing_is_removed_and_ends():
+def test_node_without_replicas_is_removed_and_shuts_down():
     cluster = SimRanges(4)
     operator = Operator(cluster)
     for event in ("add", "remove"):
@@ -119,7 +119,7 @@ def test_a_node_that_holds_nothing_is_removed_and_ends():
     assert cluster.controller().node.controller.registry.all()[3].node_state is NodeState.REMOVED
 
 
-def test_a_node_that_comes_late_fetches_the_metadata_as_a_snapshot(monkeypatch):
+def test_late_joining_node_receives_the_metadata_as_a_snapshot(monkeypatch):
     small = partial(MetadataGroup, limits=LogLimits(part_bytes=1024, keep_bytes=0))
     monkeypatch.setattr(member_module, "MetadataGroup", small)
     cluster = SimRanges(5, snapshot_log_bytes=2000)
@@ -135,7 +135,7 @@ def test_a_node_that_comes_late_fetches_the_metadata_as_a_snapshot(monkeypatch):
     cluster.run_until(lambda: voters(cluster) == {(0, 1, 2, 3)})
 
 
-def test_a_node_that_was_away_while_others_came_finds_the_leader_among_them():
+def test_restarted_node_finds_a_leader_that_joined_while_it_was_down():
     cluster = SimRanges(10)
     cluster.create_topic("t", 1)
     away = next(node for node in cluster.names if node != cluster.controller().node_id)
@@ -153,12 +153,12 @@ def test_a_node_that_was_away_while_others_came_finds_the_leader_among_them():
 
 
 def holders(cluster):
-    """By group: what the newest committed record says."""
+    """Return the replica set of each Raft group, from the most up-to-date node."""
     member = max(cluster.members.values(), key=lambda one: one.metadata.replicated.applied_lsn)
     return {group: set(record.replicas) for group, record in member.topics.ranges.items()}
 
 
-def test_a_node_that_comes_takes_replicas_and_one_that_goes_gives_them_away_first():
+def test_added_node_receives_replicas_and_removed_node_gives_them_up_first():
     cluster = SimRanges(6)
     cluster.create_topic("t", 6)
     writers = written(cluster, "t", 6, count=30)
@@ -166,7 +166,7 @@ def test_a_node_that_comes_takes_replicas_and_one_that_goes_gives_them_away_firs
     operator.wants("add", 3)
     cluster.come(3, [0])
     operator.finish()
-    # Nine replicas on four nodes: two at least on each.
+    # Nine replicas on four nodes: each node gets at least two.
     cluster.run_until(
         lambda: at_rest(cluster) and sum(3 in one for one in holders(cluster).values()) == 2,
         max_ms=120_000,
@@ -183,31 +183,31 @@ def test_a_node_that_comes_takes_replicas_and_one_that_goes_gives_them_away_firs
         cluster.cut_power(node)
     cluster.heal()
     judge(cluster, writers)
-    # What was given away is gone from the disk as well.
+    # Replicas that moved away are deleted from disk.
     for node in (1, 2, 3):
         groups = {group for group, nodes in holders(cluster).items() if node in nodes}
         assert {int(name) for name in cluster.disks[node].list("ranges")} == groups
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_nothing_acknowledged_is_lost_while_nodes_come_and_go_and_replicas_move(seed):
+def test_no_acknowledged_write_is_lost_during_membership_changes_and_moves(seed):
     run(seed)
 
 
-# -- the pure parts
+# Individual parts of a replica move.
 
 
 RECORD = RangeRecord("t", b"", 0, 0, (0, 1, 2), 0)
 
 
-def test_a_move_is_one_node_more_and_then_one_less():
+def test_move_adds_one_replica_and_then_removes_one():
     adding = ordered(RECORD, AddReplica("t 0", 3, ""))
     assert (adding.target, adding.step, adding.founders) == ((0, 1, 2, 3), 1, (0, 1, 2))
     assert adding.holders == {0, 1, 2, 3}
     # One move at a time.
     assert ordered(adding, AddReplica("t 0", 4, "")) is None
     assert ordered(adding, RemoveReplica("t 0", 0, "")) is None
-    # The report of another step, or of other voters, is none of this one.
+    # A report for another step or another voter set does not complete this step.
     assert settled(adding, 0, {0, 1, 2, 3}) is None
     assert settled(adding, 1, {0, 1, 2}) is None
     there = settled(adding, 1, {0, 1, 2, 3})
@@ -223,12 +223,12 @@ def test_a_move_is_one_node_more_and_then_one_less():
     assert RangeRecord.of(gone.value()) == gone
 
 
-def test_a_replica_that_did_not_come_is_given_up():
+def test_pending_replica_addition_can_be_cancelled():
     adding = ordered(RECORD, AddReplica("t 0", 3, ""))
     given_up = ordered(adding, RemoveReplica("t 0", 3, ""))
     assert (given_up.goal, given_up.left) == ((0, 1, 2), (3,))
     assert may_hold(given_up, 3), "the group may have it for a moment yet"
-    # What is said of the step before counts no more, though the voters are these.
+    # A report for the previous step is ignored, although its voters match.
     assert settled(given_up, 1, {0, 1, 2}) is None
     rest = settled(given_up, 2, {0, 1, 2})
     assert rest.target == ()
@@ -236,7 +236,7 @@ def test_a_replica_that_did_not_come_is_given_up():
     assert ordered(rest, AddReplica("t 0", 3, "")) is None
 
 
-def test_who_left_comes_back_when_nobody_knows_of_its_vote():
+def test_removed_replica_can_return_only_when_no_log_lists_it_as_a_voter():
     record = replace(RECORD, left=(3, 4), step=5)
     assert ordered(record, AddReplica("t 0", 3, "")) is None
     one = dropped(record, 3)
@@ -263,16 +263,16 @@ def members(voters, learners=()):
         ((0, 1, 2, 3), members({0, 1, 2}, {3}), Change(Step.PROMOTE, 3)),
         ((1, 2, 3), members({0, 1, 2, 3}), Change(Step.REMOVE, 0)),
         ((0, 1, 2), members({0, 1, 2}, {3}), Change(Step.REMOVE, 3)),
-        # A leader that missed steps: whom it has too few of comes first.
+        # A leader that missed steps adds the missing replicas first.
         ((1, 2, 3), members({0, 1, 2}), Change(Step.ADD_LEARNER, 3)),
     ],
 )
-def test_the_next_change(goal, now, wanted):
+def test_next_membership_change(goal, now, wanted):
     assert next_change(goal, now) == wanted
     assert is_done(goal, now) == (wanted is None)
 
 
-def test_a_place_that_was_left_keeps_what_was_promised():
+def test_hard_state_is_kept_when_a_replica_leaves_and_returns():
     disk = SimDisk(SimScheduler(), flush_delay_ms=1.0)
     make_dir_durable(disk, "raft")
 
@@ -304,8 +304,8 @@ def test_a_place_that_was_left_keeps_what_was_promised():
     assert (table.since(16), table.state(16)) == (40, HardState(5, 1))
 
 
-def test_a_view_that_is_behind_does_not_bring_a_range_back():
-    """After a restart the records are told as they were: what the node left in between it does not make anew."""
+def test_stale_range_record_does_not_recreate_a_replica():
+    """A restart replays old range records, which must not recreate a replica that has since moved away."""
     cluster = SimRanges(7)
     cluster.create_topic("t", 1, factor=1)
     written(cluster, "t", 1)
@@ -325,7 +325,7 @@ def test_a_view_that_is_behind_does_not_bring_a_range_back():
     assert group in replica_manager.hosted
 
 
-def test_a_node_stands_for_election_when_it_is_a_voter_by_its_record():
+def test_node_may_campaign_only_when_the_range_record_lists_it():
     cluster = SimRanges(8)
     cluster.create_topic("t", 3)
     written(cluster, "t", 3)
@@ -360,8 +360,8 @@ class ThreeEntries:
         raise AssertionError("nobody asks")
 
 
-def test_a_node_that_may_not_stand_does_not_lead_alone():
-    """Its log may be at a membership of a former stay, in which it was the only voter."""
+def test_sole_voter_does_not_become_leader_while_it_may_not_campaign():
+    """Its log may end at a membership from an earlier time in the group, when it was the only voter."""
     alone = members({1})
     raft = Raft(
         1,
@@ -386,12 +386,12 @@ def test_a_node_that_may_not_stand_does_not_lead_alone():
 
 
 @pytest.mark.parametrize("planted", PLANTED, ids=lambda one: one.mutant.__name__)
-def test_a_planted_fault_is_found(planted):
+def test_planted_fault_is_detected(planted):
     must_be_found(run, planted.mutant, planted.first_seed, WITHIN)
 
 
 @pytest.mark.parametrize("first", ["add", "remove"])
-def test_a_node_whose_folder_was_lost_is_replaced_by_one_with_another_number(first):
+def test_node_that_lost_its_data_directory_is_replaced_under_a_new_id(first):
     cluster = SimRanges(9)
     cluster.create_topic("t", 3)
     writers = written(cluster, "t", 3)

@@ -1,6 +1,6 @@
-"""The policy of the layout where ranges have groups of their own, in virtual time: it advises, acts, and holds back.
+"""Tests of the automatic split and merge policy on the simulated cluster: when it advises, acts and waits.
 
-SEALOG_POLICY_SEEDS: how many seeds of faults, 12 by default.
+SEALOG_POLICY_SEEDS sets the number of random-fault seeds.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ def actions(cluster):
     return [(one.action, one.first, one.last) for one in answer.advice]
 
 
-def test_what_is_busy_is_split_and_what_is_idle_again_merged():
+def test_busy_range_is_split_and_idle_ranges_are_merged():
     cluster, writers = world(71)
     assert spans(cluster, "t") == [(0, 1), (2, 3), (4, 5)]
     write_for(cluster, writers[:2], 9000)
@@ -91,7 +91,7 @@ def test_what_is_busy_is_split_and_what_is_idle_again_merged():
     check(cluster, writers)
 
 
-def test_it_only_advises_unless_it_may_act(caplog):
+def test_policy_only_advises_unless_automatic_layout_is_enabled(caplog):
     cluster, writers = world(72, automatic=False)
     cluster.advance(3 * INTERVAL_MS)
     assert {action for action, *_ in actions(cluster)} == {"none"}
@@ -113,7 +113,7 @@ def while_a_node_is_away():
     return cluster, writers
 
 
-def test_nothing_is_changed_while_a_node_is_away():
+def test_layout_does_not_change_while_a_node_is_down():
     cluster, writers = while_a_node_is_away()
     assert spans(cluster, "t") == [(0, 1), (2, 3), (4, 5)]
     advice = layout(cluster, "show", "t").advice
@@ -124,14 +124,14 @@ def test_nothing_is_changed_while_a_node_is_away():
     check(cluster, writers)
 
 
-def test_a_policy_that_does_not_hold_back_is_found():
+def test_planted_policy_that_ignores_a_down_node_is_detected():
     with mock.patch.object(balancing, "held_back", return_value=""):
         cluster, _ = while_a_node_is_away()
         assert len(spans(cluster, "t")) > 3
 
 
 def while_reports_are_lost(ms=12_000):
-    """Four ranges, all of them busy enough not to be merged, of which no controller hears."""
+    """Keep four ranges too busy to be merged, while the controller discards their load reports."""
     cluster, writers = world(74)
     assert layout(cluster, "split", "t", at=(1,)).changed
     quiet = Policy(
@@ -145,7 +145,7 @@ def while_reports_are_lost(ms=12_000):
     return cluster, writers
 
 
-def test_a_range_of_which_nothing_is_heard_is_not_taken_for_idle():
+def test_range_without_load_reports_is_not_treated_as_idle():
     cluster, writers = while_reports_are_lost()
     assert len(spans(cluster, "t")) == 4
     assert actions(cluster) == [("none", 0, 5)]
@@ -154,7 +154,7 @@ def test_a_range_of_which_nothing_is_heard_is_not_taken_for_idle():
     check(cluster, writers)
 
 
-def test_a_controller_that_takes_silence_for_idleness_is_found():
+def test_planted_treatment_of_missing_reports_as_idle_is_detected():
     of = Loads.of
 
     def mutant(self, group, leader):
@@ -166,8 +166,10 @@ def test_a_controller_that_takes_silence_for_idleness_is_found():
 
 
 def one_at_a_time(seed=75):
-    """Three topics become busy at the same time, and it takes a while until the leaders have ended a range. How many
-    changes were under way together, at most."""
+    """Make three topics busy at once while splits are slow to finish.
+
+    Returns the highest number of concurrent layout changes, and the number of topics that were split.
+    """
     cluster = SimRanges(seed, layout_automatic=True, layout_check_interval_ms=INTERVAL_MS)
     most, writers = [0], []
     for name in ("t", "u", "v"):
@@ -195,23 +197,23 @@ def one_at_a_time(seed=75):
     return most[0], changed
 
 
-def test_one_change_at_a_time():
+def test_policy_makes_one_change_at_a_time():
     most, changed = one_at_a_time()
     assert changed >= 2
     assert most == 1
 
 
-def test_a_policy_that_changes_several_at_a_time_is_found():
+def test_planted_concurrent_changes_are_detected():
     never = mock.PropertyMock(return_value=False)
     with (
         mock.patch.object(balancing, "held_back", return_value=""),
         mock.patch.object(RangeBalancer, "_is_changing", never, create=True),
     ):
-        # Whether the topics become busy within one look of the policy is up to the seed.
+        # Whether the topics become busy within the same check interval depends on the seed.
         assert any(one_at_a_time(seed)[0] > 1 for seed in range(75, 85))
 
 
-def test_idle_topics_are_not_looked_at():
+def test_idle_topics_are_not_evaluated():
     cluster, _ = world(76)
     for number in range(20):
         cluster.create_topic(f"idle-{number}", 3)
@@ -241,8 +243,7 @@ def test_idle_topics_are_not_looked_at():
 
 
 def policy_through_faults(seed):
-    """Transactions pass through whatever the policy does, which has much to do; and it never begins anything beside
-    something else, as its node knew at that moment."""
+    """Run an aggressive policy under faults. It must start no change while its node knows of another in progress."""
     changes = Counter()
     act = RangeBalancer._act
 
@@ -282,7 +283,7 @@ def policy_through_faults(seed):
 
 
 @pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
-def test_transactions_pass_through_what_the_policy_does_under_faults(first):
+def test_transactions_survive_automatic_layout_changes_under_faults(first):
     counts = add_up(policy_through_faults, range(first, min(first + CHUNK, SEEDS)))
     print(counts)
     assert counts["committed"] > CHUNK

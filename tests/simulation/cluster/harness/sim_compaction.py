@@ -1,8 +1,8 @@
-"""Compacted topics on ranges with groups of their own, under faults, in virtual time.
+"""Randomized simulation of compacted topics on a cluster, with injected faults.
 
-`run(seed)` raises AssertionError where something does not hold: every replica shows the last value of every key at its
-offset, never one that another value or a mark of deletion has replaced, and nothing aborted; readers get to the end
-from wherever they begin. Replicas compact at their own times, so of what was replaced each may show what it has still.
+`run(seed)` raises AssertionError unless every replica serves the last value of each key at its offset, no deleted
+key reappears, no aborted record is visible, and a reader reaches the end from any offset. Replicas compact
+independently, so they may differ in which superseded values they still hold.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ SMALL = {"segment_bytes": 1 << 13, "compaction_interval_ms": 700, "retention_che
 
 
 def key_of(value):
-    """Of `...-N` and dots: one of a few, so that later values replace it."""
+    """Map a value `NAME-N`, padded with dots, to one of `KEYS` keys, so that later values supersede it."""
     name, _, number = value.rstrip(b".").rpartition(b"-")
     return b"%s#%d" % (name, int(number) % KEYS)
 
 
 def is_mark(value):
-    """Every so many values a key is deleted; the writers' count says which."""
+    """Return whether the value is written as a tombstone, which every seventh value is."""
     return int(value.rstrip(b".").rpartition(b"-")[2]) % 7 == 6
 
 
@@ -55,7 +55,7 @@ class KeyedWriter(Writer):
 
 
 def transacted(*values, **more):
-    """`name-count-n` is of the key `name-count modulo KEYS`; nothing is deleted."""
+    """Build a transactional batch without tombstones, keyed by `transacted_key`."""
     timestamp = more.pop("timestamp", 1_700_000_000_000)
     records = [Record(transacted_key(one), one.ljust(500, b"."), timestamp=timestamp) for one in values]
     return build_batch(
@@ -77,7 +77,7 @@ class KeyedTransactor(Transactor):
 
 
 def shown(partition, start=None):
-    """(offset, key, value) of what readers of committed records get at one replica, and where they get to."""
+    """Return (offset, key, value) of each record that a read_committed consumer gets from one replica."""
     found, offset = [], partition.log_start_offset if start is None else start
     while offset < partition.last_stable_offset:
         part = partition.fetch(offset, read_committed=True, max_bytes=1 << 20, at_least_one=True)
@@ -100,7 +100,7 @@ def shown(partition, start=None):
 
 
 def last_of(found):
-    """By key (offset, value); of a deleted one nothing."""
+    """Return the last (offset, value) of each key, leaving out deleted keys."""
     last = {key: (offset, value) for offset, key, value in found}
     return {key: one for key, one in last.items() if one[1] is not None}
 
@@ -114,7 +114,7 @@ def partitions_at(cluster, partition):
 
 
 def judge(cluster, writers, transactors):
-    """All that was asked for was answered, and nothing goes wrong any more."""
+    """Check every replica against the acknowledged writes. Call after all requests and faults have ended."""
     cluster.whole()
     for index in range(PARTITIONS):
         expected = {}
@@ -144,7 +144,7 @@ def judge(cluster, writers, transactors):
                 assert shown(partition, begin) == [one for one in found if one[0] >= begin]
             lasts.append((partition.log_start_offset, last))
         for start, last in lasts:
-            # One may not have heard yet where the partition begins.
+            # A replica may not have learned the latest log start offset yet.
             begin = max(start, *(other for other, _ in lasts))
             want = {key: one for key, one in lasts[0][1].items() if one[0] >= begin}
             assert {key: one for key, one in last.items() if one[0] >= begin} == want, f"partition {index}"
@@ -201,13 +201,15 @@ def at_rest(cluster):
 
 
 class Counts:
-    """What happened in a run, so that a test can say that it was about something."""
+    """Counts of what happened in a run, so that a test can check that compaction was exercised."""
 
     def __init__(self):
         self.restores = self.rewritten = self.records = self.gone = 0
         self.before = self.joined = self.in_parts = self.reshapes = 0
-        """Files that compaction has made of what came before a range; of several segments; segments of which a range
-        has several files; changes of ranges."""
+        """`before`: compacted segments inherited from a parent range. `joined`: files that combine several
+        segments. `in_parts`: extra files of segments that are stored as several files. `reshapes`: splits and
+        merges.
+        """
 
 
 def counted(cluster):
@@ -239,7 +241,7 @@ def run(seed, steps=STEPS, *, reshapes=False):
     if seed % 3 == 2:
         settings |= {"cleanup_policy": "compact,delete", "retention_bytes": 40_000}
     if seed % 4 == 3:
-        # Small segments, of which larger ones can be made.
+        # Segments roll while they are small, so compaction can join them.
         settings |= {"segment_bytes": 1 << 16, "segment_ms": 700}
     cluster = SimRanges(seed, **SMALL)
     cluster.restores = 0
@@ -290,7 +292,7 @@ def run(seed, steps=STEPS, *, reshapes=False):
             assert any(writer.waiting is None or writer.step() for _ in range(500)), "no write is taken"
         cluster.advance(1500)
         judge(cluster, writers, transactors)
-        # What is old enough by now goes for good.
+        # Let the tombstones expire.
         cluster.advance(8000)
         judge(cluster, writers, transactors)
         for node in tuple(cluster.members):

@@ -1,4 +1,4 @@
-"""Links between simulated nodes: they lose, delay, and can be cut."""
+"""Network links between simulated nodes, with message loss, delays and partitions."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ RAFT = Config(election_timeout_ms=200, heartbeat_ms=30, retry_ms=100)
 
 
 class Link:
-    """One member's network."""
+    """The network interface of one node."""
 
     def __init__(self, cluster, node, life):
         self.cluster = cluster
@@ -47,12 +47,12 @@ class Link:
 
 
 def nothing_is_lost(node, group, message):
-    """`lost` of a cluster: whether what a node sends for a group does not arrive."""
+    """Drop no message. The default for `SimRanges.lost`, which decides whether to drop a message."""
     return False
 
 
 class RelayedTo:
-    """A session's transport that hands one answer back."""
+    """A session transport that passes one response to `done`, or None if the session closes first."""
 
     def __init__(self, new_session, frame, done):
         self.done = done

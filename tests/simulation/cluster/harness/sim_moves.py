@@ -1,6 +1,6 @@
-"""Nodes come and go and replicas move under load and faults, in virtual time, with a watch over what must hold.
+"""Randomized simulation of membership changes and replica moves, under load and injected faults.
 
-`run(seed)` raises AssertionError where something does not. The watch reads the nodes' own state and changes nothing.
+`run(seed)` raises AssertionError if an invariant is violated. `Watch` reads the nodes' state and never changes it.
 """
 
 from __future__ import annotations
@@ -18,17 +18,19 @@ TOPICS = (("t", 4, 3), ("one", 2, 1))
 
 
 class Watch:
-    """Over one cluster: who leads, who drops what, and what is taken for done."""
+    """Checks invariants of leadership, replica removal and move completion in one cluster."""
 
     def __init__(self, cluster):
         self.cluster = cluster
         self.led: dict[tuple[int, int], int] = {}
         self.departed = self.settled = 0
         self.rafts = {}
-        """By node and group, as it was last: a group of one voter that is down has its change on that node alone."""
+        """Last known Raft instance by (node, group). Kept after a crash, because a sole voter that is down holds
+        the only copy of its membership change.
+        """
 
     def membership(self, group):
-        """The last one that is in any log."""
+        """Return the Raft group's newest membership in any node's log."""
         self.note()
         known = [
             ((raft.log.term_at(raft.memberships.index) or 0, raft.memberships.index), raft.membership)
@@ -125,7 +127,7 @@ def at_rest(cluster):
 
 
 def judge(cluster, writers):
-    """Every writer has written once more; what was acknowledged is there, once and in order."""
+    """Write once more with each writer, then check that acknowledged records are present once and in order."""
     for writer in writers:
         assert any(writer.step() for _ in range(500)), "no write is taken"
     cluster.whole()
@@ -145,7 +147,7 @@ def judge(cluster, writers):
 
 
 def run(seed, beside=lambda cluster: lambda: None):
-    """`beside(cluster)` begins something more, when there are topics, and gives what ends it."""
+    """Run one seed. `beside(cluster)` starts extra activity once the topics exist and returns its stop function."""
     cluster = SimRanges(seed)
     rng = cluster.rng
     with Watch(cluster).on() as watch:

@@ -1,6 +1,6 @@
-"""Nodes whose ranges have groups of their own, in virtual time: simulated disks and links, clients that follow leaders.
+"""A cluster in virtual time, with simulated disks, network links and clients.
 
-A killed node is cut from power: of what was not flushed anything may be lost. Links lose, delay, and can be cut.
+Killing a node cuts its power, so any unflushed write may be lost. Links can drop and delay messages, or be cut.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ WAIT_MS = 400
 
 
 class Relay:
-    """Hands requests on to the node that leads the metadata, a moment later."""
+    """Forwards requests to the controller after 1 ms."""
 
     def __init__(self, cluster, node):
         self.cluster = cluster
@@ -54,8 +54,7 @@ class Relay:
 
 
 class SimCompaction:
-    """A `broker.replicas.single.compactor.Worker` on the node's disk: it takes a while to write, and until that is
-    known."""
+    """A `broker.replicas.single.compactor.Worker` that delays both the rewrite and its callback at random."""
 
     def __init__(self, cluster, node, life):
         self.cluster = cluster
@@ -94,20 +93,20 @@ class SimRanges:
         self.loss = 0.0
         self.fatal: list[Exception] = []
         self.told: dict[int, tuple[int, ...]] = {}
-        """`--peers` of nodes that came later."""
+        """The `--peers` list of each node that joined later."""
         self.jobs = {True: 0, False: 0}
-        """Compactions that were done, and that failed."""
+        """Number of compaction jobs that succeeded (True) and failed (False)."""
         self.removed: set[int] = set()
-        """Nodes that heard that they are out, and ended."""
+        """Nodes that were removed from the cluster and have shut down."""
         self.stopping: set[int] = set()
-        """Nodes that stop cleanly, and are there still."""
+        """Nodes whose clean shutdown is in progress."""
         for node in self.names:
             self.start(node)
 
     def start(self, node):
         life = self.lives[node] = TermTasks(self.scheduler)
         life.release()
-        # Flushes of a machine without power never end.
+        # Flushes that were pending at the power cut never complete.
         self.disks[node] = self.disks[node].crash(self.rng.random(), scheduler=life)
         claim(self.disks[node], node)
         member = self.members[node] = ClusterNode(
@@ -139,7 +138,7 @@ class SimRanges:
             self.scheduler.call_soon(self.cut_power, node)
 
     def come(self, node, told):
-        """A machine more, with an empty disk; `told` are the nodes in its `--peers`, itself besides."""
+        """Start a new node with an empty disk. Its `--peers` list is `told` plus the node itself."""
         self.names = (*self.names, node)
         self.disks[node] = SimDisk(self.scheduler, flush_delay_ms=1.0)
         self.told[node] = (*told, node)
@@ -150,7 +149,7 @@ class SimRanges:
         del self.members[node]
 
     def stop(self, node):
-        """Cleanly: gone as soon as it has handed over and written all."""
+        """Shut a node down cleanly. It disappears once it has transferred its leaderships and flushed."""
         member = self.members[node]
         self.stopping.add(node)
 
@@ -162,7 +161,7 @@ class SimRanges:
         member.stop(lambda: self.scheduler.call_soon(stopped))
 
     def start_stopped(self):
-        """All nodes that are not there."""
+        """Start every node that is down and has not been removed."""
         for node in self.names:
             if node not in self.members and node not in self.removed:
                 self.start(node)
@@ -184,12 +183,14 @@ class SimRanges:
         assert not self.fatal, self.fatal
 
     def controller(self):
-        """The node that serves as one, once there is exactly one."""
+        """Wait until exactly one node acts as controller, and return that node."""
         self.run_until(lambda: sum(one.node.controller is not None for one in self.members.values()) == 1)
         return next(one for one in self.members.values() if one.node.controller is not None)
 
     def coordinator(self):
-        """Whom some node names; that node itself where the named one is not there."""
+        """Return the controller's id according to a random node, or that node's id if the controller is down or
+        unknown.
+        """
         node = self.rng.choice(list(self.members))
         named = self.members[node].view.controller()
         return named if named in self.members else node
@@ -198,7 +199,7 @@ class SimRanges:
         return SimClient(self.members[node].node, self.scheduler)
 
     def ask(self, node, key, version, /, **fields):
-        """The answer; None where the connection was closed, or none came."""
+        """Send a request and return the response, or None if the connection closes or `WAIT_MS` passes."""
         client = self.client(node)
         number = client.send(key, version, **fields)
         ended = []
@@ -209,11 +210,14 @@ class SimRanges:
         return client.answers.get(number)
 
     def send(self, node, key, version, /, **fields):
-        """Nobody waits for an answer."""
+        """Send a request without waiting for the response."""
         self.client(node).send(key, version, **fields)
 
     def create_topic(self, name, partitions, factor=3, **configs):
-        """Settings with `_` for dots. That it is there already is what was asked for, where an answer was lost."""
+        """Create a topic, retrying until a node answers. Names in `configs` use `_` for dots.
+
+        TOPIC_ALREADY_EXISTS counts as success on a retry, because an earlier attempt may have taken effect.
+        """
         was_asked = False
         while True:
             answer = self.ask(
@@ -244,7 +248,7 @@ class SimRanges:
             return made
 
     def leader(self, topic, partition, *, asking=None):
-        """(node, epoch) as some node tells it."""
+        """Return (leader id, leader epoch) according to node `asking` or a random node; (-1, -1) on failure."""
         node = self.rng.choice(list(self.members)) if asking is None else asking
         answer = self.ask(
             node,
@@ -261,13 +265,13 @@ class SimRanges:
         return one.leader_id, one.leader_epoch
 
     def drain(self, node, *, undo=False):
-        """As the handler of SEALOG_CLUSTER does it."""
+        """Drain or undrain a node, as the SEALOG_CLUSTER handler does."""
         registry = self.controller().node.controller.registry
         self.run_until(lambda: len(registry.all()) == len(self.names))
         assert registry.change(node, "undrain" if undo else "drain") is not None
 
     def fetch(self, node, topic, partition, offset, *, epoch=-1, rack_id="", committed=False):
-        """A partition's part of the answer, or None."""
+        """Return the partition's part of a Fetch response, or None if no response arrives."""
         place = {
             "partition": partition,
             "current_leader_epoch": epoch,
@@ -293,11 +297,11 @@ class SimRanges:
         return answer.responses[0].partitions[0] if answer is not None else None
 
     def preferred(self, node, topic, partition, rack):
-        """The replica that it sends a consumer of that rack to; -1: none."""
+        """Return the preferred read replica that `node` names for a consumer in `rack`, or -1."""
         return self.fetch(node, topic, partition, 0, rack_id=rack).preferred_read_replica
 
     def read(self, node, topic, partition, offset=0, **more):
-        """(error, values from `offset` on, high watermark) of one partition at one node."""
+        """Return (error code, values from `offset` on, high watermark) of a partition on one node."""
         values = []
         while True:
             one = self.fetch(node, topic, partition, offset + len(values), **more)
@@ -311,7 +315,7 @@ class SimRanges:
             values += found
 
     def whole(self):
-        """Every range has a leader that knows its end, and all replicas have the same."""
+        """Wait until every range has one established leader, no move, and fully committed logs of equal length."""
 
         def same():
             members = list(self.members.values())
@@ -338,7 +342,7 @@ class SimRanges:
 
 
 def headers_and_values(records):
-    """Per batch: its header, and (offset, value) of each record."""
+    """Return (header, [(offset, value), ...]) for each batch."""
     found = []
     data = memoryview(bytes(records))
     while len(data) >= BATCH_HEADER_SIZE:
@@ -350,7 +354,7 @@ def headers_and_values(records):
 
 
 def values_in(records, offset):
-    """The values of a fetch's batches from an offset on."""
+    """Return the values in fetched batches, starting at `offset`."""
     return [value for _, batch in headers_and_values(records) for at, value in batch if at >= offset]
 
 
@@ -363,8 +367,10 @@ REACHED = {
 
 
 class Operator:
-    """Wants nodes in, out, drained or not, one after the other, and says so again until it is so. `peer-N:1` is where
-    node N is reached."""
+    """Adds, removes, drains and undrains nodes in the requested order, retrying each change until it is done.
+
+    The peer address of node N is `peer-N:1`.
+    """
 
     def __init__(self, cluster):
         self.cluster = cluster
@@ -396,10 +402,10 @@ class Operator:
 
 
 class Writer:
-    """An idempotent producer of one partition, one batch at a time, that goes where it is told the leader is."""
+    """An idempotent producer for one partition that sends one batch at a time to the current leader."""
 
     largest = 4000
-    """Bytes that a value is made longer by, at most."""
+    """Upper bound on the random padding of a value, in bytes."""
     pack = staticmethod(batch)
 
     def __init__(self, cluster, topic, partition):
@@ -413,7 +419,7 @@ class Writer:
         self.repeats = 0
 
     def step(self):
-        """One attempt. Whether it was acknowledged."""
+        """Make one attempt to write, and return whether it was acknowledged."""
         cluster = self.cluster
         if self.producer_id < 0:
             answer = cluster.ask(
@@ -481,7 +487,7 @@ class Writer:
 
 
 def write_more(writers, count):
-    """So many records of each, acknowledged, whatever it takes."""
+    """Retry until each writer has at least `count` more acknowledged records."""
     for writer in writers:
         goal = len(writer.acked) + count
         while len(writer.acked) < goal:

@@ -1,5 +1,7 @@
-"""Three nodes under transactions, of which one lags behind in some of its logs; two are gone for good, and the one that
-is left goes on alone. `run(seed)` raises AssertionError where something does not hold.
+"""Randomized simulation of unsafe recovery.
+
+Three nodes run transactions while one of them lags in some Raft groups. The other two are then lost, and the
+lagging node is recovered as a cluster of one. `run(seed)` raises AssertionError if an invariant is violated.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ def recovery_of(cluster, node, **more):
 
 
 def lose_all_but(cluster, left, seed=1):
-    """The power of all nodes is cut; the others are gone for good."""
+    """Cut the power of all nodes, and mark all except `left` as permanently lost."""
     for node in list(cluster.members):
         cluster.cut_power(node)
     cluster.disks[left] = cluster.disks[left].crash(seed)
@@ -46,7 +48,7 @@ def go_on_alone(cluster, left, **more):
 
 
 def recovered(cluster, left, rng):
-    """Whether the power was cut on the way."""
+    """Run the recovery, repeating it if a random power cut interrupts it. Return whether that happened."""
     if rng.random() < 0.5:
         cluster.disks[left].stop_after(rng.randint(1, 60))
     try:
@@ -55,14 +57,17 @@ def recovered(cluster, left, rng):
         cluster.disks[left] = cluster.disks[left].crash(rng.random())
     else:
         return False
-    with contextlib.suppress(CannotRecover):  # all was done
+    with contextlib.suppress(CannotRecover):  # the first run had finished
         recovery_of(cluster, left).carry_out("again")
     return True
 
 
 def come_back(cluster, left, others):
-    """The one that is left starts, and the others with the folders that they had: a majority of the groups of before,
-    which leads them where it is there first. They hear that they are out."""
+    """Start the survivor `left`, and wait until all lost nodes are out of the cluster.
+
+    `others` says when the lost nodes restart with their old data: "never", "with it" or "before it". They are a
+    majority of the old Raft groups, so they elect leaders if they start first.
+    """
     gone = sorted(cluster.removed)
     if others != "never":
         cluster.removed.clear()
@@ -81,7 +86,7 @@ def come_back(cluster, left, others):
 
 
 def lags(cluster, left, rng):
-    """From now on, in some of its groups, it hears nothing new."""
+    """Stop replication to node `left` in a random subset of the Raft groups."""
     groups = set(next(iter(cluster.members.values())).topics.ranges) | {METADATA_GROUP}
     behind = {group for group in sorted(groups) if rng.random() < 0.4}
 
@@ -93,7 +98,7 @@ def lags(cluster, left, rng):
 
 
 def run(seed):
-    """How many transactions there were, by what became of them."""
+    """Run one seed. Return how many transactions from the lagging period survived whole and how many were lost."""
     cluster = SimRanges(seed)
     rng = cluster.rng
     cluster.create_topic("t", 6)
@@ -107,7 +112,7 @@ def run(seed):
     marks = {one: (len(one.committed), len(one.aborted), len(one.unknown)) for one in before}
     left = rng.choice(cluster.names)
     lags(cluster, left, rng)
-    # What is under way when the power goes is told to nobody.
+    # Transactions that are open at the power cut get no outcome and are not checked.
     take_turns(rng, before, rng.randint(1, 12))
     lose_all_but(cluster, left, rng.random())
     cluster.lost = nothing_is_lost

@@ -1,4 +1,4 @@
-"""Splits and merges of a simulated cluster's ranges: one by one, or at random moments beside something else."""
+"""Helpers that split and merge the ranges of a simulated cluster, on request or at random times."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ REQUESTS = {
 
 
 def layout(cluster, what, topic, *, wait_ms=60_000, **fields):
-    """The controller's answer, through any node; None where none came."""
+    """Send a SEALOG_LAYOUT request to a random node. Return the response, or None if none arrives."""
     client = cluster.client(cluster.rng.choice(list(cluster.members)))
     client._asked.append((ApiKey.SEALOG_LAYOUT, 0, 1))
     request = REQUESTS[what](topic=topic, **fields)
@@ -29,14 +29,14 @@ def layout(cluster, what, topic, *, wait_ms=60_000, **fields):
 
 
 def spans(cluster, topic):
-    """The ranges that have its partitions now, as some node knows them."""
+    """Return (first, last) partition of each live range of the topic, according to a random node."""
     member = cluster.rng.choice(list(cluster.members.values()))
     ranges = [one for one in member.topics.ranges.values() if one.topic == topic and not one.retired]
     return sorted((one.first, one.last) for one in ranges)
 
 
 class AtRandomMoments:
-    """`act()` again and again, until the `end`; no more than `most_ms` apart."""
+    """Calls `act()` at random intervals of up to `most_ms` until `end()` is called."""
 
     def __init__(self, cluster, most_ms):
         self.cluster = cluster
@@ -57,7 +57,7 @@ class AtRandomMoments:
 
 
 class Reshaper(AtRandomMoments):
-    """Asks whoever is the controller for splits and merges."""
+    """Requests random splits and merges from the current controller."""
 
     def __init__(self, cluster, topic, partitions, most_ms):
         super().__init__(cluster, most_ms)
@@ -86,12 +86,12 @@ class Reshaper(AtRandomMoments):
         self.done += getattr(result, "changed", False)
 
     def end(self):
-        """No more of it; all that was begun comes to its end."""
+        """Stop making requests, and wait for the splits and merges in progress to finish."""
         super().end()
         self.cluster.run_until(self._is_at_rest, max_ms=120_000)
 
     def _is_at_rest(self):
-        # A node that is not added yet knows of nothing.
+        # A node that has not been added yet has no metadata.
         knowing = [one for one in self.cluster.members.values() if one.topics.get(self.topic) is not None]
         ranges = [record for one in knowing for record in one.topics.ranges.values()]
         controllers = [one.node.controller for one in self.cluster.members.values() if one.node.controller]
@@ -101,7 +101,7 @@ class Reshaper(AtRandomMoments):
 
 
 def check_epochs(cluster, topic):
-    """Leader epochs rise along every partition's log, over whatever ranges it was in."""
+    """Check that leader epochs increase along each partition's log, across splits and merges."""
     for member in cluster.members.values():
         for partition in member.topics.get(topic).partitions:
             epochs = [epoch for epoch, _ in partition.epochs]

@@ -1,4 +1,4 @@
-"""Transactional producers over ranges with leaders on several nodes, in virtual time, and what their readers see."""
+"""Transactional producers for the simulated cluster, and checks of what consumers see."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ GO_ON = (
     ErrorCode.invalid_producer_id_mapping,
     ErrorCode.out_of_order_sequence_number,
 )
-"""After these a client aborts, or begins anew by InitProducerId."""
+"""Errors after which a client aborts or calls InitProducerId again."""
 ABORT_AFTER = (ErrorCode.transaction_abortable, ErrorCode.invalid_producer_id_mapping)
-"""What stands for the first in versions without it is the second (`broker.api.data.produce`)."""
+"""Produce versions without the first error code return the second instead (`broker.api.data.produce`)."""
 STALL_MS = 1200
 AGAIN = (
     ErrorCode.not_leader_or_follower,
@@ -41,13 +41,15 @@ AGAIN = (
 
 
 class GivenUp(Exception):
-    """This transaction is not gone on with: its producer begins anew."""
+    """The producer abandons the current transaction."""
 
 
 class Transactor:
-    """One transactional id. `protocol` 1: partitions are added before they are written to; 2: the write adds (KIP-890).
+    """A producer with one transactional id.
 
-    `committed`, `aborted`: the values of transactions of which the end was answered; `unknown`: it never was.
+    With `protocol` 1 it adds partitions before it writes to them. With 2 the write adds them (KIP-890).
+    `committed`, `aborted` and `unknown` hold each transaction's values by partition, according to the known
+    outcome.
     """
 
     pack = staticmethod(batch)
@@ -60,12 +62,12 @@ class Transactor:
         self.protocol = protocol
         self.timeout_ms = timeout_ms
         self.replaced = replaced
-        """How often another instance takes its place before the end."""
+        """Probability that a new producer instance takes over before a transaction ends."""
         self.producer_id = self.epoch = -1
         self.sequences: dict[int, int] = {}
         self.count = 0
         self.at_the_end = lambda: None
-        """Called when an end is about to be asked for."""
+        """Called before each EndTxn request."""
         self.committed: list[dict[int, list[bytes]]] = []
         self.aborted: list[dict[int, list[bytes]]] = []
         self.unknown: list[dict[int, list[bytes]]] = []
@@ -78,7 +80,7 @@ class Transactor:
         return self.cluster.ask(self.any_node() if node is None else node, key, version, **fields)
 
     def _until(self, attempt, tries=600):
-        """`attempt` gives an error code or None where no answer came; NONE ends it."""
+        """Retry `attempt` until it succeeds. It returns an error code, or None if no response arrived."""
         for _ in range(tries):
             yield
             code = attempt()
@@ -130,7 +132,7 @@ class Transactor:
         yield from self._until(attempt)
 
     def produce(self, partition, values, *, node=None, sequence=None):
-        """One attempt; its error code, None where no answer came."""
+        """Send one Produce request. Return its error code, or None if no response arrives."""
         if node is None:
             node, _ = self.cluster.leader(self.topic, partition)
             if node not in self.cluster.members:
@@ -142,7 +144,7 @@ class Transactor:
         return answer.responses[0].partition_responses[0].error_code if answer is not None else None
 
     def to_write(self, partition, values, sequence):
-        """The version and the fields of a Produce."""
+        """Return the version and fields of a Produce request."""
         data = self.pack(
             *values, producer_id=self.producer_id, epoch=self.epoch, sequence=sequence, transactional=True
         )
@@ -155,7 +157,7 @@ class Transactor:
         }
 
     def take(self, partition, values):
-        """The sequence of the first of them. It is used up, whatever becomes of the batch."""
+        """Reserve sequence numbers for `values` and return the first. They stay used even if the write fails."""
         sequence = self.sequences.get(partition, 0)
         self.sequences[partition] = sequence + len(values)
         return sequence
@@ -165,7 +167,7 @@ class Transactor:
         yield from self._until(lambda: self.produce(partition, values, sequence=sequence))
 
     def ask_group(self, request):
-        """The controller's answer about group transactions."""
+        """Send a multi-producer transaction request, retrying until a response arrives, and return the response."""
         cluster = self.cluster
         for _ in range(400):
             client = cluster.client(self.any_node())
@@ -179,12 +181,12 @@ class Transactor:
             if client.answers:
                 return client.answers[1]
             client.session.lost()
-            # One that is closed at once is not to be followed by 400 others in the same moment.
+            # Back off, or connections that close at once would use up all retries in the same instant.
             cluster.run_until(lambda ended=ended: ended)
         raise AssertionError("no answer")
 
     def vote(self, sink, batch, attempt, wrote):
-        """Enlist, write, and vote; as a member of the attempt."""
+        """Enlist in an attempt of a multi-producer transaction, write, and vote to commit. Return the `Member`."""
         if self.producer_id < 0:
             list(self.begin())
         me = messages.Member(self.name, self.producer_id, self.epoch)
@@ -223,7 +225,7 @@ class Transactor:
         yield from self._until(attempt)
 
     def leave(self, why):
-        """It is aborted: by its end where the protocol lets a client go on after that, or by a new begin."""
+        """Abort the transaction, with EndTxn if the protocol allows it after error `why`, or with InitProducerId."""
         if self.protocol == 1 and why in ABORT_AFTER and self.cluster.rng.random() < 0.7:
             try:
                 yield from self.end(False)
@@ -234,7 +236,7 @@ class Transactor:
         yield from self.begin()
 
     def steps(self, commit=None):
-        """One transaction over some of the partitions; others may do something between any two requests."""
+        """Run one transaction on random partitions, yielding before each request so that producers interleave."""
         rng = self.cluster.rng
         if commit is None:
             commit = rng.random() < 0.7
@@ -259,7 +261,8 @@ class Transactor:
         try:
             yield from self.end(commit)
         except GivenUp as error:
-            # Refused: it did not commit. Unless the answer to an earlier try was lost, which nobody can tell.
+            # Other errors leave a commit's outcome unknown: an earlier attempt may have succeeded and lost its
+            # response.
             yield from self.begin()
             refused = error.args[0] is ErrorCode.transaction_abortable
             (self.aborted if refused or not commit else self.unknown).append(wrote)
@@ -272,7 +275,7 @@ class Transactor:
 
 
 def read_committed(cluster, node, topic, partition):
-    """(values, last stable offset, high watermark) of one partition at one node."""
+    """Return (values, last stable offset, high watermark) of a partition on one node, or None on failure."""
     values, offset = [], 0
     while True:
         one = cluster.fetch(node, topic, partition, offset, committed=True)
@@ -288,7 +291,7 @@ def read_committed(cluster, node, topic, partition):
 
 
 def check(transactors, seen):
-    """`seen`: per partition, what a reader of committed records got."""
+    """Check atomicity, order and uniqueness. `seen` maps each partition to its read_committed values."""
     for transactor in transactors:
         for wrote in transactor.committed:
             for partition, values in wrote.items():
@@ -305,7 +308,7 @@ def check(transactors, seen):
 
 
 def all_seen(cluster, topic="t", partitions=PARTITIONS):
-    """What a reader at each node gets, which must be the same and reach the end; per partition."""
+    """Return each partition's read_committed values from its leader, once no transaction is open there."""
     cluster.controller()
     cluster.whole()
     seen = {}
@@ -332,7 +335,7 @@ def all_seen(cluster, topic="t", partitions=PARTITIONS):
 
 
 def check_replicas(cluster, seen, topic="t"):
-    """Every replica there is, leader or not, shows the same as soon as it has heard of everything."""
+    """Check that every replica serves the values in `seen` once it has caught up."""
 
     def shown(member, partition):
         place = member.topics.get(topic).partitions[partition]
@@ -366,12 +369,12 @@ def check_replicas(cluster, seen, topic="t"):
 
 
 def has_never_moved(member, topic, partition):
-    """So far as that node knows; its range has the members that it began with."""
+    """Return whether, according to `member`, the partition's range still has its original replicas."""
     return not member.topics.ranges[member.topics.get(topic).group_of(partition)].step
 
 
 def check_where_it_is(cluster, member, topic, partition, shown, values):
-    """As long as the range has that node as a member, and once it has come to be one: it shows these values."""
+    """Wait until `member` serves `values` or is no longer meant to hold a replica of the range."""
 
     def is_so():
         newest = max(cluster.members.values(), key=lambda one: one.metadata.replicated.applied_lsn)
@@ -387,7 +390,7 @@ def headers(cluster):
 
 
 def take_turns(rng, transactors, transactions):
-    """A step of one after the other, until so many have ended; what each has under way then."""
+    """Interleave the producers at random until `transactions` have ended. Return their unfinished generators."""
     under_way = {transactor: transactor.steps() for transactor in transactors}
     done = 0
     while done < transactions:
@@ -399,14 +402,14 @@ def take_turns(rng, transactors, transactions):
 
 
 def led_elsewhere(cluster):
-    """The controller, a partition that another node leads, and that node."""
+    """Return the controller's id, a partition that another node leads, and that node's id."""
     controller = cluster.controller().node_id
     place = next(p for p in PARTITIONS if cluster.leader("t", p)[0] != controller)
     return controller, place, cluster.leader("t", place)[0]
 
 
 def add_up(run, seeds):
-    """What the runs of these seeds count, together; says which one fails."""
+    """Return the sum of the counts of `run(seed)` over `seeds`. A failure names its seed."""
     counts = Counter()
     for seed in seeds:
         try:
@@ -431,9 +434,11 @@ def live_through_faults(
     judged=lambda transactors: None,
     **world,
 ):
-    """A cluster, producers, faults at whatever moment; then all that they were told is held against what is there.
-    How each transaction ended, as counts. `beside(cluster)` begins something more, and gives what ends it; `world` is
-    of the cluster."""
+    """Run transactions under random faults, then check the log against the outcomes that producers received.
+
+    `beside(cluster)` starts extra activity and returns its stop function. `world` is passed to `SimRanges`.
+    Returns the number of transactions by outcome.
+    """
     cluster = SimRanges(seed, transaction_two_phase_commit=True, **world)
     rng = cluster.rng
     cluster.create_topic("t", 6)
@@ -465,7 +470,7 @@ def live_through_faults(
         elif what < 0.7:
             cluster.loss = 0.1
         elif what < 0.8:
-            # Leaders are to hand over, perhaps to nodes that are not there: then they go on.
+            # The target of a transfer may be down, in which case the leader must resume.
             groups = [METADATA_GROUP]
             if rng.random() < 0.7:
                 groups += next(iter(cluster.members.values())).topics.ranges
@@ -510,7 +515,7 @@ def counted(transactors):
 
 
 def judge(cluster, transactors):
-    """What readers see, now and after a power cut of all nodes."""
+    """Check what consumers see, before and after a power cut of all nodes."""
     seen = all_seen(cluster)
     check(transactors, seen)
     check_replicas(cluster, seen)

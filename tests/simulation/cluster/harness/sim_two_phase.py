@@ -1,6 +1,7 @@
-"""Producers with two-phase commit (KIP-939) over ranges with leaders on several nodes, in virtual time.
+"""Producers that use two-phase commit (KIP-939) on the simulated cluster.
 
-What their holders leave prepared others take up. Nothing may end such a transaction but who holds its id.
+A new producer instance resumes the transaction that its predecessor prepared. Only the current owner of the
+transactional id may end such a transaction.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ NOTHING = (-1, -1)
 
 
 class TwoPhaseTransactor(Transactor):
-    """`kept`: how many transactions were taken up by another holder. `stray`: what was sent and perhaps not taken."""
+    """A producer that uses two-phase commit. `kept` counts the transactions that a new instance resumed."""
 
     def __init__(self, cluster, name, topic, partitions, protocol):
         super().__init__(cluster, name, topic, partitions, protocol, timeout_ms=1_000)
@@ -30,10 +31,10 @@ class TwoPhaseTransactor(Transactor):
         self.ongoing = NOTHING
         self.kept = 0
         self.offset = self.next_offset = 0
-        """Of its group: what is committed; what the transaction that is open commits, 0: nothing."""
+        """The consumer group's committed offset, and the offset in the open transaction (0 if none)."""
 
     def begin(self, *, keep=False, named=False):
-        """`named`: by who knows the present holder, which is perhaps itself (KIP-360)."""
+        """Call InitProducerId. With `named`, the request carries the current producer id and epoch (KIP-360)."""
         holder = (self.producer_id, self.epoch) if named else (-1, -1)
 
         def attempt():
@@ -70,7 +71,7 @@ class TwoPhaseTransactor(Transactor):
         yield from self._until(attempt)
 
     def commit_offset(self, offset):
-        """As part of the transaction."""
+        """Commit a consumer offset as part of the transaction."""
 
         def attempt():
             answer = self.ask(
@@ -104,7 +105,7 @@ class TwoPhaseTransactor(Transactor):
         yield from self._until(attempt)
 
     def committed_offset(self):
-        """Of its group, 0 where there is none."""
+        """Return the consumer group's committed offset, or 0 if there is none."""
         cluster = self.cluster
         for _ in range(200):
             answer = self.ask(
@@ -127,7 +128,7 @@ class TwoPhaseTransactor(Transactor):
         return found
 
     def prepare(self):
-        """What is written of one transaction, per partition; all of it is answered."""
+        """Write one transaction without ending it. Return the acknowledged values by partition."""
         rng = self.cluster.rng
         wrote: dict[int, list[bytes]] = {}
         places = rng.sample(self.partitions, rng.randint(1, len(self.partitions)))
@@ -150,7 +151,7 @@ class TwoPhaseTransactor(Transactor):
         self.next_offset = 0
 
     def stray(self, partition):
-        """One attempt to write, whatever becomes of it; perhaps it is under way still when others come."""
+        """Attempt one write and ignore its result. It may still be in flight when the next instance starts."""
         values = self.values()
         self.unknown.append({partition: values})
         if self.cluster.rng.random() < 0.5:
@@ -162,7 +163,7 @@ class TwoPhaseTransactor(Transactor):
             self.cluster.send(node, ApiKey.PRODUCE, version, **fields)
 
     def late(self, holder, partition):
-        """The former holder writes on."""
+        """Write as the fenced previous instance, and check that the write is not acknowledged."""
         producer_id, epoch, sequence = holder
         mine = self.producer_id, self.epoch
         values = self.values()
@@ -173,7 +174,7 @@ class TwoPhaseTransactor(Transactor):
         self.aborted.append({partition: values})
 
     def take_up(self, wrote):
-        """Another instance, after the one that prepared it has gone; or after some that did no more than come."""
+        """Resume the prepared transaction as a new producer instance, after one or two restarts."""
         rng = self.cluster.rng
         prepared = self.producer_id, self.epoch
         partition = rng.choice(list(wrote))
@@ -197,7 +198,7 @@ class TwoPhaseTransactor(Transactor):
             yield from self.begin()
         wrote = yield from self.prepare()
         for _ in range(rng.choice((0, 0, 20))):
-            yield  # an outer coordinator takes its time
+            yield  # the external coordinator is slow
         what = rng.random()
         if what < 0.6:
             yield from self.take_up(wrote)
@@ -211,7 +212,7 @@ class TwoPhaseTransactor(Transactor):
 
 
 def all_at_once(cluster):
-    """Now and then the power of all nodes goes, and comes back."""
+    """Restart all nodes with a power cut at random times. Return a function that stops this."""
     rng = random.Random(cluster.rng.random())
     goes_on = True
 
@@ -232,7 +233,7 @@ def all_at_once(cluster):
 
 
 class Mover:
-    """A node comes, and now one of them drains and now another."""
+    """Adds a fourth node, then drains and undrains random nodes."""
 
     def __init__(self, cluster):
         self.cluster = cluster
@@ -260,8 +261,10 @@ class Mover:
 
 
 def live_with_two_phases(seed, transactions=40, *, moves=False, reshapes=False):
-    """Two ordinary producers and three with two-phase commit under all faults; `reshapes`: and over splits and merges;
-    `moves`: and replicas that move. How transactions ended, as counts."""
+    """Run two ordinary and three two-phase producers under random faults, and return counts of the outcomes.
+
+    `reshapes` adds splits and merges. `moves` adds replica moves.
+    """
     made, reshapers, movers = [], [], []
 
     def beside(cluster):
@@ -277,7 +280,7 @@ def live_with_two_phases(seed, transactions=40, *, moves=False, reshapes=False):
             for mover in movers:
                 mover.end()
             for one in reshapers:
-                # What others have succeeded stays as long as a transaction is open that wrote there.
+                # Do not wait here: a retired range stays until the open transactions that wrote to it have ended.
                 one.is_over = True
 
         return over
