@@ -1,6 +1,6 @@
-"""One node of a cluster of ranges goes on alone after the loss of a majority: in virtual time.
+"""Tests of unsafe recovery on the simulated cluster: one node continues alone after a majority is lost.
 
-SEALOG_RECOVERY_SEEDS: how many seeds of transactions, 4 by default.
+SEALOG_RECOVERY_SEEDS sets the number of random seeds.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ from wire.errors import ErrorCode
 SEEDS = range(campaign_size("SEALOG_RECOVERY_SEEDS", 3, soak=4))
 
 
-def test_one_node_goes_on_with_what_it_has_and_new_ones_take_it_over():
+def test_recovered_node_keeps_its_data_and_replicates_it_to_new_nodes():
     cluster = SimRanges(1)
     cluster.create_topic("t", 6)
     writers = written(cluster, "t", 6)
@@ -86,8 +86,10 @@ def test_one_node_goes_on_with_what_it_has_and_new_ones_take_it_over():
 
 
 def with_the_others_back(others):
-    """They are a majority of the groups of before, have gone on in later terms, and have taken in a node of which the
-    one that is left never heard."""
+    """Recover node 0, then restart the other nodes.
+
+    They are a majority of the old Raft groups, hold later writes, and have added a node that node 0 does not know.
+    """
     cluster = SimRanges(2)
     cluster.create_topic("t", 3)
     kept = [dict(one.acked) for one in written(cluster, "t", 3)]
@@ -98,7 +100,7 @@ def with_the_others_back(others):
     operator.wants("add", 3)
     cluster.come(3, [1])
     operator.finish()
-    # A node that joined later sends heartbeats, and so can be told that it is out, only once it has applied metadata.
+    # A node that joined later sends heartbeats, and so can learn of its removal, only once it has applied metadata.
     # Without a snapshot that needs a leader of the old group, which may never be elected.
     cluster.members[3].metadata.snapshot()
     later = written(cluster, "t", 3)
@@ -115,7 +117,7 @@ def with_the_others_back(others):
         assert not set(values) & set(later[partition].acked)
 
 
-def test_one_that_was_recovered_hears_a_leader_that_came_while_it_was_away():
+def test_recovered_node_follows_a_leader_that_joined_while_it_was_down():
     cluster = SimRanges(6)
     cluster.create_topic("t", 3)
     cluster.whole()
@@ -142,27 +144,27 @@ def test_one_that_was_recovered_hears_a_leader_that_came_while_it_was_away():
 
 
 @pytest.mark.parametrize("others", ["with it", "before it"])
-def test_the_others_hear_that_they_are_out_and_take_nothing_back(others):
+def test_returning_nodes_learn_of_their_removal_and_do_not_undo_the_recovery(others):
     with_the_others_back(others)
 
 
-def test_who_hears_the_others_still_is_led_by_them():
+def test_planted_acceptance_of_messages_from_lost_nodes_is_detected():
     with others_are_heard(), pytest.raises(AssertionError):
         with_the_others_back("before it")
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_what_all_had_is_there_and_transactions_are_whole(seed):
+def test_recovery_keeps_fully_replicated_data_and_transactions_stay_atomic(seed):
     run(seed)
 
 
 @pytest.mark.parametrize("mutant", PLANTED, ids=lambda one: one.mutant.__name__)
-def test_a_wrong_recovery_is_found(mutant):
+def test_planted_recovery_fault_is_detected(mutant):
     must_be_found(run, mutant.mutant, mutant.first_seed, WITHIN)
 
 
 def alone_with_some_lost():
-    """Ranges with one replica each, of which node 0 has some. Partitions that are here, and lost ones."""
+    """Write to ranges with one replica each. Return (cluster, writers, partitions on node 0, other partitions)."""
     cluster = SimRanges(7)
     cluster.create_topic("t", 6, factor=1)
     writers = written(cluster, "t", 6)
@@ -179,7 +181,7 @@ def alone_with_some_lost():
     return cluster, writers, here, lost
 
 
-def test_lost_ranges_stay_without_a_leader_and_the_rest_goes_on():
+def test_lost_ranges_stay_leaderless_while_the_others_are_served():
     cluster, writers, here, lost = alone_with_some_lost()
     line = go_on_alone(cluster, 0)
     assert all(f"t {n}" in line or f"{n - 1}-{n}" in line or f"{n}-{n + 1}" in line for n in lost)
@@ -194,7 +196,7 @@ def test_lost_ranges_stay_without_a_leader_and_the_rest_goes_on():
         assert values[: len(writers[partition].acked)] == list(writers[partition].acked)
         assert f"open-{partition}".encode() not in values
     assert all(cluster.leader("t", partition)[0] == -1 for partition in lost)
-    # New nodes hold what there is; what nobody leads is in nobody's way.
+    # The surviving ranges move to a new node. The lost ranges do not block the drain.
     operator = Operator(cluster)
     operator.wants("add", 3)
     cluster.come(3, [0])
@@ -205,7 +207,7 @@ def test_lost_ranges_stay_without_a_leader_and_the_rest_goes_on():
     )
 
 
-def test_lost_ranges_begin_anew_where_that_is_wanted_later_too():
+def test_second_recovery_can_replace_lost_ranges_with_empty_ones():
     cluster, writers, here, lost = alone_with_some_lost()
     go_on_alone(cluster, 0)
     cluster.cut_power(0)
@@ -226,7 +228,7 @@ def test_lost_ranges_begin_anew_where_that_is_wanted_later_too():
     check([transactor], all_seen(cluster))
 
 
-def test_a_prepared_transaction_with_a_lost_range_is_aborted():
+def test_prepared_transaction_with_a_lost_range_is_aborted():
     cluster = SimRanges(7)
     cluster.create_topic("t", 6, factor=1)
     transactor = Transactor(cluster, "x", "t", PARTITIONS, 2)
@@ -258,9 +260,8 @@ def test_a_prepared_transaction_with_a_lost_range_is_aborted():
 
 
 @pytest.mark.parametrize("behind", ["metadata", "range"])
-def test_a_range_that_was_being_split_is_served_again(behind):
-    """The one that is left has the end of the range's log and not the wish for it, or the ranges that succeed it on
-    record and not the end."""
+def test_range_that_was_being_split_is_served_after_recovery(behind):
+    """The survivor has only one half of the split: the end of the range's log, or the records of the child ranges."""
     cluster = SimRanges(9)
     cluster.create_topic("t", 6)
     writers = written(cluster, "t", 6)
@@ -291,7 +292,7 @@ def test_a_range_that_was_being_split_is_served_again(behind):
     cluster.whole()
 
 
-def test_folders_with_which_nobody_can_go_on():
+def test_recovery_refuses_unsuitable_data_directories():
     cluster = SimRanges(3)
     cluster.create_topic("t", 3)
     cluster.whole()
@@ -327,7 +328,7 @@ def contents(disk, path=""):
     return found
 
 
-def test_looking_changes_nothing():
+def test_inspection_does_not_modify_the_data_directory():
     cluster = SimRanges(4)
     cluster.create_topic("t", 3)
     written(cluster, "t", 3)
@@ -338,8 +339,8 @@ def test_looking_changes_nothing():
     assert len(recovery.found.replicas) == 3
 
 
-def test_a_recovery_that_was_cut_short_is_run_again_and_no_start_comes_between():
-    """The power is cut at every write, flush and change of a name."""
+def test_interrupted_recovery_blocks_startup_until_it_is_run_again():
+    """The power is cut at each write, flush and rename in turn."""
     cluster = SimRanges(5)
     cluster.create_topic("t", 3)
     writers = written(cluster, "t", 3)
@@ -361,7 +362,7 @@ def test_a_recovery_that_was_cut_short_is_run_again_and_no_start_comes_between()
                 cluster.start(0)
             recovery_of(cluster, 0).carry_out("again")
         else:
-            with contextlib.suppress(CannotRecover):  # where nothing was begun, or all is done
+            with contextlib.suppress(CannotRecover):  # the first run had already finished
                 recovery_of(cluster, 0).carry_out("again")
         assert not any(one.damaged for one in check_directory(cluster.disks[0]))
         assert Metadata(cluster.disks[0]).members == Membership(frozenset({0}))

@@ -1,6 +1,6 @@
-"""Nodes whose ranges have groups of their own and lose their begin: log starts, segments that go, nodes that were away.
+"""Tests of retention on the simulated cluster: log start offsets, segment deletion and lagging nodes.
 
-SEALOG_RANGES_SEEDS: how many seeds of faults, 6 by default.
+SEALOG_RANGES_SEEDS sets the number of random-fault seeds.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from wire.errors import ErrorCode
 
 SEEDS = range(campaign_size("SEALOG_RANGES_SEEDS", 3, soak=6))
 SMALL = {"segment_bytes": 1 << 13}
-"""Two or three batches of a `Writer`."""
+"""A segment holds two or three batches of a `Writer`."""
 
 
 def write(writer, count):
-    """So many more values are acknowledged."""
+    """Write until at least `count` more values are acknowledged."""
     wanted = len(writer.acked) + count
     while len(writer.acked) < wanted:
         writer.step()
 
 
 def delete_records(cluster, node, topic, partition, offset):
-    """(error, low watermark), or None."""
+    """Send DeleteRecords. Return (error code, low watermark), or None if no response arrives."""
     answer = cluster.ask(
         node,
         ApiKey.DELETE_RECORDS,
@@ -44,7 +44,7 @@ def delete_records(cluster, node, topic, partition, offset):
 
 
 def delete_at_leader(cluster, topic, partition, offset):
-    """The low watermark, when it is done."""
+    """Retry DeleteRecords at the leader until it succeeds, and return the low watermark."""
     for _ in range(200):
         leader = cluster.leader(topic, partition)[0]
         answer = (
@@ -57,7 +57,7 @@ def delete_at_leader(cluster, topic, partition, offset):
 
 
 def starts(cluster, topic, partition):
-    """Where each node begins; None where the topic is not known there yet."""
+    """Return each node's log start offset, or None for a node that does not know the topic yet."""
     topics = [one.topics.get(topic) for one in cluster.members.values()]
     return [one.partitions[partition].log_start_offset if one is not None else None for one in topics]
 
@@ -72,7 +72,7 @@ def files(cluster, node, group):
 
 
 def check_content(cluster, writer, start):
-    """What is acknowledged from the log start on is there, at its place, and no more."""
+    """Check that the log holds exactly the acknowledged values from `start` on. Return the high watermark."""
     while (leader := cluster.leader(writer.topic, writer.partition)[0]) not in cluster.members:
         cluster.advance(20)
     error, values, high_watermark = cluster.read(leader, writer.topic, writer.partition, start)
@@ -86,7 +86,7 @@ def check_content(cluster, writer, start):
     return high_watermark
 
 
-def test_records_are_deleted_at_the_leader_and_begin_there_on_every_node():
+def test_delete_records_at_the_leader_moves_the_log_start_on_every_node():
     cluster = SimRanges(1, racks={0: "a", 1: "b", 2: "c"}, **SMALL)
     assert cluster.create_topic("t", 1).error_code is ErrorCode.none
     writer = Writer(cluster, "t", 0)
@@ -102,18 +102,18 @@ def test_records_are_deleted_at_the_leader_and_begin_there_on_every_node():
     assert delete_records(cluster, leader, "t", 0, 20) == (ErrorCode.none, 20)
     cluster.run_until(lambda: starts(cluster, "t", 0) == [20] * 3)
     check_content(cluster, writer, 20)
-    # A follower says the same to consumers of its rack.
+    # A follower enforces the same log start for consumers in its rack.
     rack = cluster.racks[other]
     assert cluster.read(other, "t", 0, 19, rack_id=rack)[0] is ErrorCode.offset_out_of_range
     assert cluster.read(other, "t", 0, 20, rack_id=rack)[0] is ErrorCode.none
-    # Whole segments below it go, on every node.
+    # Every node deletes the segments that lie entirely below the log start.
     cluster.advance(200)
     for node, log in zip(cluster.names, logs, strict=True):
         assert log.first_index > 1
         assert len(files(cluster, node, group)) == len(log.segments) < count
-    # Lower than now changes nothing.
+    # An offset below the current log start changes nothing.
     assert delete_records(cluster, leader, "t", 0, 7) == (ErrorCode.none, 20)
-    # To the high watermark.
+    # Offset -1 means the high watermark.
     assert delete_records(cluster, leader, "t", 0, -1) == (ErrorCode.none, len(writer.acked))
     for node in cluster.names:
         cluster.cut_power(node)
@@ -125,7 +125,7 @@ def test_records_are_deleted_at_the_leader_and_begin_there_on_every_node():
     assert check_content(cluster, writer, end) == len(writer.acked)
 
 
-def test_what_is_old_is_rolled_and_goes():
+def test_old_segments_are_rolled_and_deleted():
     cluster = SimRanges(2, retention_check_interval_ms=1000)
     assert cluster.create_topic("t", 1, segment_ms=30_000, retention_ms=120_000).error_code is ErrorCode.none
     writer = Writer(cluster, "t", 0)
@@ -142,7 +142,7 @@ def test_what_is_old_is_rolled_and_goes():
     cluster.advance(200_000)
     assert starts(cluster, "t", 0) == [len(writer.acked)] * 3
     cluster.advance(5000)
-    # The newest sealed one and the active one stay.
+    # The newest sealed segment and the active segment remain.
     assert [len(files(cluster, node, group)) for node in cluster.names] == [2] * 3
     count = len(logs[0].segments)
     cluster.advance(300_000)
@@ -151,7 +151,7 @@ def test_what_is_old_is_rolled_and_goes():
     cluster.whole()
 
 
-def test_what_is_too_much_goes():
+def test_segments_beyond_retention_bytes_are_deleted():
     cluster = SimRanges(3, retention_check_interval_ms=500, **SMALL)
     assert cluster.create_topic("t", 2, retention_bytes=20_000).error_code is ErrorCode.none
     writers = [Writer(cluster, "t", partition) for partition in range(2)]
@@ -172,7 +172,10 @@ def test_what_is_too_much_goes():
 
 
 def gone_for(cluster, away, writer, topic="t"):
-    """What the node that is away has is no part of the others' logs any more."""
+    """Cut the power of `away`, then write and delete until its log ends before the leader's starts.
+
+    Returns the new log start offset.
+    """
     _, logs = replicas(cluster, topic)
     last = max(log.last_index for log in logs)
     cluster.cut_power(away)
@@ -185,7 +188,7 @@ def gone_for(cluster, away, writer, topic="t"):
             return at
 
 
-def test_a_node_that_was_away_for_too_long_fetches_segments():
+def test_node_behind_the_log_start_fetches_segments():
     cluster = SimRanges(4, **SMALL)
     assert cluster.create_topic("t", 1).error_code is ErrorCode.none
     writer = Writer(cluster, "t", 0)
@@ -203,7 +206,7 @@ def test_a_node_that_was_away_for_too_long_fetches_segments():
     assert mine.replica.first_index > 1
     assert cluster.members[away].topics.get("t").partitions[0].log is mine.replica
     assert not cluster.members[away].replica_manager.restores._running
-    # It can lead with what it has.
+    # The restored replica can become leader.
     write(writer, 3)
     while cluster.leader("t", 0)[0] != away:
         leader = cluster.leader("t", 0)[0]
@@ -218,7 +221,7 @@ def test_a_node_that_was_away_for_too_long_fetches_segments():
     check_content(cluster, writer, start)
 
 
-def test_no_more_than_so_many_logs_are_replaced_at_once(monkeypatch):
+def test_concurrent_snapshot_installs_are_limited(monkeypatch):
     monkeypatch.setattr(snapshot_installs, "MAX_CONCURRENT", 1)
     cluster = SimRanges(5, **SMALL)
     assert cluster.create_topic("t", 3).error_code is ErrorCode.none
@@ -254,7 +257,7 @@ def test_no_more_than_so_many_logs_are_replaced_at_once(monkeypatch):
         check_content(cluster, writer, start)
 
 
-def test_a_disk_that_fails_while_a_log_is_replaced_ends_the_replica_and_nothing_else():
+def test_disk_failure_during_a_snapshot_install_fails_only_that_replica():
     cluster = SimRanges(6, **SMALL)
     assert cluster.create_topic("t", 1).error_code is ErrorCode.none
     writer = Writer(cluster, "t", 0)
@@ -275,7 +278,7 @@ def test_a_disk_that_fails_while_a_log_is_replaced_ends_the_replica_and_nothing_
     assert replicas(cluster)[0] == group
 
 
-def test_log_starts_go_with_their_topic():
+def test_log_start_offsets_are_deleted_with_their_topic():
     cluster = SimRanges(7, **SMALL)
     assert cluster.create_topic("t", 1).error_code is ErrorCode.none
     writer = Writer(cluster, "t", 0)
@@ -286,7 +289,7 @@ def test_log_starts_go_with_their_topic():
         cluster.ask(cluster.controller().node_id, ApiKey.DELETE_TOPICS, 4, topic_names=("t",), timeout=1000)
         cluster.advance(50)
     assert cluster.create_topic("t", 1).error_code is ErrorCode.none
-    # A wish for the one of before may come late.
+    # A request for the deleted topic may arrive late.
     store = cluster.controller().node.controller.store
     record(store, "t", old.bytes, {0: 1})
     new = Writer(cluster, "t", 0)
@@ -301,7 +304,7 @@ def test_log_starts_go_with_their_topic():
     cluster.run_until(lambda: starts(cluster, "t", 0) == [2] * 3)
 
 
-def test_who_deletes_records_while_nobody_leads_the_metadata_hears_that_it_took_too_long():
+def test_moving_the_log_start_times_out_when_the_controller_is_unreachable():
     cluster = SimRanges(8, **SMALL)
     assert cluster.create_topic("t", 3).error_code is ErrorCode.none
     writers = [Writer(cluster, "t", partition) for partition in range(3)]
@@ -322,8 +325,10 @@ def test_who_deletes_records_while_nobody_leads_the_metadata_hears_that_it_took_
 
 
 def live_with_retention(seed, beside=lambda cluster: lambda: None):
-    """A cluster whose logs lose their begin, faults at whatever moment; then what is there is held against what was
-    acknowledged and deleted. `beside(cluster)` begins something more, and gives what ends it."""
+    """Write and delete under random faults, then check the logs against what was acknowledged and deleted.
+
+    `beside(cluster)` starts extra activity and returns its stop function.
+    """
     cluster = SimRanges(100 + seed, retention_check_interval_ms=1500, **SMALL)
     rng = cluster.rng
     assert cluster.create_topic("t", 3, retention_bytes=15_000).error_code is ErrorCode.none
@@ -375,7 +380,7 @@ def live_with_retention(seed, beside=lambda cluster: lambda: None):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_nothing_above_the_log_starts_is_lost_under_faults(seed):
+def test_nothing_above_the_log_start_is_lost_under_faults(seed):
     cluster = live_with_retention(seed)
     first = [
         replica.first_index

@@ -1,6 +1,6 @@
-"""`sealog seal` where ranges have groups of their own, in virtual time.
+"""Tests of `sealog seal` on the simulated cluster.
 
-SEALOG_SEAL_SEEDS: how many seeds of faults, 12 by default.
+SEALOG_SEAL_SEEDS sets the number of random-fault seeds.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def world(seed, partitions=3, **config):
 
 
 def replicas(cluster, partition):
-    """Of the range of a partition, by node."""
+    """Return the replicas of the partition's range, by node."""
     found = {}
     for node, member in cluster.members.items():
         topic = member.topics.get("t")
@@ -51,7 +51,7 @@ def replicas(cluster, partition):
 
 
 def leader_of(cluster, partition):
-    """The node that leads it, as it says itself."""
+    """Wait until exactly one node believes that it leads the partition, and return its id."""
 
     def found():
         return [node for node, one in replicas(cluster, partition).items() if one.leads]
@@ -68,7 +68,7 @@ def sealed_ends(replica):
     return [(one.segment_id, one.end_offsets()) for one in replica.segments[:-1] if one.state == "SEALED"]
 
 
-def test_a_range_is_sealed_on_all_replicas_and_goes_on():
+def test_seal_applies_to_all_replicas_and_writes_continue():
     cluster, writers = world(51)
     answer = layout(cluster, "seal", "t", partition=1)
     assert (answer.error, answer.changed) == (0, True), answer
@@ -97,13 +97,13 @@ def leader_segments(cluster, partition):
     return replicas(cluster, partition)[leader_of(cluster, partition)].segments
 
 
-def test_a_partition_that_is_not_there():
+def test_seal_of_an_unknown_partition_is_refused():
     cluster, _ = world(52)
     answer = layout(cluster, "seal", "t", partition=3)
     assert answer.error == ErrorCode.unknown_topic_or_partition, answer
 
 
-def test_open_transactions_are_not_in_the_way():
+def test_open_transactions_do_not_block_a_seal():
     cluster = SimRanges(53)
     cluster.create_topic("t", 3)
     transactors = [Transactor(cluster, f"x{n}", "t", [0, 1, 2], 1 + n) for n in range(2)]
@@ -124,7 +124,7 @@ def test_open_transactions_are_not_in_the_way():
 
 
 def repeated_question():
-    """The leader's answers are lost for a while, so that every question comes again. How many segments there are."""
+    """Drop the leader's first responses so that each seal request is retried. Return the number of segments."""
     cluster, writers = world(54)
     node = leader_of(cluster, 0)
     cluster.run_until(
@@ -137,7 +137,7 @@ def repeated_question():
         if source != node or not isinstance(response, SealResponse) or lost[response.status] == 3:
             return False
         lost[response.status] += 1
-        write_more(writers[:1], 1)  # the next segment is not empty either
+        write_more(writers[:1], 1)  # keep the next segment from being empty
         return True
 
     cluster.lost = is_lost
@@ -150,17 +150,17 @@ def repeated_question():
 
 
 def hand_metadata_over(cluster, node):
-    """Another one is to be the controller."""
+    """Transfer the controller role away from `node`. Returns False, so that `run_until` checks again."""
     cluster.members[node].transfer_leadership(next(one for one in cluster.names if one != node))
     cluster.advance(500)
     return False
 
 
-def test_a_question_that_comes_again_seals_nothing_more():
+def test_retried_seal_request_seals_only_one_segment():
     assert repeated_question() == 2
 
 
-def test_a_leader_that_takes_the_question_for_a_new_one_is_found():
+def test_planted_treatment_of_a_retry_as_a_new_seal_is_detected():
     seal = seals.SealHandler._seal
 
     def mutant(self, hosted, segment_id):
@@ -173,8 +173,10 @@ def test_a_leader_that_takes_the_question_for_a_new_one_is_found():
 
 
 def cut_off_leader(seed):
-    """The leader has the question and writes the roll, and nobody hears of it; the next one answers. How many
-    segments were sealed at whoever answered, by then."""
+    """Isolate the leader as it rolls the segment, so that the next leader has to finish the seal.
+
+    Returns a list with the new leader's number of sealed segments at the time of the response.
+    """
     cluster, writers = world(seed)
     node = leader_of(cluster, 0)
     cluster.run_until(
@@ -209,11 +211,11 @@ def cut_off_leader(seed):
 
 
 @pytest.mark.parametrize("seed", range(60, 64))
-def test_the_next_leader_seals_what_the_one_before_did_not(seed):
+def test_next_leader_completes_an_interrupted_seal(seed):
     assert cut_off_leader(seed) == [1]
 
 
-def test_an_answer_before_it_is_sealed_is_found():
+def test_planted_response_before_the_seal_completes_is_detected():
     seal = seals.SealHandler._seal
 
     async def mutant(self, hosted, segment_id):
@@ -238,7 +240,7 @@ async def never_answers(self, hosted, segment_id):
     return None
 
 
-def test_a_leader_that_does_not_answer():
+def test_seal_times_out_when_the_leader_does_not_answer():
     answers = []
     with (
         mock.patch.object(seals, "TIMEOUT_MS", 3000),
@@ -253,7 +255,7 @@ def test_a_leader_that_does_not_answer():
     assert cluster.scheduler.monotonic_ms() - began_ms >= 3000
 
 
-def test_a_topic_that_is_deleted_meanwhile():
+def test_seal_fails_when_the_topic_is_deleted_meanwhile():
     answers = []
     with mock.patch.object(seals.SealHandler, "_seal", never_answers):
         cluster, _ = world(56)
@@ -266,7 +268,7 @@ def test_a_topic_that_is_deleted_meanwhile():
 
 
 class Sealer(AtRandomMoments):
-    """Asks for seals of whatever partition."""
+    """Requests seals of random partitions."""
 
     def __init__(self, cluster, partitions, most_ms):
         super().__init__(cluster, most_ms)
@@ -305,7 +307,7 @@ def seal_through_faults(seed):
 
 
 @pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
-def test_transactions_pass_through_seals_under_faults(first):
+def test_transactions_survive_seals_under_faults(first):
     counts = add_up(seal_through_faults, range(first, min(first + CHUNK, SEEDS)))
     assert counts["committed"] > CHUNK
     assert counts["sealed"] > CHUNK

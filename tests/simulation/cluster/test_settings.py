@@ -1,4 +1,4 @@
-"""Settings of brokers that change while they run, on nodes whose ranges have groups of their own."""
+"""Tests of dynamic broker settings on a cluster."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ SET, DELETE = 0, 1
 
 
 def alter(cluster, node, name, *changes, validate_only=False):
-    """(error, message); `changes`: (setting, operation, value)."""
+    """Apply (setting, operation, value) changes to broker `name`. Return (error code, message)."""
     configs = tuple({"name": one, "config_operation": how, "value": value} for one, how, value in changes)
     resource = {"resource_type": BROKER, "resource_name": name, "configs": configs}
     answer = cluster.ask(
@@ -39,7 +39,7 @@ def alter(cluster, node, name, *changes, validate_only=False):
 
 
 def describe(cluster, node, name, setting):
-    """(value, source, what stands behind it) or the error."""
+    """Return (value, source, synonyms) of a setting, None if it is not listed, or the error code."""
     answer = cluster.ask(
         node,
         ApiKey.DESCRIBE_CONFIGS,
@@ -62,7 +62,7 @@ ONE, ALL, STATIC, DEFAULT = 2, 3, 4, 5
 DEFAULT_TTL = "86400000"
 
 
-def test_every_node_follows_what_is_set_for_it_and_for_all():
+def test_every_node_applies_its_own_and_the_cluster_wide_settings():
     cluster = SimRanges(1, producer_id_expiration_ms=50_000)
     name = "producer.id.expiration.ms"
     cluster.controller()
@@ -88,11 +88,11 @@ def test_every_node_follows_what_is_set_for_it_and_for_all():
     )
     assert describe(cluster, 0, "0", name)[:2] == ("40000", ALL)
     assert describe(cluster, 0, "", name)[:2] == ("40000", ALL)
-    # Another one's file is not known here.
+    # A node does not know another node's static configuration.
     other = next(node for node in cluster.names if node != cluster.controller().node_id)
     third = next(node for node in cluster.names if node not in (other, cluster.controller().node_id))
     assert describe(cluster, other, str(third), name) is ErrorCode.invalid_request
-    # All of it outlives power cuts, and new ones in the place of old ones.
+    # The settings survive a power cut of all nodes.
     for node in cluster.names:
         cluster.cut_power(node)
     cluster.heal()
@@ -113,7 +113,7 @@ def test_every_node_follows_what_is_set_for_it_and_for_all():
     assert describe(cluster, 1, "1", name)[:2] == ("50000", STATIC)
 
 
-def test_what_a_topic_does_not_set_is_the_brokers():
+def test_topic_without_an_override_uses_the_broker_setting():
     cluster = SimRanges(2)
     assert cluster.create_topic("t", 1).error_code is ErrorCode.none
     assert cluster.create_topic("own", 1, segment_bytes=1 << 20).error_code is ErrorCode.none
@@ -127,7 +127,7 @@ def test_what_a_topic_does_not_set_is_the_brokers():
             assert hosted.replica.config.segment_bytes == wanted
 
 
-def test_the_controllers_services_follow_too():
+def test_controller_services_apply_changed_settings():
     cluster = SimRanges(3)
     controller = cluster.controller()
     own = str(controller.node_id)
@@ -137,14 +137,14 @@ def test_the_controllers_services_follow_too():
     cluster.advance(100)
     assert controller.node.controller.config.group_max_session_timeout_ms == 123456
     assert controller.node.controller.coordinator._ids.max_timeout_ms == 77777
-    # Who leads next goes by its own.
+    # The next controller uses its own per-broker settings.
     cluster.cut_power(controller.node_id)
     after = cluster.controller()
     assert after.node.controller.config.group_max_session_timeout_ms != 123456
     assert after.node.controller.coordinator._ids.max_timeout_ms == 77777
 
 
-def test_what_cannot_be_set_is_refused_and_nothing_of_it_kept():
+def test_invalid_setting_is_refused_and_not_stored():
     cluster = SimRanges(4)
     cluster.controller()
     for name, setting, value, error in (
@@ -163,7 +163,7 @@ def test_what_cannot_be_set_is_refused_and_nothing_of_it_kept():
     assert [key for key, record in view.scan("/broker-config/") if record.value] == []
 
 
-def test_a_record_that_a_node_does_not_take_leaves_the_rest_in_force(caplog):
+def test_unknown_setting_in_a_record_does_not_block_the_others(caplog):
     cluster = SimRanges(5)
     store = cluster.controller().node.controller.store
     values = {"log.segment.bytes": "1048577", "of.a.later.program": "1"}
@@ -196,7 +196,7 @@ def setting(admin, broker, name):
 
 
 def named_by(admin):
-    """How many nodes; none while its node knows no controller, and cuts it off."""
+    """Return the number of brokers in the metadata, or 0 if the request fails, as it does without a controller."""
     try:
         return len(admin.list_topics(timeout=PATIENCE_S).brokers)
     except KafkaException:
@@ -204,7 +204,10 @@ def named_by(admin):
 
 
 def admin_of(brokers):
-    """Once all name all: a node that has just started names those that it heard, and librdkafka forgets the others."""
+    """Return an admin client once every node advertises all three.
+
+    A node that has just started may list only some brokers, and librdkafka forgets those that are not listed.
+    """
     for address in brokers.bootstrap.split(","):
         alone = AdminClient({"bootstrap.servers": address})
         wait_until(lambda one=alone: named_by(one) == 3, "not every node is named")
@@ -219,7 +222,7 @@ def through_settings(folder):
         for node in brokers.nodes:
             assert setting(admin, str(node), name) == ("5000000", ConfigSource.STATIC_BROKER_CONFIG)
         set_on(admin, "1", name, "3000000")
-        # librdkafka and kafka-python name one broker at a time.
+        # librdkafka and kafka-python cannot address the cluster-wide default.
         tools = KafkaTools(brokers.bootstrap.split(",")[0])
         for_all = ("configs", "--entity-type", "brokers", "--entity-default")
         tools.run(*for_all, "--alter", "--add-config", f"{name}=4000000")
@@ -245,5 +248,5 @@ def through_settings(folder):
                 assert bad not in brokers.log(node), brokers.log(node)[-3000:]
 
 
-def test_a_stock_admin_client_changes_settings_of_three_processes(tmp_path):
+def test_stock_admin_client_changes_settings_of_three_processes(tmp_path):
     isolated(through_settings, tmp_path)

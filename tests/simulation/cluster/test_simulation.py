@@ -1,6 +1,6 @@
-"""Nodes whose ranges have groups of their own, in virtual time: leaders on all nodes, restarts, faults.
+"""Basic tests of the simulated cluster: leadership, restarts and faults.
 
-SEALOG_RANGES_SEEDS: how many seeds of faults, 6 by default.
+SEALOG_RANGES_SEEDS sets the number of random-fault seeds.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def written(cluster, topic, partitions, count=3):
     return writers
 
 
-def test_a_new_topic_has_a_range_for_each_node_and_each_leads_one():
+def test_new_topic_has_one_range_led_by_each_node():
     cluster = SimRanges(1)
     assert cluster.create_topic("t", 6).error_code is ErrorCode.none
     for node in cluster.names:
@@ -50,7 +50,7 @@ def test_a_new_topic_has_a_range_for_each_node_and_each_leads_one():
         assert partition.log.term == cluster.members[leader].view.leadership(partition).epoch == epoch
 
 
-def test_a_node_that_does_not_lead_says_who_does():
+def test_follower_refuses_requests_that_need_the_leader():
     cluster = SimRanges(2)
     cluster.create_topic("t", 1)
     written(cluster, "t", 1)
@@ -78,7 +78,7 @@ def test_a_node_that_does_not_lead_says_who_does():
         assert answer.topics[0].partitions[0].error_code is code
 
 
-def test_all_is_there_after_a_power_cut_of_all_nodes():
+def test_acknowledged_writes_survive_a_power_cut_of_all_nodes():
     cluster = SimRanges(3)
     cluster.create_topic("t", 4)
     writers = written(cluster, "t", 4, count=30)
@@ -98,7 +98,7 @@ def test_all_is_there_after_a_power_cut_of_all_nodes():
     assert any(len(one.replica_manager.hosted) == 3 for one in cluster.members.values())
 
 
-def test_a_node_that_was_away_makes_what_is_new_and_removes_what_is_gone():
+def test_restarted_node_creates_new_replicas_and_removes_deleted_ones():
     cluster = SimRanges(4)
     cluster.create_topic("old", 3)
     written(cluster, "old", 3)
@@ -128,8 +128,8 @@ def test_a_node_that_was_away_makes_what_is_new_and_removes_what_is_gone():
         assert partition.high_watermark == len(writer.acked)
 
 
-def test_a_node_that_has_just_started_never_says_that_what_is_there_is_not():
-    """Its own log does not say how far it is committed."""
+def test_starting_node_never_reports_an_existing_topic_as_unknown():
+    """A starting node cannot tell from its own metadata log how much of it is committed."""
     cluster = SimRanges(15)
     cluster.create_topic("t", 3)
     written(cluster, "t", 3)
@@ -164,7 +164,7 @@ def test_a_node_that_has_just_started_never_says_that_what_is_there_is_not():
     assert answered > 100
 
 
-def test_a_range_whose_record_is_applied_and_not_told_yet_is_not_taken_for_gone():
+def test_range_is_not_deleted_between_applying_its_record_and_notifying_watchers():
     cluster = SimRanges(9)
     cluster.create_topic("t", 3)
     writers = written(cluster, "t", 3)
@@ -185,14 +185,14 @@ def test_a_range_whose_record_is_applied_and_not_told_yet_is_not_taken_for_gone(
         assert partition.high_watermark == len(writer.acked)
 
 
-def test_leaders_leave_a_node_that_drains_and_come_back_for_balance():
+def test_leaderships_leave_a_draining_node_and_return_after_undrain():
     cluster = SimRanges(10)
     cluster.create_topic("t", 6)
     writers = written(cluster, "t", 6)
     node = next(one for one in cluster.names if cluster.members[one].node.controller is None)
 
     def led():
-        """Ranges and the metadata."""
+        """Return how many Raft groups each node leads, including the metadata group."""
         return {
             name: len(one.replica_manager.led()) + one.metadata.group.raft.is_leader
             for name, one in cluster.members.items()
@@ -203,7 +203,7 @@ def test_leaders_leave_a_node_that_drains_and_come_back_for_balance():
     cluster.run_until(lambda: led()[node] == 0 and sorted(led().values()) == [0, 2, 2])
     cluster.whole()
     cluster.drain(node, undo=True)
-    # A leader that is young stays for half a minute.
+    # A new leader is not moved for 30 seconds.
     cluster.run_until(lambda: sorted(led().values()) == [1, 1, 2], max_ms=120_000)
     cluster.whole()
     for writer in writers:
@@ -212,7 +212,7 @@ def test_leaders_leave_a_node_that_drains_and_come_back_for_balance():
         assert list(writer.acked.values()) == list(range(len(writer.acked)))
 
 
-def test_a_consumer_is_sent_to_a_replica_in_its_rack_and_reads_there():
+def test_consumer_is_redirected_to_a_replica_in_its_rack():
     cluster = SimRanges(11, racks={0: "a", 1: "b", 2: "c"})
     cluster.create_topic("t", 1)
     writer = written(cluster, "t", 1)[0]
@@ -226,14 +226,14 @@ def test_a_consumer_is_sent_to_a_replica_in_its_rack_and_reads_there():
     assert error is ErrorCode.none
     assert values == list(writer.acked)
     assert high_watermark == len(values)
-    # It knows the leader's epoch, and says so where a consumer goes by an older or a newer one.
+    # The follower knows the leader epoch, and rejects fetches with an older or newer one.
     for asked, code in (
         (epoch, ErrorCode.none),
         (epoch - 1, ErrorCode.fenced_leader_epoch),
         (epoch + 1, ErrorCode.unknown_leader_epoch),
     ):
         assert cluster.fetch(near, "t", 0, 0, rack_id=rack, epoch=asked).error_code is code
-    # Beyond what it has the consumer is right, perhaps: the leader is asked.
+    # An offset beyond the follower's log may be valid on the leader, so the error is retriable.
     beyond = cluster.fetch(near, "t", 0, len(values) + 1, rack_id=rack)
     assert beyond.error_code is ErrorCode.offset_not_available
     cluster.isolate(near)
@@ -241,7 +241,7 @@ def test_a_consumer_is_sent_to_a_replica_in_its_rack_and_reads_there():
     assert cluster.preferred(leader, "t", 0, rack) == -1, "it is away"
 
 
-def test_a_node_that_lost_its_folder_is_refused():
+def test_node_that_lost_its_data_directory_is_refused():
     cluster = SimRanges(5)
     cluster.create_topic("t", 1)
     cluster.cut_power(2)
@@ -253,7 +253,7 @@ def test_a_node_that_lost_its_folder_is_refused():
     assert cluster.members[2].membership.group is None
 
 
-def test_a_range_whose_files_are_gone_is_refused():
+def test_node_with_missing_range_files_refuses_to_start():
     cluster = SimRanges(6)
     cluster.create_topic("t", 1)
     written(cluster, "t", 1)
@@ -268,7 +268,7 @@ def test_a_range_whose_files_are_gone_is_refused():
     assert "are gone" in str(cluster.fatal[0])
 
 
-def test_who_waits_for_a_controller_that_is_cut_off_hears_of_it():
+def test_isolated_controller_closes_waiting_connections():
     cluster = SimRanges(7)
     controller = cluster.controller()
     client = cluster.client(controller.node_id)
@@ -282,7 +282,7 @@ def test_who_waits_for_a_controller_that_is_cut_off_hears_of_it():
     cluster.controller()
 
 
-def test_a_node_that_hears_nobody_sends_its_clients_elsewhere():
+def test_node_that_receives_nothing_from_peers_closes_client_connections():
     cluster = SimRanges(12)
     cluster.create_topic("t", 3)
     written(cluster, "t", 3)
@@ -311,14 +311,14 @@ def test_a_node_that_hears_nobody_sends_its_clients_elsewhere():
     client = cluster.client(deaf)
     client.send(ApiKey.API_VERSIONS, 0)
     assert client.closed, "a client that has this connection alone would ask again and again"
-    # Nobody hands a range to a node that answers nothing, though it is heard.
+    # No leadership is transferred to a node that can send but not receive.
     cluster.advance(60_000)
     assert not cluster.members[deaf].replica_manager.led()
     cluster.heal()
     cluster.whole()
 
 
-def test_two_nodes_that_do_not_hear_each_other_hear_of_what_the_other_leads():
+def test_two_disconnected_nodes_still_learn_each_others_leaderships():
     cluster = SimRanges(13)
     cluster.create_topic("t", 3)
     written(cluster, "t", 3)
@@ -334,7 +334,7 @@ def test_two_nodes_that_do_not_hear_each_other_hear_of_what_the_other_leads():
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_nothing_acknowledged_is_lost_under_faults(seed):
+def test_no_acknowledged_write_is_lost_under_faults(seed):
     cluster = SimRanges(seed)
     rng = cluster.rng
     cluster.create_topic("t", 4)
@@ -361,7 +361,7 @@ def test_nothing_acknowledged_is_lost_under_faults(seed):
             writer.step()
     cluster.whole()
     for writer in writers:
-        # One that was just started is named when it has said where its clients reach it.
+        # A restarted node is named as leader only after it has advertised its client address.
         while (leader := cluster.leader("t", writer.partition)[0]) not in cluster.members:
             cluster.advance(20)
         values = cluster.read(leader, "t", writer.partition)[1]
@@ -373,7 +373,7 @@ def test_nothing_acknowledged_is_lost_under_faults(seed):
     assert changes
 
 
-def test_who_comes_to_lead_many_ranges_at_once_tells_of_them_together():
+def test_leader_changes_of_many_ranges_are_announced_in_batches():
     cluster = SimRanges(5)
     cluster.create_topic("first", 1)
     with ExitStack() as stack:
@@ -400,8 +400,8 @@ def test_who_comes_to_lead_many_ranges_at_once_tells_of_them_together():
     assert len(told) < 60
 
 
-def test_a_node_that_has_just_started_names_members_that_it_did_not_hear_yet():
-    """librdkafka throws away whom metadata do not name, and all that is under way to it."""
+def test_starting_node_advertises_members_that_it_has_not_heard_from():
+    """librdkafka drops a broker that the metadata omits, along with all requests in flight to it."""
     cluster = SimRanges(7)
     cluster.create_topic("t", 3)
     away = next(node for node in cluster.names if node != cluster.controller().node_id)

@@ -1,6 +1,6 @@
-"""Ranges with groups of their own are split and merged, in virtual time: under load, over faults.
+"""Tests of range splits and merges on the simulated cluster, under load and faults.
 
-SEALOG_RESHAPE_SEEDS: how many seeds of faults, 12 by default.
+SEALOG_RESHAPE_SEEDS sets the number of random-fault seeds.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ CHUNK = 3
 
 
 def settled(cluster, count):
-    """Only so many ranges are on record, and all is at rest."""
+    """Wait until every node's metadata lists exactly `count` ranges."""
     cluster.run_until(lambda: all(len(one.topics.ranges) == count for one in cluster.members.values()))
 
 
 def check(cluster, writers):
-    """All that was acknowledged is there, at its offset, once."""
+    """Check that every acknowledged value is present once, at its offset."""
     cluster.controller()
     cluster.whole()
     for writer in writers:
@@ -47,7 +47,7 @@ def check(cluster, writers):
         assert len(values) == len(set(values))
 
 
-def test_a_range_splits_and_its_partitions_go_on():
+def test_partitions_stay_writable_after_a_split():
     cluster = SimRanges(31)
     cluster.create_topic("t", 6)
     writers = [Writer(cluster, "t", n) for n in range(6)]
@@ -62,7 +62,7 @@ def test_a_range_splits_and_its_partitions_go_on():
     assert (answer.error, answer.changed) == (0, False), answer
 
 
-def test_ranges_merge_and_split_again_and_again():
+def test_ranges_merge_and_split_repeatedly():
     cluster = SimRanges(32)
     cluster.create_topic("t", 6)
     writers = [Writer(cluster, "t", n) for n in range(6)]
@@ -86,8 +86,8 @@ def test_ranges_merge_and_split_again_and_again():
     assert layout(cluster, "show", "t").ranges == ((0, 1), (2, 2), (3, 5))
 
 
-def test_a_write_that_waits_for_the_coordinators_word_goes_on_in_the_successor():
-    """The range ends while its leader asks: the coordinator lets nobody write to it any more, and says so."""
+def test_write_waiting_for_verification_continues_in_the_merged_range():
+    """The range is retired while its leader waits for the coordinator to verify the write."""
     cluster = SimRanges(35)
     cluster.create_topic("t", 3)
     transactor = Transactor(cluster, "x", "t", [0, 1, 2], 2)
@@ -123,7 +123,7 @@ def first_batch(transactor):
 
 
 def reshape_through_faults(seed):
-    """How each transaction ended, and how many changes of ranges were seen done."""
+    """Run splits and merges under faults. Return counts of transaction outcomes and completed layout changes."""
     reshapers = []
 
     def beside(cluster):
@@ -136,14 +136,14 @@ def reshape_through_faults(seed):
 
 
 @pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
-def test_transactions_pass_through_changes_of_ranges_under_faults(first):
+def test_transactions_survive_splits_and_merges_under_faults(first):
     counts = add_up(reshape_through_faults, range(first, min(first + CHUNK, SEEDS)))
     assert counts["committed"] > CHUNK
     assert counts["changes"] > CHUNK
 
 
-def test_a_node_that_comes_later_gets_what_came_before():
-    """It has no replica of the parents; then they are gone, and so are two of the first nodes' replicas."""
+def test_node_that_joins_later_receives_inherited_segments():
+    """The new nodes never held the parent ranges, and they replace two of the original nodes."""
     cluster = SimRanges(33)
     cluster.create_topic("t", 3)
     writers = [Writer(cluster, "t", n) for n in range(3)]
@@ -173,8 +173,8 @@ def test_a_node_that_comes_later_gets_what_came_before():
     check(cluster, writers)
 
 
-def test_members_that_are_away_for_good_do_not_keep_a_change_from_its_end():
-    """One is cut from power while ranges are merged; it is removed, and others take its place."""
+def test_permanently_lost_node_does_not_block_a_merge_from_finishing():
+    """A node is down during the merge. It is then removed and replaced."""
     cluster = SimRanges(34)
     cluster.create_topic("t", 3)
     writers = [Writer(cluster, "t", n) for n in range(3)]
@@ -198,7 +198,7 @@ def test_members_that_are_away_for_good_do_not_keep_a_change_from_its_end():
 
 
 @pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
-def test_replicas_move_beside_changes_of_ranges_under_faults(first):
+def test_replicas_move_during_splits_and_merges_under_faults(first):
     changes = 0
     for seed in range(first, min(first + CHUNK, SEEDS)):
         reshapers = []
@@ -216,7 +216,7 @@ def test_replicas_move_beside_changes_of_ranges_under_faults(first):
 
 
 @pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
-def test_what_is_deleted_goes_beside_changes_of_ranges_under_faults(first):
+def test_retention_works_during_splits_and_merges_under_faults(first):
     changes = moved = 0
     for seed in range(first, min(first + CHUNK, SEEDS)):
         reshapers = []
@@ -236,12 +236,12 @@ def test_what_is_deleted_goes_beside_changes_of_ranges_under_faults(first):
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)
-def test_a_wrong_broker_is_found(mutant):
+def test_planted_fault_is_detected(mutant):
     must_be_found(reshape_through_faults, mutant, *MUTANTS[mutant])
 
 
-def test_a_close_that_comes_again_ends_no_write_of_the_next_transaction():
-    """Under the first protocol both have one epoch; the question of before may be on its way still."""
+def test_duplicate_close_request_does_not_fail_a_write_of_the_next_transaction():
+    """Under transactions v1 both transactions have the same epoch, and the earlier request may still be in flight."""
     cluster = SimRanges(36)
     cluster.create_topic("t", 1)
     transactor = Transactor(cluster, "x", "t", [0], 1)

@@ -1,5 +1,4 @@
-"""What is built of ranges with groups of their own, together: a node comes to ranges whose begin is gone, and open
-transactions live through moves."""
+"""Tests that combine cluster features: replica moves, retention and transactions."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
 
-def test_a_node_comes_to_ranges_whose_begin_is_gone():
+def test_new_node_receives_ranges_whose_oldest_entries_are_deleted():
     cluster = SimRanges(31, **SMALL)
     cluster.create_topic("t", 3)
     writers = [Writer(cluster, "t", partition) for partition in range(3)]
@@ -48,7 +47,7 @@ def test_a_node_comes_to_ranges_whose_begin_is_gone():
         assert check_content(cluster, writer, 25) == len(writer.acked)
 
 
-def test_transactions_go_on_while_replicas_move():
+def test_transactions_continue_while_replicas_move():
     cluster = SimRanges(32)
     cluster.create_topic("t", 6)
     transactors = [Transactor(cluster, f"x{n}", "t", PARTITIONS, 1 + n % 2) for n in range(3)]
@@ -79,12 +78,12 @@ def test_transactions_go_on_while_replicas_move():
 
 
 def outcome_records(cluster):
-    """(aborted ranges, what is resolved) on record, as the controller has them."""
+    """Return the keys of the controller's aborted-range records and resolved-offset records."""
     view = cluster.controller().metadata.view
     return [[key for key, _ in view.scan(prefix)] for prefix in (keys.ABORTED, keys.RESOLVED)]
 
 
-def test_records_of_outcomes_go_with_the_data_they_speak_of():
+def test_outcome_records_are_deleted_with_their_data():
     cluster = SimRanges(33, **SMALL)
     cluster.create_topic("t", 6)
     transactor = Transactor(cluster, "x", "t", PARTITIONS, 2)
@@ -95,7 +94,7 @@ def test_records_of_outcomes_go_with_the_data_they_speak_of():
     aborted, resolved = outcome_records(cluster)
     assert len(aborted) > 10
     assert resolved
-    # All that partition 0 has is deleted: the others' ranges stay.
+    # Deleting all of partition 0 leaves the aborted ranges of the other partitions.
     delete_at_leader(cluster, "t", 0, -1)
     cluster.advance(500)
     left = outcome_records(cluster)[0]

@@ -1,6 +1,6 @@
-"""Transactions over ranges whose leaders are on several nodes, in virtual time.
+"""Tests of transactions that span range leaders on several simulated nodes.
 
-SEALOG_RANGES_TXN_SEEDS: how many seeds of faults, 24 by default.
+SEALOG_RANGES_TXN_SEEDS sets the number of random-fault seeds.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ CHUNK = 6
 
 
 @pytest.mark.parametrize("protocol", [1, 2])
-def test_a_transaction_over_three_leaders_commits_and_aborts(protocol):
+def test_transaction_over_three_leaders_commits_and_aborts(protocol):
     cluster = SimRanges(20)
     cluster.create_topic("t", 6)
     transactor = Transactor(cluster, "x", "t", PARTITIONS, protocol)
@@ -47,7 +47,7 @@ def test_a_transaction_over_three_leaders_commits_and_aborts(protocol):
         transactor.run(commit)
     assert (len(transactor.committed), transactor.ends) == (3, {})
     check([transactor], all_seen(cluster))
-    # Settled: nothing of them is left but what is aborted.
+    # Consumers see the same records after the transactions are resolved and their headers deleted.
     cluster.run_until(lambda: not headers(cluster))
     check([transactor], all_seen(cluster))
 
@@ -77,7 +77,7 @@ def test_commit_over_three_leaders_waits_for_one_flush_and_writes_for_none(flush
     assert flush_ms <= cluster.scheduler.now_ms() - written_ms < flush_ms + 20
 
 
-def test_one_node_is_a_cluster_of_groups_of_one_and_others_can_join_it():
+def test_one_node_cluster_runs_transactions_and_can_grow():
     cluster = SimRanges(20, nodes=1)
     cluster.create_topic("t", 6, factor=1)
     transactor = Transactor(cluster, "x", "t", PARTITIONS, 2)
@@ -96,7 +96,7 @@ def test_one_node_is_a_cluster_of_groups_of_one_and_others_can_join_it():
 
 
 def while_the_metadata_are_handed_over():
-    """The coordinator, asked for a commit, is to hand over to a node that is not there before it can record that."""
+    """Start a leadership transfer to a dead node after the coordinator gets a commit and before it records it."""
     cluster = SimRanges(25)
     cluster.create_topic("t", 6)
     transactor = Transactor(cluster, "x", "t", PARTITIONS, 1)
@@ -111,7 +111,7 @@ def while_the_metadata_are_handed_over():
         list(transactor.write(partition, values))
 
     def at_the_end():
-        """When the request is there, and its ranges are asked."""
+        """Time the transfer so that the coordinator has the request and is waiting for the range leaders."""
         cluster.scheduler.call_later(1.1, controller.leaderships.transfer_leadership, METADATA_GROUP, away)
         transactor.at_the_end = lambda: None
 
@@ -126,14 +126,14 @@ def while_the_metadata_are_handed_over():
     check([transactor], all_seen(cluster))
 
 
-def test_an_end_that_cannot_be_recorded_at_once_waits_for_it():
+def test_commit_waits_until_it_can_be_recorded():
     while_the_metadata_are_handed_over()
     with gives_up_where_the_store_takes_nothing_now(), pytest.raises(ValueError):
         while_the_metadata_are_handed_over()
 
 
 def test_leader_repeats_where_a_transaction_wrote_when_its_responses_are_lost():
-    """The coordinator hears each leader's first two answers to no question of an end."""
+    """Each leader's first two responses to the coordinator's commit requests are lost."""
     cluster = SimRanges(25)
     cluster.create_topic("t", 6)
     transactor = Transactor(cluster, "x", "t", PARTITIONS, 2)
@@ -155,14 +155,17 @@ def test_leader_repeats_where_a_transaction_wrote_when_its_responses_are_lost():
     assert min(lost.values()) > 2
     view = cluster.members[controller].metadata.view
     ops = [record.value for _, record in view.scan(keys.TXN_OPS)]
-    # What is not in the record is not waited for, so a leader's end may take it.
+    # The commit does not wait for a write that is missing from the record, so a leader failure could lose it.
     assert {index for op in ops for index, _, _ in op["writes"]} == set(PARTITIONS)
     transactor.committed.append(wrote)
     check([transactor], all_seen(cluster))
 
 
 def end_a_group(away):
-    """Two vote and win, a third votes for an attempt that is superseded, a fourth has not voted."""
+    """Commit a multi-producer transaction with two members, after the failure named by `away`.
+
+    A third producer voted in a superseded attempt and a fourth has not voted. Both must abort.
+    """
     cluster = SimRanges(22)
     cluster.create_topic("t", 6)
     names = ("old", "one", "two", "late")
@@ -202,22 +205,22 @@ def end_a_group(away):
 
 
 @pytest.mark.parametrize("away", ["nobody", "the controller", "all"])
-def test_a_group_of_transactions_ends_as_one_whoever_coordinates(away):
+def test_multi_producer_transaction_is_atomic_across_coordinator_failover(away):
     end_a_group(away)
 
 
-def test_what_is_preparing_is_not_aborted_by_a_new_coordinator():
+def test_planted_abort_of_preparing_transactions_on_failover_is_detected():
     with a_new_coordinator_aborts_what_is_preparing(), pytest.raises(AssertionError):
         end_a_group("the controller")
 
 
 @pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
-def test_transactions_are_whole_under_faults(first):
+def test_transactions_are_atomic_under_faults(first):
     counts = add_up(live_through_faults, range(first, min(first + CHUNK, SEEDS)))
     assert counts["committed"] > CHUNK
     assert counts["aborted"] > CHUNK
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)
-def test_a_wrong_broker_is_found(mutant):
+def test_planted_fault_is_detected(mutant):
     must_be_found(live_through_faults, mutant, *MUTANTS[mutant])

@@ -1,7 +1,7 @@
-"""Two-phase commit (KIP-939) over ranges whose leaders are on several nodes, in virtual time.
+"""Tests of two-phase commit (KIP-939) across range leaders on several simulated nodes.
 
-SEALOG_TWO_PHASE_SEEDS: how many seeds of faults, 12 by default; half as many over splits and merges, and over moves
-besides.
+SEALOG_TWO_PHASE_SEEDS sets the number of random-fault seeds. The runs with splits, merges or moves use half as
+many.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def producer(cluster, protocol=2):
 
 
 def run(steps):
-    """What they give."""
+    """Run a generator to completion and return its result."""
     while True:
         try:
             next(steps)
@@ -63,7 +63,7 @@ def run(steps):
 
 
 def prepared(one, word="a"):
-    """A value in every partition, and an offset."""
+    """Write a value to every partition and commit offset 7, leaving the transaction open. Return the values."""
     if one.producer_id < 0:
         run(one.begin())
     wrote = {partition: [f"{word}-{partition}".encode()] for partition in PARTITIONS}
@@ -77,7 +77,7 @@ def prepared(one, word="a"):
 
 
 def outlive(cluster, what):
-    """The death of whoever led something."""
+    """Inject the failure named by `what`, and wait for the cluster to recover."""
     controller = cluster.controller().node_id
     leaders = [cluster.leader("t", partition)[0] for partition in PARTITIONS]
     match what:
@@ -123,8 +123,8 @@ ENDINGS = (
 @both_protocols
 @pytest.mark.parametrize("commit", [True, False], ids=["commit", "abort"])
 @pytest.mark.parametrize("ending", ENDINGS)
-def test_a_new_producer_ends_what_the_former_one_prepared(ending, commit, protocol):
-    """The first crashed after it had flushed; an outer coordinator knows the outcome."""
+def test_new_producer_ends_the_transaction_that_its_predecessor_prepared(ending, commit, protocol):
+    """The first producer crashed after flushing. An external coordinator knows the outcome."""
     cluster = world()
     first = producer(cluster, protocol)
     wrote = prepared(first)
@@ -133,7 +133,7 @@ def test_a_new_producer_ends_what_the_former_one_prepared(ending, commit, protoc
     run(second.begin(keep=True))
     assert second.ongoing == (first.producer_id, first.epoch)
     outlive(cluster, ending)
-    # Undecided still, and nobody can add to it.
+    # The transaction is still undecided, and neither producer can add to it.
     assert not any(all_offsets(cluster).values())
     assert first.produce(0, [b"late"]) is not ErrorCode.none
     with pytest.raises(GivenUp, match=str(ErrorCode.producer_fenced.value)):
@@ -154,7 +154,7 @@ def test_a_new_producer_ends_what_the_former_one_prepared(ending, commit, protoc
 
 
 def all_offsets(cluster):
-    """The last stable offset of every partition, by its leader."""
+    """Return the last stable offset of every partition, from its leader."""
     found = {}
     for partition in PARTITIONS:
         leader = cluster.leader("t", partition)[0]
@@ -162,14 +162,14 @@ def all_offsets(cluster):
     return found
 
 
-def test_it_is_off_by_default():
+def test_two_phase_commit_is_disabled_by_default():
     cluster = SimRanges(51)
     with pytest.raises(AssertionError, match=str(ErrorCode.transactional_id_authorization_failed.value)):
         run(producer(cluster).begin())
 
 
 @both_protocols
-def test_no_deadline_ends_it(protocol):
+def test_prepared_transaction_does_not_time_out(protocol):
     cluster = world()
     one = producer(cluster, protocol)
     assert one.timeout_ms == 1_000
@@ -179,7 +179,7 @@ def test_no_deadline_ends_it(protocol):
     check([one], all_seen(cluster))
 
 
-def test_without_keep_it_is_aborted():
+def test_init_without_keep_aborts_the_prepared_transaction():
     cluster = world()
     first, second = producer(cluster), producer(cluster)
     first.aborted.append(prepared(first))
@@ -188,7 +188,7 @@ def test_without_keep_it_is_aborted():
     check([first], all_seen(cluster))
 
 
-def test_keep_without_anything_prepared_is_a_plain_begin():
+def test_keep_without_a_prepared_transaction_is_an_ordinary_init():
     cluster = world()
     one = producer(cluster)
     run(one.begin(keep=True))
@@ -199,7 +199,7 @@ def test_keep_without_anything_prepared_is_a_plain_begin():
 
 
 @both_protocols
-def test_a_repeated_end_hears_the_same(protocol):
+def test_retried_end_txn_gets_the_same_result(protocol):
     cluster = world()
     first, second = producer(cluster, protocol), producer(cluster, protocol)
     second.committed.append(prepared(first))
@@ -212,8 +212,8 @@ def test_a_repeated_end_hears_the_same(protocol):
     check([second], all_seen(cluster))
 
 
-def test_a_repeated_keep_says_what_is_kept():
-    """Its answer was lost, and the coordinator is another one."""
+def test_retried_init_with_keep_returns_the_same_transaction():
+    """The first response was lost, and the coordinator has changed since."""
     cluster = world()
     first, second = producer(cluster), producer(cluster)
     prepared(first)
@@ -228,7 +228,7 @@ def test_a_repeated_keep_says_what_is_kept():
 
 
 def an_ordinary_one_beside_is_aborted():
-    """The same faults cost who does without two-phase commit its transaction."""
+    """Try to commit an ordinary transaction after a power cut of all nodes."""
     cluster = world()
     one = Transactor(cluster, "x", "t", PARTITIONS, 2)
     run(one.begin())
@@ -238,12 +238,12 @@ def an_ordinary_one_beside_is_aborted():
     run(one.end(True))
 
 
-def test_what_is_shown_here_is_not_so_of_ordinary_transactions():
+def test_ordinary_transaction_is_aborted_by_a_power_cut_of_all_nodes():
     with pytest.raises(GivenUp):
         an_ordinary_one_beside_is_aborted()
 
 
-# Nothing is answered that could be lost.
+# Nothing is acknowledged while it could still be lost.
 
 
 def write_while_flushes_stall(directory, partition):
@@ -270,7 +270,7 @@ def test_durable_write_waits_until_its_partition_is_flushed_in_the_metadata():
 
 
 def committed_over_a_write_that_is_under_way():
-    """What its holder never heard of is in the log of a leader that dies, and nowhere else."""
+    """Commit while an unacknowledged write exists only in the log of a leader that then dies."""
     cluster = world()
     one = producer(cluster)
     wrote = prepared(one)
@@ -302,14 +302,14 @@ def committed_over_a_write_that_is_under_way():
     cluster.run_until(lambda: not headers(cluster))
 
 
-def test_a_commit_is_of_what_is_committed():
+def test_commit_covers_only_replicated_writes():
     committed_over_a_write_that_is_under_way()
     with says_what_is_not_committed_yet(), pytest.raises(AssertionError, match="commit was refused"):
         committed_over_a_write_that_is_under_way()
 
 
 def on_a_range_that_went_elsewhere():
-    """It wrote to a range that others have succeeded, and others these, which are on other nodes than it is."""
+    """Commit after the ranges that were written to have been merged, split, and their successors moved away."""
     cluster = SimRanges(60, transaction_two_phase_commit=True)
     cluster.create_topic("t", 3)
     one = TwoPhaseTransactor(cluster, "y", "t", [0, 1, 2], 2)
@@ -347,7 +347,8 @@ def on_a_range_that_went_elsewhere():
     assert 0 not in cluster.removed, "it has a part of what was written"
     run(one.end(True))
     one.committed.append(wrote)
-    # What was written to it is on record as settled before its header goes: nobody after this could tell.
+    # The writes must be recorded as resolved before the header is deleted, because the outcome is unknown
+    # afterwards.
     cluster.run_until(lambda: not headers(cluster))
     cluster.advance(3000)
     for node in list(cluster.members):
@@ -358,7 +359,7 @@ def on_a_range_that_went_elsewhere():
     assert not first & set(cluster.controller().topics.ranges)
 
 
-def test_it_outlives_ranges_that_went_elsewhere():
+def test_prepared_transaction_survives_splits_merges_and_moves():
     on_a_range_that_went_elsewhere()
     with asks_only_who_serves_the_partition(), pytest.raises(ValueError, match="not in list"):
         on_a_range_that_went_elsewhere()
@@ -367,12 +368,12 @@ def test_it_outlives_ranges_that_went_elsewhere():
 @pytest.mark.parametrize(
     ("beside", "seeds"), [("", SEEDS), ("reshapes", SEEDS // 2), ("moves reshapes", SEEDS // 2)]
 )
-def test_two_phases_are_whole_under_faults(beside, seeds):
+def test_two_phase_transactions_are_atomic_under_faults(beside, seeds):
     counts = add_up(partial(live_with_two_phases, **dict.fromkeys(beside.split(), True)), range(seeds))
     assert min(counts["committed"], counts["aborted"], counts["kept"]) > seeds
     assert (counts["changes"] > seeds) is ("reshapes" in beside)
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)
-def test_a_wrong_broker_is_found(mutant):
+def test_planted_fault_is_detected(mutant):
     must_be_found(live_with_two_phases, mutant, *MUTANTS[mutant])

@@ -1,4 +1,4 @@
-"""Two-phase commit over ranges by its parts: what a coordinator records, asks and takes over, whom a leader lets in."""
+"""Tests of the parts of two-phase commit on a cluster: records, coordinator load, requests and range leaders."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ def transaction(*, durable=True, **more):
     return Transaction("y", 7, 3, 1 << 32, 5, NEVER_MS, durable=durable, **more)
 
 
-# What is on record.
+# Stored records.
 
 
-def test_a_header_says_whether_the_transaction_is_durable():
+def test_header_records_whether_the_transaction_is_durable():
     one = transaction(terms={(20, "t", 0): 4})
     again = Transaction.from_record(one.key, one.header(), ())
     assert (again.durable, again.terms) == (True, one.terms)
@@ -51,7 +51,7 @@ def test_a_header_says_whether_the_transaction_is_durable():
     assert not Transaction.from_record(one.key, ordinary, ()).durable
 
 
-def test_what_is_kept_is_another_producers():
+def test_transaction_counts_as_kept_only_under_another_epoch():
     held = TransactionalId("y", 7, 4, 1000, 1)
     assert held.kept is None
     held.open = transaction()
@@ -60,7 +60,7 @@ def test_what_is_kept_is_another_producers():
     assert held.kept is None
 
 
-# A coordinator takes over.
+# Coordinator load.
 
 
 def recorded(one, *, epoch, **more):
@@ -77,7 +77,7 @@ def taken_over(view, *, goes_on=False):
 
 @pytest.mark.parametrize("epoch", [3, 4], ids=["its own", "kept"])
 @pytest.mark.parametrize("goes_on", [False, True], ids=["after a loss", "nothing lost"])
-def test_a_new_coordinator_goes_on_with_what_is_open(epoch, goes_on):
+def test_new_coordinator_resumes_an_open_durable_transaction(epoch, goes_on):
     one = transaction(terms={(20, "t", 0): 4})
     view = recorded(one, epoch=epoch)
     view.put(keys.txn_op(one.key, 0), offsets_op("g", {("t", 0): PendingOffset(7, -1, "")}))
@@ -100,8 +100,8 @@ def test_ordinary_transaction_continues_only_if_nothing_was_lost():
         assert Put(keys.txn(one.key), found.aborted[0].header(State.ABORTED)) in found.ops
 
 
-def test_the_next_one_goes_on_beside_one_that_is_preparing():
-    """That the first has committed was answered, and about to be recorded."""
+def test_open_transaction_resumes_while_its_predecessor_is_preparing():
+    """The first transaction's commit was acknowledged but not yet recorded."""
     first, second = transaction(), transaction()
     first.move(State.PREPARING)
     second.epoch = 4
@@ -115,7 +115,7 @@ def test_the_next_one_goes_on_beside_one_that_is_preparing():
 
 
 @pytest.mark.parametrize(("attempt", "goes_on"), [("a", True), ("b", False)])
-def test_a_member_goes_on_as_long_as_its_group_is_undecided(attempt, goes_on):
+def test_member_resumes_only_in_the_current_attempt_of_its_multi_producer_transaction(attempt, goes_on):
     one = transaction(membership=Membership("s", 1, attempt))
     view = recorded(one, epoch=3)
     group = MultiProducerTransaction("s", 1, "a", 1, NEVER_MS)
@@ -125,7 +125,7 @@ def test_a_member_goes_on_as_long_as_its_group_is_undecided(attempt, goes_on):
     assert bool(taken_over(view).open) is goes_on
 
 
-# The coordinator asks.
+# Requests from the coordinator to range leaders.
 
 
 class Asked:
@@ -146,7 +146,7 @@ def participants(asked):
     return Participants(topics, asked, lambda message: None)
 
 
-def test_a_commit_over_another_leader_is_not_refused_and_asks_once():
+def test_durable_commit_accepts_a_new_range_leader_with_one_request():
     asked, ended = Asked(), []
     one = transaction(terms={(20, "t", 0): 4})
     coordinator = participants(asked)
@@ -159,7 +159,7 @@ def test_a_commit_over_another_leader_is_not_refused_and_asks_once():
     assert ended == [None, None]
 
 
-def test_who_wrote_before_may_go_on_from_anywhere_after_an_abort_alone():
+def test_close_request_signals_an_abort_only_for_an_aborted_transaction():
     for state, aborts in ((State.OPEN, False), (State.ABORTED, True)):
         asked = Asked()
         one = transaction(terms={(20, "t", 0): 4}, state=state)
@@ -167,8 +167,8 @@ def test_who_wrote_before_may_go_on_from_anywhere_after_an_abort_alone():
         assert asked.questions[0][0] == CloseRequest(one.key, 20, {0: 4}, True, aborts)
 
 
-def test_leaders_hear_of_an_abort_when_it_is_on_record():
-    """Should it turn out that it never will be, it is as if nobody had asked for it."""
+def test_leaders_learn_of_an_abort_only_after_it_is_durable():
+    """If the abort record never becomes durable, the abort must have had no effect."""
     closed, ended, waiting = [], [], []
     store = SimpleNamespace(
         apply=lambda ops, lazily=False: SimpleNamespace(lsn=1),
@@ -189,12 +189,15 @@ def test_leaders_hear_of_an_abort_when_it_is_on_record():
     assert ended[1] is None
 
 
-# A range's leader.
+# Range leaders.
 
 
-def test_the_word_of_before_lets_nobody_in_after_a_close():
-    """The leader has closed it before, for a coordinator that could not end it. So the next close does not refuse what
-    waits, which may be another transaction's; but the word that comes then says whose it is."""
+def test_verification_from_before_a_close_does_not_admit_a_write():
+    """The leader already closed the transaction once, for a coordinator that could not end it.
+
+    The second close therefore leaves the waiting write alone, since it may belong to another transaction. The
+    delayed verification then shows that it belongs to the closed one.
+    """
     cluster = SimRanges(61, transaction_two_phase_commit=True)
     cluster.create_topic("t", 1)
     one = TwoPhaseTransactor(cluster, "y", "t", [0], 2)
@@ -246,12 +249,12 @@ def test_the_word_of_before_lets_nobody_in_after_a_close():
     code = client.answers[number].responses[0].partition_responses[0].error_code
     assert code is ErrorCode.not_leader_or_follower, "ask again"
     cluster.run_until(lambda: len(answers) == 2)
-    # What was written before is said again.
+    # Both responses report the earlier write.
     assert [one.written[0][2:] for one in answers] == [(0, 0)] * 2
 
 
-def test_a_batch_ahead_of_its_turn_is_waited_for_after_a_leaders_death():
-    """The one before it may be under way to the former leader."""
+def test_out_of_order_batch_gets_a_retriable_error_just_after_a_failover():
+    """The preceding batch may still be in flight to the previous leader."""
     cluster = world()
     one = producer(cluster)
     prepared(one)
@@ -269,8 +272,8 @@ def test_a_batch_ahead_of_its_turn_is_waited_for_after_a_leaders_death():
     assert one.produce(place, [b"ahead"], sequence=ahead) is ErrorCode.out_of_order_sequence_number
 
 
-def test_a_position_is_looked_for_in_the_log_of_the_range_that_is_asked():
-    """No replica of the ranges that have succeeded it is here."""
+def test_position_is_checked_in_the_log_of_the_requested_range():
+    """This node has no replica of the ranges that succeeded the requested one."""
     batch = SimpleNamespace(
         producer_id=7, producer_epoch=3, txn_seq=1 << 32, term=4, base_offset=0, last_offset=2
     )
@@ -285,7 +288,7 @@ def test_a_position_is_looked_for_in_the_log_of_the_range_that_is_asked():
     assert is_position_committed(log, absent, (7, 3, 1 << 32), 4, 3) is None
 
 
-def test_a_kept_transaction_is_ended_by_an_administrator():
+def test_administrator_can_abort_a_kept_transaction():
     cluster = world()
     first, second = producer(cluster), producer(cluster)
     prepared(first)
