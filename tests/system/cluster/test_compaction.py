@@ -197,6 +197,8 @@ def through_reshapes(folder):
         wait_until(lambda: read(brokers)[0] < 8 * KEYS, "too much is left")
         assert read(brokers)[1] == expected(table)
         (merged,) = rewritten_before(brokers, 0)
+        # A split or a kill cancels a running join, and later there may be too few small segments for another.
+        wait_until(lambda: all(joined(brokers, node) for node in brokers.nodes), "no segments were joined")
 
         assert len(asked(brokers, lambda client: client.split("table", (1,))).ranges) == 2
         away = (brokers.leader() + 1) % 3
@@ -223,9 +225,7 @@ def through_reshapes(folder):
         assert len(asked(brokers, lambda client: client.merge("table", 0, 1)).ranges) == 1
         assert read(brokers)[1] == expected(table)
         wait_until(lambda: read(brokers)[0] < 8 * KEYS, "too much is left")
-        wait_until(
-            lambda: all(joined(brokers, node) for node in brokers.nodes), "no small segments become one"
-        )
+        wait_until(lambda: all(joined(brokers, node) for node in brokers.nodes), "a joined segment is gone")
         for node in brokers.nodes:
             brokers.kill(node)
         for node in brokers.nodes:
