@@ -101,7 +101,7 @@ def test_acls_apply_on_whichever_node_leads_and_changes_are_audited(nodes: list[
     nodes[0].cli("topic", "create", "public")
     nodes[0].cli("topic", "create", "secret")
     nodes[0].add_user("reader", "read topic public", "describe topic secret")
-    producer = Producer(nodes[0].librdkafka(transactional_id="held", log_level=0))
+    producer = Producer(nodes[0].librdkafka(transactional_id="held"))
     producer.init_transactions(60)
     producer.begin_transaction()
     for topic in ("public", "secret"):
