@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import importlib
+import importlib.util
 from functools import cache
 from types import EllipsisType, ModuleType, NoneType, UnionType
 from typing import Any, Final, Literal, TypeAlias, get_args, get_origin
@@ -49,6 +50,12 @@ def message_module(api_key: int, version: int, kind: Kind) -> ModuleType:
     module = importlib.import_module(f"kio.schema.{spec.module}.v{version}.{kind}")
     if (spec.name, kind) == ("DescribeTransactions", "response"):
         # Kafka sends -1 when no transaction is open. kio reads that as None only if the field's type allows None.
+        # Change a private copy, because kio caches a reader per class and other code may have used the original.
+        source = module.__spec__
+        assert source is not None
+        assert source.loader is not None
+        module = importlib.util.module_from_spec(source)
+        source.loader.exec_module(module)
         module.TransactionState.__dataclass_fields__["transaction_start_time"].type |= None
     return module
 

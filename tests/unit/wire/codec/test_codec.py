@@ -149,6 +149,20 @@ def test_schemas_are_loaded_when_they_are_needed() -> None:
     assert ran.stdout.split() == ["0", "True", "False"]
 
 
+def test_missing_start_time_decodes_after_other_code_has_used_kio() -> None:
+    code = (
+        "from kio.serial import entity_reader\n"
+        "from kio.schema.describe_transactions.v0.response import DescribeTransactionsResponse\n"
+        "entity_reader(DescribeTransactionsResponse)\n"
+        "from wire import codec\n"
+        "frame = codec.respond(65, 0, 1, transaction_states=[{'transaction_start_time': -1}])\n"
+        "print(codec.decode_response(65, 0, frame[4:])[1].transaction_states[0].transaction_start_time)\n"
+    )
+    root = Path(wire.__file__).parents[1]
+    ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, cwd=root)
+    assert ran.stdout.split() == ["None"]
+
+
 def test_durations_decode_to_milliseconds() -> None:
     body = b"\xff\xff" + struct.pack(">hii", 1, 1500, 0)
     assert decode_request(ApiKey.PRODUCE, 3, body).timeout == timedelta(milliseconds=1500)
