@@ -140,7 +140,7 @@ def test_java(broker, tools, topic, mechanism, secret, tmp_path, monkeypatch):
             f"sasl.oauthbearer.token.endpoint.url={token.as_uri()}\n"
         )
         monkeypatch.setenv(
-            "JAVA_TOOL_OPTIONS", f"-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls={token.as_uri()}"
+            "JDK_JAVA_OPTIONS", f"-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls={token.as_uri()}"
         )
     tools.run("console-producer", "--topic", topic, "--command-config", str(settings), stdin="hello\n")
     assert read(broker.librdkafka(), topic, 1)[0].value() == b"hello"
