@@ -76,11 +76,10 @@ class Setup(Actor):
 
 def simulate(plan: Plan, *, keep_log: bool = False) -> Result:
     """Run a plan and return its violations in the result. An exception means a bug in the simulator."""
-    quiet_logging()
     collecting = gc.isenabled()
     gc.disable()
     try:
-        with turned(plan.knobs):
+        with quiet_logging(), turned(plan.knobs):
             return _Run(plan, keep_log=keep_log).run()
     finally:
         # The run's reference cycles are all still in the youngest generation, so this frees them cheaply.

@@ -5,9 +5,9 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
-from typing import Any
 
 from tests.simulation.engine.cluster_machine import ClusterMachine
 from tests.simulation.engine.loop import Loop, Process
@@ -130,12 +130,19 @@ class _LastError(logging.Handler):
 LAST_ERROR = _LastError()
 
 
-def quiet_logging() -> Any:
+@contextmanager
+def quiet_logging() -> Iterator[None]:
     """Silence the broker's warnings, which are expected, and keep its last error for the report."""
     log = logging.getLogger("sealog")
     LAST_ERROR.text = ""
+    level, propagate = log.level, log.propagate
     log.propagate = False
     log.setLevel(logging.ERROR)
-    if LAST_ERROR not in log.handlers:
-        log.addHandler(LAST_ERROR)
-    return log
+    log.addHandler(LAST_ERROR)
+    try:
+        yield
+    finally:
+        # Later tests in this process read the broker's log.
+        log.removeHandler(LAST_ERROR)
+        log.setLevel(level)
+        log.propagate = propagate
