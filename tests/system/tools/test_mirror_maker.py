@@ -25,6 +25,8 @@ from tests.system.tools.harness import (
     topic_settings,
 )
 
+pytestmark = pytest.mark.xdist_group("mirror-maker")  # one Kafka and one MirrorMaker for all tests
+
 PARTITIONS = 3
 FAST_START = "plugin.discovery=service_load\nsealog.plugin.discovery=service_load\n"
 """Skips two scans of the class path for plugins."""
@@ -177,6 +179,9 @@ def test_a_group_that_has_read_everything_resumes_at_the_first_new_record(migrat
 
 
 def test_a_lagging_group_skips_nothing(migration: Migration) -> None:
+    migration.wait_until_copied("orders")
+    # MirrorMaker translates an offset through an earlier offset sync, so the copy needs more than one round.
+    write_transactions(migration.kafka, "lagging")
     migration.wait_until_copied("orders")
     bootstrap = migration.cluster.bootstrap
     on_kafka = {partition: end - 3 for partition, end in end_offsets(migration.kafka).items()}
