@@ -114,6 +114,7 @@ USE_FROM_JSON: Final = (
 )
 _USE_PEM: Final = "JKS and PKCS #12 stores cannot be read; convert the store to PEM and set its type to PEM"
 REJECTED_OPTIONS: Final = {
+    "provider": "Spark sets it for CREATE TABLE, which cannot work; use CREATE TEMPORARY VIEW ... USING sealog",
     "keySchema": USE_FROM_JSON,
     "valueSchema": USE_FROM_JSON,
     "newCheckpoint": "the sink never skips a batch that it cannot verify; give a new checkpoint a new sinkId",
@@ -149,10 +150,6 @@ class Options:
         known: Iterable[str] = (*SOURCE_OPTIONS, *SINK_OPTIONS, *CLIENT_OPTIONS, *IGNORED_OPTIONS),
     ) -> None:
         self._values = {name.lower(): value for name, value in options.items()}
-        if "provider" in self:  # a table property that Spark adds to the options of CREATE TABLE
-            raise OptionError(
-                "CREATE TABLE ... USING sealog is not supported: use CREATE TEMPORARY VIEW ... USING sealog"
-            )
         for name, advice in REJECTED_OPTIONS.items():
             if name in self:
                 raise OptionError(f"option {name} is not supported: {advice}")
