@@ -5,7 +5,7 @@ drops it. Removing a node that is still being added sets the target back to the 
 at a time. The move is done when the leader reports, for this `step`, a committed membership that equals the target and
 has no learners. A removal is never reverted before that, because the group may have dropped the node already.
 
-A former voter is added again only when no log still lists it as a voter: all removed nodes have deleted their replicas,
+A former voter is added again only when no log still lists it as a voter: all former voters have deleted their replicas,
 and all members have the latest membership. Otherwise its vote, now without a log behind it, could elect a member of an
 old membership that lacks committed entries. For the same reason a returning node does not campaign until it is a voter
 again. A node that was removed from the cluster counts as having deleted its replicas, because a returning node has

@@ -49,7 +49,10 @@ class HostedReplica:
         self.damage: str | None = None
         """Why the replica's files must be rebuilt. It may still be serving."""
         self.durable_ends: dict[int, int] = {}
-        """While offline: the flushed bytes of each unsealed segment, so that damage is not taken for a torn tail."""
+        """The flushed length of each unsealed segment, by id, from when the replica went offline.
+
+        Recovery reports damage below that length as corruption instead of truncating it as an incomplete write.
+        """
         self.repair: TaskScope | None = None
         """The running repair, if there is one."""
         self.led_since_ms = self.led_since_monotonic_ms = 0

@@ -55,7 +55,7 @@ class LogStartFiles:
             log = self._waiting.pop(next(iter(self._waiting)))
             starts = log.log_starts() if log.is_open else {}
             written = self._read(log) if starts else {}
-            # A replica that has just started may not have heard of the latest offsets yet, so none moves back.
+            # Never lower a stored log start offset: a replica that has just started may still have stale ones.
             newer = {number: offset for number, offset in starts.items() if offset > written.get(number, 0)}
             if newer:
                 self._write(log, written | newer)
