@@ -10,7 +10,6 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
 
 from raftish.core import membership as members
 from raftish.core.entries import Entry, Kind
@@ -25,13 +24,11 @@ from raftish.core.messages import (
     HeartbeatResponse,
     SnapshotRequest,
 )
-
-if TYPE_CHECKING:
-    from raftish.core.raft import Raft
+from raftish.core.replica import ReplicaState
 
 
 class Following:
-    def __init__(self, raft: Raft) -> None:
+    def __init__(self, raft: ReplicaState) -> None:
         self._raft = raft
         self._log = raft.log
         self._verified_index = 0

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raftish.core import membership as members
 from raftish.core.barriers import PendingBarriers
@@ -29,9 +29,7 @@ from raftish.core.messages import (
     TimeoutNow,
 )
 from raftish.core.progress import Progress, Stage
-
-if TYPE_CHECKING:
-    from raftish.core.raft import Raft
+from raftish.core.replica import ReplicaState
 
 NEVER = float("-inf")
 
@@ -43,7 +41,7 @@ class NotNow(Exception):
 class Leadership:
     """The state of a leader during one term."""
 
-    def __init__(self, raft: Raft) -> None:
+    def __init__(self, raft: ReplicaState) -> None:
         self._raft = raft
         self._log = raft.log
         self._config = raft.config
@@ -251,7 +249,7 @@ class Leadership:
         target = self.transfer_target
         if (
             target is not None
-            and self._raft.leadership is self
+            and self._raft.is_leader
             and self.progress[target].match == self._log.last_index
         ):
             self._raft.send(TimeoutNow(self._id, target, self._raft.term))

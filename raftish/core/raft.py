@@ -287,7 +287,7 @@ class Raft:
         output.commit = self.commit
         return output
 
-    # Used by `Leadership`, `Following` and `Suspicion`.
+    # `ReplicaState`: used by `Leadership`, `Following` and `Suspicion`.
 
     def send(self, message: Message) -> None:
         self.outbox.send(message)

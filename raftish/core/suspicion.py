@@ -7,16 +7,12 @@ where a leader's log ended after the mark was set, or when the replica wins an e
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from raftish.core.messages import CatchUpRequest, CatchUpResponse
-
-if TYPE_CHECKING:
-    from raftish.core.raft import Raft
+from raftish.core.replica import ReplicaState
 
 
 class Suspicion:
-    def __init__(self, raft: Raft) -> None:
+    def __init__(self, raft: ReplicaState) -> None:
         self._raft = raft
         self._target: CatchUpResponse | None = None
 

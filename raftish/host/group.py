@@ -11,17 +11,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from raftish.core.entries import Entry
 from raftish.core.membership import Change, Membership
 from raftish.core.messages import Message
 from raftish.core.outbox import Output
 from raftish.core.raft import NotLeader, NotNow, Proposed, Raft
-from raftish.host.interfaces import Done, GroupLog, LogMachine, Machine
-
-if TYPE_CHECKING:
-    from raftish.host.host import Host
+from raftish.host.interfaces import Done, GroupLog, HardStates, LogMachine, Machine, Scheduler
 
 LINGER_MS = 100
 """The longest time that a lazy proposal waits to be batched with others."""
@@ -41,11 +38,24 @@ class GroupFailed(Exception):
     """The replica has failed or was removed, and no longer takes part in its group."""
 
 
+class GroupHost(Protocol):
+    """What a `Group` needs from the `Host` that drives it."""
+
+    scheduler: Scheduler
+    hard_states: HardStates
+
+    def now_ms(self) -> float:
+        """The node's monotonic clock."""
+
+    def wake(self, group: Group) -> None:
+        """Call `group.process_output` soon. Several calls in one event-loop iteration cause one call."""
+
+
 class Group:
     """This node's replica of one Raft group. Create it with `Host.add`."""
 
     def __init__(
-        self, host: Host, number: int, raft: Raft, log: GroupLog, machine: Machine | LogMachine
+        self, host: GroupHost, number: int, raft: Raft, log: GroupLog, machine: Machine | LogMachine
     ) -> None:
         self.number = number
         self.raft = raft

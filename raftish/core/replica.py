@@ -1,0 +1,45 @@
+"""The view of a `Raft` replica that its parts (`Leadership`, `Following` and `Suspicion`) work with."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from raftish.core.config import Config
+from raftish.core.log import RaftLog
+from raftish.core.membership import Membership, Memberships
+from raftish.core.messages import Message
+from raftish.core.outbox import Outbox
+
+
+class ReplicaState(Protocol):
+    """The state that all roles share. Elections and role changes are not part of it: only `Raft` makes those."""
+
+    node_id: int
+    config: Config
+    log: RaftLog
+    memberships: Memberships
+    outbox: Outbox
+    now_ms: float
+    leader: int | None
+    commit: int
+
+    @property
+    def term(self) -> int: ...
+
+    @property
+    def loss_term(self) -> int: ...
+
+    @property
+    def membership(self) -> Membership: ...
+
+    @property
+    def is_leader(self) -> bool: ...
+
+    def send(self, message: Message) -> None:
+        """Send without waiting for a flush."""
+
+    def send_when_durable(self, message: Message) -> None:
+        """Send when this node's term and vote are durable."""
+
+    def commit_to(self, index: int) -> None:
+        """Advance the commit index. A leader steps down here if this commits its own removal."""
