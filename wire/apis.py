@@ -68,7 +68,7 @@ class ApiKey(IntEnum):
     CONSUMER_GROUP_HEARTBEAT = 68
     CONSUMER_GROUP_DESCRIBE = 69
     DESCRIBE_TOPIC_PARTITIONS = 75
-    SEALOG_GROUP_TRANSACTION = 20_000
+    SEALOG_MULTI_PRODUCER = 20_000
     """Not Kafka's: `wire.admin.multi_producer`. Its own number, far from Kafka's, which count up from 0."""
     SEALOG_LAYOUT = 20_001
     """Not Kafka's: `wire.admin.layouts`."""
@@ -93,7 +93,7 @@ class ApiSpec(NamedTuple):
     @property
     def is_private(self) -> bool:
         """Whether it is sealog's own: its messages are not of Kafka's schemas."""
-        return self.key >= ApiKey.SEALOG_GROUP_TRANSACTION
+        return self.key >= ApiKey.SEALOG_MULTI_PRODUCER
 
     @property
     def module(self) -> str:
@@ -181,7 +181,7 @@ _SPECS: Final = (
     _spec(ApiKey.CONSUMER_GROUP_HEARTBEAT, "ConsumerGroupHeartbeat", 0, 1, 0),
     _spec(ApiKey.CONSUMER_GROUP_DESCRIBE, "ConsumerGroupDescribe", 0, 1, 0),
     _spec(ApiKey.DESCRIBE_TOPIC_PARTITIONS, "DescribeTopicPartitions", 0, 0, 0),
-    _spec(ApiKey.SEALOG_GROUP_TRANSACTION, "SealogGroupTransaction", 0, 0, _NEVER),
+    _spec(ApiKey.SEALOG_MULTI_PRODUCER, "SealogMultiProducer", 0, 0, _NEVER),
     _spec(ApiKey.SEALOG_LAYOUT, "SealogLayout", 0, 0, _NEVER),
     _spec(ApiKey.SEALOG_CLUSTER, "SealogCluster", 0, 0, _NEVER),
     _spec(ApiKey.SEALOG_INSPECT, "SealogInspect", 0, 0, _NEVER),

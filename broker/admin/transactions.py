@@ -193,7 +193,7 @@ async def _abort_at_the_coordinator(client: AdminClient, found: OpenTransaction)
     coordinator = await client.retrying(partial(client.coordinator, name, transactional=True))
     if member is not None:
         request = multi_producer.Abort(sink=member.sink, batch=member.batch, attempt=member.attempt)
-        await client.private_request(coordinator, ApiKey.SEALOG_GROUP_TRANSACTION, request)
+        await client.private_request(coordinator, ApiKey.SEALOG_MULTI_PRODUCER, request)
         return
     still_open = await list_transactions(client, DescribeTransactions(transactional_id=name))
     if any(one.sequence == found.sequence for one in still_open.open):

@@ -103,7 +103,7 @@ HANDLERS: Mapping[int, Handler] = {
     ApiKey.ALTER_CLIENT_QUOTAS: quotas.alter,
     ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS: credentials.describe,
     ApiKey.ALTER_USER_SCRAM_CREDENTIALS: credentials.alter,
-    ApiKey.SEALOG_GROUP_TRANSACTION: multi_producer.handle,
+    ApiKey.SEALOG_MULTI_PRODUCER: multi_producer.handle,
     ApiKey.SEALOG_LAYOUT: layout.handle,
     ApiKey.SEALOG_CLUSTER: cluster.handle,
     ApiKey.SEALOG_INSPECT: inspection.handle,

@@ -59,7 +59,7 @@ class PrivateClient:
 class MultiProducerClient(PrivateClient):
     """Enlists members in multi-producer transactions and ends them (T10). Members write with any Kafka client."""
 
-    api_key = ApiKey.SEALOG_GROUP_TRANSACTION
+    api_key = ApiKey.SEALOG_MULTI_PRODUCER
 
     def enlist(
         self,
@@ -75,7 +75,7 @@ class MultiProducerClient(PrivateClient):
 
         If `repeated` is set in the response, the batch is already done and the member must not write.
         """
-        return self._group(
+        return self._send(
             messages.Enlist(
                 sink=sink,
                 batch=batch,
@@ -95,7 +95,7 @@ class MultiProducerClient(PrivateClient):
         offsets: Sequence[messages.Offset] = (),
     ) -> messages.Response:
         """Atomically commit these members, which must all have voted, and abort all others."""
-        return self._group(
+        return self._send(
             messages.Commit(
                 sink=sink, batch=batch, attempt=attempt, members=tuple(members), offsets=tuple(offsets)
             )
@@ -103,17 +103,17 @@ class MultiProducerClient(PrivateClient):
 
     def abort(self, sink: str, batch: int, attempt: str) -> messages.Response:
         """Abort the attempt. If the batch is already done, return its outcome and change nothing."""
-        return self._group(messages.Abort(sink=sink, batch=batch, attempt=attempt))
+        return self._send(messages.Abort(sink=sink, batch=batch, attempt=attempt))
 
     def extend(self, sink: str, batch: int, attempt: str, *, timeout_ms: int) -> messages.Response:
         """Move the deadline of an undecided attempt to `timeout_ms` from now."""
-        return self._group(messages.Extend(sink=sink, batch=batch, attempt=attempt, timeout_ms=timeout_ms))
+        return self._send(messages.Extend(sink=sink, batch=batch, attempt=attempt, timeout_ms=timeout_ms))
 
     def describe(self, sink: str) -> messages.Response:
         """Return the sink's last committed batch and its undecided batches."""
-        return self._group(messages.Describe(sink=sink))
+        return self._send(messages.Describe(sink=sink))
 
-    def _group(self, request: messages.Request) -> messages.Response:
+    def _send(self, request: messages.Request) -> messages.Response:
         response: messages.Response = self._ask(request)
         return response
 

@@ -19,7 +19,7 @@ LAZY_COMMANDS = {
     "user": ("broker.cli.security.users", "user"),
     "cluster": ("broker.cli.cluster_commands", "cluster"),
     "dump": ("broker.cli.dump.command", "dump"),
-    "group-transactions": ("broker.cli.multi_producer_commands", "group_transactions"),
+    "multi-producer": ("broker.cli.multi_producer_commands", "multi_producer"),
     "group": ("broker.cli.admin.group", "group"),
     "topic": ("broker.cli.admin.topic", "topic"),
     "txn": ("broker.cli.admin.txn", "txn"),

@@ -1,4 +1,4 @@
-"""`sealog group-transactions`: inspect, commit and abort multi-producer transactions."""
+"""`sealog multi-producer`: inspect, commit and abort multi-producer transactions."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from broker.cli.connect import ask, server_option
 from wire.admin.multi_producer import Member, Response
 
 
-@click.group("group-transactions")
-def group_transactions() -> None:
+@click.group("multi-producer")
+def multi_producer() -> None:
     """Inspect, commit and abort multi-producer transactions."""
 
 
-@group_transactions.command()
+@multi_producer.command()
 @server_option
 @click.argument("sink")
 def describe(bootstrap_server: str, sink: str) -> None:
@@ -36,7 +36,7 @@ def describe(bootstrap_server: str, sink: str) -> None:
         )
 
 
-@group_transactions.command()
+@multi_producer.command()
 @server_option
 @click.argument("sink")
 @click.argument("batch", type=int)
@@ -57,7 +57,7 @@ def commit(bootstrap_server: str, sink: str, batch: int, attempt: str, members: 
     click.echo(_outcome(response, "committed"))
 
 
-@group_transactions.command()
+@multi_producer.command()
 @server_option
 @click.argument("sink")
 @click.argument("batch", type=int)

@@ -241,7 +241,7 @@ PERMISSIONS: Final[Mapping[int, Rule]] = {
         coordinator_checks.group_operations,
     ),
     ApiKey.DESCRIBE_TOPIC_PARTITIONS: _rule(topic_checks.describe_topic_partitions),
-    ApiKey.SEALOG_GROUP_TRANSACTION: _own_api(
+    ApiKey.SEALOG_MULTI_PRODUCER: _own_api(
         "Write (to describe it: Describe) on the sink's name as a transactional id; Write on each member's "
         "transactional id; Read on the group and topic of each offset",
         _multi_producer_needs,

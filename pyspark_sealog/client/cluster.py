@@ -248,7 +248,7 @@ class Cluster:
 
     def _check_is_sealog(self, connection: Connection) -> None:
         response = connection.call(ApiKey.API_VERSIONS)
-        if all(api.api_key != ApiKey.SEALOG_GROUP_TRANSACTION for api in response.api_keys):
+        if all(api.api_key != ApiKey.SEALOG_MULTI_PRODUCER for api in response.api_keys):
             raise SealogError(
                 f"the broker at {connection.address} is not sealog: use format('kafka') for Apache Kafka"
             )

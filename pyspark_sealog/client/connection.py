@@ -100,7 +100,7 @@ class Connection:
         Raises:
             KafkaError: The broker refuses the request.
         """
-        response: multi_producer.Response = self._connection.ask(ApiKey.SEALOG_GROUP_TRANSACTION, request)
+        response: multi_producer.Response = self._connection.ask(ApiKey.SEALOG_MULTI_PRODUCER, request)
         if response.error:
             raise KafkaError(response.error_code, response.message)
         return response

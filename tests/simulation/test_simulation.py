@@ -82,7 +82,7 @@ def test_the_seeds_do_what_they_are_for() -> None:
     wanted += [
         "transactions committed",
         "transactions aborted",
-        "group transactions committed",
+        "multi-producer transactions committed",
         "layout changes",
     ]
     wanted += ["records acknowledged", "records read", "rebalances", "zombies", "topics deleted"]

@@ -36,7 +36,7 @@ NOTES = {
     "SealogLayout": "sealog only: describe, split, merge and seal [ranges](../concepts/ranges-and-segments.md).",
     "SealogInspect": "sealog only: a node's health and transactions, for the [console](../operations/console.md).",
     "SealogCluster": "sealog only: add, drain and remove the nodes of a [cluster](../operations/cluster.md).",
-    "SealogGroupTransaction": "sealog only: [multi-producer transactions](../design.md#multi-producer-transactions).",
+    "SealogMultiProducer": "sealog only: [multi-producer transactions](../design.md#multi-producer-transactions).",
 }
 
 

@@ -1,4 +1,4 @@
-"""Messages of the SEALOG_GROUP_TRANSACTION API for multi-producer transactions (T10).
+"""Messages of the SEALOG_MULTI_PRODUCER API for multi-producer transactions (T10).
 
 See docs/design.md, "Multi-producer transactions". `wire.admin.private_api` defines the encoding.
 """
@@ -88,7 +88,7 @@ class Undecided(Struct, frozen=True, kw_only=True):
 
 
 class Response(Answer, frozen=True, kw_only=True):
-    """The response to every SEALOG_GROUP_TRANSACTION request.
+    """The response to every SEALOG_MULTI_PRODUCER request.
 
     `repeated` means that the batch was decided before this request. `batch`, `attempt` and `members` then describe
     the recorded outcome.

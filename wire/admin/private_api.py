@@ -19,13 +19,13 @@ Request = multi_producer.Request | layouts.Request | cluster.Request | inspectio
 Response = multi_producer.Response | layouts.Response | cluster.Response | inspection.Response
 
 _REQUESTS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
-    ApiKey.SEALOG_GROUP_TRANSACTION: msgspec.msgpack.Decoder(multi_producer.Request),
+    ApiKey.SEALOG_MULTI_PRODUCER: msgspec.msgpack.Decoder(multi_producer.Request),
     ApiKey.SEALOG_LAYOUT: msgspec.msgpack.Decoder(layouts.Request),
     ApiKey.SEALOG_CLUSTER: msgspec.msgpack.Decoder(cluster.Request),
     ApiKey.SEALOG_INSPECT: msgspec.msgpack.Decoder(inspection.Request),
 }
 _RESPONSES: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
-    ApiKey.SEALOG_GROUP_TRANSACTION: msgspec.msgpack.Decoder(multi_producer.Response),
+    ApiKey.SEALOG_MULTI_PRODUCER: msgspec.msgpack.Decoder(multi_producer.Response),
     ApiKey.SEALOG_LAYOUT: msgspec.msgpack.Decoder(layouts.Response),
     ApiKey.SEALOG_CLUSTER: msgspec.msgpack.Decoder(cluster.Response),
     ApiKey.SEALOG_INSPECT: msgspec.msgpack.Decoder(inspection.Response),

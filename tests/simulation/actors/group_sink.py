@@ -106,7 +106,7 @@ class GroupSink(Actor):
             # A repeated outcome belongs to the attempt that it names, which may be a different one.
             outcome = "failed"
         elif commit:
-            self.world.count("group transactions committed")
+            self.world.count("multi-producer transactions committed")
         self.note(Ended(self.name, attempt.number, commit, outcome))
         if outcome == "unknown" and commit:
             # Retry the batch. If it did commit, the next attempt learns that when it enlists.

@@ -189,7 +189,7 @@ class Connection:
         return await self.within(self.send_private(ApiKey.SEALOG_LAYOUT, request), 5_000.0)
 
     async def ask_group(self, request: private_api.Request) -> Any:
-        return await self.within(self.send_private(ApiKey.SEALOG_GROUP_TRANSACTION, request), 5_000.0)
+        return await self.within(self.send_private(ApiKey.SEALOG_MULTI_PRODUCER, request), 5_000.0)
 
     async def within(self, future: Future[Any], timeout_ms: float) -> Any:
         timer = self.client.call_later(timeout_ms, self._late, future)

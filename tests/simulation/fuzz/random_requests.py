@@ -132,7 +132,7 @@ def _layout(chance: random.Random) -> layouts.Request:
     )
 
 
-def _group_transaction(chance: random.Random) -> multi_producer.Request:
+def _multi_producer(chance: random.Random) -> multi_producer.Request:
     names = {
         "sink": chance.choice(("s", "s", "x" * 249, "/")),
         "batch": chance.choice((0, 1, 1, (1 << 63) - 1)),
@@ -198,7 +198,7 @@ def request(chance: random.Random, correlation_id: int) -> tuple[int, int, bytes
         key, message = chance.choice(
             (
                 (ApiKey.SEALOG_LAYOUT, _layout(chance)),
-                (ApiKey.SEALOG_GROUP_TRANSACTION, _group_transaction(chance)),
+                (ApiKey.SEALOG_MULTI_PRODUCER, _multi_producer(chance)),
                 (ApiKey.SEALOG_CLUSTER, _cluster(chance)),
                 (ApiKey.SEALOG_INSPECT, _inspection(chance)),
             )

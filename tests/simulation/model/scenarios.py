@@ -160,7 +160,7 @@ def group(crashes: int = 1) -> World:
         members.append(messages.Member(producer.name, producer.producer_id, producer.epoch))
         enlist = messages.Enlist(sink="s", batch=1, attempt="a", member=members[-1], timeout_ms=60_000)
         client = world.client()
-        asked = _private(ApiKey.SEALOG_GROUP_TRANSACTION, enlist)(world, client)
+        asked = _private(ApiKey.SEALOG_MULTI_PRODUCER, enlist)(world, client)
         world.scheduler.run_until(lambda client=client, asked=asked: asked in client.answers)
         step, _ = writer.send(number)
         sent = step(world, client)
@@ -178,7 +178,7 @@ def group(crashes: int = 1) -> World:
 
     def commit() -> tuple[Step, Any]:
         request = messages.Commit(sink="s", batch=1, attempt="a", members=(members[0],))
-        ask = _private(ApiKey.SEALOG_GROUP_TRANSACTION, request)
+        ask = _private(ApiKey.SEALOG_MULTI_PRODUCER, request)
 
         def step(world: World, client: SimClient) -> int:
             winner.commit_asked = True

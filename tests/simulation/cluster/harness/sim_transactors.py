@@ -171,9 +171,9 @@ class Transactor:
         cluster = self.cluster
         for _ in range(400):
             client = cluster.client(self.any_node())
-            client._asked.append((ApiKey.SEALOG_GROUP_TRANSACTION, 0, 1))
+            client._asked.append((ApiKey.SEALOG_MULTI_PRODUCER, 0, 1))
             client.session.received(
-                private_api.encode_request(ApiKey.SEALOG_GROUP_TRANSACTION, 1, "sim", request)
+                private_api.encode_request(ApiKey.SEALOG_MULTI_PRODUCER, 1, "sim", request)
             )
             ended = []
             cluster.scheduler.call_later(WAIT_MS, ended.append, None)

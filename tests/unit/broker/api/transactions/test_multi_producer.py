@@ -86,10 +86,8 @@ class World(SimNode):
 def ask(client: SimClient, request: messages.Request) -> messages.Response:
     client._correlation_id += 1
     number = client._correlation_id
-    client._asked.append((ApiKey.SEALOG_GROUP_TRANSACTION, 0, number))
-    client.session.received(
-        private_api.encode_request(ApiKey.SEALOG_GROUP_TRANSACTION, number, "sim", request)
-    )
+    client._asked.append((ApiKey.SEALOG_MULTI_PRODUCER, 0, number))
+    client.session.received(private_api.encode_request(ApiKey.SEALOG_MULTI_PRODUCER, number, "sim", request))
     client._scheduler.run_until(lambda: number in client.answers or client.closed)
     assert not client.closed
     answer: messages.Response = client.answers[number]
@@ -293,11 +291,11 @@ def test_interrupted_commit_is_complete_or_undecided(cut_at: int, keep: str) -> 
     _, second = world.writer("w2", 1, b"b")
     loser, _ = world.writer("loser", 2, b"x")
     client = world.client()
-    client._asked.append((ApiKey.SEALOG_GROUP_TRANSACTION, 0, 1))
+    client._asked.append((ApiKey.SEALOG_MULTI_PRODUCER, 0, 1))
     client._correlation_id = 1
     client.session.received(
         private_api.encode_request(
-            ApiKey.SEALOG_GROUP_TRANSACTION,
+            ApiKey.SEALOG_MULTI_PRODUCER,
             1,
             "sim",
             messages.Commit(sink="s", batch=1, attempt="a", members=(first, second)),
@@ -333,11 +331,11 @@ def test_restart_fences_losers_that_a_kill_left_behind(ending: str) -> None:
     _, winner = world.writer("winner", 0, b"good")
     loser, _ = world.writer("loser", 1, b"bad", vote=False)
     client = world.client()
-    client._asked.append((ApiKey.SEALOG_GROUP_TRANSACTION, 0, 1))
+    client._asked.append((ApiKey.SEALOG_MULTI_PRODUCER, 0, 1))
     client._correlation_id = 1
     client.session.received(
         private_api.encode_request(
-            ApiKey.SEALOG_GROUP_TRANSACTION,
+            ApiKey.SEALOG_MULTI_PRODUCER,
             1,
             "sim",
             messages.Commit(sink="s", batch=1, attempt="a", members=(winner,)),
@@ -372,7 +370,7 @@ def test_malformed_requests_close_the_connection() -> None:
     world = World()
     client = world.client()
     frame = bytearray(
-        private_api.encode_request(ApiKey.SEALOG_GROUP_TRANSACTION, 1, "x", messages.Describe(sink="s"))
+        private_api.encode_request(ApiKey.SEALOG_MULTI_PRODUCER, 1, "x", messages.Describe(sink="s"))
     )
     frame[-1] ^= 0xFF
     client.session.received(bytes(frame))
