@@ -1,1 +1,1 @@
-"""One handler per Kafka API. `broker.api.handlers` maps API keys to handlers."""
+"""One handler per Kafka API. `broker.api.table` lists them with the permissions that they require."""

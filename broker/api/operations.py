@@ -1,6 +1,6 @@
 """The "authorized operations" of several responses (KIP-430), as bits numbered like `wire.acls.Operation`.
 
-Handlers report every operation that exists for the resource type. With authorization on, `broker.security.permissions`
+Handlers report every operation that exists for the resource type. With authorization on, `broker.security.topic_checks`
 reduces them to those of the caller.
 """
 

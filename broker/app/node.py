@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from broker.api.context import AdminContext, DataContext
-from broker.api.handlers import HANDLERS
+from broker.api.table import HANDLERS, PERMISSIONS
 from broker.app.probes import SingleBrokerProbe
 from broker.config.broker_config import BrokerConfig
 from broker.controller.services import StoreServices
@@ -101,6 +101,7 @@ class Node(StoreServices):
         self.cluster: ClusterView = SingleBrokerView(self)
         self.monitor = Monitor(SingleBrokerProbe(self), scheduler, lambda: self.config)
         self.handlers: Mapping[int, Callable[[Any, Call, Any], None]] = HANDLERS
+        self.permissions = PERMISSIONS
 
     # -- start
 

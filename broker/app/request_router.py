@@ -1,6 +1,6 @@
 """Decides where each Kafka request is handled on a cluster node.
 
-The APIs in `HERE` are answered from the local replicas and the local view of the cluster. The others need the
+The APIs marked `on_any_node` are answered from the local replicas and view of the cluster. The others need the
 controller: they run here if this node is the controller, and are forwarded otherwise.
 
 Writes wait while a split, a merge or a leadership transfer is in progress. A starting node forwards Metadata and delays
@@ -24,7 +24,7 @@ from broker.api.data import metadata
 from broker.api.data.produce import IMPLICIT_ADD_VERSION, TOPIC_ID_VERSION
 from broker.api.forwarding import Relay, forward
 from broker.api.groups import list_groups
-from broker.api.handlers import HANDLERS
+from broker.api.table import API_TABLE, HANDLERS, PERMISSIONS, Handler
 from broker.api.transactions import list_transactions
 from broker.config.broker_config import BrokerConfig
 from broker.config.broker_settings import BrokerSettings
@@ -44,26 +44,9 @@ from txn.retry import AGAIN_MS
 from wire.apis import ApiKey
 from wire.errors import ErrorCode, KafkaError
 
-Handler = Callable[[Any, Call, Any], None]
 BeginConfirmation = Callable[[], Callable[[Callable[[Exception | None], None]], None]]
 """`MetadataGroup.begin_confirmation`."""
 
-HERE: Final = frozenset(
-    {
-        ApiKey.PRODUCE,
-        ApiKey.FETCH,
-        ApiKey.LIST_OFFSETS,
-        ApiKey.OFFSET_FOR_LEADER_EPOCH,
-        ApiKey.DELETE_RECORDS,
-        ApiKey.DESCRIBE_PRODUCERS,
-        ApiKey.WRITE_TXN_MARKERS,
-        ApiKey.DESCRIBE_CLUSTER,
-        ApiKey.SASL_HANDSHAKE,
-        ApiKey.SASL_AUTHENTICATE,
-        ApiKey.DESCRIBE_LOG_DIRS,
-        ApiKey.SEALOG_INSPECT,
-    }
-)
 OF_DATA: Final = frozenset(
     {ApiKey.PRODUCE, ApiKey.FETCH, ApiKey.LIST_OFFSETS, ApiKey.OFFSET_FOR_LEADER_EPOCH, ApiKey.DELETE_RECORDS}
 )
@@ -114,8 +97,12 @@ class RequestRouter:
             ApiKey.LIST_OFFSETS: self._after_barrier(HANDLERS[ApiKey.LIST_OFFSETS]),
             ApiKey.DELETE_RECORDS: self._after_barrier(HANDLERS[ApiKey.DELETE_RECORDS]),
         }
+        self.permissions = PERMISSIONS
         self.handlers: dict[int, Handler] = {
-            **{key: h if key in HERE else self._at_the_leader(h) for key, h in HANDLERS.items()},
+            **{
+                key: api.handler if api.on_any_node else self._at_the_leader(api.handler)
+                for key, api in API_TABLE.items()
+            },
             **{key: self._when_caught_up(handler) for key, handler in self._of_data.items()},
             ApiKey.API_VERSIONS: self._api_versions,
             ApiKey.METADATA: self._metadata,

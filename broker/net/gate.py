@@ -7,7 +7,7 @@ that the client is connected to. Quotas and the audit of changes apply only wher
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
@@ -17,7 +17,7 @@ from broker.config.broker_config import BrokerConfig
 from broker.net.call import Call, Steps
 from broker.security.access import AccessControl
 from broker.security.audit import MAX_TEXT_CHARS, loggable
-from broker.security.permissions import PERMISSIONS, screen
+from broker.security.permissions import Rule, screen
 from broker.security.quotas import QuotaKind
 from broker.security.screening import ITEM_COST_US, Amendment, KnownTopics, Screening, amended
 from storage.io.clock import Scheduler
@@ -56,6 +56,11 @@ class GuardedNode(Protocol):
 
     @property
     def access(self) -> AccessControl: ...
+
+    @property
+    def permissions(self) -> Mapping[int, Rule]:
+        """The rule of each API key, from the API table."""
+        ...
 
 
 class Gate:
@@ -115,7 +120,7 @@ class Gate:
             request,
         )
         if is_restricted:
-            yield from screen(screening)
+            yield from screen(node.permissions[call.api_key], screening)
         if screening.amendments:
             call.rewrites = (partial(_amend, screening.amendments), *call.rewrites)
         # A producer with acks=0 gets no response, so Kafka tells it of errors by closing the connection.
@@ -133,7 +138,7 @@ class Gate:
         audit, caller = self._access.audit, call.caller
         if call.api_key == ApiKey.METADATA:
             self._audit_auto_creation(call, request)
-        elif not PERMISSIONS[call.api_key].is_change(request):
+        elif not self._node.permissions[call.api_key].is_change(request):
             return
         elif audit.sink is not None:
             content = yield from _convert(call, (), partial(loggable, request))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.security.permissions import PERMISSIONS
+from broker.api.table import PERMISSIONS
 from wire.apis import APIS
 
 _HEAD = """# Permissions by API

@@ -7,7 +7,7 @@ power between them.
 
 from typing import Any
 
-from broker.api.handlers import HANDLERS
+from broker.api.table import HANDLERS
 from broker.cli.main import main
 from wire.apis import ApiKey
 from wire.errors import ErrorCode

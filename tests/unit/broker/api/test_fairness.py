@@ -15,7 +15,7 @@ from uuid import UUID
 
 import pytest
 
-from broker.api.handlers import HANDLERS
+from broker.api.table import HANDLERS
 from broker.net.session import Session
 from tests.support.raw_batches import batch
 from tests.support.sim_deployment import NODE_COUNTS, SimDeployment

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from broker.api.forwarding import forward
-from broker.api.handlers import HANDLERS
+from broker.api.table import HANDLERS, PERMISSIONS
 from broker.config.broker_config import BrokerConfig
 from broker.net.forwarding_client import LeaderRelay
 from broker.security.access import AccessControl
@@ -115,6 +115,7 @@ class OfAnother:
     def __init__(self, scheduler):
         self.scheduler, self.config, self.cluster = scheduler, BrokerConfig(), None
         self.access = AccessControl(self.config.security, scheduler)
+        self.permissions = PERMISSIONS
         self.handlers = {key: lambda _, call, request: forward(NoLeader(), call, request) for key in HANDLERS}
 
 

@@ -4,10 +4,10 @@ from uuid import UUID
 
 import pytest
 
+from broker.api.table import API_TABLE
 from broker.net import forwarded
 from broker.security.caller import Caller
-from broker.security.permissions import PERMISSIONS
-from tests.support.every_request import PUBLIC, TOPICS, error_codes, every_request
+from tests.support.every_request import TOPICS, error_codes, every_request
 from tests.support.sim_node import batch
 from tests.unit.broker.api import test_fairness as fairness
 from tests.unit.broker.security.world import ADDRESS, World
@@ -21,8 +21,9 @@ DENIED = ErrorCode.topic_authorization_failed
 
 
 def test_every_api_declares_its_permissions():
-    assert PERMISSIONS.keys() == APIS.keys()
-    assert {key for key, rule in PERMISSIONS.items() if not rule.checks} == PUBLIC - {ApiKey.DESCRIBE_CLUSTER}
+    assert API_TABLE.keys() == APIS.keys()
+    unchecked = {key for key, api in API_TABLE.items() if not api.permissions.checks}
+    assert unchecked == {ApiKey.API_VERSIONS, ApiKey.SASL_HANDSHAKE, ApiKey.SASL_AUTHENTICATE}
 
 
 def test_a_user_without_acls_is_refused_by_every_version_of_every_api(world):

@@ -1,0 +1,277 @@
+"""The API table: each API's handler, the permissions that it requires, and where it runs in a cluster.
+
+The permissions follow Apache Kafka 4.3, error code by error code. `wire.apis` has the versions, which clients share.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final, NamedTuple
+
+from broker.api import api_versions
+from broker.api.admin import (
+    alter_configs,
+    cluster,
+    create_partitions,
+    create_topics,
+    delete_topics,
+    describe_cluster,
+    describe_configs,
+    describe_log_dirs,
+    describe_topic_partitions,
+    incremental_alter_configs,
+    inspection,
+    layout,
+)
+from broker.api.data import delete_records, fetch, list_offsets, metadata, offset_for_leader_epoch, produce
+from broker.api.groups import (
+    consumer_group_describe,
+    consumer_group_heartbeat,
+    delete_groups,
+    describe_groups,
+    find_coordinator,
+    heartbeat,
+    join_group,
+    leave_group,
+    list_groups,
+    offset_commit,
+    offset_delete,
+    offset_fetch,
+    sync_group,
+)
+from broker.api.security import acls, credentials, quotas, sasl
+from broker.api.transactions import (
+    add_offsets_to_txn,
+    add_partitions_to_txn,
+    describe_producers,
+    describe_transactions,
+    end_txn,
+    init_producer_id,
+    list_transactions,
+    multi_producer,
+    txn_offset_commit,
+    write_txn_markers,
+)
+from broker.net.call import Call
+from broker.security import coordinator_checks, topic_checks
+from broker.security.permissions import (
+    ALTER,
+    BY_EPOCH,
+    BY_INDEX,
+    CLUSTER_ACTION,
+    CLUSTER_API,
+    COMMITTED,
+    DELETE,
+    DESCRIBE,
+    FETCHED,
+    GROUP,
+    GROUPS,
+    INSPECT_API,
+    LAYOUT_API,
+    MULTI_PRODUCER_API,
+    PRODUCED,
+    PUBLIC,
+    QUOTA_ENTRIES,
+    READ,
+    TOPIC,
+    TRANSACTIONAL_ID,
+    WRITE,
+    Rule,
+    audited,
+    in_group,
+    positional_results,
+    refuse_credentials,
+    refuse_users,
+    requires,
+)
+from broker.security.screening import (
+    error,
+    list_describable,
+    named_items,
+    need,
+    need_on_cluster,
+    need_on_each,
+    topic_items,
+    unless_on_cluster,
+)
+from wire.acls import Operation
+from wire.apis import ApiKey
+
+Handler = Callable[[Any, Call, Any], None]
+"""Takes a context of `broker.api.context`, the call, and the decoded request. It answers once, now or later."""
+
+
+class Api(NamedTuple):
+    """One row of the API table."""
+
+    handler: Handler
+    permissions: Rule
+    """Checked before the handler runs, so the handler gets only the authorized part of a request."""
+    on_any_node: bool = False
+    """Whether every node of a cluster answers the request itself. Otherwise it is forwarded to the controller."""
+
+
+API_TABLE: Final[Mapping[int, Api]] = {
+    ApiKey.PRODUCE: Api(
+        produce.handle,
+        requires(
+            need(WRITE, TRANSACTIONAL_ID, "transactional_id", PRODUCED.refuse_all),
+            need_on_each(WRITE, TOPIC, PRODUCED),
+        ),
+        on_any_node=True,
+    ),
+    ApiKey.FETCH: Api(fetch.handle, requires(need_on_each(READ, TOPIC, FETCHED)), on_any_node=True),
+    ApiKey.LIST_OFFSETS: Api(
+        list_offsets.handle,
+        requires(need_on_each(DESCRIBE, TOPIC, topic_items(BY_INDEX, BY_INDEX))),
+        on_any_node=True,
+    ),
+    ApiKey.METADATA: Api(metadata.handle, requires(topic_checks.metadata)),
+    ApiKey.OFFSET_COMMIT: Api(
+        offset_commit.handle,
+        requires(need(READ, GROUP, "group_id", COMMITTED.refuse_all), need_on_each(READ, TOPIC, COMMITTED)),
+    ),
+    ApiKey.OFFSET_FETCH: Api(offset_fetch.handle, requires(coordinator_checks.offset_fetch)),
+    ApiKey.FIND_COORDINATOR: Api(find_coordinator.handle, requires(coordinator_checks.find_coordinator)),
+    ApiKey.JOIN_GROUP: Api(join_group.handle, requires(in_group(READ, protocol_name=""))),
+    ApiKey.HEARTBEAT: Api(heartbeat.handle, requires(in_group(READ))),
+    ApiKey.LEAVE_GROUP: Api(leave_group.handle, requires(in_group(READ))),
+    ApiKey.SYNC_GROUP: Api(sync_group.handle, requires(in_group(READ))),
+    ApiKey.DESCRIBE_GROUPS: Api(
+        describe_groups.handle,
+        requires(need_on_each(DESCRIBE, GROUP, GROUPS), coordinator_checks.group_operations),
+    ),
+    ApiKey.LIST_GROUPS: Api(
+        list_groups.handle,
+        requires(unless_on_cluster(DESCRIBE, list_describable(GROUP, "groups", "group_id"))),
+    ),
+    ApiKey.SASL_HANDSHAKE: Api(sasl.handshake, PUBLIC, on_any_node=True),
+    ApiKey.API_VERSIONS: Api(api_versions.handle, PUBLIC),
+    ApiKey.CREATE_TOPICS: Api(create_topics.handle, audited(topic_checks.create_topics)),
+    ApiKey.DELETE_TOPICS: Api(delete_topics.handle, audited(topic_checks.delete_topics)),
+    ApiKey.DELETE_RECORDS: Api(
+        delete_records.handle,
+        audited(need_on_each(DELETE, TOPIC, topic_items(BY_INDEX, BY_INDEX, low_watermark=-1))),
+        on_any_node=True,
+    ),
+    ApiKey.INIT_PRODUCER_ID: Api(init_producer_id.handle, requires(coordinator_checks.init_producer_id)),
+    ApiKey.OFFSET_FOR_LEADER_EPOCH: Api(
+        offset_for_leader_epoch.handle,
+        requires(
+            unless_on_cluster(
+                CLUSTER_ACTION, need_on_each(DESCRIBE, TOPIC, topic_items(BY_EPOCH, BY_EPOCH, name="topic"))
+            )
+        ),
+        on_any_node=True,
+    ),
+    ApiKey.ADD_PARTITIONS_TO_TXN: Api(
+        add_partitions_to_txn.handle, requires(coordinator_checks.add_partitions_to_txn)
+    ),
+    ApiKey.ADD_OFFSETS_TO_TXN: Api(
+        add_offsets_to_txn.handle,
+        requires(need(WRITE, TRANSACTIONAL_ID, "transactional_id", error()), in_group(READ)),
+    ),
+    ApiKey.END_TXN: Api(end_txn.handle, requires(need(WRITE, TRANSACTIONAL_ID, "transactional_id", error()))),
+    ApiKey.WRITE_TXN_MARKERS: Api(
+        write_txn_markers.handle,
+        audited(unless_on_cluster(CLUSTER_ACTION, need_on_cluster(ALTER, coordinator_checks.refuse_markers))),
+        on_any_node=True,
+    ),
+    ApiKey.TXN_OFFSET_COMMIT: Api(
+        txn_offset_commit.handle,
+        requires(
+            need(WRITE, TRANSACTIONAL_ID, "transactional_id", COMMITTED.refuse_all),
+            need(READ, GROUP, "group_id", COMMITTED.refuse_all),
+            need_on_each(READ, TOPIC, COMMITTED),
+        ),
+    ),
+    ApiKey.DESCRIBE_ACLS: Api(acls.describe, requires(need_on_cluster(DESCRIBE, error()))),
+    ApiKey.CREATE_ACLS: Api(
+        acls.create, audited(need_on_cluster(ALTER, positional_results("creations", "results").refuse_all))
+    ),
+    ApiKey.DELETE_ACLS: Api(
+        acls.delete,
+        audited(need_on_cluster(ALTER, positional_results("filters", "filter_results").refuse_all)),
+    ),
+    ApiKey.DESCRIBE_CONFIGS: Api(
+        describe_configs.handle, requires(topic_checks.configs(Operation.DESCRIBE_CONFIGS, "results"))
+    ),
+    ApiKey.ALTER_CONFIGS: Api(
+        alter_configs.handle, audited(topic_checks.configs(Operation.ALTER_CONFIGS, "responses"))
+    ),
+    ApiKey.DESCRIBE_LOG_DIRS: Api(
+        describe_log_dirs.handle, requires(need_on_cluster(DESCRIBE, error())), on_any_node=True
+    ),
+    ApiKey.SASL_AUTHENTICATE: Api(sasl.authenticate, PUBLIC, on_any_node=True),
+    ApiKey.CREATE_PARTITIONS: Api(
+        create_partitions.handle,
+        audited(need_on_each(ALTER, TOPIC, named_items("topics", "results", "name", "name"))),
+    ),
+    ApiKey.DELETE_GROUPS: Api(
+        delete_groups.handle,
+        audited(need_on_each(DELETE, GROUP, named_items("groups_names", "results", "group_id"))),
+    ),
+    ApiKey.INCREMENTAL_ALTER_CONFIGS: Api(
+        incremental_alter_configs.handle, audited(topic_checks.configs(Operation.ALTER_CONFIGS, "responses"))
+    ),
+    ApiKey.OFFSET_DELETE: Api(
+        offset_delete.handle,
+        audited(in_group(DELETE), coordinator_checks.offset_delete(need_on_each(READ, TOPIC, COMMITTED))),
+    ),
+    ApiKey.DESCRIBE_CLIENT_QUOTAS: Api(
+        quotas.describe, requires(need_on_cluster(Operation.DESCRIBE_CONFIGS, error()))
+    ),
+    ApiKey.ALTER_CLIENT_QUOTAS: Api(
+        quotas.alter, audited(need_on_cluster(Operation.ALTER_CONFIGS, QUOTA_ENTRIES.refuse_all))
+    ),
+    ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS: Api(
+        credentials.describe, requires(need_on_cluster(DESCRIBE, refuse_users))
+    ),
+    ApiKey.ALTER_USER_SCRAM_CREDENTIALS: Api(
+        credentials.alter, audited(need_on_cluster(ALTER, refuse_credentials))
+    ),
+    ApiKey.DESCRIBE_CLUSTER: Api(
+        describe_cluster.handle, requires(topic_checks.cluster_operations), on_any_node=True
+    ),
+    ApiKey.DESCRIBE_PRODUCERS: Api(
+        describe_producers.handle,
+        requires(need_on_each(READ, TOPIC, topic_items(("topics", "partition_indexes", None), BY_INDEX))),
+        on_any_node=True,
+    ),
+    ApiKey.DESCRIBE_TRANSACTIONS: Api(
+        describe_transactions.handle,
+        requires(
+            need_on_each(
+                DESCRIBE,
+                TRANSACTIONAL_ID,
+                named_items("transactional_ids", "transaction_states", "transactional_id"),
+            ),
+            coordinator_checks.transaction_topics,
+        ),
+    ),
+    ApiKey.LIST_TRANSACTIONS: Api(
+        list_transactions.handle,
+        requires(list_describable(TRANSACTIONAL_ID, "transaction_states", "transactional_id")),
+    ),
+    ApiKey.CONSUMER_GROUP_HEARTBEAT: Api(
+        consumer_group_heartbeat.handle, requires(in_group(READ), coordinator_checks.subscription)
+    ),
+    ApiKey.CONSUMER_GROUP_DESCRIBE: Api(
+        consumer_group_describe.handle,
+        requires(
+            need_on_each(DESCRIBE, GROUP, named_items("group_ids", "groups", "group_id")),
+            coordinator_checks.assigned_topics,
+            coordinator_checks.group_operations,
+        ),
+    ),
+    ApiKey.DESCRIBE_TOPIC_PARTITIONS: Api(
+        describe_topic_partitions.handle, requires(topic_checks.describe_topic_partitions)
+    ),
+    ApiKey.SEALOG_MULTI_PRODUCER: Api(multi_producer.handle, MULTI_PRODUCER_API),
+    ApiKey.SEALOG_INSPECT: Api(inspection.handle, INSPECT_API, on_any_node=True),
+    ApiKey.SEALOG_LAYOUT: Api(layout.handle, LAYOUT_API),
+    ApiKey.SEALOG_CLUSTER: Api(cluster.handle, CLUSTER_API),
+}
+
+HANDLERS: Final[Mapping[int, Handler]] = {key: api.handler for key, api in API_TABLE.items()}
+PERMISSIONS: Final[Mapping[int, Rule]] = {key: api.permissions for key, api in API_TABLE.items()}
