@@ -10,6 +10,7 @@ import socket
 import struct
 import subprocess
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Self
@@ -40,7 +41,7 @@ def answers_api_versions(port: int, timeout_s: float = 1.0) -> bool:
     return False
 
 
-class ServerProcess:
+class ServerProcess(ABC):
     """Base class for sealog and Apache Kafka processes. Subclasses implement `command`."""
 
     start_timeout_s = 20.0
@@ -69,8 +70,8 @@ class ServerProcess:
         """The bootstrap address for clients."""
         return f"127.0.0.1:{self.port}"
 
-    def command(self) -> Sequence[str]:
-        raise NotImplementedError
+    @abstractmethod
+    def command(self) -> Sequence[str]: ...
 
     def launch(self) -> None:
         """Start the process without waiting for it to become ready."""

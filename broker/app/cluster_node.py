@@ -275,9 +275,10 @@ class ClusterNode:
             serve=self._serve,
             end=self._stop_serving,
         )
+        self._has_caught_up = False
         self._probe = ClusterProbe(self)
         self.monitor = Monitor(self._probe, scheduler, lambda: self._settings.settings.current)
-        self.node = RequestRouter(
+        self.node: RequestRouter = RequestRouter(
             self._settings.settings,
             scheduler,
             self.topics,
@@ -290,7 +291,6 @@ class ClusterNode:
             has_caught_up=lambda: self._has_caught_up,
             monitor=self.monitor,
         )
-        self._has_caught_up = False
         self._records = RecordWatch(
             self.topics,
             self.replica_manager,

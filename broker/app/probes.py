@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from broker.api.admin.cluster import describe_nodes, describe_range
 from broker.api.context import CoordinatorContext, NodeContext
@@ -25,8 +25,36 @@ from wire.admin.cluster import Range
 from wire.admin.inspection import Phase
 
 if TYPE_CHECKING:
-    from broker.app.cluster_node import ClusterNode
-    from broker.app.node import Node
+    # A single broker starts faster if it does not import the cluster code.
+    from broker.app.request_router import RequestRouter
+    from broker.replicas.cleanup import ReplicaCleanup
+    from broker.replicas.manager import ReplicaManager
+    from broker.replicas.raft.metadata_group import MetadataGroup
+    from broker.replicas.single.cleanup import TopicCleanup
+    from broker.replicas.single.topics import Topics
+
+
+class ProbedBroker(CoordinatorContext, Protocol):
+    """The parts of a `Node` that monitoring reads."""
+
+    @property
+    def topics(self) -> Topics: ...
+
+    @property
+    def cleanup(self) -> TopicCleanup: ...
+
+
+class ProbedClusterNode(Protocol):
+    """The parts of a `ClusterNode` that monitoring reads."""
+
+    node_id: int
+    node: RequestRouter
+    metadata: MetadataGroup
+    replica_manager: ReplicaManager
+    cleanup: ReplicaCleanup
+
+    @property
+    def has_started(self) -> bool: ...
 
 
 class _Probe(ABC):
@@ -91,7 +119,7 @@ class _Probe(ABC):
 class SingleBrokerProbe(_Probe):
     """A single broker accepts connections only after recovery, so it is never seen starting."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: ProbedBroker) -> None:
         super().__init__()
         self._broker = node
 
@@ -130,7 +158,7 @@ class SingleBrokerProbe(_Probe):
 class ClusterProbe(_Probe):
     """A cluster node exits if its metadata log fails, so it never reports `metadata_store_failed`."""
 
-    def __init__(self, member: ClusterNode) -> None:
+    def __init__(self, member: ProbedClusterNode) -> None:
         super().__init__()
         self._member = member
         self.elections = {"metadata": 0, "range": 0}

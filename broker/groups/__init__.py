@@ -17,7 +17,6 @@ from broker.groups.consumer.messages import (
     HeartbeatResult,
 )
 from broker.groups.consumer.record import StoredGroup
-from broker.groups.consumer.states import ConsumerGroupState
 from broker.groups.coordinator import GroupCoordinator
 from broker.groups.groups import Groups
 from broker.groups.messages import (
@@ -38,7 +37,7 @@ from broker.groups.messages import (
 )
 from broker.groups.rebalance import Store
 from broker.groups.record import BadGroupRecord, GroupRecord
-from broker.groups.states import GroupState
+from broker.groups.states import ConsumerGroupState, GroupState
 
 __all__ = (
     "CLASSIC_TYPE",

@@ -11,8 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from broker.groups.consumer.states import ConsumerGroupState
-from broker.groups.states import GroupState
+from broker.groups.states import ConsumerGroupState, GroupState
 from wire.errors import ErrorCode
 
 Protocols: TypeAlias = tuple[tuple[str, bytes], ...]

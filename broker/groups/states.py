@@ -1,4 +1,4 @@
-"""The states of a classic consumer group and the allowed transitions.
+"""The states of consumer groups of both protocols, and the allowed transitions of a classic group.
 
 A transition that is not listed in `TRANSITIONS` raises `ImpossibleTransition`.
 """
@@ -39,6 +39,21 @@ TRANSITIONS: Final[Mapping[GroupState, frozenset[GroupState]]] = MappingProxyTyp
         GroupState.DEAD: frozenset(),
     }
 )
+
+
+class ConsumerGroupState(Enum):
+    """A KIP-848 group's state, derived from its members and epochs. The value is the name that clients see."""
+
+    EMPTY = "Empty"
+    """No members. Epochs are kept, so that they never repeat while the group exists."""
+
+    ASSIGNING = "Assigning"
+    """The target assignment is older than the last change of members, subscriptions or topics."""
+
+    RECONCILING = "Reconciling"
+    """Some members have not reached their target assignment yet."""
+
+    STABLE = "Stable"
 
 
 class ImpossibleTransition(RuntimeError):

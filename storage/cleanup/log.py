@@ -17,8 +17,7 @@ from uuid import UUID
 from storage.cleanup.policy import CleanupPolicy
 from storage.log.partition import PartitionLog
 from storage.log.replicated.compacted_names import Compacted
-from storage.segment.index import PartitionIndex
-from storage.segment.segment_file import Segment
+from storage.segment.segment_file import PartitionIndex, Segment
 from storage.segment.settled import Aborted, SettledPartition
 
 ROLL_OVERLAP_MS: Final = 60_000

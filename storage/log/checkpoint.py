@@ -15,9 +15,8 @@ from crc32c import crc32c
 from storage.io.disk import Disk, File
 from storage.log.partition import PartitionLog
 from storage.segment.format import TEMPORARY_SUFFIX, checkpoint_name, decode_checkpoint, encode_checkpoint
-from storage.segment.index import PartitionIndex
 from storage.segment.numbering import BYTES_PER_PLACE, Numbering
-from storage.segment.segment_file import Segment
+from storage.segment.segment_file import PartitionIndex, Segment
 
 State = Literal["IDLE", "CAPTURED", "WRITING", "STOPPED"]
 

@@ -8,14 +8,10 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
-from storage.segment.index import PartitionIndex
 from storage.segment.producers import ProducerStates
+from storage.segment.segment_file import PartitionIndex, Segment
 from wire.errors import ErrorCode, KafkaError
-
-if TYPE_CHECKING:
-    from storage.segment.segment_file import Segment
 
 
 class PartitionLog:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, Literal
 
@@ -56,7 +57,7 @@ saves.
 """
 
 
-class RangeChain(RangeReader):
+class RangeChain(RangeReader, ABC):
     """The base class of range logs, which owns the chain of segments."""
 
     def __init__(
@@ -150,17 +151,26 @@ class RangeChain(RangeReader):
     # Implemented by subclasses.
 
     @property
+    @abstractmethod
     def has_queued(self) -> bool:
         """Whether any appended batch has not been written yet."""
-        raise NotImplementedError
 
+    @abstractmethod
     def write_queued(self) -> None:
         """Write the queued batches now. An error fails the log."""
-        raise NotImplementedError
 
+    @abstractmethod
     def when_all_durable(self, callback: Outcome) -> None:
         """Call back when everything written so far is durable, or with the error that prevents it."""
-        raise NotImplementedError
+
+    @abstractmethod
+    def roll_ended(self) -> None: ...
+
+    @abstractmethod
+    def _drop_queued(self, error: KafkaError) -> None:
+        """Discard the queued batches, because the log is stopping."""
+
+    # Only for a log that calls `Roller.start`. A replica does not: it rolls when it writes a roll entry.
 
     def create_child(self) -> Segment:
         raise NotImplementedError
@@ -169,13 +179,6 @@ class RangeChain(RangeReader):
         raise NotImplementedError
 
     def retry_roll_later(self) -> None:
-        raise NotImplementedError
-
-    def roll_ended(self) -> None:
-        raise NotImplementedError
-
-    def _drop_queued(self, error: KafkaError) -> None:
-        """Discard the queued batches, because the log is stopping."""
         raise NotImplementedError
 
     # Flushing.

@@ -23,11 +23,10 @@ from storage.log.partition import PartitionLog
 from storage.log.reader import EXTENT_BYTES, Skip, StoredBatch
 from storage.segment.cache import SegmentCache
 from storage.segment.format import HEADER_BLOCK_BYTES, CorruptLog, HeaderBlock
-from storage.segment.index import PartitionIndex
 from storage.segment.log_starts import LogStarts, read_log_starts
 from storage.segment.producers import ProducerBudget, ProducerStates
 from storage.segment.scan import ScannedEntry, Scanner
-from storage.segment.segment_file import Segment
+from storage.segment.segment_file import PartitionIndex, Segment
 from storage.segment.settled import Settled, read_settled
 from wire.errors import KafkaError
 from wire.records.batch import check_crc, parse_header

@@ -7,6 +7,7 @@ together.
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Iterable
 from functools import partial
 
@@ -61,9 +62,9 @@ class SequencedRange(RangeChain):
         return self._appended_lsn
 
     @property
+    @abstractmethod
     def durable_lsn(self) -> int:
         """The position up to which data is durable or, in a replicated range, committed."""
-        raise NotImplementedError
 
     @property
     def has_queued(self) -> bool:
@@ -159,31 +160,31 @@ class SequencedRange(RangeChain):
         else:
             guard.grow(self._active.growth(needed, self.config), reserve, replicating=replicating)
 
+    @abstractmethod
     def _write_out(self) -> None:
         """Write or propose all queued batches together."""
-        raise NotImplementedError
 
     def write_queued(self) -> None:
         self._write_out()
 
     # Waiting for writes.
 
+    @abstractmethod
     def when_written(self, callback: Outcome) -> None:
         """Call back when all appends so far are in the page cache (D2)."""
-        raise NotImplementedError
 
     def was_rolled_back(self, lsn: int) -> bool:
         """Whether the append at this position was removed again, because Raft refused or truncated it."""
         return False
 
+    @abstractmethod
     def when_replicated(self, callback: Outcome) -> None:
         """Call back when everything appended so far survives the failure of any one process. No flush is awaited."""
-        raise NotImplementedError
 
+    @abstractmethod
     def when_durable(self, lsn: int, callback: Outcome) -> None:
         """Call back when `durable_lsn` reaches `lsn`, or with the error that prevents it."""
-        raise NotImplementedError
 
+    @abstractmethod
     def request_flush(self) -> None:
         """Flush all appends so far without waiting for the linger time."""
-        raise NotImplementedError

@@ -13,7 +13,7 @@ from typing import Final
 
 from storage.log.partition import PartitionLog
 from storage.log.reader import EXTENT_BYTES, SMALLEST_EXTENT_BYTES, StoredBatch, walk
-from storage.segment.index import PartitionIndex
+from storage.segment.segment_file import PartitionIndex
 
 STRETCH_BATCHES: Final = 1_000
 """A scan yields None after this many batches, or after `EXTENT_BYTES`."""

@@ -25,11 +25,10 @@ from storage.log.checkpoint import producers_snapshot
 from storage.log.partition import PartitionLog
 from storage.segment.cache import SegmentCache
 from storage.segment.format import HEADER_BLOCK_BYTES, CorruptLog
-from storage.segment.index import PartitionIndex
 from storage.segment.layout import LogConfig, RangeIdentity, SegmentInfo
 from storage.segment.producers import ProducerBudget, ProducerStates
 from storage.segment.scan import Scanner
-from storage.segment.segment_file import Segment
+from storage.segment.segment_file import PartitionIndex, Segment
 
 
 @dataclass(frozen=True, slots=True)

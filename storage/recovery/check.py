@@ -25,10 +25,9 @@ from storage.segment.format import (
     segment_name,
     settled_path,
 )
-from storage.segment.index import PartitionIndex
 from storage.segment.layout import LogConfig, RangeIdentity, SegmentInfo, tails
 from storage.segment.scan import ScannedEntry, Scanner
-from storage.segment.segment_file import Segment
+from storage.segment.segment_file import PartitionIndex, Segment
 
 Status = Literal["ok", "torn tail", "unfinished footer", "left over", "corrupt"]
 

@@ -7,14 +7,18 @@ in use is never evicted.
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
+from typing import Protocol
 
-if TYPE_CHECKING:
-    from storage.segment.index import PartitionIndex
-    from storage.segment.segment_file import Segment
+from storage.segment.index import OffsetIndex
 
 DEFAULT_MAX_FILES = 256
 DEFAULT_MAX_RUNS = 1_000_000
+
+
+class CachedFile(Protocol):
+    def release_file(self) -> None:
+        """Close the file. It is reopened on its next use."""
 
 
 class SegmentCache:
@@ -24,14 +28,14 @@ class SegmentCache:
         self.max_files = max_files
         self.max_runs = max_runs
         self.runs = 0
-        self._files: OrderedDict[Segment, None] = OrderedDict()
-        self._indexes: OrderedDict[PartitionIndex, None] = OrderedDict()
+        self._files: OrderedDict[CachedFile, None] = OrderedDict()
+        self._indexes: OrderedDict[OffsetIndex, None] = OrderedDict()
 
     @property
     def open_files(self) -> int:
         return len(self._files)
 
-    def used_file(self, segment: Segment) -> None:
+    def used_file(self, segment: CachedFile) -> None:
         files = self._files
         if segment in files:
             files.move_to_end(segment)
@@ -41,7 +45,7 @@ class SegmentCache:
             oldest, _ = files.popitem(last=False)
             oldest.release_file()
 
-    def used_index(self, index: PartitionIndex) -> None:
+    def used_index(self, index: OffsetIndex) -> None:
         indexes = self._indexes
         if index in indexes:
             indexes.move_to_end(index)
@@ -53,10 +57,10 @@ class SegmentCache:
             self.runs -= oldest.runs
             oldest.unload()
 
-    def forget(self, segment: Segment) -> None:
-        """Remove a closed or deleted segment from the cache."""
+    def forget(self, segment: CachedFile, indexes: Iterable[OffsetIndex]) -> None:
+        """Remove a closed or deleted segment and its indexes from the cache."""
         self._files.pop(segment, None)
-        for index in segment.indexes.values():
+        for index in indexes:
             if index in self._indexes:
                 del self._indexes[index]
                 self.runs -= index.runs

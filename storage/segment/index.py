@@ -9,14 +9,11 @@ from __future__ import annotations
 
 import sys
 from array import array
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from crc32c import crc32c
 
 from storage.segment.format import CorruptLog
-
-if TYPE_CHECKING:
-    from storage.segment.segment_file import Segment
 
 BYTES_PER_RUN: Final = 24
 NO_TIMESTAMP: Final = -1
@@ -26,7 +23,7 @@ Undo = tuple[bool, bool, int, bool, tuple[int, int]]
 """Whether an `add` began a run and a term; then `max_timestamp`, `has_untimed` and `transactional` before it."""
 
 
-class PartitionIndex:
+class OffsetIndex:
     """Offsets, positions and timestamps of one partition in one segment.
 
     Four parallel arrays hold, per run, the first offset, position, size and running maximum timestamp. For a sealed
@@ -44,7 +41,6 @@ class PartitionIndex:
         "partition",
         "positions",
         "runs",
-        "segment",
         "size_bytes",
         "sizes",
         "start_offset",
@@ -53,8 +49,7 @@ class PartitionIndex:
         "untimed_seen_ms",
     )
 
-    def __init__(self, segment: Segment, partition: int, start_offset: int) -> None:
-        self.segment = segment
+    def __init__(self, partition: int, start_offset: int) -> None:
         self.partition = partition
         self.start_offset = start_offset
         """The partition's lowest possible offset in this segment."""
@@ -169,23 +164,23 @@ class PartitionIndex:
             *self.transactional,
         ]
 
-    @classmethod
-    def from_summary(cls, segment: Segment, summary: list[Any]) -> PartitionIndex:
+    def restore(self, summary: list[Any]) -> None:
+        """Set the fields that `summary` returned. The arrays stay unloaded."""
         partition, start, end, max_timestamp, runs, size_bytes, blob_position, blob_crc, epochs = summary[:9]
-        index = cls(segment, partition, start)
-        index.end_offset = end
-        index.max_timestamp = max_timestamp
+        self.partition = partition
+        self.start_offset = start
+        self.end_offset = end
+        self.max_timestamp = max_timestamp
         if len(summary) >= 12:
-            index.has_untimed, index.transactional = summary[9], (summary[10], summary[11])
+            self.has_untimed, self.transactional = summary[9], (summary[10], summary[11])
         elif runs:
             # Older versions did not store these fields.
-            index.has_untimed, index.transactional = max_timestamp < 0, (start, end)
-        index.runs = runs
-        index.size_bytes = size_bytes
-        index.blob_position = blob_position
-        index.blob_crc = blob_crc
-        index.epochs = [(term, offset) for term, offset in epochs]
-        return index
+            self.has_untimed, self.transactional = max_timestamp < 0, (start, end)
+        self.runs = runs
+        self.size_bytes = size_bytes
+        self.blob_position = blob_position
+        self.blob_crc = blob_crc
+        self.epochs = [(term, offset) for term, offset in epochs]
 
 
 def _to_little(part: array[int]) -> bytes:

@@ -29,7 +29,7 @@ from storage.segment.format import (
     segment_name,
     unpack,
 )
-from storage.segment.index import BYTES_PER_RUN, PartitionIndex
+from storage.segment.index import BYTES_PER_RUN, OffsetIndex
 from storage.segment.layout import LogConfig, RangeIdentity
 from storage.segment.numbering import BYTES_PER_PLACE, Numbering
 
@@ -45,6 +45,22 @@ TRANSITIONS: Final[Mapping[State, frozenset[State]]] = {
 FULL accepts none and waits for its footer or, in a replicated range, for its roll entry to be committed or
 truncated.
 """
+
+
+class PartitionIndex(OffsetIndex):
+    """An `OffsetIndex` and the segment that it describes."""
+
+    __slots__ = ("segment",)
+
+    def __init__(self, segment: Segment, partition: int, start_offset: int) -> None:
+        super().__init__(partition, start_offset)
+        self.segment = segment
+
+    @classmethod
+    def from_summary(cls, segment: Segment, summary: list[Any]) -> PartitionIndex:
+        index = cls(segment, 0, 0)
+        index.restore(summary)
+        return index
 
 
 class Segment:
@@ -255,7 +271,7 @@ class Segment:
             self.numbering.unload()
 
     def close(self) -> None:
-        self._cache.forget(self)
+        self._cache.forget(self, self.indexes.values())
         self.release_file()
 
     # Filling.

@@ -19,10 +19,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-import pytest
-
 from bench.systems import shims
 from bench.systems.shims import compiler, preload, slow_flushes
+from tests.support.toolchains import missing_toolchain
 
 __all__ = ("Faults", "PowerCut", "build", "compiler", "flush_counts", "preload", "require", "slow_flushes")
 
@@ -35,12 +34,9 @@ def build(name: str) -> Path:
 
 
 def require(name: str) -> Path:
-    """Like `build`, but without a C compiler the test is skipped, or fails if the variable CI is set."""
+    """Like `build`, but without a C compiler the test is skipped or fails; see `missing_toolchain`."""
     if compiler() is None:
-        message = f"no C compiler: the shim {name} cannot be built"
-        if os.environ.get("CI"):
-            pytest.fail(message)
-        pytest.skip(message)
+        missing_toolchain("C compiler", f"it builds the shim {name}")
     return build(name)
 
 

@@ -16,11 +16,11 @@ from typing import NamedTuple
 from uuid import UUID
 
 from broker.groups.consumer.member import Epochs, Member, Partitions
-from broker.groups.consumer.states import ConsumerGroupState
 from broker.groups.consumer.topics import TopicPatterns
 from broker.groups.deadlines import Deadline
 from broker.groups.group import Budget
 from broker.groups.record import GroupRecord
+from broker.groups.states import ConsumerGroupState
 
 MEMBER_OVERHEAD_BYTES = 2_048
 """A generous estimate of a member's memory use, including timers but excluding strings and partitions."""

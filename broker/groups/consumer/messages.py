@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from broker.groups.consumer.member import Partitions
-from broker.groups.consumer.states import ConsumerGroupState
+from broker.groups.states import ConsumerGroupState
 from wire.errors import ErrorCode
 
 

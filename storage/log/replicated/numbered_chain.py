@@ -14,6 +14,7 @@ Invariants:
 from __future__ import annotations
 
 import dataclasses
+from abc import abstractmethod
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable, Sequence
@@ -103,9 +104,9 @@ class NumberedChain(SequencedRange):
         if self._rolled and self._rolled[0].committed:
             scheduler.call_soon(self._resume_rolls)
 
+    @abstractmethod
     def _prepare(self) -> None:
         """Initialize the subclass's state from the uncommitted entries."""
-        raise NotImplementedError
 
     def _resume_rolls(self) -> None:
         """Finish the committed rolls that recovery found."""
@@ -373,9 +374,9 @@ class NumberedChain(SequencedRange):
         self._checkpointer.discard(cut_at)
         self._log_lsn += 1
 
+    @abstractmethod
     def _taken_back(self, record: Uncommitted) -> None:
         """Called for each entry that was rolled back."""
-        raise NotImplementedError
 
     def _drop_child(self, rolled: Rolled) -> None:
         """Remove the emptied child of a truncated roll. Each removal is flushed, so a power cut leaves no gap."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, TypeVar
 
@@ -21,7 +22,7 @@ OK = ErrorCode.none
 PADDING = b"~"
 
 
-class Actor:
+class Actor(ABC):
     """A client with its own process and random generator. `run` continues until `World.ending` is set."""
 
     def __init__(self, world: World, name: str, options: dict[str, Any]) -> None:
@@ -35,8 +36,8 @@ class Actor:
     def new_link(self) -> Link:
         return ClusterLink(self) if self.world.is_cluster else Link(self)
 
-    async def run(self) -> None:
-        raise NotImplementedError
+    @abstractmethod
+    async def run(self) -> None: ...
 
     @property
     def over(self) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -334,8 +335,8 @@ class Transactor(Actor):
             await self.pause(400)
         return await instance.end(number, commit=self.random.random() < 0.75)
 
-    async def body(self, instance: Instance, number: int) -> None:
-        raise NotImplementedError
+    @abstractmethod
+    async def body(self, instance: Instance, number: int) -> None: ...
 
 
 class Writer(Transactor):

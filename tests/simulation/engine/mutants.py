@@ -103,9 +103,9 @@ def _lost_wake() -> list[Change]:
 
 def _wrong_index() -> list[Change]:
     """The offset of a new index entry is one too high."""
-    from storage.segment.index import PartitionIndex
+    from storage.segment.index import OffsetIndex
 
-    add = PartitionIndex.add
+    add = OffsetIndex.add
 
     def wrong(self: Any, base_offset: int, *others: Any) -> bool:
         began = add(self, base_offset, *others)
@@ -113,7 +113,7 @@ def _wrong_index() -> list[Change]:
             self.bases[-1] = base_offset + 1
         return began
 
-    return [(PartitionIndex, "add", wrong)]
+    return [(OffsetIndex, "add", wrong)]
 
 
 def _no_epoch_check() -> list[Change]:

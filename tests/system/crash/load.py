@@ -15,6 +15,7 @@ import sys
 import threading
 import time
 import traceback
+from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -185,7 +186,7 @@ class Stuck(Exception):
     """The worker's transactional id is unusable. This is recorded in the history, and the worker exits."""
 
 
-class Worker(threading.Thread):
+class Worker(threading.Thread, ABC):
     """Repeats step() until the load stops."""
 
     def __init__(self, load: Load, name: str, rng: random.Random) -> None:
@@ -210,14 +211,14 @@ class Worker(threading.Thread):
             self.idle.set()
             self.close()
 
-    def step(self) -> None:
-        raise NotImplementedError
+    @abstractmethod
+    def step(self) -> None: ...
 
     def before_rest(self) -> None:
         """Finish outstanding work before a pause."""
 
-    def close(self) -> None:
-        raise NotImplementedError
+    @abstractmethod
+    def close(self) -> None: ...
 
     def count(self, what: str) -> None:
         self.load.counts[what] += 1

@@ -3,57 +3,17 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import random
-import socket
 import threading
 import time
 import traceback
-from typing import Any
 
 from tests.simulation.history import Event, FinalEnds, FinalRead, PlainAcked, Sent, Violation, check
 from tests.system.cluster.harness.lanes import Lanes
-from tests.system.cluster.harness.links import Address
+from tests.system.cluster.harness.line_client import LineClient
 from tests.system.cluster.harness.machines import RaftishCluster
 
-ASK_TIMEOUT_S = 0.7
 WRITERS_PER_GROUP = 2
-
-
-class LineClient:
-    """A connection to one node that reconnects after a failure."""
-
-    def __init__(self, address: Address) -> None:
-        self._address = address
-        self._stream: Any = None
-        self._socket: socket.socket | None = None
-
-    def ask(self, timeout_s: float = ASK_TIMEOUT_S, **request: object) -> dict[str, Any] | None:
-        """Send a request and return the response, or None on a timeout, in which case it may still have taken
-        effect.
-        """
-        try:
-            if self._socket is None:
-                self._socket = socket.create_connection(self._address, timeout_s)
-                self._stream = self._socket.makefile("rwb")
-            self._socket.settimeout(timeout_s)
-            self._stream.write(json.dumps(request).encode() + b"\n")
-            self._stream.flush()
-            line = self._stream.readline()
-            if line:
-                answer: dict[str, Any] = json.loads(line)
-                return answer
-        except (OSError, ValueError):
-            pass
-        self.close()
-        return None
-
-    def close(self) -> None:
-        if self._socket is not None:
-            with contextlib.suppress(OSError):
-                self._stream.close()
-            self._socket.close()
-        self._socket = None
 
 
 class _Writer(threading.Thread):

@@ -14,16 +14,18 @@ import signal
 import subprocess
 import sys
 import time
+from abc import ABC, abstractmethod
 from pathlib import Path
 from typing import ClassVar, Self
 
 from tests.support import shim
 from tests.support.broker_process import CHECKOUT, answers_api_versions, free_port
 from tests.system.cluster.harness.faults import Fault, Trouble
+from tests.system.cluster.harness.line_client import LineClient
 from tests.system.cluster.harness.links import Address, Links
 
 
-class ClusterUnderTest:
+class ClusterUnderTest(ABC):
     """Nodes 1 to `size`. Leaving the `with` block stops all processes."""
 
     start_timeout_s: ClassVar[float] = 30.0
@@ -38,12 +40,12 @@ class ClusterUnderTest:
         self._slow = shim.require("slowflush")
         self.links = Links(self.peers)
 
-    def command(self, node: int) -> list[str]:
-        raise NotImplementedError
+    @abstractmethod
+    def command(self, node: int) -> list[str]: ...
 
+    @abstractmethod
     def answers(self, node: int) -> bool:
         """Return whether the node responds on its client port, whether or not it has joined the cluster."""
-        raise NotImplementedError
 
     def peers_of(self, node: int) -> dict[int, Address]:
         """Return the addresses at which the node reaches each peer, and its own."""
@@ -173,8 +175,6 @@ class RaftishCluster(ClusterUnderTest):
         return [sys.executable, "-m", "tests.system.cluster.raft_service", json.dumps(settings)]
 
     def answers(self, node: int) -> bool:
-        from tests.system.cluster.harness.line_load import LineClient
-
         with contextlib.closing(LineClient(self.clients[node])) as client:
             return client.ask(op="status") is not None
 

@@ -12,9 +12,8 @@ from hypothesis import strategies as st
 
 from storage.segment.cache import SegmentCache
 from storage.segment.format import GUARDED_BYTES, HEADER_BLOCK_BYTES, CorruptLog, segment_name
-from storage.segment.index import PartitionIndex
 from storage.segment.layout import MAX_SEGMENT_BYTES, LogConfig, RangeIdentity
-from storage.segment.segment_file import Segment
+from storage.segment.segment_file import PartitionIndex, Segment
 from tests.support.sim_disk import SimDisk
 
 IDENTITY = RangeIdentity("d", uuid.UUID(int=5), 0, 3, 1)
