@@ -179,6 +179,23 @@ class NodeSecurity:
         access.audit.sink = lambda line: handler.emit(logging.makeLogRecord({"msg": line}))
 
 
+def check_security_settings(config: BrokerConfig) -> None:
+    """Load the certificates, rules and users that `NodeSecurity` would, without side effects. Raises ConfigError."""
+    security = config.security
+    try:
+        _check_initial_users(config)
+        PrincipalMapper(security.principal_mapping_rules)
+        for one in listeners_of(config):
+            if one.tls is not None:
+                TlsContext(one.tls, lambda: 0, client_auth=one.client_auth)
+        if security.oauth is not None:
+            from broker.security.oauth import TokenVerifier  # Slow to import.
+
+            TokenVerifier(security.oauth)
+    except (ValueError, OSError) as error:
+        raise ConfigError(f"security: {error}") from error
+
+
 def _check_initial_users(config: BrokerConfig) -> None:
     for name, credentials in config.security.initial_users.items():
         try:

@@ -11,7 +11,7 @@ import secrets
 import signal
 import socket
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from broker.app.cluster_node import ClusterNode
@@ -54,7 +54,13 @@ def cluster_secret(config: BrokerConfig) -> bytes:
     return secret
 
 
-def _peer_tls(config: BrokerConfig, scheduler: LoopScheduler) -> PeerTls | None:
+def check_cluster_settings(config: BrokerConfig) -> None:
+    """Read the cluster secret and the peer certificates, without starting anything. Raises ConfigError."""
+    cluster_secret(config)
+    _peer_tls(config, lambda: 0)
+
+
+def _peer_tls(config: BrokerConfig, monotonic_ms: Callable[[], int]) -> PeerTls | None:
     """Raises ConfigError."""
     files = config.security.peer_tls
     if files is None:
@@ -64,8 +70,8 @@ def _peer_tls(config: BrokerConfig, scheduler: LoopScheduler) -> PeerTls | None:
     if not files.ca_file:
         raise ConfigError("security.peer_tls needs ca_file")
     try:
-        server = TlsContext(files, scheduler.monotonic_ms, client_auth="required").for_server()
-        return PeerTls(server, TlsContext(files, scheduler.monotonic_ms, client_auth=None).current)
+        server = TlsContext(files, monotonic_ms, client_auth="required").for_server()
+        return PeerTls(server, TlsContext(files, monotonic_ms, client_auth=None).current)
     except ValueError as error:
         raise ConfigError(f"security.peer_tls: {error}") from error
 
@@ -99,7 +105,7 @@ class _Runtime:
             self.receiver,
             secrets.token_bytes,
             random.random,
-            tls=_peer_tls(config, self.scheduler),
+            tls=_peer_tls(config, self.scheduler.monotonic_ms),
             report=lambda line: log.debug("%s", line),
         )
         self.raft_config = Config(
@@ -144,8 +150,6 @@ def _member(runtime: _Runtime, peers: Mapping[int, Address]) -> ClusterNode:
 async def serve_cluster(config: BrokerConfig, admin_socket: socket.socket | None) -> None:
     """Run until SIGTERM or SIGINT. Raises ConfigError, LockHeld, OSError and the errors of `ClusterNode`."""
     peers = parse_peers(config.peers)
-    if config.node_id not in peers:
-        raise ConfigError(f"node {config.node_id} is not among the peers {sorted(peers)}")
     secret = cluster_secret(config)
     data = Path(config.data).resolve()
     data.mkdir(parents=True, exist_ok=True)

@@ -6,11 +6,12 @@ import gc
 import importlib
 import sys
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 import click
 
-from broker.config.broker_config import ConfigError, load
+from broker.cli.settings import settings_from, settings_options, warn_of_misspelled_variables
+from broker.config.broker_config import ConfigError
 
 LAZY_COMMANDS = {
     "acl": ("broker.cli.security.acls", "acl"),
@@ -18,6 +19,7 @@ LAZY_COMMANDS = {
     "quota": ("broker.cli.security.quotas", "quota"),
     "user": ("broker.cli.security.users", "user"),
     "cluster": ("broker.cli.cluster_commands", "cluster"),
+    "config": ("broker.cli.settings", "config"),
     "dump": ("broker.cli.dump.command", "dump"),
     "multi-producer": ("broker.cli.multi_producer_commands", "multi_producer"),
     "group": ("broker.cli.admin.group", "group"),
@@ -52,47 +54,8 @@ def main() -> None:
 
 
 @main.command()
-@click.option("--data", metavar="DIR", help="The data directory; created if missing.  [default: sealog-data]")
-@click.option(
-    "--listen", metavar="HOST:PORT", help="Address to serve Kafka clients on.  [default: 127.0.0.1:9092]"
-)
-@click.option(
-    "--config",
-    "config_file",
-    metavar="FILE",
-    help="A TOML configuration file. Command-line options override it.",
-)
-@click.option("--node-id", type=int, help="This node's id.  [default: 1]")
-@click.option(
-    "--peers",
-    metavar="ID@HOST:PORT,...",
-    help="The peer listeners of all cluster nodes, including this one.  [default: none, a single broker]",
-)
-@click.option(
-    "--cluster-secret-file",
-    metavar="FILE",
-    help="A file with the secret that all nodes share.  [default: $SEALOG_CLUSTER_SECRET]",
-)
-@click.option(
-    "--admin-listen",
-    metavar="HOST:PORT|off",
-    help="Address of the console, metrics and health checks.  [default: 127.0.0.1:9644, or a free port]",
-)
-@click.option("--log-format", type=click.Choice(["text", "json"]), help="Format of the log.  [default: text]")
-@click.option(
-    "-v", "--verbose", is_flag=True, help="Log at debug level, which says why each connection was closed."
-)
-def serve(
-    data: str | None,
-    listen: str | None,
-    config_file: str | None,
-    node_id: int | None,
-    peers: str | None,
-    cluster_secret_file: str | None,
-    admin_listen: str | None,
-    log_format: str | None,
-    verbose: bool,
-) -> None:
+@settings_options
+def serve(**options: Any) -> None:
     """Serve Kafka clients until SIGTERM or Ctrl-C."""
     # The message schemas import this testing library if it is installed, which wastes a second and 20 MB.
     cast(dict[str, object], sys.modules).setdefault("hypothesis", None)
@@ -105,21 +68,9 @@ def serve(
     from storage.io.real_disk import LockHeld
     from wire.errors import KafkaError
 
-    try:
-        config = load(
-            config_file,
-            data=data,
-            listen=listen,
-            node_id=node_id,
-            peers=peers.split(",") if peers is not None else None,
-            cluster_secret_file=cluster_secret_file,
-            admin_listen=admin_listen,
-            logging_format=log_format,
-            logging_level="debug" if verbose else None,
-        )
-    except ConfigError as error:
-        raise click.ClickException(str(error)) from error
+    config, _ = settings_from(**options)
     configure_logging(config.logging_level, config.logging_format, config.node_id)
+    warn_of_misspelled_variables()
     try:
         run(config)
     except ConfigError as error:

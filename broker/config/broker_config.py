@@ -1,12 +1,11 @@
-"""The broker's typed configuration, read from a TOML file. Unknown names are rejected.
+"""The broker's typed configuration. `broker.config.sources` fills it from a file, variables and flags.
 
 Names follow Kafka's broker settings where the meaning is the same. Sizes are in bytes, and times in milliseconds.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from pathlib import Path
+from collections.abc import Iterable, Mapping
 from typing import Annotated, Literal
 
 import msgspec
@@ -14,6 +13,7 @@ from msgspec import Meta
 
 from broker.config.listeners import Listener, resolve_listeners, split_address
 from broker.config.security_config import ListenerConfig, SecurityConfig
+from broker.config.sources import DEFAULT, SettingError, Settings
 
 Positive = Annotated[int, Meta(ge=1)]
 NotNegative = Annotated[int, Meta(ge=0)]
@@ -23,7 +23,7 @@ DEFAULT_ADMIN_LISTEN = "127.0.0.1:9644"
 
 
 class ConfigError(Exception):
-    """The configuration is invalid. The message names the file and the setting."""
+    """The configuration is invalid. The message names the setting and, where it is known, its source."""
 
 
 class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
@@ -204,33 +204,80 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     """Listeners in addition to `listen`, by name. All nodes of a cluster need the same names."""
 
 
+def read_settings(
+    path: str | None,
+    environment: Mapping[str, str],
+    assignments: Iterable[str] = (),
+    flags: Iterable[tuple[str, str, str]] = (),
+) -> Settings[BrokerConfig]:
+    """Merge the sources of settings. Each argument overrides those before it.
+
+    Args:
+        path: The TOML file, if any.
+        assignments: The arguments of `--set`.
+        flags: (setting, text, flag) for each flag that stands for one setting.
+
+    Raises:
+        ConfigError: The file cannot be read, a name is unknown, or a value cannot be parsed.
+    """
+    settings = Settings(BrokerConfig)
+    try:
+        if path is not None:
+            settings.add_file(path)
+        settings.add_environment(environment)
+        settings.add_assignments(assignments)
+        for name, text, flag in flags:
+            settings.add_text((name,), text, flag)
+    except SettingError as error:
+        raise ConfigError(str(error)) from error
+    return settings
+
+
+def validated(settings: Settings[BrokerConfig]) -> BrokerConfig:
+    """Build the configuration, and check the settings against each other. Reads no files. Raises ConfigError."""
+    try:
+        config = settings.build()
+    except SettingError as error:
+        raise ConfigError(str(error)) from error
+
+    def invalid(problem: object, *names: str) -> ConfigError:
+        given = [f"{name} from {source}" for name in names if (source := settings.source((name,))) != DEFAULT]
+        return ConfigError(f"{problem} ({', '.join(given)})" if given else str(problem))
+
+    timing = "group_consumer_heartbeat_interval_ms", "group_consumer_session_timeout_ms"
+    if config.group_consumer_heartbeat_interval_ms >= config.group_consumer_session_timeout_ms:
+        raise invalid(" must be below ".join(timing), *timing)
+    try:
+        listeners_of(config)
+    except ConfigError as error:
+        raise invalid(error, "listen", "advertised_listener", "listeners") from error
+    try:
+        if config.admin_listen not in (None, "off"):
+            parse_address(config.admin_listen)
+    except ConfigError as error:
+        raise invalid(error, "admin_listen") from error
+    try:
+        peers = parse_peers(config.peers)
+    except ConfigError as error:
+        raise invalid(error, "peers") from error
+    if peers and config.node_id not in peers:
+        raise invalid(f"node {config.node_id} is not among the peers {sorted(peers)}", "node_id", "peers")
+    return config
+
+
 def load(path: str | None, **overrides: object) -> BrokerConfig:
-    """Read the TOML file, if any, and apply the `overrides` that are not None.
+    """Return the configuration in a TOML file, if any, with `overrides` and without the environment.
 
     Raises:
         ConfigError: The file cannot be read, or a name or value is invalid.
     """
-    values: dict[str, object] = {}
-    if path is not None:
-        try:
-            values = msgspec.toml.decode(Path(path).read_bytes(), type=dict[str, object])
-        except (OSError, msgspec.DecodeError) as error:
-            raise ConfigError(f"{path}: {error}") from error
-    values |= {name: value for name, value in overrides.items() if value is not None}
+    settings = read_settings(path, {})
     try:
-        config = msgspec.convert(values, BrokerConfig)
-    except msgspec.ValidationError as error:
-        raise ConfigError(f"{path or 'command line'}: {error}") from error
-    if config.group_consumer_heartbeat_interval_ms >= config.group_consumer_session_timeout_ms:
-        raise ConfigError(
-            f"{path or 'command line'}: group_consumer_heartbeat_interval_ms must be below "
-            "group_consumer_session_timeout_ms"
-        )
-    listeners_of(config)
-    if config.admin_listen not in (None, "off"):
-        parse_address(config.admin_listen)
-    parse_peers(config.peers)
-    return config
+        for name, value in overrides.items():
+            settings.add((name,), value, "argument")
+    except SettingError as error:
+        raise ConfigError(str(error)) from error
+    return validated(settings)
 
 
 def listeners_of(config: BrokerConfig) -> list[Listener]:

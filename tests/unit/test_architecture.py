@@ -24,6 +24,7 @@ EDGE = {
     "storage/io/real_disk.py",
     "broker/app/compaction_process.py",
     "broker/cli/main.py",
+    "broker/cli/settings.py",
     "broker/cli/cluster_progress.py",
     "broker/app/serve_cluster.py",
     "broker/net/forwarding_client.py",

@@ -27,8 +27,10 @@ _INTRODUCTION = """\
 
 # Broker settings
 
-These are the settings of the TOML file that `sealog serve --config FILE` reads. An unknown name is an error. Names that
-end in `_ms` are in milliseconds, and names that end in `_bytes` are in bytes.
+Each setting can come from the TOML file, from an environment variable or from `--set NAME=VALUE`.
+[Configure](../operations/broker.md#configure) gives the syntax and the precedence. The variable's name is `SEALOG_`
+and the setting's full name in capitals, with `_` for `.`: `node_id` is `SEALOG_NODE_ID`, and `connections` in
+`[limits]` is `SEALOG_LIMITS_CONNECTIONS`. Names that end in `_ms` are in milliseconds, and those in `_bytes` in bytes.
 
 A setting marked *dynamic* can be [changed at run time](../operations/broker.md#change-settings-at-run-time) under the
 Kafka name shown. All others need a restart. [Topic settings](topic-settings.md) have their own page, and

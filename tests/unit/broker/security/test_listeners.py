@@ -30,7 +30,7 @@ def test_advertised_addresses_are_parsed(text, address):
         ({"security": {"protocol": "SSL"}}, r"\[security.tls\]"),
         ({"security": {"protocol": "SASL_PLAINTEXT", "mechanisms": ["OAUTHBEARER"]}}, r"\[security.oauth\]"),
         ({"security": {"super_users": ["admin"]}}, "super_users"),
-        ({"security": {"authorisation": True}}, "unknown field"),
+        ({"security": {"authorisation": True}}, "did you mean security.authorization"),
         ({"listeners": {"default": {"listen": "a:1", "protocol": "PLAINTEXT"}}}, "cannot name"),
         (
             {"listeners": {"a": {"listen": "a:1", "protocol": "PLAINTEXT", "client_auth": "required"}}},
