@@ -165,8 +165,8 @@ class Transaction:
     op_count: int = 0
     durable: bool = False
     """Copied from `TransactionalId.durable` when the transaction begins."""
-    untraced: bool = False
-    """Whether the transaction began without waiting for a durable record; see `txn.coordinator.untraced`."""
+    lazy_begin: bool = False
+    """Whether the transaction began without waiting for a durable record; see `txn.coordinator.lazy_begin`."""
     membership: Membership | None = None
     """The multi-producer transaction that decides the outcome, if this transaction is enlisted in one."""
     abort_cause: AbortCause = AbortCause.CLIENT
@@ -304,10 +304,10 @@ class TransactionalId:
     """Whether writes of a transaction in the current epoch were lost, so the producer must abort."""
     used_ms: int = 0
     """The wall-clock time of the last use, or 0 if unknown. See `txn.coordinator.id_expiry`."""
-    untraced: bool = False
+    lazy_begin: bool = False
     """Whether a transaction may have begun since this record was written without leaving a durable record.
 
-    Only for transactions v2 on a cluster. See `txn.coordinator.untraced`.
+    Only for transactions v2 on a cluster. See `txn.coordinator.lazy_begin`.
     """
     durable: bool = False
     """Requests in this producer's transactions are acknowledged only after a flush, so that no node failure or power
@@ -335,7 +335,7 @@ class TransactionalId:
             "two_phase": self.two_phase,
             "lost": self.lost,
             "used_ms": self.used_ms,
-            "untraced": self.untraced,
+            "untraced": self.lazy_begin,  # the stored key keeps an earlier name
             "durable": self.durable,
             "owner": self.owner,
         }

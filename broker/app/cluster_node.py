@@ -186,7 +186,7 @@ class ClusterNode:
             scheduler,
             self.topics,
             self.replica_manager.replica_of,
-            self.replica_manager.front_of,
+            self.replica_manager.deleter_of,
             self._send_to_controller,
             self._log_starts_moved,
         )

@@ -152,7 +152,7 @@ class Leaderships:
         def over() -> None:
             held.discard(number)
             if range_.is_held:
-                range_.replica.go_on()
+                range_.replica.resume()
             done()
 
         # Raft takes no proposals during a transfer, so Produce requests wait instead of failing.

@@ -52,7 +52,7 @@ OF_DATA: Final = frozenset(
 )
 VERIFIED_PER_STEP: Final = 500
 """How many batches of a transactional Produce are checked before the request may pause."""
-LOOK_AGAIN_MS: Final = 5
+RECHECK_MS: Final = 5
 MAX_HELD_MS: Final = 10_000
 """How long a request waits for a split or merge to finish, or for this node to catch up."""
 
@@ -212,7 +212,7 @@ class RequestRouter:
             if self._has_caught_up() or self.scheduler.monotonic_ms() > deadline_ms:
                 call.release(lambda: handler(node, call, request))
             else:
-                self.scheduler.call_later(LOOK_AGAIN_MS, wait, deadline_ms, node, call, request)
+                self.scheduler.call_later(RECHECK_MS, wait, deadline_ms, node, call, request)
 
         return handle
 
@@ -281,7 +281,7 @@ class RequestRouter:
 
     def _start_write(self, call: Call, request: Any, deadline_ms: int) -> None:
         admit = partial(self._admit, call, request, deadline_ms)
-        self._when_it_may_go_on(call, request, deadline_ms, admit, otherwise=admit)
+        self._when_ready(call, request, deadline_ms, admit, otherwise=admit)
 
     def _admit(self, call: Call, request: Any, deadline_ms: int) -> None:
         def write() -> None:
@@ -290,7 +290,7 @@ class RequestRouter:
         def admitted() -> None:
             # A range may have been split or merged while the coordinator was asked.
             again = partial(self._admit, call, request, deadline_ms)
-            self._when_it_may_go_on(call, request, deadline_ms, again, otherwise=write)
+            self._when_ready(call, request, deadline_ms, again, otherwise=write)
 
         def answered(must_route_again: bool) -> None:
             if not must_route_again:
@@ -299,7 +299,7 @@ class RequestRouter:
                 call.release(write)
             else:
                 again = partial(self._start_write, call, request, deadline_ms)
-                self.scheduler.call_later(LOOK_AGAIN_MS, call.release, again)
+                self.scheduler.call_later(RECHECK_MS, call.release, again)
 
         def verify(name: str) -> Steps[None]:
             unverified: Unverified = {}
@@ -323,7 +323,7 @@ class RequestRouter:
         else:
             call.run(verify(request.transactional_id))
 
-    def _when_it_may_go_on(
+    def _when_ready(
         self,
         call: Call,
         request: Any,
@@ -348,12 +348,12 @@ class RequestRouter:
 
     def _wait(self, call: Call, request: Any, deadline_ms: int, again: Callable[[], None]) -> None:
         if self.scheduler.monotonic_ms() <= deadline_ms and self._is_handed_over(call, request):
-            self.scheduler.call_later(LOOK_AGAIN_MS, self._wait, call, request, deadline_ms, again)
+            self.scheduler.call_later(RECHECK_MS, self._wait, call, request, deadline_ms, again)
         else:
             call.release(again)
 
     def _is_handed_over(self, call: Call, request: Any) -> bool:
-        return any(self.cluster.is_handed_over(one) for one, _ in self._batches(call, request))
+        return any(self.cluster.is_held_for_split_or_merge(one) for one, _ in self._batches(call, request))
 
     def _is_held(self, call: Call, request: Any) -> bool:
         """Return whether the leadership of one of the request's partitions is being transferred."""

@@ -48,7 +48,7 @@ from raftish.net.rpc import Respond
 from storage.io.clock import Periodic
 from txn import keys
 from txn.coordinator.coordinator import Coordinator, TxnConfig
-from txn.coordinator.load import TakenOver, take_over
+from txn.coordinator.load import LoadResult, take_over
 from txn.coordinator.resolution import deletions
 from txn.core.commit_protocol import CommitProtocol
 from txn.core.id_blocks import IdBlocks
@@ -65,7 +65,7 @@ from wire.errors import ErrorCode, KafkaError
 log = logging.getLogger("sealog")
 
 NODES_MS = 1000
-UNTRACED_FENCE = "untraced_fence"
+LAZY_BEGIN_FENCE = "untraced_fence"  # a stored key, from an earlier name of lazy begins
 """In the record `keys.NODE`: the term of the last coordinator that found that metadata may have been lost."""
 
 
@@ -164,7 +164,7 @@ class Controller(StoreServices):
         before: dict[str, Any] = record.value if record is not None else {}
         self.cluster_id: str = before.get("cluster_id") or self._new_uuid().hex[:22]
         nothing_lost = RECOVERED_TERM in before and loss_term <= before[RECOVERED_TERM]
-        untraced_fence = before[UNTRACED_FENCE] if nothing_lost else self.term
+        lazy_begin_fence = before[LAZY_BEGIN_FENCE] if nothing_lost else self.term
         producer_ids = IdBlocks(self.store, keys.PRODUCER_IDS)
         found = take_over(
             self.store,
@@ -173,7 +173,7 @@ class Controller(StoreServices):
             self.scheduler.now_ms(),
             nothing_lost=nothing_lost,
         )
-        begun = {"cluster_id": self.cluster_id, RECOVERED_TERM: self.term, UNTRACED_FENCE: untraced_fence}
+        begun = {"cluster_id": self.cluster_id, RECOVERED_TERM: self.term, LAZY_BEGIN_FENCE: lazy_begin_fence}
         self.taken_over_lsn = self.store.apply([*found.ops, Put(keys.NODE, begun)]).lsn
         """Durable before this controller serves a request, so that its successor knows the last serving term."""
         config, limits = self.config, self.config.limits
@@ -192,9 +192,9 @@ class Controller(StoreServices):
                 max_transactional_ids=limits.transactional_ids,
             ),
             term=self.term,
-            # Only transactions v2 can be lost without leaving a record (`txn.coordinator.untraced`).
+            # Only transactions v2 can be lost without leaving a record (`txn.coordinator.lazy_begin`).
             fence_term=1,
-            untraced_fence_term=untraced_fence,
+            lazy_begin_fence_term=lazy_begin_fence,
         )
         self.coordinator.restore(found.ids.values(), found.groups.values())
         self.coordinator.ends.forget_producer = partial(self._participants.forget_producer, term=self.term)
@@ -205,7 +205,7 @@ class Controller(StoreServices):
         topic = self.topics.get(name)
         return topic.partitions[index] if topic is not None and index < len(topic.partitions) else None
 
-    def _resume_transactions(self, found: TakenOver) -> None:
+    def _resume_transactions(self, found: LoadResult) -> None:
         outcome_records.forget_gone(self.store, self.scheduler, succession.alive(self._ranges.ranges))
         for transaction in found.committed:
             self._settlement.finished(transaction)
@@ -271,7 +271,7 @@ class Controller(StoreServices):
         """Block a multi-producer transaction while the vote of any member is undecided."""
         group.busy = any(member.state is State.PREPARING for member in group.members.values())
         if not group.busy:
-            group.go_on()
+            group.resume()
 
     def admit(
         self, request: VerifyWriteRequest, respond: Respond[WriteVerified | Refused | RangeRetired]
@@ -312,13 +312,13 @@ class Controller(StoreServices):
                 respond(None)
 
         if transaction.durable or not (
-            (implicit and transaction.untraced) or self._has_durable_trace(transaction, request)
+            (implicit and transaction.lazy_begin) or self._has_durable_record(transaction, request)
         ):
             self.store.when_durable(self.store.lsn, confirm)
         else:
             confirm()
 
-    def _has_durable_trace(self, transaction: Transaction, request: VerifyWriteRequest) -> bool:
+    def _has_durable_record(self, transaction: Transaction, request: VerifyWriteRequest) -> bool:
         """Whether a coordinator would know of these writes even after a power cut of the whole cluster."""
         record = self.store.get_published(keys.txn(transaction.key))
         if record is None or request.implicit:

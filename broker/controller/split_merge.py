@@ -293,12 +293,14 @@ class SplitMergeController:
             if told.becomes and not told.retired:
                 changes.setdefault(told.becomes, {})[group] = told
         for parents in changes.values():
-            leds = {group: led for group in parents if (led := self._led(group)) is not None}
+            leader_statuses = {group: led for group in parents if (led := self._led(group)) is not None}
             newest = {group: record for group in parents if (record := self._record(group)) is not None}
             if newest.keys() != parents.keys() or any(one.retired for one in newest.values()):
                 continue
-            if all(succession.has_ended(record, leds.get(group)) for group, record in newest.items()):
-                retired, children = succession.succeeded(newest, leds, self._scheduler.now_ms())
+            if all(
+                succession.has_ended(record, leader_statuses.get(group)) for group, record in newest.items()
+            ):
+                retired, children = succession.succeeded(newest, leader_statuses, self._scheduler.now_ms())
                 self._store.apply(
                     [
                         *(Put(keys.replicated_range(group), one.value()) for group, one in retired.items()),
@@ -315,8 +317,10 @@ class SplitMergeController:
         for group, record in list(self._topics.ranges.items()):
             if not record.retired or self._record(group) is None:
                 continue
-            leds = {child: self._led(child) for child, _, _ in record.becomes}
-            if succession.is_over(record, self._topics.ranges, leds) and not self._is_needed(group):
+            leader_statuses = {child: self._led(child) for child, _, _ in record.becomes}
+            if succession.is_over(record, self._topics.ranges, leader_statuses) and not self._is_needed(
+                group
+            ):
                 self._store.apply([Delete(keys.replicated_range(group))])
 
     def close(self) -> None:

@@ -152,7 +152,7 @@ class ClusterView(Protocol):
         """Return whether clients may still have batches in flight to the partition's previous leader."""
         ...
 
-    def goes_on(self, partition: Partition) -> bool:
+    def tolerates_reordering(self, partition: Partition) -> bool:
         """Whether this node became the leader so recently that a transaction's batches may arrive out of order."""
         ...
 

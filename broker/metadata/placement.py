@@ -306,7 +306,7 @@ class _Decision:
         costs = Costs(staying, held, self.policy.replication_factor)
         for one in moving:
             if one.name not in self.touched:
-                self._go_on(one, costs)
+                self._continue_move(one, costs)
         for _ in range(self.policy.max_replica_moves - len(moving)):
             found = self._next_replica_move(costs)
             if found is None:
@@ -320,7 +320,7 @@ class _Decision:
     def _is_moving(self, one: RangeView) -> bool:
         return one.is_moving or bool(one.learners) or len(one.replicas) > self._wanted(one)
 
-    def _go_on(self, one: RangeView, costs: Costs) -> None:
+    def _continue_move(self, one: RangeView, costs: Costs) -> None:
         """Decide the next step of a range whose replicas are moving."""
         for node_id in one.learners:
             if node_id not in self.up:

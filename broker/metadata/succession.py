@@ -58,19 +58,19 @@ def has_ended(record: RangeRecord, led: LeaderStatus | None) -> bool:
 
 
 def succeeded(
-    parents: Mapping[int, RangeRecord], leds: Mapping[int, LeaderStatus], now_ms: int
+    parents: Mapping[int, RangeRecord], leader_statuses: Mapping[int, LeaderStatus], now_ms: int
 ) -> tuple[dict[int, RangeRecord], dict[int, RangeRecord]]:
     """Return the retired records of the parents and the new records of their children. All parents must have ended."""
     ordered = sorted(parents, key=lambda group: parents[group].first)
     retired = {group: replace(parents[group], retired=True) for group in ordered}
-    base_term = max(leds[group].term for group in ordered) + EPOCHS_BETWEEN
+    base_term = max(leader_statuses[group].term for group in ordered) + EPOCHS_BETWEEN
     children: dict[int, RangeRecord] = {}
     for child, first, last in parents[ordered[0]].becomes:
         mine = [group for group in ordered if parents[group].first <= last and parents[group].last >= first]
-        leader = leds[mine[0]].leader
+        leader = leader_statuses[mine[0]].leader
         like = parents[mine[0]]
         rest = tuple(node for node in like.replicas if node != leader)
-        before = {one for group in mine for one in leds[group].before}
+        before = {one for group in mine for one in leader_statuses[group].before}
         assigned = all(parents[group].assigned for group in mine)
         children[child] = RangeRecord(
             like.topic,
@@ -89,13 +89,13 @@ def succeeded(
 
 
 def is_over(
-    record: RangeRecord, ranges: Mapping[int, RangeRecord], leds: Mapping[int, LeaderStatus | None]
+    record: RangeRecord, ranges: Mapping[int, RangeRecord], leader_statuses: Mapping[int, LeaderStatus | None]
 ) -> bool:
     """Return whether a retired range can be deleted: all members of each of its remaining children have their
     replicas."""
     for child, _, _ in record.becomes:
         known = ranges.get(child)
-        led = leds.get(child)
+        led = leader_statuses.get(child)
         if known is None:
             continue
         if led is None or not led.all_have_replica or not set(known.replicas) <= set(led.voters):

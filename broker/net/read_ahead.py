@@ -55,7 +55,7 @@ class Budget:
 
 
 class ReadAhead:
-    """One connection's cache. `plan` sets the next reads, `go_on` runs them, and `take` returns a result."""
+    """One connection's cache. `plan` sets the next reads, `run_next` runs them, and `take` returns a result."""
 
     __slots__ = ("_budget", "_is_expected", "_is_scheduled", "_kept", "_left_bytes", "_plan", "_scheduler")
 
@@ -101,7 +101,7 @@ class ReadAhead:
         self._plan.clear()
         self._budget.leave(self)
 
-    def go_on(self) -> None:
+    def run_next(self) -> None:
         """Schedule the next planned read. Call this when the responses have been sent."""
         if self._plan and not self._is_scheduled:
             self._is_scheduled = True
@@ -121,7 +121,7 @@ class ReadAhead:
                     break
         except KafkaError:
             self._plan.clear()
-        self.go_on()
+        self.run_next()
 
     def _step(self) -> None:
         self._is_scheduled = False
@@ -145,7 +145,7 @@ class ReadAhead:
         if size:
             self._left_bytes -= size
             self._kept[wanted.partition] = (wanted, piece)
-            self.go_on()
+            self.run_next()
         else:
             # The next batch does not fit, so the response would end here too.
             self._plan.clear()

@@ -226,7 +226,7 @@ class ClientProtocol(asyncio.Protocol):
             self._transport.resume_reading()
 
     def resume_writing(self) -> None:
-        self._tell_written()
+        self._report_written()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.session.lost()
@@ -242,7 +242,7 @@ class ClientProtocol(asyncio.Protocol):
             self._transport.writelines(cast(Sequence[memoryview], buffers))
         else:
             self._transport.write(self._tls.encrypt(buffers))
-        self._tell_written()
+        self._report_written()
 
     def close(self) -> None:
         self._transport.abort()
@@ -256,7 +256,7 @@ class ClientProtocol(asyncio.Protocol):
         else:
             self._transport.pause_reading()
 
-    def _tell_written(self) -> None:
+    def _report_written(self) -> None:
         left = self._transport.get_write_buffer_size()
         if left < self._unsent_bytes and not self.session.closed:
             written, self._unsent_bytes = self._unsent_bytes - left, left

@@ -22,7 +22,7 @@ from raftish.net.rpc import RpcEndpoint
 from raftish.tasks import Signal, TaskScope, completion
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
-from storage.log.replicated.ancestry import AncestorsAside, Ancestry, Parent
+from storage.log.replicated.ancestry import AncestorStaging, Ancestry, Parent
 from storage.log.replicated.replica_child import NewRange, complete_child, make_child
 from storage.segment.layout import LogConfig
 
@@ -145,7 +145,7 @@ class ChildBootstrap:
             return None
         self._attempts += 1
         source = others[self._attempts % len(others)]
-        staging = AncestorsAside(self._disk, directory(child.number), child.record.id)
+        staging = AncestorStaging(self._disk, directory(child.number), child.record.id)
         try:
             await SegmentFetch(
                 child.number, staging, self._disk, self._scheduler, self._rpc, source

@@ -112,9 +112,9 @@ class ReplicaCleanup:
     def _apply_retention(self) -> None:
         for log in list(self.logs()):
             hosted = log.hosted
-            if hosted.front is not None and not hosted.record.retired:
+            if hosted.deleter is not None and not hosted.record.retired:
                 # The newest sealed segment is always kept, and may have been superseded since the last sweep.
-                hosted.front.drop()
+                hosted.deleter.drop()
             if not log.leads or hosted.number in self._moving:
                 continue
             starts = new_log_starts(log, self._scheduler.now_ms())

@@ -11,7 +11,7 @@ from broker.replicas.raft.min_insync import ReplicaWaiters
 from broker.replicas.raft.range_group import RangeGroup
 from raftish.tasks import TaskScope
 from storage.cleanup.replica_compaction import ReplicaCompaction
-from storage.log.replicated.log_start import ReplicaFront
+from storage.log.replicated.log_start import SegmentDeleter
 from storage.log.replicated.replica import RangeReplica
 
 log = logging.getLogger("sealog")
@@ -44,7 +44,7 @@ class HostedReplica:
         self.range: RangeGroup | None = None
         self.replica_waiters: ReplicaWaiters | None = None
         """Created by the first write whose `min.insync.replicas` is above the majority."""
-        self.front: ReplicaFront | None = None
+        self.deleter: SegmentDeleter | None = None
         self.compaction: ReplicaCompaction | None = None
         self.damage: str | None = None
         """Why the replica's files must be rebuilt. It may still be serving."""
@@ -90,8 +90,8 @@ class HostedReplica:
 
     def stop_cleanup(self) -> None:
         """Stop retention and compaction of this replica."""
-        if self.front is not None:
-            self.front.close()
+        if self.deleter is not None:
+            self.deleter.close()
         if self.compaction is not None:
             self.compaction.close()
 

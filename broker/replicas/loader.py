@@ -25,7 +25,7 @@ from storage.io.disk import Disk
 from storage.io.disk_guard import DiskGuard
 from storage.log.replicated.ancestry import is_whole
 from storage.log.replicated.install_snapshot import is_taking_over
-from storage.log.replicated.log_start import ReplicaFront
+from storage.log.replicated.log_start import SegmentDeleter
 from storage.log.replicated.replica import RangeReplica
 from storage.recovery.replica_recovery import create_replica, open_replica
 from storage.segment.cache import SegmentCache
@@ -295,15 +295,15 @@ class ReplicaLoader:
     def _attach_cleanup(self, hosted: HostedReplica, replica: RangeReplica) -> None:
         if hosted.compaction is not None:
             hosted.compaction.close()
-        hosted.front = ReplicaFront(self._disk, self._scheduler, replica)
+        hosted.deleter = SegmentDeleter(self._disk, self._scheduler, replica)
         hosted.compaction = ReplicaCompaction(
-            self._disk, self._scheduler, replica, hosted.front, self._owner.cache
+            self._disk, self._scheduler, replica, hosted.deleter, self._owner.cache
         )
 
     def _restore(self, hosted: HostedReplica, request: SnapshotRequest, done: Done) -> None:
         """Queue a snapshot installation, because the leader no longer has the entries that this replica needs."""
         assert hosted.range is not None
-        assert hosted.front is not None
+        assert hosted.deleter is not None
 
         def opened(replica: RangeReplica) -> None:
             self._attach_cleanup(hosted, replica)
@@ -322,7 +322,7 @@ class ReplicaLoader:
                 group.fail(error)
 
         one = Restorable(
-            hosted.number, hosted.range, hosted.front, partial(self._open_existing, hosted), opened, failed
+            hosted.number, hosted.range, hosted.deleter, partial(self._open_existing, hosted), opened, failed
         )
         self.restores.begin(one, request, done)
 

@@ -20,7 +20,7 @@ from uuid import UUID
 from broker.peers.ranges import AdvanceLogStarts
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from storage.io.clock import Scheduler, Timer
-from storage.log.replicated.log_start import ReplicaFront
+from storage.log.replicated.log_start import SegmentDeleter
 from storage.log.replicated.replica import RangeReplica
 from txn import keys
 from txn.store import Event, MetaStore, Op, Put, Snapshot, StoreFailed
@@ -58,7 +58,7 @@ class LogStarts:
         scheduler: Scheduler,
         topics: RangeTopics,
         replica_of: Callable[[int], RangeReplica | None],
-        front_of: Callable[[int], ReplicaFront | None],
+        deleter_of: Callable[[int], SegmentDeleter | None],
         send: Callable[[AdvanceLogStarts], None],
         on_moved: Callable[[int], None],
     ) -> None:
@@ -66,7 +66,7 @@ class LogStarts:
         self._scheduler = scheduler
         self._topics = topics
         self._replica_of = replica_of
-        self._front_of = front_of
+        self._deleter_of = deleter_of
         self._send = send
         self._starts: dict[str, dict[int, int]] = {}
         self._behind: set[int] = set()
@@ -133,9 +133,9 @@ class LogStarts:
             else:
                 log_.advance_log_start(offset)
         self._on_moved(group)
-        front = self._front_of(group)
-        if front is not None:
-            dropped = front.drop()
+        deleter = self._deleter_of(group)
+        if deleter is not None:
+            dropped = deleter.drop()
             if dropped:
                 log.info(
                     "%s: deleting segments %s, which are below the log start offsets",

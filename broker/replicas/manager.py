@@ -27,7 +27,7 @@ from raftish.tasks import completion
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
 from storage.io.disk_guard import DiskGuard
-from storage.log.replicated.log_start import ReplicaFront
+from storage.log.replicated.log_start import SegmentDeleter
 from storage.log.replicated.replica import RangeReplica
 from storage.segment.cache import SegmentCache
 from storage.segment.files import delete_files
@@ -107,9 +107,9 @@ class ReplicaManager:
         hosted = self.hosted.get(group)
         return hosted.replica if hosted is not None and hosted.stage is not Stage.REMOVING else None
 
-    def front_of(self, group: int) -> ReplicaFront | None:
+    def deleter_of(self, group: int) -> SegmentDeleter | None:
         hosted = self.hosted.get(group)
-        return hosted.front if hosted is not None else None
+        return hosted.deleter if hosted is not None else None
 
     # Metadata changes.
 
@@ -235,7 +235,7 @@ class ReplicaManager:
         self._stop(hosted)
         if hosted.replica is not None:
             hosted.durable_ends = {one.segment_id: one.durable_end for one in hosted.replica.unsealed}
-        hosted.range = hosted.front = hosted.compaction = hosted.replica_waiters = None
+        hosted.range = hosted.deleter = hosted.compaction = hosted.replica_waiters = None
         self._events.on_gone(hosted.number)
 
     async def prepare_for_copy(self, group: int, term: int, loss_term: int) -> None:

@@ -144,7 +144,7 @@ class ReplicaReassigner:
         change = next_change(goal, raft.membership)
         assert change is not None
         if change == Change(Step.REMOVE, self._node_id):
-            self._step_aside(hosted)
+            self._transfer_leadership_away(hosted)
             return False
         voters = raft.membership.voters
         after = voters | {change.node} if change.step is Step.PROMOTE else voters - {change.node}
@@ -153,7 +153,7 @@ class ReplicaReassigner:
             log.info("range group %d: %s node %d", hosted.number, change.step.value, change.node)
         return False
 
-    def _step_aside(self, hosted: HostedReplica) -> None:
+    def _transfer_leadership_away(self, hosted: HostedReplica) -> None:
         """Transfer the leadership to the live, staying voter with the longest log."""
         assert hosted.range is not None
         group = hosted.range.group

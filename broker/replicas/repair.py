@@ -33,7 +33,7 @@ from raftish.tasks import TaskScope, completion, sleep
 from storage.io.clock import Periodic, Scheduler
 from storage.io.disk import Disk
 from storage.io.disk_guard import NO_SPACE
-from storage.log.replicated.install_snapshot import ChainAside
+from storage.log.replicated.install_snapshot import SnapshotStaging
 from storage.segment.format import CorruptLog
 
 log = logging.getLogger("sealog")
@@ -170,7 +170,7 @@ class ReplicaRepair:
     async def _replace_files(self, hosted: HostedReplica) -> None:
         group, record = hosted.number, hosted.record
         roll = await self._rpc.call(partial(self._view.leader_of, group), RollRequest(group), ROLL_RETRY)
-        staging = ChainAside(self._disk, directory(group), record.id, record.first, record.last)
+        staging = SnapshotStaging(self._disk, directory(group), record.id, record.first, record.last)
         try:
             await self._copy(hosted, staging, roll.index)
             # If the copy reaches into a later leader's term, assume that this leader has lost entries.
@@ -182,7 +182,7 @@ class ReplicaRepair:
             raise
         await completion(staging.name)
 
-    async def _copy(self, hosted: HostedReplica, staging: ChainAside, min_index: int) -> None:
+    async def _copy(self, hosted: HostedReplica, staging: SnapshotStaging, min_index: int) -> None:
         """Try each peer in turn, because its copy may be damaged too."""
         failure = FetchFailed("the range has no other replica")
         for source in hosted.record.replicas:

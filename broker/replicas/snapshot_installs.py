@@ -17,7 +17,7 @@ from raftish.net.rpc import RpcEndpoint
 from raftish.tasks import TaskScope
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
-from storage.log.replicated.log_start import ReplicaFront
+from storage.log.replicated.log_start import SegmentDeleter
 from storage.log.replicated.replica import RangeReplica
 
 log = logging.getLogger("sealog")
@@ -32,7 +32,7 @@ class Restorable(NamedTuple):
     number: int
     """The id of its Raft group."""
     range: RangeGroup
-    front: ReplicaFront
+    deleter: SegmentDeleter
     reopen: Callable[[], RangeReplica]
     """Opens the replica again from its directory."""
     opened: Callable[[RangeReplica], None]
@@ -105,7 +105,7 @@ class Restores:
         restore = RangeRestore(
             group,
             target.range.replica,
-            target.front,
+            target.deleter,
             self._disk,
             self._scheduler,
             self._rpc,

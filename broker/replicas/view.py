@@ -32,10 +32,10 @@ from txn import keys
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode
 
-LATELY_MS: Final = 60_000
+RECENT_LEADERSHIP_MS: Final = 60_000
 """How long a leadership counts as recent; see `ClusterView.became_leader_recently`."""
-GOES_ON_MS: Final = 5_000
-"""How long a new leader tolerates a transaction's batches arriving out of order; see `ClusterView.goes_on`."""
+REORDER_GRACE_MS: Final = 5_000
+"""How long a new leader accepts a transaction's batches out of order; see `ClusterView.tolerates_reordering`."""
 SILENT_TIMEOUTS: Final = 1.5
 """A follower that has not responded for this many election timeouts is out of sync."""
 
@@ -131,7 +131,7 @@ class RangesView:
         hosted = self._replica_manager.hosted.get(group)
         return hosted.range.group if hosted is not None and hosted.range is not None else None
 
-    def is_handed_over(self, partition: Partition) -> bool:
+    def is_held_for_split_or_merge(self, partition: Partition) -> bool:
         """Return whether writes should wait for a split or merge.
 
         That is so if this node leads the ending parent range, or has a replica of a child that has no leader yet.
@@ -155,10 +155,10 @@ class RangesView:
         return self._topics.group_of(partition) in self._replica_manager.handed_over
 
     def became_leader_recently(self, partition: Partition) -> bool:
-        return self._took_over_within(partition, LATELY_MS)
+        return self._took_over_within(partition, RECENT_LEADERSHIP_MS)
 
-    def goes_on(self, partition: Partition) -> bool:
-        return self._took_over_within(partition, GOES_ON_MS)
+    def tolerates_reordering(self, partition: Partition) -> bool:
+        return self._took_over_within(partition, REORDER_GRACE_MS)
 
     def _took_over_within(self, partition: Partition, period_ms: int) -> bool:
         """Return whether this node succeeded another leader of the partition less than `period_ms` ago."""

@@ -22,7 +22,7 @@ from storage.segment.format import (
     ENTRY_MAGIC,
     ROLL_FLAG,
     CorruptLog,
-    encode_bare,
+    encode_control_entry,
     encode_header_block,
     pack_crc,
     pack_entry_body,
@@ -193,6 +193,6 @@ class CompactedFile:
         (roll,) = read_entries(self._olds[-1], numbering.last_index, numbering.last_index, 1)
         numbering.places.append(numbering.last_index)
         numbering.positions.append(self._position)
-        entry = encode_bare(ROLL_FLAG, roll.payload, roll.term, 0, self.segment.salt, self._position)
+        entry = encode_control_entry(ROLL_FLAG, roll.payload, roll.term, 0, self.segment.salt, self._position)
         self._pending.append(entry)
         self._position += len(entry)

@@ -12,7 +12,7 @@ Invariants:
 
 - All files of a job take effect or none does, so a tombstone never disappears before the record that it deletes.
 - A file is removed only after the list that names its replacement is durable.
-- `ReplicaFront` is held throughout, so nothing else changes the replica's files.
+- `SegmentDeleter` is held throughout, so nothing else changes the replica's files.
 
 Each replica compacts independently. A rewritten segment is no longer part of the Raft log, so a follower that needs
 it
@@ -29,8 +29,8 @@ from typing import Final, Literal
 from storage.cleanup.compaction_job import Rewritten
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
-from storage.log.replicated.compacted_names import Names, name_durably, packed_names, write_aside
-from storage.log.replicated.log_start import ReplicaFront
+from storage.log.replicated.compacted_names import Names, name_durably, packed_names, write_temporary
+from storage.log.replicated.log_start import SegmentDeleter
 from storage.log.replicated.replica import RangeReplica
 from storage.segment.cache import SegmentCache
 from storage.segment.files import files_of
@@ -57,15 +57,15 @@ class Generations:
     def __init__(self, replica: RangeReplica) -> None:
         self._highest: dict[int, int] = {}
         for segment in replica.segments:
-            self._there_is(segment.segment_id, segment.generation)
+            self._record_generation(segment.segment_id, segment.generation)
         for (segment_id, _), one in replica.names.items():
-            self._there_is(segment_id, one.generation)
+            self._record_generation(segment_id, one.generation)
 
-    def _there_is(self, segment_id: int, generation: int) -> None:
+    def _record_generation(self, segment_id: int, generation: int) -> None:
         self._highest[segment_id] = max(generation, self._highest.get(segment_id, 0))
 
     def next(self, segment_id: int) -> int:
-        self._there_is(segment_id, self._highest[segment_id] + 1)
+        self._record_generation(segment_id, self._highest[segment_id] + 1)
         return self._highest[segment_id]
 
 
@@ -77,13 +77,13 @@ class ReplicaCompaction:
         disk: Disk,
         scheduler: Scheduler,
         replica: RangeReplica,
-        front: ReplicaFront,
+        deleter: SegmentDeleter,
         cache: SegmentCache,
     ) -> None:
         self._disk = disk
         self._scheduler = scheduler
         self._replica = replica
-        self._front = front
+        self._deleter = deleter
         self._cache = cache
         self._state: State = "IDLE"
         self._done: Done = lambda _: None
@@ -102,7 +102,7 @@ class ReplicaCompaction:
 
     @property
     def may_begin(self) -> bool:
-        return self._state == "IDLE" and self._front.is_idle and self._replica.state == "OPEN"
+        return self._state == "IDLE" and self._deleter.is_idle and self._replica.state == "OPEN"
 
     @property
     def is_working(self) -> bool:
@@ -110,7 +110,7 @@ class ReplicaCompaction:
 
     def begin(self) -> None:
         """Start a job. Either `adopt` or `give_up` must follow."""
-        self._front.hold()
+        self._deleter.hold()
         self._move("WORKING")
 
     def close(self) -> None:
@@ -138,7 +138,7 @@ class ReplicaCompaction:
                     for file in files_of(self._disk, path):
                         self._disk.remove(file)
         self._move("IDLE")
-        self._front.release()
+        self._deleter.release()
 
     # Publishing the new files.
 
@@ -172,7 +172,7 @@ class ReplicaCompaction:
             if error is None:
                 try:
                     self._names = self._named_by(rewritten)
-                    write_aside(
+                    write_temporary(
                         self._disk, self._directory, COMPACTED_NAME, packed_names(self._names), written
                     )
                     return
@@ -276,5 +276,5 @@ class ReplicaCompaction:
             self._disk.start_remove(self._paths.popleft(), self._remove_next)
             return
         self._move("IDLE")
-        self._front.release()
+        self._deleter.release()
         self._done(None)

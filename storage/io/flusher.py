@@ -130,12 +130,12 @@ class GroupFlusher:
         return waiting
 
 
-def tell_all(scheduler: Scheduler, callbacks: list[Outcome], error: Exception | None) -> None:
+def notify_all_callbacks(scheduler: Scheduler, callbacks: list[Outcome], error: Exception | None) -> None:
     """Call every callback with `error`. If one raises, the rest run in the next event-loop iteration."""
     for number, callback in enumerate(callbacks):
         try:
             callback(error)
         except BaseException:
             if number + 1 < len(callbacks):
-                scheduler.call_soon(tell_all, scheduler, callbacks[number + 1 :], error)
+                scheduler.call_soon(notify_all_callbacks, scheduler, callbacks[number + 1 :], error)
             raise

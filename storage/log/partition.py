@@ -72,7 +72,7 @@ class PartitionLog:
         self.starts.append(index.start_offset)
         self.indexes.append(index)
 
-    def take_back_index(self) -> None:
+    def roll_back_index(self) -> None:
         """Remove the last segment's index after truncation has emptied it."""
         self.starts.pop()
         self.indexes.pop()

@@ -20,7 +20,7 @@ import msgpack
 
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
-from storage.io.flusher import GroupFlusher, Outcome, tell_all
+from storage.io.flusher import GroupFlusher, Outcome, notify_all_callbacks
 from storage.log import checkpoint
 from storage.log.flush_round import FlushRound
 from storage.log.partition import PartitionLog
@@ -218,7 +218,7 @@ class RangeChain(RangeReader, ABC):
         try:
             self._notify_progress(round_.ends)
         finally:
-            tell_all(self._scheduler, callbacks, None)
+            notify_all_callbacks(self._scheduler, callbacks, None)
 
     def _note_flush(self, took_ms: float) -> None:
         self.flush_ms += (took_ms - self.flush_ms) / 8
@@ -331,7 +331,7 @@ class RangeChain(RangeReader, ABC):
             self._hooks.on_failed(self._failure)
         for successor in self._successors:
             successor.fail(error)
-        tell_all(self._scheduler, callbacks, self._failure)
+        notify_all_callbacks(self._scheduler, callbacks, self._failure)
 
     def close(self) -> None:
         """Write and flush synchronously, notify the waiters and close the files.
@@ -382,7 +382,7 @@ class RangeChain(RangeReader, ABC):
         closed = KafkaError(ErrorCode.kafka_storage_error, f"the log in {self.directory} is closed")
         callbacks = self._stop(closed)
         self._notify_progress(ends)
-        tell_all(self._scheduler, callbacks, None)
+        notify_all_callbacks(self._scheduler, callbacks, None)
 
     def delete(self) -> None:
         """Remove the range's directory, including the files of other ranges in it, because the topic is deleted.
@@ -398,4 +398,4 @@ class RangeChain(RangeReader, ABC):
         for segment in self._segments:
             segment.close()
         delete_files(self._disk, self.directory)
-        tell_all(self._scheduler, callbacks, gone)
+        notify_all_callbacks(self._scheduler, callbacks, gone)

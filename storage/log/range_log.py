@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable
 
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
-from storage.io.flusher import Outcome, tell_all
+from storage.io.flusher import Outcome, notify_all_callbacks
 from storage.log.entries import frame
 from storage.log.partition import PartitionLog
 from storage.log.roller import RETRY_FRACTION
@@ -85,7 +85,7 @@ class RangeLog(SequencedRange):
             self._on_written = []
         self._flusher.wrote(self._appended_lsn)
         if callbacks:
-            tell_all(self._scheduler, callbacks, None)
+            notify_all_callbacks(self._scheduler, callbacks, None)
         if framed.end >= self._roll_at or segment.runs >= self.config.max_index_entries:
             self._roller.start()
 

@@ -52,7 +52,7 @@ from storage.segment.layout import LogConfig, RangeHooks, RangeIdentity, Segment
 from storage.segment.numbering import NORMAL, Entry
 from storage.segment.payloads import BadPayload, Roll, decode
 from storage.segment.producers import ProducerBudget, RevocableProducerStates
-from storage.segment.scan import BareEntry, ScannedEntry, Scanner
+from storage.segment.scan import ControlEntry, ScannedEntry, Scanner
 from storage.segment.segment_file import Segment
 
 ANY_TERM: Final = (1 << 32) - 1
@@ -249,7 +249,7 @@ class ReplicaRecovery(AncestryRecovery):
             timestamp = entry.header.max_timestamp if isinstance(entry, ScannedEntry) else 0
             record.into_index(segment, entry.position, entry.term, timestamp, self.config.run_bytes)
             self.uncommitted.append(record)
-            if isinstance(entry, BareEntry):
+            if isinstance(entry, ControlEntry):
                 if entry.flag == MEMBERS_FLAG:
                     numbering.members.append((record.index, entry.payload))
                 elif entry.flag == ROLL_FLAG:
@@ -257,9 +257,9 @@ class ReplicaRecovery(AncestryRecovery):
         self._take_rest(found, scanner, position)
         return child
 
-    def _record(self, segment: Segment, entry: ScannedEntry | BareEntry) -> Uncommitted:
+    def _record(self, segment: Segment, entry: ScannedEntry | ControlEntry) -> Uncommitted:
         size = ENTRY_HEADER_BYTES + entry.size
-        if isinstance(entry, BareEntry):
+        if isinstance(entry, ControlEntry):
             return Uncommitted(None, 0, 0, size)
         partition, header = entry.partition, entry.header
         if not self.first <= partition <= self.last:
@@ -284,7 +284,7 @@ class ReplicaRecovery(AncestryRecovery):
         return record
 
     def _roll(
-        self, found: Found, entry: BareEntry, record: Uncommitted, headers: Mapping[int, HeaderBlock]
+        self, found: Found, entry: ControlEntry, record: Uncommitted, headers: Mapping[int, HeaderBlock]
     ) -> int | None:
         segment = found.segment
         try:
@@ -303,7 +303,7 @@ class ReplicaRecovery(AncestryRecovery):
             self._recreate_child(segment, roll, entry, record)
         return roll.child_id
 
-    def _recreate_child(self, segment: Segment, roll: Roll, entry: BareEntry, record: Uncommitted) -> None:
+    def _recreate_child(self, segment: Segment, roll: Roll, entry: ControlEntry, record: Uncommitted) -> None:
         """Recreate the missing child of a roll entry. That is safe unless the child is known to have been durable."""
         path = f"{self.directory}/{segment_name(roll.child_id)}"
         if self.durable_ends.get(roll.child_id, 0):

@@ -22,7 +22,7 @@ from storage.segment.format import (
     settled_path,
 )
 
-_OF_THE_FOLDER = tuple(
+_DIRECTORY_FILES = tuple(
     name + suffix
     for name in (LOG_STARTS_NAME, TAKING_OVER_NAME, COMPACTED_NAME, ANCESTORS_NAME)
     for suffix in ("", TEMPORARY_SUFFIX)
@@ -94,7 +94,7 @@ def delete_files(disk: Disk, directory: str, segment_id: int | None = None) -> N
     for name in disk.list(directory):
         parsed = parse_name(name)
         ours = parsed is not None and segment_id in (None, parsed.segment_id)
-        if ours or (segment_id is None and name in _OF_THE_FOLDER):
+        if ours or (segment_id is None and name in _DIRECTORY_FILES):
             disk.remove(f"{directory}/{name}")
     if not disk.exists(directory):
         return

@@ -6,7 +6,7 @@ record value, cannot pass for one. All integers are big-endian.
 
     header block    4096 bytes that identify the file, with a CRC in the last 4
     entries         a 32-byte entry header followed by a Kafka record batch, without gaps
-    control entries replicated ranges only: the same header with a flag, followed by a Raft payload ("bare" in code)
+    control entries replicated ranges only: the same header with a flag, followed by a Raft payload
     zeros           preallocated space (ACTIVE only)
     footer          end mark, index blobs, producers, summary, trailer (SEALED only; the trailer ends the file)
 
@@ -50,7 +50,7 @@ END_FLAG: Final = 1
 NOOP_FLAG: Final = 2
 MEMBERS_FLAG: Final = 4
 ROLL_FLAG: Final = 8
-BARE_FLAGS: Final = frozenset({NOOP_FLAG, MEMBERS_FLAG, ROLL_FLAG})
+CONTROL_ENTRY_FLAGS: Final = frozenset({NOOP_FLAG, MEMBERS_FLAG, ROLL_FLAG})
 """Flags of control entries. They belong to no partition, use no offset (D5) and are skipped by readers."""
 ENTRY_MAGIC: Final = 0xE5A7
 SEGMENT_SUFFIX: Final = ".seg"
@@ -74,11 +74,11 @@ _HEADER: Final = struct.Struct(">8sHH16sQIIIQI")
 _NUMBERED: Final = struct.Struct(">QQH")
 _NUMBERED_AT: Final = 3072
 # the first segment id that compaction merged into this file, or 0
-_STANDS_FOR: Final = struct.Struct(">Q")
-_STANDS_FOR_AT: Final = 3064
+_FIRST_COVERED_ID: Final = struct.Struct(">Q")
+_FIRST_COVERED_ID_AT: Final = 3064
 _CRC: Final = struct.Struct(">I")
 # payload CRC, payload size; followed by the payload, zero-padded to BATCH_PREFIX_BYTES
-_BARE: Final = struct.Struct(">II")
+_CONTROL_BODY: Final = struct.Struct(">II")
 # magic, version, salt, footer position, summary position, summary size, summary CRC
 _TRAILER: Final = struct.Struct(">8sH2xIIIII")
 # magic, version, salt, body size, body CRC
@@ -142,7 +142,7 @@ class HeaderBlock(NamedTuple):
     numbered: Numbered | None = None
     """None if the range is not replicated. In a compacted file, only the last entry has a known Raft index."""
     version: int = FORMAT_VERSION
-    stands_from: int = 0
+    first_covered_id: int = 0
     """For a replicated range: the first id of the segments that compaction merged into this file, or 0."""
 
     @property
@@ -150,7 +150,7 @@ class HeaderBlock(NamedTuple):
         """The ids of the segments whose data this file holds. The /aborted and /resolved records of all of them
         apply.
         """
-        return range(self.stands_from or self.segment_id, self.segment_id + 1)
+        return range(self.first_covered_id or self.segment_id, self.segment_id + 1)
 
     @property
     def guarded_bytes(self) -> int:
@@ -206,7 +206,7 @@ def encode_header_block(
     parents: tuple[int, ...],
     generation: int = 0,
     numbered: Numbered | None = None,
-    stands_from: int = 0,
+    first_covered_id: int = 0,
 ) -> bytes:
     if len(parents) > MAX_PARENTS:
         raise ValueError(f"a segment has at most {MAX_PARENTS} parents")
@@ -228,7 +228,7 @@ def encode_header_block(
         generation,
     )
     struct.pack_into(f">{len(parents)}Q", block, _HEADER.size, *parents)
-    _STANDS_FOR.pack_into(block, _STANDS_FOR_AT, stands_from)
+    _FIRST_COVERED_ID.pack_into(block, _FIRST_COVERED_ID_AT, first_covered_id)
     if numbered is not None:
         first_index, previous_term, members = numbered
         _NUMBERED.pack_into(block, _NUMBERED_AT, first_index, previous_term, len(members))
@@ -260,11 +260,11 @@ def decode_header_block(block: bytes, path: str) -> HeaderBlock:
     # fmt: on
     parents = struct.unpack_from(f">{min(parent_count, MAX_PARENTS)}Q", block, _HEADER.size)
     numbered = _decode_numbered(block) if version > FIRST_VERSION else None
-    (stands_from,) = _STANDS_FOR.unpack_from(block, _STANDS_FOR_AT)
+    (first_covered_id,) = _FIRST_COVERED_ID.unpack_from(block, _FIRST_COVERED_ID_AT)
     # fmt: off
     return HeaderBlock(
         uuid.UUID(bytes=topic), segment_id, first, last, term, created_ms, parents, generation, salt, numbered, version,
-        stands_from,
+        first_covered_id,
     )
     # fmt: on
 
@@ -290,28 +290,28 @@ def encode_end_mark(header: HeaderBlock, position: int) -> bytes:
     return pack_crc(crc32c(guarded, header.salt ^ position)) + guarded
 
 
-def encode_bare(flag: int, payload: bytes, term: int, claim: int, salt: int, position: int) -> bytes:
+def encode_control_entry(flag: int, payload: bytes, term: int, claim: int, salt: int, position: int) -> bytes:
     """Encode a control entry with its header. `claim` is the durable position to record."""
-    body = _BARE.pack(crc32c(payload), len(payload)) + payload
+    body = _CONTROL_BODY.pack(crc32c(payload), len(payload)) + payload
     body += bytes(max(0, BATCH_PREFIX_BYTES - len(body)))
     header = pack_entry_body(ENTRY_MAGIC, flag, len(body), 0, term, 0, claim)
     crc = pack_crc(crc32c(header + body[:BATCH_PREFIX_BYTES], salt ^ position))
     return crc + header + body
 
 
-def bare_size(payload: bytes) -> int:
+def control_entry_size(payload: bytes) -> int:
     """Return the total size of a control entry with this payload."""
-    return ENTRY_HEADER_BYTES + max(BATCH_PREFIX_BYTES, _BARE.size + len(payload))
+    return ENTRY_HEADER_BYTES + max(BATCH_PREFIX_BYTES, _CONTROL_BODY.size + len(payload))
 
 
-def decode_bare(body: Buffer) -> bytes | None:
+def decode_control_entry(body: Buffer) -> bytes | None:
     """Return the payload of a control entry's body, or None if it is damaged."""
     view = memoryview(body)
     if len(view) < BATCH_PREFIX_BYTES:
         return None
-    crc, size = _BARE.unpack_from(view)
-    payload = bytes(view[_BARE.size : _BARE.size + size])
-    whole = len(payload) == size and len(view) == max(BATCH_PREFIX_BYTES, _BARE.size + size)
+    crc, size = _CONTROL_BODY.unpack_from(view)
+    payload = bytes(view[_CONTROL_BODY.size : _CONTROL_BODY.size + size])
+    whole = len(payload) == size and len(view) == max(BATCH_PREFIX_BYTES, _CONTROL_BODY.size + size)
     return payload if whole and crc32c(payload) == crc else None
 
 

@@ -104,7 +104,7 @@ class OffsetIndex:
         first, end = self.transactional
         self.transactional = (first if end else base_offset, end_offset)
 
-    def take_back(self, base_offset: int, size: int, undo: Undo) -> None:
+    def roll_back(self, base_offset: int, size: int, undo: Undo) -> None:
         """Undo the last `add`, of an entry of `size` bytes."""
         began_run, began_term, timestamp, self.has_untimed, self.transactional = undo
         self.end_offset = base_offset

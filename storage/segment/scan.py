@@ -13,13 +13,13 @@ from typing import Final, NamedTuple
 from storage.io.disk import File
 from storage.io.zeros import used_bytes
 from storage.segment.format import (
-    BARE_FLAGS,
+    CONTROL_ENTRY_FLAGS,
     END_FLAG,
     ENTRY,
     ENTRY_HEADER_BYTES,
     ENTRY_MAGIC,
     HeaderBlock,
-    decode_bare,
+    decode_control_entry,
     encode_end_mark,
     entry_is_valid,
 )
@@ -48,7 +48,7 @@ class ScannedEntry(NamedTuple):
         return self.position + ENTRY_HEADER_BYTES + self.size
 
 
-class BareEntry(NamedTuple):
+class ControlEntry(NamedTuple):
     """A control entry of a replicated range. `size` is its body's size, without the entry header."""
 
     position: int
@@ -102,7 +102,7 @@ class Scanner:
             if isinstance(entry, ScannedEntry):
                 yield entry
 
-    def all(self) -> Iterator[ScannedEntry | BareEntry]:
+    def all(self) -> Iterator[ScannedEntry | ControlEntry]:
         """Yield all entries, including control entries."""
         while (entry := self._next()) is not None:
             yield entry
@@ -118,19 +118,19 @@ class Scanner:
             start = 0
         return self._chunk[start : start + size]
 
-    def _next(self) -> ScannedEntry | BareEntry | None:
+    def _next(self) -> ScannedEntry | ControlEntry | None:
         position = self.position
         guarded = self._bytes(position, self._guarded_bytes)
         if len(guarded) < self._guarded_bytes or not entry_is_valid(guarded, self._salt, position):
             self.reason = "no valid entry header"
             return None
         _, _, flags, size, partition, term, txn_seq, durable = ENTRY.unpack_from(guarded, 0)
-        if flags in BARE_FLAGS:
-            payload = decode_bare(self._bytes(position + ENTRY_HEADER_BYTES, size))
+        if flags in CONTROL_ENTRY_FLAGS:
+            payload = decode_control_entry(self._bytes(position + ENTRY_HEADER_BYTES, size))
             if payload is None:
                 self.reason = "a control entry is damaged"
                 return None
-            return BareEntry(position, flags, term, durable, size, payload)
+            return ControlEntry(position, flags, term, durable, size, payload)
         if flags:
             self.ended = flags == END_FLAG
             self.reason = f"an entry with flags {flags}"

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 
 @contextlib.contextmanager
-def untraced() -> Iterator[None]:
+def without_tracing() -> Iterator[None]:
     """Suspend tracing, which slows long simulations three- to fourfold. Other tests cover the same code."""
     trace = sys.gettrace()
     sys.settrace(None)

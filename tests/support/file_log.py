@@ -10,7 +10,7 @@ import msgpack
 
 from raftish.core.entries import Entry, HardState, Kind
 from raftish.core.membership import decode
-from storage.io.flusher import GroupFlusher, tell_all
+from storage.io.flusher import GroupFlusher, notify_all_callbacks
 
 FRAME = Struct(">II")
 
@@ -56,9 +56,9 @@ class Journal:
 
     def _flushed(self, error):
         if error is not None:
-            tell_all(self._scheduler, self._flusher.stop(error), error)
+            notify_all_callbacks(self._scheduler, self._flusher.stop(error), error)
             return
-        tell_all(self._scheduler, self._flusher.round_done(), None)
+        notify_all_callbacks(self._scheduler, self._flusher.round_done(), None)
         self._flusher.proceed()
 
 

@@ -53,7 +53,7 @@ class CountWords:
         """Suspend all of its threads, as a long garbage collection pause would."""
         self.process.send_signal(signal.SIGSTOP)
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         self.process.send_signal(signal.SIGCONT)
 
     def sigkill(self) -> None:

@@ -20,8 +20,8 @@ from dataclasses import dataclass, field
 from storage.io.clock import Scheduler
 from txn.coordinator.end_txn import EndTxnHandler
 from txn.coordinator.id_expiry import IdExpiry
+from txn.coordinator.lazy_begin import IDLE_MS, INTERVAL_MS, LazyBeginSweep
 from txn.coordinator.open_transactions import OpenTransactions
-from txn.coordinator.untraced import IDLE_MS, INTERVAL_MS, UntracedSweep
 from txn.coordinator.verification import Verification
 from txn.core.commit_protocol import CommitProtocol
 from txn.core.identities import Identities, IdentityReply, InitRequest
@@ -65,14 +65,14 @@ class Coordinator:
         *,
         term: int,
         fence_term: int,
-        untraced_fence_term: int | None = None,
+        lazy_begin_fence_term: int | None = None,
     ) -> None:
         self._ids = Identities(
             store,
             scheduler,
             term=term,
             fence_term=fence_term,
-            untraced_fence_term=untraced_fence_term,
+            lazy_begin_fence_term=lazy_begin_fence_term,
             max_ids=config.max_transactional_ids,
             max_timeout_ms=config.max_timeout_ms,
             durable_threshold_ms=config.durable_threshold_ms,
@@ -102,9 +102,9 @@ class Coordinator:
         )
         self.ends = EndTxnHandler(self._ids, self.open, ending, self.multi_producer)
         self.id_expiry = IdExpiry(store, scheduler, self._ids, self.multi_producer.undecided)
-        self._untraced = UntracedSweep(store, scheduler, self._ids)
-        if untraced_fence_term is not None:
-            self._untraced.configure(IDLE_MS, INTERVAL_MS)
+        self._lazy_begin_sweep = LazyBeginSweep(store, scheduler, self._ids)
+        if lazy_begin_fence_term is not None:
+            self._lazy_begin_sweep.configure(IDLE_MS, INTERVAL_MS)
         self.sink_expiry = SinkExpiry(store, scheduler, self.multi_producer.undecided_sinks)
 
     def restore(
@@ -160,5 +160,5 @@ class Coordinator:
         self.open.close()
         self.id_expiry.close()
         self.sink_expiry.close()
-        self._untraced.close()
+        self._lazy_begin_sweep.close()
         self.multi_producer.close()

@@ -35,7 +35,7 @@ FindPartition = Callable[[str, int], Partition | None]
 
 
 @dataclass(slots=True)
-class TakenOver:
+class LoadResult:
     """The result of a coordinator load.
 
     The caller must apply `ops` as one batch before any other write. They are then durable before the new
@@ -65,13 +65,13 @@ def take_over(
     now_ms: int,
     *,
     nothing_lost: bool,
-) -> TakenOver:
+) -> LoadResult:
     """Classify the stored transactions. Writes nothing to the store, except through `new_producer_id`.
 
     Args:
         nothing_lost: Whether the store has everything that the previous coordinator acknowledged.
     """
-    found = TakenOver()
+    found = LoadResult()
     decided = {}
     for key, record in store.scan(keys.TXN_GROUPS):
         group = MultiProducerTransaction.from_record(*keys.parse_txn_group(key), record.value, record.version)
@@ -140,7 +140,7 @@ def take_over(
     return found
 
 
-def _perhaps_not_closed(found: TakenOver, ended: Mapping[str, Transaction]) -> list[Transaction]:
+def _perhaps_not_closed(found: LoadResult, ended: Mapping[str, Transaction]) -> list[Transaction]:
     """Return the aborted transactions that a range leader may still treat as open.
 
     If the producer has the same epoch and no newer transaction, its next write could join the aborted one there.
@@ -155,7 +155,7 @@ def _perhaps_not_closed(found: TakenOver, ended: Mapping[str, Transaction]) -> l
 
 
 def _may_continue(
-    found: TakenOver, transaction: Transaction, held: TransactionalId | None, *, nothing_lost: bool
+    found: LoadResult, transaction: Transaction, held: TransactionalId | None, *, nothing_lost: bool
 ) -> bool:
     """Return whether an OPEN transaction survives the load.
 
@@ -174,7 +174,7 @@ def _may_continue(
     return (sink, batch) in found.groups and found.groups[sink, batch].attempt == attempt
 
 
-def _aborted(found: TakenOver, transaction: Transaction, held: TransactionalId | None) -> None:
+def _aborted(found: LoadResult, transaction: Transaction, held: TransactionalId | None) -> None:
     transaction.move(State.ABORTED)
     transaction.terms = {(UNKNOWN_RANGE, *at): UNKNOWN_TERM for at in sorted(transaction.partitions)}
     found.aborted.append(transaction)

@@ -58,7 +58,7 @@ class Verification:
             transaction = self._writable(held) or self._open.begin(held)
             change(transaction)
             self._open.store_header(transaction)
-            self._reply_when_safe(transaction, reply, traced=True)
+            self._reply_when_safe(transaction, reply, wait_for_record=True)
 
     def _add(self, transaction: Transaction, partitions: Iterable[TopicPartition]) -> None:
         new = set(partitions) - transaction.partitions
@@ -212,7 +212,9 @@ class Verification:
             self._store.apply([op], lazily=True)
             transaction.op_count += 1
             self._offsets.hold(transaction, group_id, offsets)
-            self._reply_when_safe(transaction, reply, traced=not (implicit and transaction.untraced))
+            self._reply_when_safe(
+                transaction, reply, wait_for_record=not (implicit and transaction.lazy_begin)
+            )
 
     def _resume(
         self,
@@ -235,22 +237,22 @@ class Verification:
         else:
             again()
 
-    def _reply_when_safe(self, transaction: Transaction, reply: Reply, *, traced: bool) -> None:
+    def _reply_when_safe(self, transaction: Transaction, reply: Reply, *, wait_for_record: bool) -> None:
         """Reply once the change would survive a process crash. After a power cut, the transaction aborts instead
         (D2).
 
-        A durable transaction waits for a flush. If `traced` is False, the change only has to be replicated.
+        A durable transaction waits for a flush. If `wait_for_record` is False, the change only has to be replicated.
         """
 
         def recorded(error: Exception | None) -> None:
             reply(unavailable(error) if error is not None else None)
 
-        if traced:
-            self.when_traced(transaction.durable, recorded)
+        if wait_for_record:
+            self.when_recorded(transaction.durable, recorded)
         else:
             self._store.when_replicated(recorded)
 
-    def when_traced(self, durable: bool, done: Callable[[Exception | None], None]) -> None:
+    def when_recorded(self, durable: bool, done: Callable[[Exception | None], None]) -> None:
         """Call `done` once all store writes so far would survive a process crash, or a power cut if `durable`."""
         if durable:
             self._store.when_durable(self._store.lsn, done)

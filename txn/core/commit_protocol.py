@@ -44,7 +44,7 @@ class Participants(Protocol):
         """
         ...
 
-    def when_standing(self, transaction: Transaction, done: Callable[[Exception | None], None]) -> None:
+    def when_writes_durable(self, transaction: Transaction, done: Callable[[Exception | None], None]) -> None:
         """Call `done(None)` when all of the transaction's writes are durable, or `done(error)` if any was lost."""
         ...
 
@@ -59,7 +59,7 @@ class LocalRanges:
     def close(self, transaction: Transaction, done: Done, *, commit: bool) -> None:
         done(None)
 
-    def when_standing(self, transaction: Transaction, done: Callable[[Exception | None], None]) -> None:
+    def when_writes_durable(self, transaction: Transaction, done: Callable[[Exception | None], None]) -> None:
         waiting = len(transaction.lsns)
         failure: Exception | None = None
         if not waiting:
@@ -194,7 +194,7 @@ class CommitProtocol:
         def applied(lsn: int) -> None:
             # Start the store flush and the range flushes in the same iteration, so that they run in parallel.
             self._store.when_durable(lsn, store_durable)
-            self._participants.when_standing(transaction, standing)
+            self._participants.when_writes_durable(transaction, standing)
 
         self._apply([*batch, *with_ops], applied, lambda failure: done(unavailable(failure)))
 
@@ -215,7 +215,7 @@ class CommitProtocol:
                 transaction.move(State.PREPARED)
             done(None)
 
-        self._participants.when_standing(transaction, standing)
+        self._participants.when_writes_durable(transaction, standing)
 
     def fence(self, transaction: Transaction, done: Done) -> None:
         """Keep the transaction open, but reject its writes from the time `done` is called (KIP-939)."""

@@ -64,7 +64,8 @@ class Identities:
     Args:
         term: The current coordinator term.
         fence_term: An id whose record is older than this term may have lost an open transaction; see `holder`.
-        untraced_fence_term: The same for untraced ids (`txn.coordinator.untraced`), or None to never use them.
+        lazy_begin_fence_term: The same for ids that may begin lazily (`txn.coordinator.lazy_begin`). None
+            disables lazy begins.
     """
 
     def __init__(
@@ -74,7 +75,7 @@ class Identities:
         *,
         term: int,
         fence_term: int,
-        untraced_fence_term: int | None,
+        lazy_begin_fence_term: int | None,
         max_ids: int,
         max_timeout_ms: int,
         durable_threshold_ms: int,
@@ -86,7 +87,7 @@ class Identities:
         self._scheduler = scheduler
         self._term = term
         self._fence_term = fence_term
-        self._untraced_fence_term = untraced_fence_term
+        self._lazy_begin_fence_term = lazy_begin_fence_term
         self._max_ids = max_ids
         self.max_timeout_ms = max_timeout_ms
         self._durable_threshold_ms = durable_threshold_ms
@@ -94,8 +95,8 @@ class Identities:
         self._ids: OrderedDict[str, TransactionalId] = OrderedDict()
         """Ordered from least to most recently used."""
         self._producer_ids = IdBlocks(store, keys.PRODUCER_IDS)
-        self.untraced: OrderedDict[str, TransactionalId] = OrderedDict()
-        """The untraced ids, ordered by the time of their last EndTxn."""
+        self.lazy_begin: OrderedDict[str, TransactionalId] = OrderedDict()
+        """The ids that may begin lazily, ordered by the time of their last EndTxn."""
         self.fence: Callable[[Transaction, Reply], None] = lambda _, done: done(None)
         """Stops writes to a transaction that is kept for a new producer (KIP-939), then calls `done`.
 
@@ -112,7 +113,7 @@ class Identities:
             held.used_ms = held.used_ms or now_ms
         found.sort(key=lambda held: held.used_ms)
         self._ids.update((held.name, held) for held in found)
-        self.untraced.update((held.name, held) for held in found if held.untraced)
+        self.lazy_begin.update((held.name, held) for held in found if held.lazy_begin)
 
     def get(self, name: str) -> TransactionalId | None:
         return self._ids.get(name)
@@ -153,8 +154,8 @@ class Identities:
         A power cut does not affect a durable producer, because everything acknowledged to it is on disk.
         """
         fence_term = self._fence_term
-        if held.untraced and self._untraced_fence_term is not None:
-            fence_term = self._untraced_fence_term
+        if held.lazy_begin and self._lazy_begin_fence_term is not None:
+            fence_term = self._lazy_begin_fence_term
         return held.lost or (held.term < fence_term and not held.durable)
 
     def holder(self, name: str, producer_id: int, epoch: int, *, aborting: bool = False) -> TransactionalId:
@@ -206,10 +207,10 @@ class Identities:
     def ends(self, held: TransactionalId, *, bump: bool) -> None:
         """Update the id for an EndTxn. `bump` is set for transactions v2. The caller stores the record."""
         self.touch(held)
-        held.untraced = bump and self._untraced_fence_term is not None and not held.durable
-        if held.untraced:
-            self.untraced[held.name] = held
-            self.untraced.move_to_end(held.name)
+        held.lazy_begin = bump and self._lazy_begin_fence_term is not None and not held.durable
+        if held.lazy_begin:
+            self.lazy_begin[held.name] = held
+            self.lazy_begin.move_to_end(held.name)
         if bump:
             self.bump(held)
 
@@ -374,7 +375,7 @@ class Identities:
         transaction = held.open
         kept = transaction if request.keep_prepared and held.two_phase and not held.lost else None
         self._configure(held, request)
-        held.untraced = False
+        held.lazy_begin = False
         # A fenced producer's EndTxn must not be taken for a retry and receive its successor's identity.
         held.last_end = None
         # As in Kafka, aborting a transaction bumps the epoch twice: once to fence and once for the new producer. A

@@ -86,7 +86,7 @@ class MultiProducerTransaction:
             raise IllegalTransition(f"group {self.sink!r} batch {self.batch}: {self.state} -> {state}")
         self.state = state
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Clear `busy` and resume the waiting requests."""
         self.busy = False
         waiting, self.waiting = self.waiting, []

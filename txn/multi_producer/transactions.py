@@ -309,7 +309,7 @@ class MultiProducerTransactions:
         def durable(error: Exception | None) -> None:
             if error is not None:
                 reply(unavailable(error))
-                group.go_on()
+                group.resume()
                 return
             # Expose all winners in one event-loop iteration, so that readers see all of the batch or none of it.
             for transaction in chosen:
@@ -406,7 +406,7 @@ class MultiProducerTransactions:
             # Each member's header now holds its outcome and precedes this deletion in the store's log.
             with contextlib.suppress(StoreFailed):
                 self._store.apply([Delete(group.key)])
-        group.go_on()
+        group.resume()
 
     # -- deadlines
 

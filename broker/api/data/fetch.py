@@ -186,15 +186,15 @@ class _Fetch:
             self._is_stale = True
         elif not self._woken:
             self._woken = True
-            self._node.scheduler.call_soon(self._look_again)
+            self._node.scheduler.call_soon(self._recheck)
 
     def _expired(self) -> None:
         self._timer = None
         self._is_expired = True
         self._stop()
-        self._look_again()
+        self._recheck()
 
-    def _look_again(self) -> None:
+    def _recheck(self) -> None:
         self._woken = False
         if self._call.abandoned:
             self._stop()
@@ -208,7 +208,7 @@ class _Fetch:
             self._answer(results)
         elif self._is_unsure:
             self._woken = True
-            self._node.scheduler.call_later(UNSURE_MS, self._look_again)
+            self._node.scheduler.call_later(UNSURE_MS, self._recheck)
         elif self._is_stale:
             self._wake()
 

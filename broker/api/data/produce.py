@@ -182,7 +182,7 @@ def _append(
                 require_known_producer=implicit or overtakes,
             )
         except SequenceGap as gap:
-            if state.view.goes_on(partition):
+            if state.view.tolerates_reordering(partition):
                 raise KafkaError(ErrorCode.not_enough_replicas, gap.message) from gap
             raise
         if appended.duplicate:
@@ -201,8 +201,8 @@ def _append(
             state.durable = True
         else:
             partition.acknowledged_end = partition.end_offset
-        if not (implicit and transaction.untraced):
-            state.traced = True
+        if not (implicit and transaction.lazy_begin):
+            state.needs_record = True
         if log not in state.transactional:
             state.durable_at.setdefault(log, 0)
             state.transactional.add(log)

@@ -31,12 +31,12 @@ class ProduceState:
         "durable_at",
         "entities",
         "failed",
+        "needs_record",
         "now_ms",
         "paused_at",
         "record_errors_left",
         "replica_waits",
         "results",
-        "traced",
         "transactional",
         "transactional_id",
         "view",
@@ -57,7 +57,7 @@ class ProduceState:
         self.replica_waits: dict[SequencedRange, ReplicaWait] = {}
         """The logs whose `min.insync.replicas` asks for more than a commit."""
         self.transactional: set[SequencedRange] = set()
-        self.traced = False
+        self.needs_record = False
         """That its transaction is open must survive a kill of this process as the batch does (design D2)."""
         self.durable = False
         """The request belongs to a durable transaction: the response waits for a flush, whatever `acks` says."""
@@ -116,16 +116,16 @@ def _wait(node: DataContext, state: ProduceState, acks: int) -> None:
             state.waiting += 1
             log.when_written(for_log(log))
 
-    def traced(error: Exception | None) -> None:
+    def recorded(error: Exception | None) -> None:
         if error is not None and state.durable:
             # Without its record in the metadata store, the transaction would not survive a restart.
             for log in state.transactional:
                 state.failed.setdefault(log, error)
         arrived()
 
-    if state.traced:
+    if state.needs_record:
         state.waiting += 1
-        node.coordinator.admission.when_traced(state.durable, traced)
+        node.coordinator.admission.when_recorded(state.durable, recorded)
     arrived()
 
 

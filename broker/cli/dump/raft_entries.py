@@ -8,7 +8,7 @@ from typing import Any
 from raftish.core import membership
 from storage.segment.format import MEMBERS_FLAG, NOOP_FLAG, ROLL_FLAG
 from storage.segment.payloads import BadPayload, decode
-from storage.segment.scan import BareEntry, ScannedEntry, Scanner
+from storage.segment.scan import ControlEntry, ScannedEntry, Scanner
 from storage.segment.segment_file import Segment
 
 Item = dict[str, Any]
@@ -28,14 +28,14 @@ def numbers(segment: Segment) -> Item | None:
     }
 
 
-def indexed(segment: Segment, scanner: Scanner) -> Iterator[tuple[int | None, ScannedEntry | BareEntry]]:
+def indexed(segment: Segment, scanner: Scanner) -> Iterator[tuple[int | None, ScannedEntry | ControlEntry]]:
     """Yield each entry with its Raft index. In a compacted segment, only the roll entry has one."""
     numbered, numbering = segment.header.numbered, segment.numbering
     index = numbered.first_index if numbered is not None else None
     if segment.header.generation:
         last = numbering.last_index if numbering is not None else None
         for entry in scanner.all():
-            yield (last if isinstance(entry, BareEntry) else None), entry
+            yield (last if isinstance(entry, ControlEntry) else None), entry
         return
     for entry in scanner.all():
         yield index, entry
@@ -43,7 +43,7 @@ def indexed(segment: Segment, scanner: Scanner) -> Iterator[tuple[int | None, Sc
             index += 1
 
 
-def bare(entry: BareEntry, index: int | None) -> Item:
+def control_entry(entry: ControlEntry, index: int | None) -> Item:
     """Describe a control entry."""
     return {
         "kind": "entry",
@@ -54,7 +54,7 @@ def bare(entry: BareEntry, index: int | None) -> Item:
     }
 
 
-def _content(entry: BareEntry) -> Item:
+def _content(entry: ControlEntry) -> Item:
     if entry.flag == NOOP_FLAG:
         return {"says": "noop"}
     if entry.flag == MEMBERS_FLAG:

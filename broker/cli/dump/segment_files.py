@@ -17,7 +17,7 @@ from storage.io.disk import Disk
 from storage.log.sealed import skip_aborted
 from storage.segment.cache import SegmentCache
 from storage.segment.format import ENTRY_HEADER_BYTES, HEADER_BLOCK_BYTES, CorruptLog
-from storage.segment.scan import BareEntry, ScannedEntry, Scanner
+from storage.segment.scan import ControlEntry, ScannedEntry, Scanner
 from storage.segment.segment_file import Segment
 from storage.segment.settled import Settled, decode_settled, read_settled
 from wire.errors import KafkaError
@@ -129,9 +129,9 @@ def _entries(segment: Segment, settled: Settled | None, wanted: Wanted, outcomes
         segment.file(), segment.header, HEADER_BLOCK_BYTES, segment.end if sealed else segment.file_size
     )
     for index, entry in raft_entries.indexed(segment, scanner):
-        if isinstance(entry, BareEntry):
+        if isinstance(entry, ControlEntry):
             if wanted.partition is None and not wanted.from_offset:
-                yield raft_entries.bare(entry, index)
+                yield raft_entries.control_entry(entry, index)
             continue
         if not wanted.takes(entry):
             continue

@@ -231,7 +231,7 @@ class Recovery:
         fenced_nodes.record_fenced_nodes(disk, self.plan.out, self._number)
         self._write_hard_states(self.plan)
         for group in (*before.replicas, *before.replaced):
-            self._make_alone(group, before.ranges[group])
+            self._make_sole_voter(group, before.ranges[group])
         # Plan again, because opening the replicas has cut torn tails and completed snapshot installations.
         self.found, self._metadata = self._inspect()
         self.plan = plan = self._planned()
@@ -284,7 +284,7 @@ class Recovery:
         finally:
             table.close()
 
-    def _make_alone(self, group: int, record: RangeRecord) -> None:
+    def _make_sole_voter(self, group: int, record: RangeRecord) -> None:
         replica, _ = open_replica(
             self._disk,
             NullScheduler(),

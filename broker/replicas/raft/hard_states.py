@@ -26,7 +26,7 @@ from broker.metadata.fatal import Fatal
 from raftish.core.entries import HardState
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
-from storage.io.flusher import GroupFlusher, tell_all
+from storage.io.flusher import GroupFlusher, notify_all_callbacks
 
 SECTOR_BYTES: Final = 4096
 SLOT_BYTES: Final = 2 * SECTOR_BYTES
@@ -231,7 +231,7 @@ class HardStateTable:
     def _fail(self, error: OSError) -> None:
         self._failure = error
         self._on_failed(error)
-        self._scheduler.call_soon(tell_all, self._scheduler, self._flusher.stop(error), error)
+        self._scheduler.call_soon(notify_all_callbacks, self._scheduler, self._flusher.stop(error), error)
 
     def when_all_durable(self, callback: Callable[[Exception | None], None]) -> None:
         self._flusher.when_durable(self._lsn, callback)
@@ -247,7 +247,7 @@ class HardStateTable:
             return
         callbacks = self._flusher.round_done()
         self._flusher.proceed()
-        tell_all(self._scheduler, callbacks, None)
+        notify_all_callbacks(self._scheduler, callbacks, None)
 
     def close(self) -> None:
         self._file.close()

@@ -27,7 +27,7 @@ from raftish.core.entries import KINDS, Entry, Kind
 from raftish.core.membership import Membership
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk, File
-from storage.io.flusher import GroupFlusher, tell_all
+from storage.io.flusher import GroupFlusher, notify_all_callbacks
 from storage.io.zeros import used_bytes
 
 _HEAD: Final = Struct(">QQI")
@@ -299,7 +299,7 @@ class FileLog:
             return
         if error is not None:
             self._awaited = 0
-            tell_all(self._scheduler, self._flusher.stop(error), error)
+            notify_all_callbacks(self._scheduler, self._flusher.stop(error), error)
             return
         part.durable_end = max(part.durable_end, min(end, part.end))
         self._awaited -= 1
@@ -312,7 +312,7 @@ class FileLog:
             self._mark.durable(last.last, self._scheduler.monotonic_ms())
         callbacks = self._flusher.round_done()
         self._flusher.proceed()
-        tell_all(self._scheduler, callbacks, None)
+        notify_all_callbacks(self._scheduler, callbacks, None)
 
     # Trimming and restarting.
 

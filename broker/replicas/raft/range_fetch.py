@@ -106,7 +106,7 @@ class SegmentSource:
 
 
 class Staging(Protocol):
-    """Holds the copies until they are complete: a `ChainAside` or an `AncestorsAside`.
+    """Holds the copies until they are complete: a `SnapshotStaging` or an `AncestorStaging`.
 
     A file is identified by (segment id, generation).
     """

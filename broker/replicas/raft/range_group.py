@@ -17,7 +17,7 @@ from raftish.core.raft import NotLeader, NotNow
 from raftish.host.group import Group, GroupFailed
 from raftish.host.host import Host
 from raftish.host.interfaces import Done
-from storage.log.replicated.replica import NotTaken, RangeReplica
+from storage.log.replicated.replica import ProposalRejected, RangeReplica
 from storage.segment.format import CorruptLog
 
 Restore = Callable[[SnapshotRequest, Done], None]
@@ -42,7 +42,7 @@ class RangeGroup:
         self._on_leader = on_leader
         self._term = 0
         """The last term in which this node was the leader."""
-        self._told_term = 0
+        self._reported_term = 0
 
     def join(
         self,
@@ -102,7 +102,7 @@ class RangeGroup:
         self.replica.commit_to(index)
 
     def led_by(self, leader: int | None, term: int) -> None:
-        self._told_term = term
+        self._reported_term = term
         if self.group is not None and isinstance(self.group.failure, OSError):
             self.replica.fail(self.group.failure)
         if leader == self._node:
@@ -132,11 +132,11 @@ class RangeGroup:
         assert group is not None
         if not group.raft.is_leader or group.raft.term != self._term:
             # Raft has moved on, and `led_by` has not reported that yet.
-            raise NotTaken("another term has begun")
+            raise ProposalRejected("another term has begun")
         try:
-            return group.propose(payloads, _nobody_waits).first
+            return group.propose(payloads, _ignore_result).first
         except (NotLeader, NotNow, GroupFailed) as refusal:
-            raise NotTaken(str(refusal)) from refusal
+            raise ProposalRejected(str(refusal)) from refusal
 
     def _barrier(self, done: Done) -> None:
         assert self.group is not None
@@ -150,8 +150,8 @@ class RangeGroup:
     def replaced(self, replica: RangeReplica) -> None:
         """Switch to the replica that a snapshot installation has opened. The old one is closed already."""
         self.replica = replica
-        replica.follow(self._told_term)
+        replica.follow(self._reported_term)
 
 
-def _nobody_waits(error: Exception | None) -> None:
+def _ignore_result(error: Exception | None) -> None:
     """Ignore a proposal's result: producers wait for the replica's high watermark instead."""

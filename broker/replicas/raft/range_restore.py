@@ -20,8 +20,8 @@ from raftish.net.rpc import RpcEndpoint
 from raftish.tasks import completion, sleep
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
-from storage.log.replicated.install_snapshot import ChainAside
-from storage.log.replicated.log_start import ReplicaFront
+from storage.log.replicated.install_snapshot import SnapshotStaging
+from storage.log.replicated.log_start import SegmentDeleter
 from storage.log.replicated.replica import RangeReplica
 from storage.segment.format import CorruptLog
 from wire.errors import KafkaError
@@ -43,7 +43,7 @@ class RangeRestore:
     """One snapshot installation.
 
     Args:
-        front: Deletes the replica's segments below the log start. It is closed before the switch.
+        deleter: Deletes the replica's segments below the log start. It is closed before the switch.
         reopen: Opens the replica again from its directory.
 
     Attributes:
@@ -54,7 +54,7 @@ class RangeRestore:
         self,
         group: int,
         replica: RangeReplica,
-        front: ReplicaFront,
+        deleter: SegmentDeleter,
         disk: Disk,
         scheduler: Scheduler,
         rpc: RpcEndpoint,
@@ -64,7 +64,7 @@ class RangeRestore:
         self.step = Step.FETCHING
         self._group = group
         self._replica = replica
-        self._front = front
+        self._deleter = deleter
         self._disk = disk
         self._scheduler = scheduler
         self._rpc = rpc
@@ -78,7 +78,9 @@ class RangeRestore:
             OSError: The local disk failed. The replica must not be used any more.
         """
         identity = self._replica.identity
-        staging = ChainAside(self._disk, identity.directory, identity.topic_id, identity.first, identity.last)
+        staging = SnapshotStaging(
+            self._disk, identity.directory, identity.topic_id, identity.first, identity.last
+        )
         fetch = SegmentFetch(self._group, staging, self._disk, self._scheduler, self._rpc, request.source)
         try:
             await fetch.fetch_log(request.index)
@@ -95,13 +97,13 @@ class RangeRestore:
         finally:
             self.step = Step.OVER
 
-    async def _switch_to(self, staging: ChainAside) -> RangeReplica:
+    async def _switch_to(self, staging: SnapshotStaging) -> RangeReplica:
         self.step = Step.DRAINING
-        await completion(self._front.when_idle)
-        while not self._front.is_idle:  # retention may have started again before this task resumed
-            await completion(self._front.when_idle)
+        await completion(self._deleter.when_idle)
+        while not self._deleter.is_idle:  # retention may have started again before this task resumed
+            await completion(self._deleter.when_idle)
         # From here on, only a restart can go back to the old log.
-        self._front.close()
+        self._deleter.close()
         await completion(self._replica.when_all_durable)
 
         self.step = Step.SWITCHING

@@ -46,14 +46,14 @@ class Removals:
     def remove_segment(self, path: str, removed: Callable[[], None]) -> None:
         """Remove a segment's sidecar, then its file. Calls `removed` when the segment file is gone."""
 
-        def go_on() -> None:
+        def remove_file() -> None:
             self._try(path, FIRST_RETRY_MS, removed, _nothing)
 
         sidecar = settled_path(path)
         if self._disk.exists(sidecar):
-            self._try(sidecar, FIRST_RETRY_MS, _nothing, go_on)
+            self._try(sidecar, FIRST_RETRY_MS, _nothing, remove_file)
         else:
-            go_on()
+            remove_file()
 
     def remove_folder(self, directory: str, error: OSError, retry_ms: int = FIRST_RETRY_MS) -> None:
         """Schedule another attempt to remove a deleted topic's directory, after one failed with `error`."""

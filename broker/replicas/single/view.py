@@ -67,7 +67,7 @@ class SingleBrokerView:
     def became_leader_recently(self, partition: Partition) -> bool:
         return False
 
-    def goes_on(self, partition: Partition) -> bool:
+    def tolerates_reordering(self, partition: Partition) -> bool:
         return False
 
     def replica_wait(self, partition: Partition, min_insync_replicas: int) -> None:

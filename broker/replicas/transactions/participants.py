@@ -56,7 +56,7 @@ class Participants:
         self._leaders = leaders
         self._broadcast = broadcast
         self._closed: dict[keys.TxnKey, dict[int, CloseResponse]] = {}
-        """The responses, by range, from `close` until `when_standing` of a commit."""
+        """The responses, by range, from `close` until `when_writes_durable` of a commit."""
         self._calls_in_flight: Counter[int] = Counter()
 
     def awaits(self, group: int) -> bool:
@@ -119,7 +119,7 @@ class Participants:
 
         self._call_all(requests, closed)
 
-    def when_standing(self, transaction: Transaction, done: Callable[[Exception | None], None]) -> None:
+    def when_writes_durable(self, transaction: Transaction, done: Callable[[Exception | None], None]) -> None:
         """Call `done(None)` when all the transaction's writes are committed, or `done(LostPosition)` if one is lost."""
         closed = self._closed.pop(transaction.key, None)
         requests: dict[int, Request[CheckWritesResponse]] = {}

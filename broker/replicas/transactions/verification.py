@@ -57,7 +57,7 @@ class Verified:
     """Its writes are acknowledged only after a flush (`TransactionalId.durable`)."""
     partitions: dict[TopicPartition, GroupTerm] = field(default_factory=dict)
 
-    untraced = True
+    lazy_begin = True
     """Produce need not wait for the metadata store: the coordinator did so before it verified the write."""
 
     @property
@@ -264,7 +264,7 @@ class WriteVerifier:
         """No-op: the log itself records where a transaction wrote."""
 
     @staticmethod
-    def when_traced(durable: bool, done: Callable[[Exception | None], None]) -> None:
+    def when_recorded(durable: bool, done: Callable[[Exception | None], None]) -> None:
         """No-op: the coordinator recorded the transaction before it verified the write."""
         done(None)
 

@@ -39,7 +39,7 @@ from storage.log.replicated.compacted_names import (
     generation_of,
     name_durably,
     packed_names,
-    write_aside,
+    write_temporary,
 )
 from storage.segment.cache import SegmentCache
 from storage.segment.files import delete_files, start_dir_chain
@@ -279,7 +279,7 @@ def link_all(disk: Disk, directory: str, before: Before, done: Done) -> None:
         done(error)
 
     if before.names:
-        write_aside(disk, directory, COMPACTED_NAME, packed_names(before.names), written)
+        write_temporary(disk, directory, COMPACTED_NAME, packed_names(before.names), written)
     else:
         done(None)
 
@@ -365,7 +365,7 @@ def check_copy(
         segment.close()
 
 
-class AncestorsAside:
+class AncestorStaging:
     """Receives the ancestors of a new range from another node. Files are identified by (segment id, generation).
 
     Methods raise OSError, or CorruptLog for an invalid copy.

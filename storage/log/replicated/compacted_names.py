@@ -97,7 +97,7 @@ def read_checked(disk: Disk, directory: str, name: str) -> Any:
     return unpack(data[_CRC_BYTES:])
 
 
-def write_aside(disk: Disk, directory: str, name: str, data: bytes, done: Done) -> None:
+def write_temporary(disk: Disk, directory: str, name: str, data: bytes, done: Done) -> None:
     """Write a file under its temporary name and call `done` after a background flush. Raises OSError.
 
     A failure does not affect the existing file.
@@ -117,7 +117,7 @@ def write_aside(disk: Disk, directory: str, name: str, data: bytes, done: Done) 
 
 
 def name_durably(disk: Disk, directory: str, name: str, done: Done) -> None:
-    """Rename the file from `write_aside` into place and call `done` after a background directory flush.
+    """Rename the file from `write_temporary` into place and call `done` after a background directory flush.
 
     After an error, a restart may find either the old or the new file. Raises OSError.
     """

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from storage.segment.format import (
-    BARE_FLAGS,
+    CONTROL_ENTRY_FLAGS,
     ENTRY,
     ENTRY_HEADER_BYTES,
     GUARDED_BYTES,
@@ -16,7 +16,7 @@ from storage.segment.format import (
     NOOP_FLAG,
     ROLL_FLAG,
     CorruptLog,
-    decode_bare,
+    decode_control_entry,
     entry_is_valid,
 )
 from storage.segment.numbering import MEMBERSHIP, NOOP, NORMAL, PLACE_EVERY_BYTES, Entry
@@ -79,8 +79,8 @@ def read_entries(segment: Segment, first: int, last: int, max_bytes: int) -> lis
 def _content(
     segment: Segment, position: int, flags: int, partition: int, txn_seq: int, size: int, body: memoryview
 ) -> tuple[int, bytes]:
-    if flags in BARE_FLAGS:
-        payload = decode_bare(body)
+    if flags in CONTROL_ENTRY_FLAGS:
+        payload = decode_control_entry(body)
         if payload is None:
             raise CorruptLog(segment.path, position, "a control entry is damaged")
         return KIND_OF[flags], payload

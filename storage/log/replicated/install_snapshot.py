@@ -28,9 +28,9 @@ from storage.log.replicated.compacted_names import (
     name_durably,
     packed,
     read_checked,
-    write_aside,
     write_names_now,
     write_now,
+    write_temporary,
 )
 from storage.log.replicated.entry_reader import read_entries
 from storage.log.replicated.numbered_chain import make_child
@@ -49,7 +49,7 @@ from storage.segment.format import (
 from storage.segment.layout import LogConfig, RangeIdentity
 from storage.segment.numbering import Numbering
 from storage.segment.payloads import Roll, decode
-from storage.segment.scan import BareEntry, ScannedEntry, Scanner
+from storage.segment.scan import ControlEntry, ScannedEntry, Scanner
 from storage.segment.segment_file import Segment
 
 CHECK_STEP_BYTES: Final = 1 << 20
@@ -60,7 +60,7 @@ SegmentFile = tuple[int, int]
 """(segment id, generation)"""
 
 
-class ChainAside:
+class SnapshotStaging:
     """Receives and verifies the files of a snapshot. Methods raise OSError, or CorruptLog for an invalid copy."""
 
     def __init__(self, disk: Disk, directory: str, topic_id: uuid.UUID, first: int, last: int) -> None:
@@ -133,11 +133,11 @@ class ChainAside:
             numbering = self._check_header(segment, file)
             scanner = Scanner(segment.file(), segment.header, HEADER_BLOCK_BYTES, segment.end)
             count, pause_at = 0, CHECK_STEP_BYTES
-            roll: BareEntry | None = None
+            roll: ControlEntry | None = None
             ends: dict[int, int] = {}
             for entry in scanner.all():
                 count += 1
-                roll = entry if isinstance(entry, BareEntry) and entry.flag == ROLL_FLAG else None
+                roll = entry if isinstance(entry, ControlEntry) and entry.flag == ROLL_FLAG else None
                 if isinstance(entry, ScannedEntry):
                     if entry.header.base_offset < ends.get(entry.partition, 0):
                         raise CorruptLog(
@@ -213,7 +213,7 @@ class ChainAside:
                     own = [file for file in self.chain if file not in self._ancestry.by_file]
                     before = [file for file in self.chain if file in self._ancestry.by_file]
                     content = packed([own, before, self._packed])
-                    write_aside(disk, directory, TAKING_OVER_NAME, content, written)
+                    write_temporary(disk, directory, TAKING_OVER_NAME, content, written)
                     return
                 except OSError as failure:
                     error = failure
@@ -251,7 +251,7 @@ def named_chain(disk: Disk, directory: str) -> NamedChain | None:
 
 
 def take_over(disk: Disk, directory: str, config: LogConfig) -> bool:
-    """Finish the installation that `ChainAside.name` began, and return whether there was one.
+    """Finish the installation that `SnapshotStaging.name` began, and return whether there was one.
 
     The replica must be closed. This blocks on disk I/O and is safe to repeat after a crash at any point. Raises
     CorruptLog or OSError.

@@ -19,7 +19,7 @@ from typing import Final, Literal
 
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
-from storage.io.flusher import Outcome, tell_all
+from storage.io.flusher import Outcome, notify_all_callbacks
 from storage.log.replicated.replica import RangeReplica
 from storage.segment.files import files_of
 from storage.segment.segment_file import Segment
@@ -59,7 +59,7 @@ def is_hidden(replica: RangeReplica, segment: Segment) -> bool:
     )
 
 
-class ReplicaFront:
+class SegmentDeleter:
     """Deletes one replica's old segments. If a removal fails, it and the later ones wait for the next drop or
     restart.
     """
@@ -153,4 +153,4 @@ class ReplicaFront:
 
     def _notify_idle(self) -> None:
         waiting, self._waiting = self._waiting, []
-        tell_all(self._scheduler, waiting, None)
+        notify_all_callbacks(self._scheduler, waiting, None)

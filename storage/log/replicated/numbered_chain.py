@@ -46,7 +46,7 @@ from storage.segment.format import (
     ROLL_FLAG,
     Numbered,
     checkpoint_name,
-    encode_bare,
+    encode_control_entry,
     pack_crc,
     pack_entry_body,
 )
@@ -279,7 +279,9 @@ class NumberedChain(SequencedRange):
                 timestamp = content.header.max_timestamp
             else:
                 flag = FLAG_OF[entry.kind] if content is None else ROLL_FLAG
-                buffers.append(encode_bare(flag, entry.payload, entry.term, claim, segment.salt, position))
+                buffers.append(
+                    encode_control_entry(flag, entry.payload, entry.term, claim, segment.salt, position)
+                )
             record.index = numbering.add(position, entry.term)
             if entry.kind == MEMBERSHIP:
                 numbering.members.append((entry.index, entry.payload))
@@ -363,8 +365,8 @@ class NumberedChain(SequencedRange):
             record = self._uncommitted.pop()
             if record.roll is not None:
                 self._drop_child(record.roll)
-            record.take_back()
-            self._taken_back(record)
+            record.roll_back()
+            self._entry_rolled_back(record)
             cut_at = record.position
         segment = self._active
         _numbering(segment).truncate(index)
@@ -375,7 +377,7 @@ class NumberedChain(SequencedRange):
         self._log_lsn += 1
 
     @abstractmethod
-    def _taken_back(self, record: Uncommitted) -> None:
+    def _entry_rolled_back(self, record: Uncommitted) -> None:
         """Called for each entry that was rolled back."""
 
     def _drop_child(self, rolled: Rolled) -> None:

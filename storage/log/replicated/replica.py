@@ -25,12 +25,12 @@ from collections.abc import Callable, Sequence
 from msgspec.structs import replace
 from typing_extensions import Buffer
 
-from storage.io.flusher import Outcome, tell_all
+from storage.io.flusher import Outcome, notify_all_callbacks
 from storage.log.partition import PartitionLog
 from storage.log.replicated.lost_positions import LostPositions
 from storage.log.replicated.numbered_chain import NumberedChain
 from storage.log.replicated.uncommitted import Rolled, Uncommitted, revocable
-from storage.segment.format import ENTRY_HEADER_BYTES, bare_size
+from storage.segment.format import ENTRY_HEADER_BYTES, control_entry_size
 from storage.segment.layout import Appended, TransactionalBatch
 from storage.segment.numbering import NORMAL, EntryLike
 from storage.segment.payloads import BadPayload, Batch, Roll, decode, encode_batch, encode_roll
@@ -38,7 +38,7 @@ from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import BatchHeader
 
 Propose = Callable[[Sequence[bytes]], int]
-"""Proposes payloads to the Raft group, together and in order, and returns the first index. Raises `NotTaken`."""
+"""Proposes payloads to the Raft group, together and in order. Returns the first index. Raises `ProposalRejected`."""
 
 Barrier = Callable[[Outcome], None]
 """Calls back when everything proposed so far is written on a majority, or with an error if this node stops leading."""
@@ -48,7 +48,7 @@ _PRODUCER_ID_AT = 43 - 16
 _PRODUCER = struct.Struct(">qh")
 
 
-class NotTaken(Exception):
+class ProposalRejected(Exception):
     """Raft rejected a proposal, because this node is not the leader of that term or its backlog is full."""
 
 
@@ -113,11 +113,11 @@ class RangeReplica(NumberedChain):
         self._term = max(term, self._term)
 
     def hold(self) -> None:
-        """Propose the queued batches and reject further appends until `go_on` or the end of this leadership."""
+        """Propose the queued batches and reject further appends until `resume` or the end of this leadership."""
         self._write_out()
         self.is_held = self._propose is not None
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Accept appends again after `hold`."""
         self.is_held = False
         self._roll_if_due()
@@ -193,16 +193,16 @@ class RangeReplica(NumberedChain):
                 records.append(record)
                 payloads.append(record.payload)
         records[-1].lsn = self._proposed_lsn = self._appended_lsn
-        self._hand_over(records, payloads)
+        self._submit(records, payloads)
         if self._waiting_replicated:
             self._start_barrier(self._appended_lsn)
 
-    def _hand_over(self, records: list[Uncommitted], payloads: list[bytes]) -> None:
+    def _submit(self, records: list[Uncommitted], payloads: list[bytes]) -> None:
         assert self._propose is not None
         self._pending.extend(records)
         try:
             first = self._propose(payloads)
-        except NotTaken:
+        except ProposalRejected:
             for _ in records:
                 self._roll_back_last()
             self._fail_lost_waiters()
@@ -239,7 +239,7 @@ class RangeReplica(NumberedChain):
         callbacks, self._waiting_replicated = self._waiting_replicated, []
 
         def done(error: Exception | None) -> None:
-            tell_all(self._scheduler, callbacks, None if error is None else self._not_leading())
+            notify_all_callbacks(self._scheduler, callbacks, None if error is None else self._not_leading())
 
         if proposed_lsn in self._lost:
             self._scheduler.call_soon(done, self._not_leading())
@@ -309,13 +309,13 @@ class RangeReplica(NumberedChain):
         if self._propose is None:
             return False
         roll = Roll(self._hooks.allocate_segment_id(), self._scheduler.now_ms(), retires)
-        record = Uncommitted(None, 0, 0, bare_size(encode_roll(roll)))
+        record = Uncommitted(None, 0, 0, control_entry_size(encode_roll(roll)))
         record.payload = encode_roll(roll)
         record.roll = Rolled(*self._footer_state())
         self._queued_bytes += record.size
         self._count(record)
         self._roll_is_under_way = roll
-        self._hand_over([record], [record.payload])
+        self._submit([record], [record.payload])
         return True
 
     def _count(self, record: Uncommitted) -> None:
@@ -383,12 +383,12 @@ class RangeReplica(NumberedChain):
             self._roll_back_pending()
             self._fail_lost_waiters()
         if entry.kind != NORMAL:
-            record = Uncommitted(None, 0, 0, bare_size(entry.payload))
+            record = Uncommitted(None, 0, 0, control_entry_size(entry.payload))
             self._count(record)
             return record, None
         content = decode(entry.payload, entry.term)
         if isinstance(content, Roll):
-            record = Uncommitted(None, 0, 0, bare_size(entry.payload))
+            record = Uncommitted(None, 0, 0, control_entry_size(entry.payload))
             record.roll = Rolled(*self._footer_state())
         else:
             record = self._follow(content)
@@ -427,10 +427,10 @@ class RangeReplica(NumberedChain):
         self._queued_bytes -= record.size
         if record.roll is not None:
             self._roll_is_under_way = None
-        record.take_back()
-        self._taken_back(record)
+        record.roll_back()
+        self._entry_rolled_back(record)
 
-    def _taken_back(self, record: Uncommitted) -> None:
+    def _entry_rolled_back(self, record: Uncommitted) -> None:
         self._lost.add(record.after, self._appended_lsn)
 
     def _fail_lost_waiters(self) -> None:
@@ -471,7 +471,7 @@ class RangeReplica(NumberedChain):
             lsn = self._committed_lsn
             reached = [callback for wanted, callback in self._waiting if wanted <= lsn]
             self._waiting = [waiter for waiter in self._waiting if waiter[0] > lsn]
-            tell_all(self._scheduler, reached, None)
+            notify_all_callbacks(self._scheduler, reached, None)
 
     # Shutdown.
 

@@ -1,6 +1,6 @@
 """Undo records for the uncommitted entries of a replicated range.
 
-Calling `take_back` from the newest entry backwards restores offsets, indexes, leader epochs and producer state
+Calling `roll_back` from the newest entry backwards restores offsets, indexes, leader epochs and producer state
 exactly. Calling `commit` on the oldest drops its undo state and advances the high watermark.
 """
 
@@ -74,7 +74,7 @@ class Uncommitted:
             index.mark_transactional(self.base_offset, self.end_offset)
         self.undo = (began_run, len(index.epochs) > terms, *before)
 
-    def take_back(self) -> None:
+    def roll_back(self) -> None:
         """Roll back this entry, which must be the newest of its partition and of its file."""
         log = self.log
         if log is None:
@@ -86,10 +86,10 @@ class Uncommitted:
         if segment is None:
             return
         index = segment.indexes[log.partition]
-        index.take_back(self.base_offset, self.size, self.undo)
+        index.roll_back(self.base_offset, self.size, self.undo)
         segment.runs -= self.undo[0]
         if not index.runs:
-            log.take_back_index()
+            log.roll_back_index()
             del segment.indexes[log.partition]
 
     def commit(self) -> None:

@@ -71,17 +71,17 @@ def recorded(one, *, epoch, **more):
     return view
 
 
-def taken_over(view, *, goes_on=False):
-    return take_over(view, lambda name, index: None, lambda: 99, 0, nothing_lost=goes_on)
+def taken_over(view, *, continues=False):
+    return take_over(view, lambda name, index: None, lambda: 99, 0, nothing_lost=continues)
 
 
 @pytest.mark.parametrize("epoch", [3, 4], ids=["its own", "kept"])
-@pytest.mark.parametrize("goes_on", [False, True], ids=["after a loss", "nothing lost"])
-def test_new_coordinator_resumes_an_open_durable_transaction(epoch, goes_on):
+@pytest.mark.parametrize("continues", [False, True], ids=["after a loss", "nothing lost"])
+def test_new_coordinator_resumes_an_open_durable_transaction(epoch, continues):
     one = transaction(terms={(20, "t", 0): 4})
     view = recorded(one, epoch=epoch)
     view.put(keys.txn_op(one.key, 0), offsets_op("g", {("t", 0): PendingOffset(7, -1, "")}))
-    found = taken_over(view, goes_on=goes_on)
+    found = taken_over(view, continues=continues)
     assert [each.key for each in found.open] == [one.key]
     assert found.ids["y"].open is found.open[0]
     assert found.open[0].terms == one.terms
@@ -92,9 +92,9 @@ def test_new_coordinator_resumes_an_open_durable_transaction(epoch, goes_on):
 
 def test_ordinary_transaction_continues_only_if_nothing_was_lost():
     one = transaction(durable=False)
-    assert taken_over(recorded(one, epoch=3), goes_on=True).open
-    for view, goes_on in ((recorded(one, epoch=3), False), (recorded(one, epoch=4), True)):
-        found = taken_over(view, goes_on=goes_on)
+    assert taken_over(recorded(one, epoch=3), continues=True).open
+    for view, continues in ((recorded(one, epoch=3), False), (recorded(one, epoch=4), True)):
+        found = taken_over(view, continues=continues)
         assert not found.open
         assert [each.key for each in found.aborted] == [one.key]
         assert Put(keys.txn(one.key), found.aborted[0].header(State.ABORTED)) in found.ops
@@ -114,15 +114,15 @@ def test_open_transaction_resumes_while_its_predecessor_is_preparing():
     assert found.open[0].key == second.key
 
 
-@pytest.mark.parametrize(("attempt", "goes_on"), [("a", True), ("b", False)])
-def test_member_resumes_only_in_the_current_attempt_of_its_multi_producer_transaction(attempt, goes_on):
+@pytest.mark.parametrize(("attempt", "continues"), [("a", True), ("b", False)])
+def test_member_resumes_only_in_the_current_attempt_of_its_multi_producer_transaction(attempt, continues):
     one = transaction(membership=Membership("s", 1, attempt))
     view = recorded(one, epoch=3)
     group = MultiProducerTransaction("s", 1, "a", 1, NEVER_MS)
     assert group.state is GroupState.OPEN
     view.put(keys.txn_group("s", 1), group.record())
     view.records[keys.txn_group("s", 1)].version = 1
-    assert bool(taken_over(view).open) is goes_on
+    assert bool(taken_over(view).open) is continues
 
 
 # Requests from the coordinator to range leaders.
@@ -155,7 +155,7 @@ def test_durable_commit_accepts_a_new_range_leader_with_one_request():
     assert request == CloseRequest(one.key, 20, {0: 4}, True, False)
     done(CloseResponse(9, 9, [], None))
     assert ended == [None]
-    coordinator.when_standing(one, ended.append)
+    coordinator.when_writes_durable(one, ended.append)
     assert ended == [None, None]
 
 

@@ -58,7 +58,7 @@ class Nemesis:
         """End all faults: repair clocks, disks and networks, and restart brokers that had disk errors."""
         for machine in self.world.machines:
             machine.process.fuse = 0
-            machine.process.go_on()
+            machine.process.resume()
             machine.jump_clock(-machine.wall_offset_ms)
             if machine.disk.heal():
                 machine.die("power")
@@ -145,7 +145,7 @@ class Nemesis:
         process.stand_still()
         await self.process.sleep(for_ms)
         requests_first = self.random.random() < 0.5
-        process.go_on(lambda timer: requests_first and is_delivery(timer))
+        process.resume(lambda timer: requests_first and is_delivery(timer))
 
     async def _busy(self, machine: Machine, for_ms: float) -> None:
         """Make event-loop iterations slow, so that many events arrive in the same iteration."""
@@ -154,7 +154,7 @@ class Nemesis:
         while loop.now_ms < until_ms and process.missed is None:
             process.stand_still()
             await self.process.sleep(self.random.uniform(1, 30))
-            process.go_on()
+            process.resume()
             await self.process.sleep(0.01)
 
     async def _hand_over(self, machine: ClusterMachine) -> None:

@@ -122,7 +122,7 @@ class Process:
         if self.missed is None:
             self.missed = []
 
-    def go_on(self, first: Callable[[Timer], bool] = lambda _: False) -> None:
+    def resume(self, first: Callable[[Timer], bool] = lambda _: False) -> None:
         """Resume and fire all missed timers, starting with those that `first` selects."""
         missed, self.missed = self.missed or [], None
         for timer in sorted(missed, key=first, reverse=True):

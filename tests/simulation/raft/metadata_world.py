@@ -86,7 +86,7 @@ class Process:
         if self._held is None:
             self._held = []
 
-    def go_on(self):
+    def resume(self):
         held, self._held = self._held, None
         for callback, args in held or ():
             self.call_soon(callback, *args)
@@ -377,7 +377,7 @@ class World:
         elif draw < 0.66 and name in self.nodes:
             process = self.nodes[name].process
             process.pause()
-            self.scheduler.call_later(rng.random() * 250, process.go_on)
+            self.scheduler.call_later(rng.random() * 250, process.resume)
         elif draw < 0.72 and name in self.nodes:
             self.nodes[name].disk.slowness = rng.choice((0.5, 2, 20))
         else:
@@ -411,7 +411,7 @@ class World:
         self.delay_ms = 3.0
         for name in self.names:
             self.start(name)
-            self.nodes[name].process.go_on()
+            self.nodes[name].process.resume()
             self.nodes[name].disk.slowness = 2.0
         for _ in range(200):
             self.run(20)

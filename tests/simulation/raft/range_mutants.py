@@ -17,7 +17,7 @@ from broker.replicas.raft.range_fetch import SegmentFetch
 from broker.replicas.raft.range_restore import RangeRestore
 from raftish.core.log import RaftLog
 from storage.log.replicated import install_snapshot, log_start
-from storage.log.replicated.log_start import ReplicaFront
+from storage.log.replicated.log_start import SegmentDeleter
 from storage.log.replicated.numbered_chain import NumberedChain
 from storage.log.replicated.replica import RangeReplica
 from storage.log.replicated.uncommitted import Uncommitted
@@ -70,12 +70,12 @@ MUTANTS = [
     ),
     Mutant(
         "a truncation does not put producers back",
-        ((Uncommitted, "take_back", "revocable(log).revoke()", "revocable(log).replaced.pop()"),),
+        ((Uncommitted, "roll_back", "revocable(log).revoke()", "revocable(log).replaced.pop()"),),
         5,
     ),
     Mutant(
         "a truncation does not put offsets back",
-        ((Uncommitted, "take_back", "log.end_offset = self.base_offset", "pass"),),
+        ((Uncommitted, "roll_back", "log.end_offset = self.base_offset", "pass"),),
         5,
     ),
     Mutant(
@@ -83,8 +83,8 @@ MUTANTS = [
         (
             (
                 Uncommitted,
-                "take_back",
-                "index.take_back(self.base_offset, self.size, self.undo)",
+                "roll_back",
+                "index.roll_back(self.base_offset, self.size, self.undo)",
                 "index.end_offset = self.base_offset",
             ),
         ),
@@ -111,7 +111,7 @@ MUTANTS = [
         "who waits is answered though the entry was truncated",
         (
             (RangeReplica, "stop_leading", "self._refuse_waiting(self._not_leading())", "pass"),
-            (RangeReplica, "_taken_back", "self._lost.add(record.after, self._appended_lsn)", "pass"),
+            (RangeReplica, "_entry_rolled_back", "self._lost.add(record.after, self._appended_lsn)", "pass"),
         ),
         15,
     ),
@@ -223,7 +223,7 @@ MUTANTS = [
         "the removals of the begin are not made durable one after the other",
         (
             (
-                ReplicaFront,
+                SegmentDeleter,
                 "_removed",
                 "self._disk.start_flush_dir(self._replica.directory, self._flushed)",
                 "self._scheduler.call_soon(self._flushed, None)",

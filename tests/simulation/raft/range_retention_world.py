@@ -15,7 +15,7 @@ from raftish.core.entries import Entry
 from raftish.core.messages import PeerPayload
 from raftish.tasks import TaskScope
 from storage.log.replicated.install_snapshot import is_taking_over
-from storage.log.replicated.log_start import ReplicaFront
+from storage.log.replicated.log_start import SegmentDeleter
 from storage.recovery.check import check_directory
 from storage.segment.numbering import NORMAL
 from storage.segment.payloads import Batch, decode
@@ -56,7 +56,7 @@ class RetentionWorld(World):
         for partition, start in enumerate(self.starts):
             log = replica.partition(partition)
             log.advance_log_start(min(start, log.high_watermark))
-        self.counts["dropped"] += len(node.front.drop())
+        self.counts["dropped"] += len(node.deleter.drop())
         base = replica.first_index - 1
         if base > node.device.base:
             node.device.compact(base)
@@ -64,7 +64,7 @@ class RetentionWorld(World):
     # Nodes.
 
     def range_group(self, node, replica):
-        node.front = ReplicaFront(node.disk, node.clock, replica)
+        node.deleter = SegmentDeleter(node.disk, node.clock, replica)
         node.restore = None
         node.rpc = endpoint(node.name, node.clock, partial(self._transmit, node.name))
         SegmentSource(lambda group: node.replica, node.rpc, node.clock.monotonic_ms, chunk_bytes=CHUNK_BYTES)
@@ -81,7 +81,7 @@ class RetentionWorld(World):
             if self.faulty and self.rng.random() < 0.4:
                 self.later(self.rng.random() * 20, self._cut_shortly, node)
             replica._drop_child = self._counted(replica._drop_child)
-            node.front = ReplicaFront(node.disk, node.clock, replica)
+            node.deleter = SegmentDeleter(node.disk, node.clock, replica)
             for output in node.device.pending:
                 # Hard states may still be unflushed, but the whole log was durable.
                 output.truncate_from, output.entries = None, ()
@@ -102,7 +102,7 @@ class RetentionWorld(World):
         node.restore = RangeRestore(
             GROUP,
             node.replica,
-            node.front,
+            node.deleter,
             node.disk,
             node.clock,
             node.rpc,
@@ -188,7 +188,7 @@ class RetentionWorld(World):
 
     def check_against_files(self, node):
         is_moving = node.restore is not None and node.restore.step is Step.SWITCHING
-        if node.front.is_idle and not is_moving:
+        if node.deleter.is_idle and not is_moving:
             super().check_against_files(node)
 
     def _fault(self):

@@ -10,7 +10,7 @@ from tests.simulation.detection import must_be_found
 from tests.simulation.raft.metadata_mutants import MUTANTS
 from tests.simulation.raft.metadata_world import World
 from tests.support.campaigns import campaign_size
-from tests.support.coverage import untraced
+from tests.support.coverage import without_tracing
 
 CHUNK = 20
 FAULTS_MS = 700
@@ -20,7 +20,7 @@ def chunks(first, seeds, soak):
     return range(first, first + campaign_size("SEALOG_METADATA_SEEDS", seeds, soak=soak), CHUNK)
 
 
-@untraced()
+@without_tracing()
 def live_through_faults(seed, voters):
     world = World(seed, voters)
     world.live_through(FAULTS_MS)

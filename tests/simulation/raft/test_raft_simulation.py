@@ -10,7 +10,7 @@ from tests.simulation.detection import must_be_found
 from tests.simulation.raft.mutants import FAULTS, MUTANTS, POWER, STALE
 from tests.simulation.raft.world import CONFIG, World
 from tests.support.campaigns import campaign_size
-from tests.support.coverage import untraced
+from tests.support.coverage import without_tracing
 
 CHUNK = 100
 FAULTS_MS = 1500
@@ -21,21 +21,21 @@ def chunks(seeds, soak):
     return range(0, campaign_size("SEALOG_RAFT_SEEDS", seeds, soak=soak), CHUNK)
 
 
-@untraced()
+@without_tracing()
 def live_through_faults(seed, voters):
     world = World(seed, voters)
     world.live_through(FAULTS_MS)
     return world.checker
 
 
-@untraced()
+@without_tracing()
 def live_with_stale_leaders(seed):
     world = World(seed, 3, spare=0, jitter=0.05)
     world.live_with_stale_leaders(STALE_MS)
     return world.checker
 
 
-@untraced()
+@without_tracing()
 def live_with_power_cuts(seed):
     world = World(seed, 3, spare=0, config=replace(CONFIG, suspect_timeouts=1))
     world.live_with_power_cuts(FAULTS_MS)

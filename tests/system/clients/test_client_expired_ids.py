@@ -54,7 +54,7 @@ def test_an_expired_id(opened: Opened, server: BrokerProcess, unique: Unique) ->
         transaction(producer, {partition: [b"one"]})
         eventually(lambda: transactional_id not in known(), "its expiry")
 
-    def go_on() -> None:
+    def make_progress() -> None:
         producer.begin()
         send_all(producer, partition, [b"lost"])
         producer.flush()
@@ -62,10 +62,10 @@ def test_an_expired_id(opened: Opened, server: BrokerProcess, unique: Unique) ->
 
     def abort_and_go_on() -> None:
         producer.abort()
-        go_on()
+        make_progress()
 
     with pytest.raises(Exception):  # noqa: B017 - each client has its own
-        go_on()
+        make_progress()
     began = time.monotonic()
     with pytest.raises(Exception):  # noqa: B017 - the end of this producer
         abort_and_go_on()

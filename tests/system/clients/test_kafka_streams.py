@@ -117,7 +117,7 @@ class Stream:
             app.pause()
             if self.open_transactions() and not self.offsets_are_pending():
                 return
-            app.go_on()
+            app.resume()
 
     def offsets_are_pending(self) -> bool:
         with RawKafka(self.server.address) as raw:
@@ -226,7 +226,7 @@ def test_an_instance_that_wakes_up_after_its_tasks_were_given_away_adds_nothing(
             eventually(taken_over, "another owner of the tasks")
             stream.write(300)
             assert stream.open_transactions()
-            first.go_on()
+            first.resume()
             stream.write(300)
             stream.read_all(second)
             first.check_alive()

@@ -39,7 +39,7 @@ class Load(threading.Thread):
         else:
             self.errors.append(error)
 
-    def goes_on(self, brokers, count=10):
+    def wait_for_progress(self, brokers, count=10):
         before = len(self.delivered)
         until(lambda: len(self.delivered) > before + count, f"no work goes on\n{brokers.logs()}")
 
@@ -91,12 +91,12 @@ def test_three_nodes_become_five_and_two_of_the_first_go_under_load(tmp_path):
         make_topic(brokers, "work")
         load = Load(brokers.bootstrap)
         load.start()
-        load.goes_on(brokers)
+        load.wait_for_progress(brokers)
         # The fourth node's --peers lists only one existing node, and the fifth's lists all.
         assert come_in(brokers, [0]) == 3
         assert come_in(brokers, [0, 1, 2, 3]) == 4
         assert members(brokers, 4) == ({0, 1, 2, 3, 4}, set())
-        load.goes_on(brokers)
+        load.wait_for_progress(brokers)
 
         leader = brokers.leader()
         gone = [leader, next(node for node in (0, 1, 2) if node != leader)]
@@ -108,13 +108,13 @@ def test_three_nodes_become_five_and_two_of_the_first_go_under_load(tmp_path):
             assert brokers.ended(node) == 1
             assert "was removed from its cluster" in brokers.log(node)
             assert (tmp_path / str(node) / REMOVED).exists()
-            load.goes_on(brokers)
+            load.wait_for_progress(brokers)
         assert members(brokers, stays) == ({stays, 3, 4}, set())
 
         # The membership in the log takes precedence over the --peers option.
         for node in (stays, 3, 4):
             assert brokers.terminate(node) == 0
-            load.goes_on(brokers, 3)
+            load.wait_for_progress(brokers, 3)
             brokers.launch(node)
             until(
                 lambda: (seen := status(brokers, stays)) and not any(one.away for one in seen.nodes),
@@ -124,7 +124,7 @@ def test_three_nodes_become_five_and_two_of_the_first_go_under_load(tmp_path):
         brokers.launch(gone[0])
         assert brokers.ended(gone[0]) == 1
         brokers.kill(stays)
-        load.goes_on(brokers)
+        load.wait_for_progress(brokers)
         load.stop()
         values = read_all(brokers.bootstrap, "work")
         assert [value for value in values if value in set(load.delivered)] == load.delivered

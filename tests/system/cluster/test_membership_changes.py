@@ -42,7 +42,7 @@ class Load(threading.Thread):
         else:
             self.errors.append(error)
 
-    def goes_on(self, brokers, count=10):
+    def wait_for_progress(self, brokers, count=10):
         before = len(self.acked)
         until(lambda: len(self.acked) > before + count, f"no work goes on\n{brokers.logs()}")
 
@@ -77,7 +77,7 @@ def through_changes(folder):
         until(lambda: is_created(admin), f"no topic\n{brokers.logs()}")
         load = Load(brokers.bootstrap)
         load.start()
-        load.goes_on(brokers, 200)
+        load.wait_for_progress(brokers, 200)
         # A new node joins and receives replicas.
         node = brokers.newcomer([0])
         brokers.launch(node)
@@ -85,10 +85,10 @@ def through_changes(folder):
         assert added.exit_code == 0, f"{added.output}\n{brokers.logs()}"
         assert f"node {node} has joined" in added.output
         until(lambda: held(brokers, 0, node) == 2, f"it gets no replicas\n{brokers.logs()}")
-        load.goes_on(brokers)
+        load.wait_for_progress(brokers)
         # After a kill it keeps its replicas and finds all nodes, although its --peers lists only one.
         brokers.kill(node)
-        load.goes_on(brokers)
+        load.wait_for_progress(brokers)
         brokers.launch(node)
         until(
             lambda: (seen := status(brokers, 0)) and not any(one.away for one in seen.nodes),
@@ -108,7 +108,7 @@ def through_changes(folder):
             lambda: [held(brokers, 1, one) for one in (1, 2, node)] == [3, 3, 3],
             f"the others do not have all\n{brokers.logs()}",
         )
-        load.goes_on(brokers)
+        load.wait_for_progress(brokers)
         # A removed node's id cannot be reused.
         again = command(brokers, 1, "add", "0", "--peer", brokers.places[0], "--no-wait")
         assert again.exit_code != 0

@@ -51,7 +51,7 @@ class Transactions(threading.Thread):
         except KafkaException:
             pass  # the producer's nodes are gone
 
-    def goes_on(self, brokers, count=20):
+    def wait_for_progress(self, brokers, count=20):
         before = len(self.committed)
         until(lambda: len(self.committed) > before + count, f"no work goes on\n{brokers.logs()}")
 
@@ -121,7 +121,7 @@ def through_recovery(folder):
         until(lambda: is_created(admin), f"no topic\n{brokers.logs()}")
         load = Transactions(brokers.bootstrap, "before")
         load.start()
-        load.goes_on(brokers)
+        load.wait_for_progress(brokers)
         kept = [("before", number) for number in list(load.committed)]
         # Wait until the third node has them too.
         until(
@@ -164,7 +164,7 @@ def through_recovery(folder):
         brokers.launch(left)
         after = Transactions(brokers.bootstrap, "after")
         after.start()
-        after.goes_on(brokers)
+        after.wait_for_progress(brokers)
         assert "recovered without a majority" in brokers.log(left)
         judge(brokers, kept)
         # A lost node that returns learns that it was removed.
@@ -188,7 +188,7 @@ def through_recovery(folder):
             lambda: [held(brokers, left, one) for one in (left, 3, 4)] == [3, 3, 3],
             f"the new ones do not have all\n{brokers.logs()}",
         )
-        after.goes_on(brokers)
+        after.wait_for_progress(brokers)
         after.stopping = True
         after.join(2 * PATIENCE_S)
         kept += [("after", number) for number in after.committed]

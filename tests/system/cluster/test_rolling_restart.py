@@ -75,7 +75,7 @@ def rolling(folder):
         for load in loads:
             load.start()
 
-        def go_on():
+        def make_progress():
             """Wait until every producer has completed more transactions."""
             before = {load: load.count for load in loads}
             deadline = time.monotonic() + TIMEOUT_S
@@ -92,13 +92,13 @@ def rolling(folder):
             found = status(brokers, 0)
             return found and not found.plan[1:] and not any(node.away for node in found.nodes)
 
-        go_on()
+        make_progress()
         for node in brokers.nodes:
             assert brokers.terminate(node) == 0
-            go_on()
+            make_progress()
             brokers.launch(node)
             until(whole, f"node {node} does not come back, or leaders are not spread")
-            go_on()
+            make_progress()
         for load in loads:
             load.stopping = True
         for load in loads:

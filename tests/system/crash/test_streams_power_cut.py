@@ -41,6 +41,6 @@ def test_counts_are_exact_over_power_cuts(machine: PoweredMachine, stream: Strea
             stream.read_more(100, app)
             stream.pause_in_a_transaction(app)
             cut_power(machine)
-            app.go_on()
+            app.resume()
             stream.write(500)
             stream.read_all(app)

@@ -10,7 +10,7 @@ from storage.cleanup.compaction_rewrite import rewrite
 from storage.cleanup.planner import NEVER_CLEANED
 from storage.cleanup.replica_compaction import Generations, ReplicaCompaction
 from storage.log.replicated.compacted_names import Compacted
-from storage.log.replicated.log_start import ReplicaFront
+from storage.log.replicated.log_start import SegmentDeleter
 from storage.log.replicated.replica import RangeReplica
 from storage.segment.cache import SegmentCache
 from storage.segment.numbering import NORMAL, Entry
@@ -43,8 +43,8 @@ class KeyedChain(Chain):
         self.compaction = self.compaction_of()
 
     def compaction_of(self) -> ReplicaCompaction:
-        self.front = ReplicaFront(self.disk, self.scheduler, self.replica)
-        return ReplicaCompaction(self.disk, self.scheduler, self.replica, self.front, SegmentCache())
+        self.deleter = SegmentDeleter(self.disk, self.scheduler, self.replica)
+        return ReplicaCompaction(self.disk, self.scheduler, self.replica, self.deleter, SegmentCache())
 
     def term(self) -> int:
         return 1 + (self.replica.last_index // 4 if self.terms else 0)
@@ -167,8 +167,8 @@ class KeyedRange:
         self.disk = disk
         self.scheduler = scheduler
         self.replica = replica
-        self.front = ReplicaFront(disk, scheduler, replica)
-        self.compaction = ReplicaCompaction(disk, scheduler, replica, self.front, SegmentCache())
+        self.deleter = SegmentDeleter(disk, scheduler, replica)
+        self.compaction = ReplicaCompaction(disk, scheduler, replica, self.deleter, SegmentCache())
 
     def put(self, partition: int, key: bytes, value: bytes | None, term: int = 3) -> None:
         log = self.replica.partition(partition)

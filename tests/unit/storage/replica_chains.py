@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from storage.log.replicated.install_snapshot import ChainAside
+from storage.log.replicated.install_snapshot import SnapshotStaging
 from storage.log.replicated.replica import RangeReplica
 from storage.segment.numbering import NOOP, NORMAL, Entry
 from storage.segment.payloads import Roll, encode_roll
@@ -66,7 +66,7 @@ def content(replica: RangeReplica) -> list[Entry]:
     return found
 
 
-def copy_sealed(source: RangeReplica, aside: ChainAside, disk: SimDisk) -> None:
+def copy_sealed(source: RangeReplica, aside: SnapshotStaging, disk: SimDisk) -> None:
     """Copy, verify and flush all sealed segments."""
     for segment in source.segments:
         if segment.state == "SEALED":
@@ -79,8 +79,8 @@ def copy_sealed(source: RangeReplica, aside: ChainAside, disk: SimDisk) -> None:
                 pass
 
 
-def aside_of(disk: SimDisk) -> ChainAside:
-    return ChainAside(disk, FOLDER, TOPIC, 0, PARTITIONS - 1)
+def aside_of(disk: SimDisk) -> SnapshotStaging:
+    return SnapshotStaging(disk, FOLDER, TOPIC, 0, PARTITIONS - 1)
 
 
 def noop(replica: RangeReplica, term: int) -> Any:

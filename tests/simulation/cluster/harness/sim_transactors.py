@@ -538,7 +538,7 @@ def live_through_single_failures(seed, transactions=40):
     cluster.create_topic("t", 6)
     transactors = [Transactor(cluster, f"x{n}", "t", PARTITIONS, 1 + n % 2) for n in range(4)]
     pace = rng.uniform(2.0, 3.2)
-    goes_on = True
+    running = True
     groups = list(next(iter(cluster.members.values())).topics.ranges)
     terms = {}
     power_cuts = []
@@ -557,7 +557,7 @@ def live_through_single_failures(seed, transactions=40):
         }
 
     def event():
-        if not goes_on:
+        if not running:
             return
         terms.update(leaderships())
         what = rng.random()
@@ -583,7 +583,7 @@ def live_through_single_failures(seed, transactions=40):
 
     cluster.scheduler.call_later(200, event)
     under_way = take_turns(rng, transactors, transactions)
-    goes_on = False
+    running = False
     cluster.run_until(lambda: not cluster.stopping)
     cluster.start_stopped()
     for steps in under_way.values():

@@ -214,10 +214,10 @@ class TwoPhaseTransactor(Transactor):
 def all_at_once(cluster):
     """Restart all nodes with a power cut at random times. Return a function that stops this."""
     rng = random.Random(cluster.rng.random())
-    goes_on = True
+    running = True
 
     def cut():
-        if not goes_on:
+        if not running:
             return
         for node in list(cluster.members):
             cluster.cut_power(node)
@@ -225,8 +225,8 @@ def all_at_once(cluster):
         cluster.scheduler.call_later(int(10 ** rng.uniform(2.5, 4)), cut)
 
     def end():
-        nonlocal goes_on
-        goes_on = False
+        nonlocal running
+        running = False
 
     cluster.scheduler.call_later(1000, cut)
     return end

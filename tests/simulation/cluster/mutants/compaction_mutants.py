@@ -13,7 +13,7 @@ from broker.replicas.cleanup_log import ReplicaLog
 from storage.cleanup import compaction, compaction_rewrite, replica_compaction
 from storage.cleanup.replica_compaction import ReplicaCompaction
 from storage.log.replicated import ancestry, compacted_names, install_snapshot
-from storage.log.replicated.install_snapshot import ChainAside
+from storage.log.replicated.install_snapshot import SnapshotStaging
 from storage.log.replicated.numbered_chain import NumberedChain
 from storage.segment.format import HeaderBlock
 from tests.simulation.cluster.harness.sim_compaction import run, run_with_reshapes
@@ -130,7 +130,7 @@ def parts_count_twice() -> Iterator[None]:
 @contextlib.contextmanager
 def keeps_what_came_before() -> Iterator[None]:
     """A log is replaced by its leader's segments, and what came before the range is left as it was."""
-    name = ChainAside.name
+    name = SnapshotStaging.name
 
     def of_this_node(aside, done):  # type: ignore[no-untyped-def]
         disk, folder = aside._disk, aside._directory
@@ -146,7 +146,7 @@ def keeps_what_came_before() -> Iterator[None]:
             aside._ancestry, aside._packed = before, before.packed()
         name(aside, done)
 
-    with mock.patch.object(ChainAside, "name", of_this_node):
+    with mock.patch.object(SnapshotStaging, "name", of_this_node):
         yield
 
 

@@ -52,7 +52,7 @@ def forgets_parents_that_transactions_need():
 
 
 def forgets_parents_before_all_have_the_children():
-    return patch.object(succession, "is_over", lambda record, ranges, leds: record.retired)
+    return patch.object(succession, "is_over", lambda record, ranges, leader_statuses: record.retired)
 
 
 def forgets_the_outcomes_of_what_the_children_have():
@@ -75,8 +75,8 @@ def begins_in_the_first_term():
     """Leader epochs fall where a range succeeds another one."""
     succeeded = succession.succeeded
 
-    def mutant(parents, leds, now_ms):
-        retired, children = succeeded(parents, leds, now_ms)
+    def mutant(parents, leader_statuses, now_ms):
+        retired, children = succeeded(parents, leader_statuses, now_ms)
         return retired, {group: succession.replace(one, base_term=1) for group, one in children.items()}
 
     return patch.object(succession, "succeeded", mutant)

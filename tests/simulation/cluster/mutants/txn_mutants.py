@@ -161,8 +161,8 @@ def an_untraced_transaction_is_not_missed():
     """A change of coordinators takes one that left no trace, and its producer commits the rest."""
     init = Identities.__init__
 
-    def mutant(self, *args, untraced_fence_term, **kwargs):
-        init(self, *args, untraced_fence_term=1 if untraced_fence_term else None, **kwargs)
+    def mutant(self, *args, lazy_begin_fence_term, **kwargs):
+        init(self, *args, lazy_begin_fence_term=1 if lazy_begin_fence_term else None, **kwargs)
 
     return patch.object(Identities, "__init__", mutant)
 

@@ -51,7 +51,7 @@ class View:
     def confirm_leadership(self, partitions, done):
         return False
 
-    def goes_on(self, partition):
+    def tolerates_reordering(self, partition):
         return self.is_new
 
     def replicas(self, partition):

@@ -71,8 +71,8 @@ def test_split_creates_children_that_inherit_from_the_parent():
 def test_merged_range_inherits_all_parents_and_their_replication_factor():
     left = replace(PARENT, last=2, becomes=((30, 0, 5),), began=(1, 2), wanted=0)
     right = replace(PARENT, first=3, becomes=((30, 0, 5),))
-    leds = {18: LED, 17: msgspec.structs.replace(LED, leader=3, term=9, before=(5, 17))}
-    _, children = succession.succeeded({18: right, 17: left}, leds, 50)
+    leader_statuses = {18: LED, 17: msgspec.structs.replace(LED, leader=3, term=9, before=(5, 17))}
+    _, children = succession.succeeded({18: right, 17: left}, leader_statuses, 50)
     assert list(children) == [30]
     merged = children[30]
     assert (merged.parents, merged.before) == ((17, 18), (5, 16, 17))

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from storage.log.replicated import ancestry
-from storage.log.replicated.install_snapshot import ChainAside
-from storage.log.replicated.log_start import ReplicaFront
+from storage.log.replicated.install_snapshot import SnapshotStaging
+from storage.log.replicated.log_start import SegmentDeleter
 from storage.log.replicated.replica import RangeReplica
 from storage.recovery.check import check_directory
 from storage.segment.format import CorruptLog, segment_name
@@ -148,7 +148,7 @@ def test_retention_deletes_compacted_ancestor_segments() -> None:
     compact(child)
     log = child.replica.partition(0)
     log.advance_log_start(child.replica.segments[2].indexes[0].start_offset)
-    assert child.front.drop() == [1, 2]
+    assert child.deleter.drop() == [1, 2]
     child.scheduler.advance(100)
     child.put(0, b"k0", b"newer")
     child.roll()
@@ -265,11 +265,11 @@ def test_a_power_cut_while_compacted_ranges_merge_leaves_none_or_a_whole_one(kee
 # Snapshot installs.
 
 
-def aside_of(disk: SimDisk) -> ChainAside:
-    return ChainAside(disk, "c0", TOPIC, 0, 0)
+def aside_of(disk: SimDisk) -> SnapshotStaging:
+    return SnapshotStaging(disk, "c0", TOPIC, 0, 0)
 
 
-def copied(source: KeyedRange, disk: SimDisk) -> ChainAside:
+def copied(source: KeyedRange, disk: SimDisk) -> SnapshotStaging:
     aside = aside_of(disk)
     aside.listed(source.replica.ancestry.packed())
     copy_sealed(source.replica, aside, disk)
@@ -496,4 +496,4 @@ def test_ancestor_segments_are_joined_too() -> None:
     assert records(again) == before[1]
     log = again.partition(0)
     log.advance_log_start(again.segments[1].indexes[0].start_offset)
-    assert ReplicaFront(child.disk, child.scheduler, again).drop() == [4]
+    assert SegmentDeleter(child.disk, child.scheduler, again).drop() == [4]

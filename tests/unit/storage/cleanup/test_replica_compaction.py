@@ -169,7 +169,7 @@ def test_crash_during_retention_after_a_compaction_leaves_no_gap() -> None:
                 chain.replica.partition(partition).advance_log_start(end)
         chain.disk.stop_after(at)
         try:
-            assert chain.front.drop() == [1, 2, 3]
+            assert chain.deleter.drop() == [1, 2, 3]
             chain.scheduler.advance(100)
             compact(chain)
         except PowerCut:
@@ -190,15 +190,15 @@ def test_nothing_is_dropped_while_files_are_being_replaced() -> None:
             chain.replica.partition(partition).advance_log_start(end)
     chain.compaction.begin()
     assert not chain.compaction.may_begin
-    assert chain.front.drop() == ()
+    assert chain.deleter.drop() == ()
     idle: list[Any] = []
-    chain.front.when_idle(idle.append)
+    chain.deleter.when_idle(idle.append)
     chain.scheduler.advance(100)
     assert not idle
     chain.compaction.give_up()
     chain.scheduler.advance(10)
     assert idle == [None]
-    assert chain.front.drop() == [1, 2]
+    assert chain.deleter.drop() == [1, 2]
 
 
 def test_tombstones_stay_until_they_expire() -> None:
@@ -311,7 +311,7 @@ def test_disk_error_changes_nothing_or_fails_the_replica(what: str) -> None:
         assert isinstance(told[0], OSError)
         assert records(chain.replica) == before
         assert chain.replica.state == ("FAILED" if what == "rename" else "OPEN")
-        assert chain.front.is_idle == (what != "rename")
+        assert chain.deleter.is_idle == (what != "rename")
     if chain.replica.state == "OPEN":
         compact(chain)
         before = records(chain.replica)

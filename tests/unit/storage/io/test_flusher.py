@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from storage.io.flusher import GroupFlusher, tell_all
+from storage.io.flusher import GroupFlusher, notify_all_callbacks
 from tests.support.sim_loop import SimScheduler
 
 
@@ -23,7 +23,7 @@ class FakeOwner:
     def end_round(self) -> None:
         callbacks = self.flusher.round_done()
         self.flusher.proceed()
-        tell_all(self.scheduler, callbacks, None)
+        notify_all_callbacks(self.scheduler, callbacks, None)
 
     def waiter(self, name: str) -> Callable[[Exception | None], None]:
         def told(error: Exception | None) -> None:
@@ -111,7 +111,7 @@ def test_stop_notifies_all_waiters_and_starts_no_more_flushes() -> None:
     owner.flusher.when_durable(10, owner.waiter("a"))
     owner.flusher.when_durable(30, owner.waiter("b"))
     error = OSError("gone")
-    tell_all(owner.scheduler, owner.flusher.stop(error), error)
+    notify_all_callbacks(owner.scheduler, owner.flusher.stop(error), error)
     assert owner.told == ["a: gone", "b: gone"]
     owner.flusher.wrote(40)
     owner.flusher.when_durable(40, owner.waiter("c"))
@@ -137,6 +137,6 @@ def test_raising_callback_does_not_block_other_waiters() -> None:
         raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
-        tell_all(owner.scheduler, [owner.waiter("a"), broken, owner.waiter("b")], None)
+        notify_all_callbacks(owner.scheduler, [owner.waiter("a"), broken, owner.waiter("b")], None)
     owner.scheduler.run_ready()
     assert owner.told == ["a", "b"]

@@ -221,12 +221,12 @@ def test_failed_flush_is_reported_once(disk: RealDisk, loop: Loop, monkeypatch: 
 def test_closing_during_a_flush_keeps_the_descriptor(
     disk: RealDisk, loop: Loop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    begin, go_on = threading.Event(), threading.Event()
+    begin, proceed = threading.Event(), threading.Event()
     real = os.fdatasync
 
     def slow(fd: int) -> None:
         begin.set()
-        assert go_on.wait(5)
+        assert proceed.wait(5)
         real(fd)
 
     monkeypatch.setattr(os, "fdatasync", slow)
@@ -238,7 +238,7 @@ def test_closing_during_a_flush_keeps_the_descriptor(
     # The descriptor is still taken, so a new file cannot get it.
     other = disk.open("g", create=True)
     assert other._fd != file._fd
-    go_on.set()
+    proceed.set()
     loop.run(lambda: bool(outcomes))
     assert outcomes == [None]
     with pytest.raises(OSError, match="Bad file"):

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from storage.log.replicated.install_snapshot import is_taking_over, take_over
-from storage.log.replicated.log_start import ReplicaFront
+from storage.log.replicated.log_start import SegmentDeleter
 from storage.recovery.check import check_directory
 from storage.segment.format import CorruptLog, segment_name
 from storage.segment.layout import LogConfig
@@ -27,17 +27,17 @@ def source() -> Chain:
     return chain
 
 
-def drop_below(chain: Chain, index: int) -> ReplicaFront:
+def drop_below(chain: Chain, index: int) -> SegmentDeleter:
     """Advance the log starts past entry `index`."""
     replica = chain.replica
     for segment in replica.segments:
         if segment.numbering is not None and segment.numbering.last_index <= index:
             for partition, end in segment.end_offsets().items():
                 replica.partition(partition).advance_log_start(end)
-    front = ReplicaFront(chain.disk, chain.scheduler, replica)
-    front.drop()
+    deleter = SegmentDeleter(chain.disk, chain.scheduler, replica)
+    deleter.drop()
     chain.scheduler.advance(100)
-    return front
+    return deleter
 
 
 def reopened(disk: SimDisk) -> Any:
@@ -288,14 +288,14 @@ def test_whole_segments_below_the_log_starts_are_deleted() -> None:
     replica = chain.replica
     before = content(replica)
     ends = replica.segments[1].end_offsets()
-    front = ReplicaFront(chain.disk, chain.scheduler, replica)
-    assert front.drop() == []
+    deleter = SegmentDeleter(chain.disk, chain.scheduler, replica)
+    assert deleter.drop() == []
     replica.partition(0).advance_log_start(ends[0])
-    assert front.drop() == [], "partition 1 has records there still"
+    assert deleter.drop() == [], "partition 1 has records there still"
     replica.partition(1).advance_log_start(ends[1] - 1)
-    assert front.drop() == [1]
+    assert deleter.drop() == [1]
     replica.partition(1).advance_log_start(ends[1])
-    assert front.drop() == [2]
+    assert deleter.drop() == [2]
     assert replica.first_index == 2 * PER_SEGMENT + 1
     assert replica.term_at(2 * PER_SEGMENT) == 1
     assert replica.term_at(2 * PER_SEGMENT - 1) is None
@@ -315,8 +315,8 @@ def test_the_newest_sealed_segment_stays() -> None:
     for partition in (0, 1):
         log = chain.replica.partition(partition)
         log.advance_log_start(log.high_watermark)
-    front = ReplicaFront(chain.disk, chain.scheduler, chain.replica)
-    assert front.drop() == [1, 2]
+    deleter = SegmentDeleter(chain.disk, chain.scheduler, chain.replica)
+    assert deleter.drop() == [1, 2]
     chain.scheduler.advance(50)
     disk = chain.disk.crash(3)
     again = reopened(disk)
@@ -354,14 +354,14 @@ def test_crash_while_deleting_old_segments_leaves_no_gap() -> None:
 def test_a_file_that_cannot_be_removed_keeps_those_after_it() -> None:
     chain = Chain(4)
     chain.disk.fail("remove", segment_name(1))
-    front = drop_below(chain, 3 * PER_SEGMENT)
+    deleter = drop_below(chain, 3 * PER_SEGMENT)
     assert [chain.disk.exists(f"{FOLDER}/{segment_name(n)}") for n in (1, 2, 3)] == [True] * 3
     assert chain.replica.first_index == 3 * PER_SEGMENT + 1
     idle: list[None] = []
-    front.when_idle(idle.append)
+    deleter.when_idle(idle.append)
     chain.scheduler.run_ready()
     assert idle == [None]
-    assert front.drop() == []
+    assert deleter.drop() == []
     chain.scheduler.advance(50)
     assert [chain.disk.exists(f"{FOLDER}/{segment_name(n)}") for n in (1, 2, 3)] == [False] * 3
 

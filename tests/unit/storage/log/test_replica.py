@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from storage.log.replicated.lost_positions import LostPositions
-from storage.log.replicated.replica import NotTaken, RangeReplica
+from storage.log.replicated.replica import ProposalRejected, RangeReplica
 from storage.log.sealed import SealedSegment
 from storage.recovery.check import check_directory
 from storage.recovery.range_recovery import open_ranges
@@ -18,16 +18,16 @@ from storage.segment.cache import SegmentCache
 from storage.segment.format import (
     MEMBERS_FLAG,
     Numbered,
-    bare_size,
-    decode_bare,
+    control_entry_size,
+    decode_control_entry,
     decode_header_block,
-    encode_bare,
+    encode_control_entry,
     encode_header_block,
 )
 from storage.segment.layout import RollEvent, SegmentInfo
 from storage.segment.numbering import MEMBERSHIP, NOOP, NORMAL, PLACE_EVERY_BYTES, Entry, Numbering
 from storage.segment.payloads import BadPayload, Batch, Roll, decode, encode_roll
-from storage.segment.scan import BareEntry, Scanner
+from storage.segment.scan import ControlEntry, Scanner
 from storage.segment.segment_file import Segment
 from tests.support.campaigns import campaign_size
 from tests.support.sim_disk import SimDisk
@@ -62,7 +62,7 @@ class Rig:
 
     def propose(self, payloads: Any) -> int:
         if self.refuses:
-            raise NotTaken("not now")
+            raise ProposalRejected("not now")
         first = self.replica.last_index + 1 + len(self.taken)
         self.taken += payloads
         return first
@@ -113,14 +113,14 @@ def test_header_block_may_carry_raft_indexes() -> None:
 @pytest.mark.parametrize("size", [0, 5, 52, 53, 54, 300])
 def test_control_entries_are_read_whole_or_not_at_all(size: int) -> None:
     payload = bytes(range(256))[:size] + bytes(max(0, size - 256))
-    entry = encode_bare(MEMBERS_FLAG, payload, 3, 0, 99, 4096)
-    assert len(entry) == bare_size(payload)
-    assert decode_bare(entry[32:]) == payload
+    entry = encode_control_entry(MEMBERS_FLAG, payload, 3, 0, 99, 4096)
+    assert len(entry) == control_entry_size(payload)
+    assert decode_control_entry(entry[32:]) == payload
     for at in (33, 40, len(entry) - 1):
         damaged = bytearray(entry)
         damaged[at] ^= 0x40
-        assert decode_bare(bytes(damaged[32:])) != payload or at >= 40 + size
-    assert decode_bare(entry[32:-1]) is None
+        assert decode_control_entry(bytes(damaged[32:])) != payload or at >= 40 + size
+    assert decode_control_entry(entry[32:-1]) is None
 
 
 def test_payloads_identify_their_kind() -> None:
@@ -214,7 +214,7 @@ def test_control_entries_take_no_offsets() -> None:
     scanner = Scanner(segment.file(), segment.header, 4096, segment.end)
     assert len(list(scanner)) == 2
     scanner = Scanner(segment.file(), segment.header, 4096, segment.end)
-    assert sum(isinstance(entry, BareEntry) for entry in scanner.all()) == 3
+    assert sum(isinstance(entry, ControlEntry) for entry in scanner.all()) == 3
 
 
 def test_high_watermark_advances_on_commit_not_on_flush() -> None:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from storage.log.replicated import ancestry
-from storage.log.replicated.log_start import ReplicaFront
+from storage.log.replicated.log_start import SegmentDeleter
 from storage.log.replicated.replica import RangeReplica
 from storage.log.replicated.replica_child import NewRange, make_child
 from storage.recovery.check import check_directory
@@ -97,7 +97,7 @@ def shape(replica: RangeReplica, partition: int) -> Any:
     )
 
 
-def goes_on(replica: RangeReplica, partition: int, term: int = 3) -> None:
+def check_append_continues(replica: RangeReplica, partition: int, term: int = 3) -> None:
     end = replica.partition(partition).end_offset
     replica.write(None, [batch_entry(term, replica.last_index + 1, partition, end, producer=-1)])
     replica.commit_to(replica.last_index)
@@ -151,7 +151,7 @@ def test_children_inherit_their_parents_records_and_continue_from_there() -> Non
         assert shape(child, partition) == wanted[partition]
         assert (child.first_index, child.last_index, child.commit_index) == (1, 0, 0)
         assert child.members_known() == [(0, b"first")]
-        goes_on(child, partition)
+        check_append_continues(child, partition)
         child.close()
         again = opened(chain.disk, f"c{partition}", partition, partition, chain.scheduler)
         again.commit_to(again.last_index)
@@ -170,7 +170,7 @@ def test_merge_after_a_split_keeps_shared_segments_once() -> None:
         for n in range(PARTITIONS)
     ]
     for n, child in enumerate(children):
-        goes_on(child, n)
+        check_append_continues(child, n)
         wanted[n] = records(child, n)
         roll = Roll(child.active.segment_id + 1, 5, retires=True)
         child.write(None, [Entry(4, child.last_index + 1, NORMAL, encode_roll(roll))])
@@ -179,7 +179,7 @@ def test_merge_after_a_split_keeps_shared_segments_once() -> None:
     merged = made(chain.disk, chain.scheduler, children, "m", 0, PARTITIONS - 1, 9000)
     for n in range(PARTITIONS):
         assert records(merged, n) == wanted[n]
-        goes_on(merged, n, 5)
+        check_append_continues(merged, n, 5)
         assert states(merged.partition(n).producers) == states(children[n].partition(n).producers)
     ids = [one.segment_id for one in merged.segments]
     assert len(ids) == len(set(ids))
@@ -195,7 +195,7 @@ def test_child_inherits_only_the_partitions_of_each_parent() -> None:
     ]
     start = children[0].segments[1].indexes[0].start_offset
     children[0].partition(0).advance_log_start(start)
-    assert ReplicaFront(chain.disk, chain.scheduler, children[0]).drop() == [1]
+    assert SegmentDeleter(chain.disk, chain.scheduler, children[0]).drop() == [1]
     for child in children:
         roll = Roll(child.active.segment_id + 1, 5, retires=True)
         child.write(None, [Entry(4, child.last_index + 1, NORMAL, encode_roll(roll))])
@@ -238,7 +238,7 @@ def test_a_power_cut_while_a_child_is_made_leaves_none_or_a_whole_one(keep: str)
             child = made(disk, scheduler, [parent], CHILD, 0, 0)
         assert shape(child, 0) == wanted
         assert not any(finding.damaged for finding in check_directory(disk, CHILD))
-        goes_on(child, 0)
+        check_append_continues(child, 0)
     assert seen["none"] > 10, seen
     assert keep != "all" or seen["whole"], seen
 
@@ -275,19 +275,19 @@ def test_ancestors_go_from_the_oldest_on_and_the_last_of_a_parent_with_the_first
     log = child.partition(0)
     producers = states(log.producers)
     log.advance_log_start(log.high_watermark)
-    front = ReplicaFront(chain.disk, chain.scheduler, child)
-    assert front.drop() == [1, 2, 3]
+    deleter = SegmentDeleter(chain.disk, chain.scheduler, child)
+    assert deleter.drop() == [1, 2, 3]
     chain.scheduler.advance(100)
     child.close()
     child = opened(chain.disk, CHILD, 0, 0, chain.scheduler)
     log = child.partition(0)
     assert states(log.producers) == producers
-    goes_on(child, 0)
+    check_append_continues(child, 0)
     child.write(None, [Entry(3, 2, NORMAL, encode_roll(Roll(FIRST_OF_CHILD + 1, 5)))])
     child.commit_to(2)
     chain.scheduler.advance(500)
     log.advance_log_start(log.high_watermark)
-    assert ReplicaFront(chain.disk, chain.scheduler, child).drop() == [4]
+    assert SegmentDeleter(chain.disk, chain.scheduler, child).drop() == [4]
     chain.scheduler.advance(100)
     assert not chain.disk.exists(f"{CHILD}/{segment_name(4)}")
     child.close()

@@ -51,7 +51,7 @@ def count_changes(seed: int, *, snapshots_fail: bool = False) -> int:
     return pair.disk.changes
 
 
-def go_on(pair: Pair, seed: int) -> None:
+def apply_more_batches(pair: Pair, seed: int) -> None:
     """Check that the recovered store accepts batches and survives a clean restart."""
     rng = random.Random(seed)
     for _ in range(3):
@@ -74,7 +74,7 @@ def test_power_cut_at_every_disk_operation(part: int) -> None:
         pair.crash(at * 7 + part)
         pair.open()
         if at % 3 == 0:
-            go_on(pair, at)
+            apply_more_batches(pair, at)
 
 
 @pytest.mark.parametrize("keep", ["none", "all", "prefix", "sectors"])
@@ -102,7 +102,7 @@ def test_power_cut_with_a_log_of_several_files() -> None:
         most = max(most, len(pair.disk.list("a/meta")))
         pair.open()
         cut += any(name.startswith("a/meta/log") and name[-1] != "w" for name in pair.report.removed)
-        go_on(pair, at)
+        apply_more_batches(pair, at)
     assert most > 3
     assert cut > 0
 

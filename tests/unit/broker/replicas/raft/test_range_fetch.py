@@ -15,7 +15,7 @@ from broker.replicas.raft.range_restore import BACKOFF_MS, RangeRestore, Step
 from raftish.core.membership import Membership
 from raftish.core.messages import SnapshotRequest
 from raftish.tasks import Task
-from storage.log.replicated.log_start import ReplicaFront
+from storage.log.replicated.log_start import SegmentDeleter
 from tests.support.peer_messages import endpoint
 from tests.unit.storage.replica_chains import PER_SEGMENT, Chain, aside_of
 from tests.unit.storage.replica_model import open_one
@@ -60,10 +60,10 @@ class Transfer:
         self.task = Task(fetch.fetch_log(min_index))
         return self
 
-    def restore(self, front: ReplicaFront, reopen: Any) -> RangeRestore:
+    def restore(self, deleter: SegmentDeleter, reopen: Any) -> RangeRestore:
         mine = self.mine
         restore = RangeRestore(
-            GROUP, mine.replica, front, mine.disk, mine.scheduler, self.client, reopen=reopen
+            GROUP, mine.replica, deleter, mine.disk, mine.scheduler, self.client, reopen=reopen
         )
         self.task = Task(restore.run(SNAPSHOT))
         return restore
@@ -153,7 +153,7 @@ def test_the_fetch_goes_on_when_retention_deletes_segments_at_the_source() -> No
     replica = transfer.theirs.replica
     for partition, end in replica.segments[1].end_offsets().items():
         replica.partition(partition).advance_log_start(end)
-    assert ReplicaFront(transfer.theirs.disk, transfer.theirs.scheduler, replica).drop() == [1, 2]
+    assert SegmentDeleter(transfer.theirs.disk, transfer.theirs.scheduler, replica).drop() == [1, 2]
     transfer.theirs.scheduler.advance(50)
     transfer.run()
     assert transfer.staging.chain == [(3, 0), (4, 0)]
@@ -195,8 +195,8 @@ def test_a_failed_restore_leaves_no_files_and_backs_off() -> None:
     transfer = Transfer()
     mine = transfer.mine
     before = mine.disk.list("r")
-    front = ReplicaFront(mine.disk, mine.scheduler, mine.replica)
-    restore = transfer.restore(front, lambda: pytest.fail("the replica must not be replaced"))
+    deleter = SegmentDeleter(mine.disk, mine.scheduler, mine.replica)
+    restore = transfer.restore(deleter, lambda: pytest.fail("the replica must not be replaced"))
     transfer.until_within(1)
     assert len(mine.disk.list("r")) == len(before) + 1
     mine.scheduler.advance(GIVE_UP_MS + BACKOFF_MS - 50)
@@ -225,19 +225,19 @@ def test_retention_deletes_no_file_of_the_old_log_during_the_switch() -> None:
     mine = transfer.mine
     for partition, end in mine.replica.segments[1].end_offsets().items():
         mine.replica.partition(partition).advance_log_start(end)
-    front = ReplicaFront(mine.disk, mine.scheduler, mine.replica)
-    transfer.restore(front, lambda: open_one(mine.disk, mine.scheduler))
-    when_idle, dropped = front.when_idle, []
+    deleter = SegmentDeleter(mine.disk, mine.scheduler, mine.replica)
+    transfer.restore(deleter, lambda: open_one(mine.disk, mine.scheduler))
+    when_idle, dropped = deleter.when_idle, []
 
     def and_drop(callback: Any) -> None:
         """Retention starts between the idle notification and the task that waits for it."""
         when_idle(callback)
-        dropped.append(front.drop())
+        dropped.append(deleter.drop())
 
-    front.when_idle = and_drop  # type: ignore[method-assign]
+    deleter.when_idle = and_drop  # type: ignore[method-assign]
     replica = transfer.run()
     assert dropped == [[1, 2], []]
-    assert front.drop() == ()
+    assert deleter.drop() == ()
     assert [one.segment_id for one in replica.segments] == [1, 2, 3, 4, 5]
     assert replica.last_index == LAST
     mine.scheduler.advance(100)
