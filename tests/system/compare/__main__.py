@@ -11,7 +11,7 @@ from rich.console import Console
 from rich.progress import track
 
 from tests.support.kafka_process import KafkaProcess
-from tests.system.compare import all_cases  # noqa: F401  (it registers them)
+from tests.system.compare import suites  # noqa: F401  (registers the cases)
 from tests.system.compare.cases import CASES
 from tests.system.compare.report import Report
 from tests.system.compare.servers import Servers
@@ -32,7 +32,12 @@ CLIENT_SETTINGS = {
 
 
 @click.command()
-@click.option("-k", "wanted", default="", help="Only cases whose name has this in it (or: pytest's -k).")
+@click.option(
+    "-k",
+    "wanted",
+    default="",
+    help="Run only the cases whose name contains this text. With --clients: pytest's -k.",
+)
 @click.option("--clients", is_flag=True, help="Run the client tests against Apache Kafka instead.")
 @click.argument("rest", nargs=-1)
 def main(wanted: str, clients: bool, rest: tuple[str, ...]) -> None:
@@ -41,8 +46,7 @@ def main(wanted: str, clients: bool, rest: tuple[str, ...]) -> None:
     Exits with 1 if a difference is not listed as deliberate. Requires java and mvn.
 
     With --clients, run sealog's client tests against Apache Kafka instead. REST selects tests; further pytest
-    options follow
-    a `--`. Tests of deliberate differences are skipped and listed with their reasons.
+    options follow a `--`. Tests of deliberate differences are skipped and listed with their reasons.
     """
     with tempfile.TemporaryDirectory(prefix="sealog-compare-") as folder:
         sys.exit(_clients(Path(folder), wanted, rest) if clients else _cases(Path(folder), wanted))
@@ -51,7 +55,7 @@ def main(wanted: str, clients: bool, rest: tuple[str, ...]) -> None:
 def _cases(folder: Path, wanted: str) -> int:
     cases = [case for case in CASES if wanted in case.id]
     if not cases:
-        raise click.UsageError(f"no case has {wanted!r} in its name")
+        raise click.UsageError(f"no case name contains {wanted!r}")
     console = Console(stderr=True)
     report = Report()
     console.print("starting Apache Kafka, one sealog broker and a cluster of three ...")

@@ -15,7 +15,7 @@ def row(report: Report, api: str) -> list[str]:
     return next(line.split() for line in report.lines() if line.startswith(f"{api} "))
 
 
-def test_what_is_equal_or_different_on_purpose_is_good() -> None:
+def test_equal_responses_and_deliberate_differences_pass() -> None:
     report = Report()
     report.outcomes += [Outcome("a-v0", ASKED, [ON_PURPOSE]), Outcome("b-v0", ASKED, [])]
     assert report.is_good
@@ -24,7 +24,7 @@ def test_what_is_equal_or_different_on_purpose_is_good() -> None:
     assert list(report.lines())[-1] == "2 cases: 1 equal in every field, 1 different on purpose, 0 unexpected"
 
 
-def test_one_unexpected_difference_is_told_with_both_answers() -> None:
+def test_unexpected_difference_is_reported_with_both_responses() -> None:
     report = Report()
     report.outcomes += [Outcome("a-v0", ASKED, [ON_PURPOSE]), Outcome("b-v0", ASKED, [UNEXPECTED])]
     assert not report.is_good

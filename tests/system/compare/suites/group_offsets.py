@@ -5,9 +5,9 @@ from typing import Any
 from kio.schema.errors import ErrorCode
 
 from tests.system.compare.cases import case, served
-from tests.system.compare.cases_of_data import NO_TOPIC, UNKNOWN_TOPIC
-from tests.system.compare.cases_of_groups import commit, fetch_offsets, first_member, leave
 from tests.system.compare.side import Side
+from tests.system.compare.suites.data import NO_TOPIC, UNKNOWN_TOPIC
+from tests.system.compare.suites.groups import commit, fetch_offsets, first_member, leave
 
 
 @case(served("offset_commit"))

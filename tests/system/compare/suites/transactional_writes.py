@@ -2,8 +2,8 @@
 
 from tests.support.raw_batches import batch
 from tests.system.compare.cases import case, served
-from tests.system.compare.cases_of_transactions import end, write
 from tests.system.compare.side import Side
+from tests.system.compare.suites.transactions import end, write
 
 # -- AddOffsetsToTxn
 

@@ -4,9 +4,9 @@ from typing import Any
 
 from tests.support.raw_batches import batch
 from tests.system.compare.cases import case, served
-from tests.system.compare.cases_of_data import NO_TOPIC, UNKNOWN_TOPIC
-from tests.system.compare.cases_of_groups import commit
 from tests.system.compare.side import Side
+from tests.system.compare.suites.data import NO_TOPIC, UNKNOWN_TOPIC
+from tests.system.compare.suites.groups import commit
 
 # -- ApiVersions, Metadata
 

@@ -2,8 +2,8 @@
 
 from tests.support.raw_batches import batch
 from tests.system.compare.cases import case, served
-from tests.system.compare.cases_of_data import fetch
 from tests.system.compare.side import Side
+from tests.system.compare.suites.data import fetch
 
 
 @case(served("describe_producers"))

@@ -6,9 +6,9 @@ import lz4.frame
 
 from tests.support.raw_batches import GZIP, TIMESTAMP_MS, batch, batch_of, record
 from tests.system.compare.cases import CASES, Case, case
-from tests.system.compare.cases_of_data import list_offsets
-from tests.system.compare.cases_of_produce import produce
 from tests.system.compare.side import Side
+from tests.system.compare.suites.data import list_offsets
+from tests.system.compare.suites.produce import produce
 from wire.records.batch import (
     BATCH_HEADER_SIZE,
     COMPRESSION_LZ4,

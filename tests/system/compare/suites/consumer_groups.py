@@ -4,8 +4,8 @@ from typing import Any
 from uuid import UUID
 
 from tests.system.compare.cases import case, served
-from tests.system.compare.cases_of_groups import commit, fetch_offsets, first_member, heartbeat, join, leave
 from tests.system.compare.side import Side
+from tests.system.compare.suites.groups import commit, fetch_offsets, first_member, heartbeat, join, leave
 
 LEAVE, LEAVE_STATIC = -1, -2
 

@@ -5,8 +5,8 @@ from typing import Any
 from kio.schema.errors import ErrorCode
 
 from tests.system.compare.cases import case, served, some
-from tests.system.compare.cases_of_data import UNKNOWN_TOPIC
 from tests.system.compare.side import Side
+from tests.system.compare.suites.data import UNKNOWN_TOPIC
 
 REBALANCING = ErrorCode.rebalance_in_progress
 KEYED = 4

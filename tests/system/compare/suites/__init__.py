@@ -1,0 +1,16 @@
+"""Importing this package registers all comparison cases in `cases.CASES`."""
+
+from tests.system.compare.suites import (  # noqa: F401
+    administration,
+    consumer_groups,
+    data,
+    group_offsets,
+    groups,
+    produce,
+    records,
+    security,
+    settings,
+    transactional_writes,
+    transactions,
+    transactions_described,
+)
