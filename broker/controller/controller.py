@@ -369,6 +369,7 @@ class Controller(StoreServices):
         record = self._ranges.ranges.get(group)
         return record is not None and not record.retired
 
+    # fault point: split-merge.parent-is-needed
     def _is_needed(self, group: int) -> bool:
         """Whether a transaction without an outcome wrote to the range, or its leader has yet to answer."""
         living = [held.open for held in self.coordinator.transactional_ids() if held.open is not None]

@@ -195,6 +195,7 @@ class MemberChanges:
         announced = str(self._node_join.announced_ids.get(node))
         return record is not None and record.folder == announced and self._peer_directory.is_empty(node)
 
+    # fault point: membership.node-holds-replicas
     def _holds(self, node: int) -> bool:
         """Return whether `node` may still hold a replica.
 

@@ -133,6 +133,7 @@ def _going_back(one: RangeRecord, up: Collection[int]) -> Move | None:
     return None
 
 
+# fault point: merge.next-move
 def _next_move(merge: MergeRecord, one: RangeRecord, up: Collection[int]) -> Move | None:
     missing = [node for node in merge.nodes if node not in one.replicas]
     extra = sorted((node for node in one.replicas if node not in merge.nodes), key=lambda node: node in up)

@@ -182,6 +182,7 @@ class ReplicaReassigner:
 
     # At a replica that the record no longer lists.
 
+    # fault point: move.leave-raft-group
     def _leave(self, hosted: HostedReplica) -> None:
         assert hosted.range is not None
         group = hosted.range.group

@@ -41,6 +41,7 @@ class SealHandler:
         hosted = self._replica_manager.hosted.get(request.group)
         respond(await self._seal(hosted, request.segment_id) if hosted is not None else None)
 
+    # fault point: seal.request
     async def _seal(self, hosted: HostedReplica, segment_id: int | None) -> SealResponse | None:
         """Return None if this node cannot answer now, so that the controller retries."""
         while (

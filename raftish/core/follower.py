@@ -116,6 +116,7 @@ class Following:
         self._verified_index = max(self._verified_index, index)
         self._ack_due = True
 
+    # fault point: raft.follower-durable-index
     def _durable_index(self) -> int:
         return self._log.durable_index
 

@@ -121,9 +121,11 @@ class Leadership:
         self.members_changed(raft.now_ms)
         return first, last
 
+    # fault point: raft.membership-change-is-pending
     def _change_is_pending(self) -> bool:
         return self._raft.memberships.index > self._raft.commit
 
+    # fault point: raft.has-committed-in-term
     def _has_committed_in_term(self) -> bool:
         return self._log.term_at(self._raft.commit) == self._raft.term
 
@@ -138,6 +140,7 @@ class Leadership:
             if node == self.transfer_target:
                 self.transfer_target = None
 
+    # fault point: raft.leader-match-index
     def _own_match(self) -> int:
         return self._log.durable_index
 
@@ -153,6 +156,7 @@ class Leadership:
             self._uncommitted_bytes -= self._uncommitted.popleft()[1]
         return True
 
+    # fault point: raft.may-commit-by-counting
     def _may_count(self, index: int) -> bool:
         return self._log.term_at(index) == self._raft.term
 
@@ -222,12 +226,14 @@ class Leadership:
                 self._replicated_index(), self._confirmed_round()
             )
 
+    # fault point: raft.barrier-replicated-index
     def _replicated_index(self) -> int:
         written = {node: max(progress.written, progress.match) for node, progress in self.progress.items()}
         # The driver writes this node's entries before it reports the barriers of the same output.
         written[self._id] = self._log.last_index
         return self._raft.membership.majority_of(written, 0)
 
+    # fault point: raft.barrier-confirmed-round
     def _confirmed_round(self) -> int:
         rounds = {node: progress.barrier_round for node, progress in self.progress.items()}
         rounds[self._id] = self._barrier_round
@@ -292,6 +298,7 @@ class Leadership:
                 self._send_barrier_round()
             self._complete_barriers()
 
+    # fault point: raft.send-heartbeats
     def _send_round(self) -> None:
         raft = self._raft
         self._round += 1

@@ -410,6 +410,7 @@ class Raft:
         elif self.outbox.hard_state_is_durable:
             self._become_leader()
 
+    # fault point: raft.loss-term-of-election
     def _loss_term_of_election(self) -> int:
         """A majority of voters that are not suspect proves that this log has every replicated entry, except for the
         losses that those voters know of."""
@@ -428,12 +429,14 @@ class Raft:
         self.outbox.set_hard_state(self.outbox.hard_state._replace(suspect=False))
         self.leadership = Leadership(self)
 
+    # fault point: raft.leader-stickiness
     def _leader_is_fresh(self) -> bool:
         """Whether leader stickiness forbids a vote: this node leads, or has recently heard from a leader."""
         return self.is_leader or self.now_ms - self._heard_leader_ms < self.config.election_timeout_ms
 
     # Elections.
 
+    # fault point: raft.pre-vote-request
     def _on_pre_vote_request(self, message: PreVoteRequest) -> None:
         if message.suspect:
             self._known_suspects.add(message.source)
@@ -456,6 +459,7 @@ class Raft:
             elif self.membership.is_majority(self._refused):
                 self._become_follower(self.term, None)
 
+    # fault point: raft.vote-request
     def _on_vote_request(self, message: VoteRequest) -> None:
         state = self.outbox.hard_state
         if self._abstains():
@@ -517,6 +521,7 @@ class Raft:
         if self._has_loss_term(message):
             self.following.on_snapshot_request(message)
 
+    # fault point: raft.store-loss-term
     def _has_loss_term(self, message: AppendRequest | SnapshotRequest) -> bool:
         """Whether the leader's loss term is durable here. If not, store it and process the message afterwards.
 

@@ -40,6 +40,7 @@ class Suspicion:
     def _is_current(self, message: CatchUpResponse) -> bool:
         return message.incarnation == self._raft.outbox.hard_state.incarnation
 
+    # fault point: raft.suspect-has-caught-up
     def _has_reached(self, target: CatchUpResponse) -> bool:
         # The leader's last entry is of its own term, and a snapshot replaces only committed entries.
         log = self._raft.log

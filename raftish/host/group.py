@@ -285,6 +285,7 @@ class Group:
             _, done = self._proposals.pop()
             self._host.scheduler.call_soon(done, error())
 
+    # fault point: raft.apply-committed
     def _apply(self, commit: int) -> None:
         if self._committed_to is not None:
             if commit > self._applied:

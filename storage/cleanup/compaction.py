@@ -81,6 +81,7 @@ def tombstones_expired(candidate: Candidate, policy: CleanupPolicy, now_ms: int)
     return candidate.cleaned_ms is not None and now_ms - candidate.cleaned_ms >= policy.delete_retention_ms
 
 
+# fault point: compaction.cleanable-prefixes
 def _cleanable_prefixes(
     candidates: Sequence[Candidate], policy: CleanupPolicy, now_ms: int
 ) -> list[tuple[Candidate, Extent]]:

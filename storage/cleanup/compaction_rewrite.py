@@ -65,6 +65,7 @@ def _live_entries(job: Job, segment: Segment, partitions: Collection[int]) -> It
             yield entry
 
 
+# fault point: compaction.is-aborted
 def _is_aborted(one: JobSegment) -> Callable[[ScannedEntry], bool]:
     ranges: dict[tuple[int, int], list[tuple[int, int]]] = {}
     for partition, found in one.outcomes.items():

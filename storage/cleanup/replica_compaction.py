@@ -228,6 +228,7 @@ class ReplicaCompaction:
         self.give_up(rewritten)
         self._done(error)
 
+    # fault point: compaction.published-files
     def _named_by(self, rewritten: Sequence[Rewritten]) -> Names:
         """Return the new list of files, without the entries of segments that have no file left."""
         now_ms = self._scheduler.now_ms()

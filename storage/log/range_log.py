@@ -64,6 +64,7 @@ class RangeLog(SequencedRange):
 
     # Writing.
 
+    # fault point: log.write-queued
     def _write_out(self) -> None:
         """Write all queued batches with one system call."""
         queue = self._queue

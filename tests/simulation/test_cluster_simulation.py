@@ -51,8 +51,8 @@ def test_no_seed_finds_anything(nodes: int) -> None:
 @pytest.mark.parametrize(
     "mutant",
     [
-        txn_mutants.shows_what_is_undecided,
-        txn_mutants.forgets_what_was_aborted_at_a_start,
+        txn_mutants.shows_open_transactions,
+        txn_mutants.forgets_aborted_ranges_at_startup,
         txn_mutants.resolves_without_the_aborted_ranges,
     ],
 )

@@ -14,7 +14,7 @@ from tests.simulation.engine.cluster_plan import FIRST_DURABLE_SEED, draw_for
 from tests.simulation.engine.simulation import simulate
 from tests.simulation.history.violations import DURABLE_ABORTED
 from tests.support.campaigns import campaign_size
-from txn.core.identities import Identities
+from tests.support.fault_points import fault_point
 
 FIRST = {1: FIRST_DURABLE_SEED, 3: FIRST_DURABLE_SEED + 75}
 """A cluster aborts an ordinary transaction only when a majority loses power, which few seeds do at the right moment."""
@@ -33,13 +33,13 @@ def test_no_fault_aborts_a_durable_transaction(nodes: int) -> None:
 
 @pytest.mark.parametrize("nodes", SEEDS)
 def test_the_checker_notices_a_broker_without_durable_transactions(nodes: int) -> None:
-    configure = Identities._configure
+    configure = fault_point("coordinator.configure-id").function
 
     def never_durable(self, held, request):
         configure(self, held, request)
         held.durable = False
 
-    with patch.object(Identities, "_configure", never_durable):
+    with patch.object(*fault_point("coordinator.configure-id"), never_durable):
         found = (
             violation
             for seed in range(FIRST[nodes], FIRST[nodes] + 300)

@@ -154,6 +154,7 @@ def _perhaps_not_closed(found: LoadResult, ended: Mapping[str, Transaction]) -> 
     return aborted
 
 
+# fault point: coordinator-load.may-continue
 def _may_continue(
     found: LoadResult, transaction: Transaction, held: TransactionalId | None, *, nothing_lost: bool
 ) -> bool:

@@ -256,6 +256,7 @@ class TransactionRecovery:
         self._result.resumed += 1
         return True
 
+    # fault point: recovery.has-all-writes
     def _has_all_writes(self, transaction: Transaction, ops: Iterable[dict[str, Any]]) -> bool:
         """Check T1: every listed position exists and was written by this transaction, no later than the listed
         term.
@@ -310,6 +311,7 @@ class TransactionRecovery:
                 self._result.committed += 1
         self._settlement.finished(transaction, has_header=has_header)
 
+    # fault point: recovery.unknown-transaction
     def _unknown(self, key: keys.TxnKey, writes: _Writes, held: TransactionalId | None) -> None:
         """Abort the batches of a transaction without a record. Its header was never flushed, so it never committed.
 

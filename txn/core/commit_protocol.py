@@ -142,6 +142,7 @@ class CommitProtocol:
 
         self._prepare(transaction, with_ops, prepared, refused_ops)
 
+    # fault point: commit.prepare
     def _prepare(
         self, transaction: Transaction, with_ops: Sequence[Op], done: Done, refused_ops: RefusedOps
     ) -> None:

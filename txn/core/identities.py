@@ -357,6 +357,7 @@ class Identities:
         self.used(held)
         self.store_and_answer(held, reply)
 
+    # fault point: coordinator.configure-id
     def _configure(self, held: TransactionalId, request: InitRequest) -> None:
         """Apply a new producer's settings. They are stored with the id and hold until its next InitProducerId."""
         held.owner = request.owner

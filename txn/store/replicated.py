@@ -153,6 +153,7 @@ class Replicated:
             self._leading.end(NotLeading(leader))
             self._leading = None
 
+    # fault point: metadata.roll-back
     def _roll_back(self) -> None:
         """Undo this node's uncommitted batches."""
         uncommitted = self._uncommitted

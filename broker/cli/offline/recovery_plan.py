@@ -258,6 +258,7 @@ class Planner:
             topics |= dict.fromkeys((group, *record.before), record.topic)
         return topics
 
+    # fault point: unsafe-recovery.trim-outcomes
     def _outcomes(self) -> None:
         ends, topics = self._ends(), self._topics_of_segments()
         segments = {one for replica in self._here.replicas.values() for one in replica.segments}
@@ -305,6 +306,7 @@ class Planner:
 
     # Transactions.
 
+    # fault point: unsafe-recovery.abort-partial-transactions
     def _transactions(self) -> None:
         """Abort committed transactions that have lost a write. A multi-producer transaction is aborted as a whole."""
         units: dict[Any, list[keys.TxnKey]] = {}
@@ -331,6 +333,7 @@ class Planner:
         group = self._records.get(keys.txn_group(sink, batch))
         return group is not None and group["state"] == State.COMMITTED.value
 
+    # fault point: unsafe-recovery.is-partly-lost
     def _is_half(self, key: keys.TxnKey, op: dict[str, Any]) -> bool:
         """Whether one of the writes in `op` is missing on this node."""
         group = keys.range_of(op["segment"])

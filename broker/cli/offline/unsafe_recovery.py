@@ -321,6 +321,7 @@ class Recovery:
         finally:
             log.close()
 
+    # fault point: unsafe-recovery.metadata-changes
     def _batches(self, plan: Plan) -> list[bytes]:
         """Encode the plan in the batch format of `txn.store`. The membership entry follows, and marks completion."""
         known = self._metadata.records.get(keys.RECOVERIES, [])

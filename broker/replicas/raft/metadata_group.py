@@ -278,6 +278,7 @@ class MetadataGroup:
 
     # Leading.
 
+    # fault point: metadata.lead-if-caught-up
     def _lead_if_caught_up(self) -> None:
         if self.role is Role.CATCHING_UP and self._applied_term == self._leading_term:
             self._move(Role.LEADING)

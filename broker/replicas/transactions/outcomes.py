@@ -93,6 +93,7 @@ class Outcomes:
 
     # Input from the metadata.
 
+    # fault point: outcomes.look-up
     def _outcome(self, key: keys.TxnKey) -> State | None:
         record = self._view().get_published(keys.txn(key))
         return STATES[record.value["state"]] if record is not None else None
@@ -127,6 +128,7 @@ class Outcomes:
             later[segment_id] = None
         return list(later)
 
+    # fault point: outcomes.load-partition
     def _load(self, partition: Partition) -> int:
         """Load the partition's `/aborted` records, and return the offset up to which they are complete."""
         resolved = self.resolved(partition)

@@ -170,6 +170,7 @@ class Participants:
             group, lambda: ForgetSequencesRequest(producer_id, txn_seq, group), lambda _: None
         )
 
+    # fault point: commit.ranges-written
     def _terms_by_range(self, transaction: Transaction) -> dict[int, dict[int, int]]:
         """Return {range: {partition: the leader term in which it was verified}}, retired ranges included."""
         found: dict[int, dict[int, int]] = {}

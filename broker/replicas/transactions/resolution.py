@@ -58,6 +58,7 @@ class Reports:
             return
         respond(OutcomesResponse([self._of(partition) for partition in wanted]))
 
+    # fault point: resolution.partition-report
     def _of(self, partition: Partition) -> PartitionOutcomes:
         limit = partition.last_stable_offset
         is_all = limit == partition.end_offset

@@ -315,6 +315,7 @@ class WriteVerifier:
         else:
             log.when_written(answer)
 
+    # fault point: participant.revoke-verification
     def _revoke(self, key: keys.TxnKey, group: int) -> None:
         """Accept no more writes of the transaction to the range."""
         producer = key[:2]
@@ -331,6 +332,7 @@ class WriteVerifier:
                 pending.cancel()
                 pending.done(False)
 
+    # fault point: participant.check-writes
     def _check_writes(
         self, peer: int, request: CheckWritesRequest, respond: Respond[CheckWritesResponse]
     ) -> None:

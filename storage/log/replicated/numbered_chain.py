@@ -214,6 +214,7 @@ class NumberedChain(SequencedRange):
         at = bisect_right(self._numbered, index, key=_first_index) - 1
         return self._numbered[at] if at >= 0 else None
 
+    # fault point: replica.segments-in-raft-log
     def _find_numbered(self) -> None:
         """Find the suffix of segments that Raft can use. It ends at a compacted one, which lacks entries."""
         self._numbered.clear()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.cleanup.world import World
-from tests.simulation.cluster.mutants.compaction_mutants import beyond_what_must_not_be
+from tests.simulation.cluster.mutants.compaction_mutants import compacts_past_an_uncleanable_segment
 from tests.support.sim_producer import batches, fetch_one
 from wire.errors import ErrorCode
 from wire.records.batch import BATCH_HEADER_SIZE, pack_batch, parse_header
@@ -62,7 +62,7 @@ def test_one_partition_does_not_hold_back_another(world: World, obstacle: str) -
     world.seal()
     world.advance(3_000)
     assert world.read(0) == [NEW]
-    assert world.read(1, committed=False) == [OLD, (b"k", None), (b"last", b"1")]
+    assert world.read(1, committed=False) == [OLD, (b"k", None), (b"last", b"1")], "compacted too early"
     assert producer is None or producer.end() is ErrorCode.none
     world.restart()
     world.advance(4_000)
@@ -71,7 +71,7 @@ def test_one_partition_does_not_hold_back_another(world: World, obstacle: str) -
 
 
 def test_compacting_past_a_young_record_is_detected(world: World) -> None:
-    with beyond_what_must_not_be(), pytest.raises(AssertionError):
+    with compacts_past_an_uncleanable_segment(), pytest.raises(AssertionError, match="compacted too early"):
         test_one_partition_does_not_hold_back_another(world, "young record")
 
 

@@ -9,7 +9,6 @@ from unittest import mock
 
 import pytest
 
-from broker.replicas.transactions.resolution import Reports
 from tests.simulation.cluster.harness.sim_compaction import (
     KEYS,
     SETTINGS,
@@ -30,11 +29,12 @@ from tests.simulation.cluster.harness.sim_transactors import Transactor
 from tests.simulation.cluster.mutants.compaction_mutants import (
     PLANTED_BESIDE_RESHAPES,
     WITHIN,
-    keeps_what_came_before,
-    one_id_for_all,
+    reads_outcomes_of_the_last_segment_only,
+    snapshot_keeps_old_ancestors,
 )
 from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
+from tests.support.fault_points import fault_point
 from wire.errors import ErrorCode
 
 SEEDS = range(campaign_size("SEALOG_COMPACTION_SEEDS", 3, soak=6))
@@ -304,7 +304,10 @@ def test_segments_are_joined_only_after_their_outcomes_are_recorded():
     small = {"segment_bytes": 1 << 16, "segment_ms": 1000, "delete_retention_ms": 10}
     cluster, (writer,) = world(11, partitions=1, **small)
     transactor = KeyedTransactor(cluster, "x", "t", [0], 2)
-    with mock.patch.object(Reports, "_of", lambda reports, partition: [partition.index, 0, False, [], []]):
+    with mock.patch.object(
+        *fault_point("resolution.partition-report"),
+        lambda reports, partition: [partition.index, 0, False, [], []],
+    ):
         # One record only: a superseded one that had to stay would keep the later segments dirty.
         for steps in (transactor.begin(), transactor.write(0, [b"x-1-0"]), transactor.end(True)):
             list(steps)
@@ -332,8 +335,8 @@ def test_scenario_passes_without_a_planted_fault(scene, seed):
 @pytest.mark.parametrize(
     ("scene", "mutant"),
     [
-        (deleted_while_one_was_away, keeps_what_came_before),
-        (transactions_in_a_joined_segment, one_id_for_all),
+        (deleted_while_one_was_away, snapshot_keeps_old_ancestors),
+        (transactions_in_a_joined_segment, reads_outcomes_of_the_last_segment_only),
     ],
     ids=lambda one: one.__name__,
 )

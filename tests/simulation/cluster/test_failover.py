@@ -9,7 +9,7 @@ import pytest
 from broker.api.data import produce
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from raftish.core.messages import AppendRequest, TimeoutNow
-from raftish.core.raft import NotNow, Raft
+from raftish.core.raft import NotNow
 from tests.simulation.cluster.harness.sim_link import nothing_is_lost
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.simulation.cluster.harness.sim_transactors import (
@@ -26,6 +26,7 @@ from tests.simulation.cluster.harness.sim_transactors import (
 from tests.simulation.cluster.mutants import txn_mutants
 from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
+from tests.support.fault_points import fault_point
 from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -222,7 +223,7 @@ def test_surviving_leader_does_not_mix_up_transactions_after_a_metadata_loss():
         scene.write([scene.place])
         cluster = scene.cluster
         # A real loss needs two power cuts, which would also end the range's leadership.
-        with patch.object(Raft, "_loss_term_of_election", lambda raft: raft.term):
+        with patch.object(*fault_point("raft.loss-term-of-election"), lambda raft: raft.term):
             cluster.members[scene.controller].leaderships.transfer_leadership(METADATA_GROUP, scene.third)
             cluster.run_until(lambda: cluster.members[scene.third].node.controller is not None)
         list(scene.producer.end(False))
@@ -233,7 +234,10 @@ def test_surviving_leader_does_not_mix_up_transactions_after_a_metadata_loss():
         return scene.commit()
 
     assert scenario() is ErrorCode.none
-    with txn_mutants.keeps_what_an_older_coordinator_let_in(), pytest.raises(ValueError, match="not in list"):
+    with (
+        txn_mutants.keeps_verifications_of_an_old_coordinator(),
+        pytest.raises(AssertionError, match="committed records are missing"),
+    ):
         scenario()
 
 
@@ -251,7 +255,10 @@ def test_transaction_aborts_when_a_range_loses_replicated_writes(protocol, write
         return scene.commit(*([scene.place] if writes_again else []))
 
     assert scenario() in (*ABORT_AFTER, ErrorCode.invalid_producer_epoch)
-    with txn_mutants.ignores_the_loss_term_of_ranges(), pytest.raises(ValueError, match="not in list"):
+    with (
+        txn_mutants.ignores_the_loss_term_of_ranges(),
+        pytest.raises(AssertionError, match="committed records are missing"),
+    ):
         scenario()
 
 
@@ -265,9 +272,15 @@ def test_transaction_aborts_when_the_metadata_group_loses_its_record():
         return scene.commit(PARTITIONS[-1])
 
     assert scenario() is ErrorCode.invalid_producer_epoch
-    with txn_mutants.an_untraced_transaction_is_not_missed(), pytest.raises(ValueError, match="not in list"):
+    with (
+        txn_mutants.ignores_the_loss_of_a_lazy_begin(),
+        pytest.raises(AssertionError, match="committed records are missing"),
+    ):
         scenario()
-    with txn_mutants.shows_what_has_no_header(), pytest.raises(AssertionError):
+    with (
+        txn_mutants.shows_transactions_without_a_record(),
+        pytest.raises(AssertionError, match="aborted records are visible"),
+    ):
         scenario()
 
 
@@ -294,11 +307,14 @@ def test_write_that_is_lost_after_the_preparing_record_is_never_committed(coordi
 
     scenario()
     mutant = (
-        txn_mutants.a_new_coordinator_commits_what_is_preparing
+        txn_mutants.failover_commits_preparing_transactions
         if coordinator_too
-        else txn_mutants.stands_before_it_is_committed
+        else txn_mutants.confirms_writes_before_they_are_committed
     )
-    with mutant(), pytest.raises(AssertionError):
+    with (
+        mutant(),
+        pytest.raises(AssertionError, match=r"committed without its write|aborted records are visible"),
+    ):
         scenario()
 
 

@@ -22,6 +22,7 @@ from tests.simulation.cluster.harness.sim_reshapes import Reshaper, check_epochs
 from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, add_up, live_through_faults
 from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
+from tests.support.fault_points import fault_point
 from txn import keys
 from wire.errors import ErrorCode
 
@@ -233,11 +234,8 @@ def test_merge_makes_the_fewest_moves_and_keeps_the_replication_factor():
 
 def test_planted_rebalancing_during_a_merge_is_detected():
     with mock.patch.object(Merging, "groups", return_value=()):
-        try:
-            made, needed, _ = fewest_moves(82)
-        except AssertionError:
-            return  # the merge never finishes
-        assert made > needed
+        made, needed, _ = fewest_moves(82)
+    assert made > needed
 
 
 def test_planted_removal_before_addition_is_detected():
@@ -248,7 +246,7 @@ def test_planted_removal_before_addition_is_detected():
         missing = [node for node in merge.nodes if node not in record.replicas]
         return AddReplica("", missing[0], "") if missing else None
 
-    with mock.patch.object(merges, "_next_move", mutant):
+    with mock.patch.object(*fault_point("merge.next-move"), mutant):
         assert fewest_moves(82)[2] < 3
 
 
@@ -309,7 +307,7 @@ def test_planted_merge_known_only_to_the_first_controller_is_detected():
     with (
         mock.patch.object(Merging, "begin", begins),
         mock.patch.object(Merging, "reconcile", lambda self: look(self) if self in begun else []),
-        pytest.raises((AssertionError, TimeoutError)),
+        pytest.raises(AssertionError, match="never came true"),
     ):
         over_a_change_of_controllers(83)
 

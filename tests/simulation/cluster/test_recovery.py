@@ -36,7 +36,11 @@ from tests.simulation.cluster.harness.sim_transactors import (
     headers,
     read_committed,
 )
-from tests.simulation.cluster.mutants.recovery_mutants import PLANTED, WITHIN, others_are_heard
+from tests.simulation.cluster.mutants.recovery_mutants import (
+    PLANTED,
+    WITHIN,
+    accepts_messages_from_lost_nodes,
+)
 from tests.simulation.cluster.test_moves import written
 from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
@@ -149,7 +153,7 @@ def test_returning_nodes_learn_of_their_removal_and_do_not_undo_the_recovery(oth
 
 
 def test_planted_acceptance_of_messages_from_lost_nodes_is_detected():
-    with others_are_heard(), pytest.raises(AssertionError):
+    with accepts_messages_from_lost_nodes(), pytest.raises(AssertionError, match="never came true"):
         with_the_others_back("before it")
 
 

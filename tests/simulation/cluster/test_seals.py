@@ -24,6 +24,7 @@ from tests.simulation.cluster.harness.sim_transactors import (
 )
 from tests.simulation.cluster.harness.sim_transactors import check as check_transactions
 from tests.support.campaigns import campaign_size
+from tests.support.fault_points import fault_point
 from tests.support.peer_messages import peer_message
 from wire.errors import ErrorCode, KafkaError
 
@@ -161,14 +162,14 @@ def test_retried_seal_request_seals_only_one_segment():
 
 
 def test_planted_treatment_of_a_retry_as_a_new_seal_is_detected():
-    seal = seals.SealHandler._seal
+    seal = fault_point("seal.request").function
 
     def mutant(self, hosted, segment_id):
         if segment_id is not None and hosted.replica is not None:
             segment_id = hosted.replica.active.segment_id
         return seal(self, hosted, segment_id)
 
-    with mock.patch.object(seals.SealHandler, "_seal", mutant):
+    with mock.patch.object(*fault_point("seal.request"), mutant):
         assert repeated_question() > 2
 
 
@@ -216,7 +217,7 @@ def test_next_leader_completes_an_interrupted_seal(seed):
 
 
 def test_planted_response_before_the_seal_completes_is_detected():
-    seal = seals.SealHandler._seal
+    seal = fault_point("seal.request").function
 
     async def mutant(self, hosted, segment_id):
         if segment_id is not None and hosted.replica is not None and hosted.replica.leads:
@@ -232,7 +233,7 @@ def test_planted_response_before_the_seal_completes_is_detected():
         return [state for _, state in states(replicas(cluster, 1)[leader_of(cluster, 1)])]
 
     assert states_when_answered() == ["SEALED", "WRITABLE"]
-    with mock.patch.object(seals.SealHandler, "_seal", mutant):
+    with mock.patch.object(*fault_point("seal.request"), mutant):
         assert states_when_answered() != ["SEALED", "WRITABLE"]
 
 
@@ -244,7 +245,7 @@ def test_seal_times_out_when_the_leader_does_not_answer():
     answers = []
     with (
         mock.patch.object(seals, "TIMEOUT_MS", 3000),
-        mock.patch.object(seals.SealHandler, "_seal", never_answers),
+        mock.patch.object(*fault_point("seal.request"), never_answers),
     ):
         cluster, _ = world(55)
         controller = cluster.controller().node.controller
@@ -257,7 +258,7 @@ def test_seal_times_out_when_the_leader_does_not_answer():
 
 def test_seal_fails_when_the_topic_is_deleted_meanwhile():
     answers = []
-    with mock.patch.object(seals.SealHandler, "_seal", never_answers):
+    with mock.patch.object(*fault_point("seal.request"), never_answers):
         cluster, _ = world(56)
         controller = cluster.controller().node.controller
         topic = controller.topics.get("t")

@@ -24,8 +24,8 @@ from tests.simulation.cluster.harness.sim_transactors import (
 )
 from tests.simulation.cluster.mutants.txn_mutants import (
     MUTANTS,
-    a_new_coordinator_aborts_what_is_preparing,
-    gives_up_where_the_store_takes_nothing_now,
+    does_not_retry_a_refused_store_write,
+    failover_aborts_preparing_transactions,
 )
 from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
@@ -128,7 +128,10 @@ def while_the_metadata_are_handed_over():
 
 def test_commit_waits_until_it_can_be_recorded():
     while_the_metadata_are_handed_over()
-    with gives_up_where_the_store_takes_nothing_now(), pytest.raises(ValueError):
+    with (
+        does_not_retry_a_refused_store_write(),
+        pytest.raises(AssertionError, match="committed records are missing"),
+    ):
         while_the_metadata_are_handed_over()
 
 
@@ -189,7 +192,7 @@ def end_a_group(away):
         cluster.controller()
     commit = messages.Commit(sink="s", batch=1, attempt="b", members=tuple(winners))
     done = one.ask_group(commit)
-    assert (done.error, done.members) == (0, 2)
+    assert (done.error, done.members) == (0, 2), "the commit failed"
     assert one.ask_group(commit).repeated
     cluster.heal()
     list(late.leave(ErrorCode.producer_fenced))
@@ -204,13 +207,13 @@ def end_a_group(away):
     check([old, one, two, late], all_seen(cluster))
 
 
-@pytest.mark.parametrize("away", ["nobody", "the controller", "all"])
+@pytest.mark.parametrize("away", ["no node", "the controller", "all"])
 def test_multi_producer_transaction_is_atomic_across_coordinator_failover(away):
     end_a_group(away)
 
 
 def test_planted_abort_of_preparing_transactions_on_failover_is_detected():
-    with a_new_coordinator_aborts_what_is_preparing(), pytest.raises(AssertionError):
+    with failover_aborts_preparing_transactions(), pytest.raises(AssertionError, match="the commit failed"):
         end_a_group("the controller")
 
 

@@ -29,8 +29,8 @@ from tests.simulation.cluster.harness.sim_two_phase import NOTHING, TwoPhaseTran
 from tests.simulation.cluster.mutants.two_phase_mutants import (
     MUTANTS,
     acknowledges_writes_before_their_flush,
-    asks_only_who_serves_the_partition,
-    says_what_is_not_committed_yet,
+    leader_reports_uncommitted_writes,
+    parent_leader_reports_no_writes,
     verifies_writes_before_the_record_is_flushed,
 )
 from tests.simulation.detection import must_be_found
@@ -304,7 +304,7 @@ def committed_over_a_write_that_is_under_way():
 
 def test_commit_covers_only_replicated_writes():
     committed_over_a_write_that_is_under_way()
-    with says_what_is_not_committed_yet(), pytest.raises(AssertionError, match="commit was refused"):
+    with leader_reports_uncommitted_writes(), pytest.raises(AssertionError, match="commit was refused"):
         committed_over_a_write_that_is_under_way()
 
 
@@ -361,7 +361,10 @@ def on_a_range_that_went_elsewhere():
 
 def test_prepared_transaction_survives_splits_merges_and_moves():
     on_a_range_that_went_elsewhere()
-    with asks_only_who_serves_the_partition(), pytest.raises(ValueError, match="not in list"):
+    with (
+        parent_leader_reports_no_writes(),
+        pytest.raises(AssertionError, match="committed records are missing"),
+    ):
         on_a_range_that_went_elsewhere()
 
 

@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from tests.support.fault_points import fault_point
+
 Change = tuple[Any, str, Any]
 """(class or module, attribute name, replacement)"""
 
@@ -27,27 +29,24 @@ def _acknowledge_before_flush() -> list[Change]:
 
 def _commit_without_logs() -> list[Change]:
     """A commit waits for the metadata flush but not for the data (violates T2)."""
-    from txn.core.commit_protocol import CommitProtocol
 
-    prepare = CommitProtocol._prepare
+    prepare = fault_point("commit.prepare").function
 
     def hasty(self: Any, transaction: Any, *others: Any) -> None:
         transaction.lsns = {}
         prepare(self, transaction, *others)
 
-    return [(CommitProtocol, "_prepare", hasty)]
+    return [(*fault_point("commit.prepare"), hasty)]
 
 
 def _recovery_without_positions() -> list[Change]:
     """Recovery commits a PREPARING transaction without checking its positions (violates T3)."""
-    from txn.coordinator.recovery import TransactionRecovery
 
-    return [(TransactionRecovery, "_has_all_writes", lambda *_: True)]
+    return [(*fault_point("recovery.has-all-writes"), lambda *_: True)]
 
 
 def _no_fence_term() -> list[Change]:
     """Open transactions continue after a power cut, although writes may be lost (violates D2)."""
-    from txn.coordinator.recovery import TransactionRecovery
     from txn.core.identities import Identities
 
     def nothing_unknown(self: Any, key: Any, writes: Any, held: Any) -> None:
@@ -55,7 +54,7 @@ def _no_fence_term() -> list[Change]:
 
     return [
         (Identities, "may_have_lost", lambda self, held: False),
-        (TransactionRecovery, "_unknown", nothing_unknown),
+        (*fault_point("recovery.unknown-transaction"), nothing_unknown),
     ]
 
 
@@ -82,16 +81,15 @@ def _stable_offset_too_early() -> list[Change]:
 
 def _watermark_before_flush() -> list[Change]:
     """The high watermark advances before the flush (violates D3)."""
-    from storage.log.range_log import RangeLog
 
-    write_out = RangeLog._write_out
+    write_out = fault_point("log.write-queued").function
 
     def hasty(self: Any) -> None:
         write_out(self)
         for log, end in self._written_ends.items():
             log.high_watermark = end
 
-    return [(RangeLog, "_write_out", hasty)]
+    return [(*fault_point("log.write-queued"), hasty)]
 
 
 def _lost_wake() -> list[Change]:

@@ -36,7 +36,7 @@ class Planted:
         function = real.__func__ if isinstance(real, staticmethod) else real
         source = textwrap.dedent(inspect.getsource(function))
         source = source.removeprefix("@staticmethod\n")
-        assert source.count(self.old) == 1, f"{self.what}: the line is not there any more, or more than once"
+        assert source.count(self.old) == 1, f"{self.what}: the text to replace must occur exactly once"
         made: dict[str, Any] = {}
         code = "from __future__ import annotations\n" + source.replace(self.old, self.new)
         exec(compile(code, f"<{self.what}>", "exec"), vars(sys.modules[function.__module__]), made)
@@ -67,7 +67,7 @@ PLANTED = [
         "self._store.when_written(store_durable)",
     ),
     Planted(
-        "a failed flush of data is passed over",
+        "a failed data flush is ignored",
         PREPARE,
         commit_protocol.LocalRanges,
         "when_writes_durable",
@@ -75,7 +75,7 @@ PLANTED = [
         "failure = None",
     ),
     Planted(
-        "an abort against the client's wish leaves the id's record as it was",
+        "a refused commit does not update the record of the transactional id",
         PREPARE,
         commit_protocol.CommitProtocol,
         "_refused",
@@ -83,7 +83,7 @@ PLANTED = [
         "self._record_abort(transaction, (), recorded)",
     ),
     Planted(
-        "a repeated end is answered though its record's flush has failed",
+        "a retried EndTxn succeeds although the flush of its record failed",
         PREPARE,
         end_txn.EndTxnHandler,
         "end",
@@ -91,7 +91,7 @@ PLANTED = [
         "reply(Identity(held.producer_id, held.epoch))",
     ),
     Planted(
-        "a start takes every prepared transaction for whole",
+        "recovery treats every prepared transaction as complete",
         PREPARE,
         recovery.TransactionRecovery,
         "_has_all_writes",
@@ -99,7 +99,7 @@ PLANTED = [
         "return True",
     ),
     Planted(
-        "a start does not tell the id of its verdict",
+        "recovery does not record an abort for the transactional id",
         PREPARE,
         recovery.TransactionRecovery,
         "_record_abort",
@@ -116,7 +116,7 @@ PLANTED = [
         "[setattr(log, 'high_watermark', end) for log, end in framed.ends.items()]",
     ),
     Planted(
-        "a start flushes a log whose flush had failed as if it could succeed",
+        "recovery does not rewrite a range log after a failed flush",
         PREPARE,
         Recovery,
         "_rewrite",
@@ -124,7 +124,7 @@ PLANTED = [
         "for at in ():",
     ),
     Planted(
-        "a start does the same with the metadata log",
+        "recovery does not rewrite the metadata log after a failed flush",
         PREPARE,
         store_recovery,
         "_rewrite",
@@ -132,7 +132,7 @@ PLANTED = [
         "for at in ():",
     ),
     Planted(
-        "aborted records are not left out",
+        "aborted records are not filtered",
         "two-at-once",
         commit_protocol.LocalRanges,
         "decided",
@@ -140,7 +140,7 @@ PLANTED = [
         "pass",
     ),
     Planted(
-        "a start forgets what it aborted",
+        "recovery forgets the ranges that it aborted",
         "two-at-once",
         recovery.TransactionRecovery,
         "_finish",
@@ -148,7 +148,7 @@ PLANTED = [
         "pass",
     ),
     Planted(
-        "settlement speaks of what is not durable",
+        "resolution covers offsets that are not durable",
         "settlement-passes",
         resolution.Resolution,
         "run",
@@ -156,7 +156,7 @@ PLANTED = [
         "partition.end_offset",
     ),
     Planted(
-        "settlement forgets the aborted ranges",
+        "resolution forgets the aborted ranges",
         "settlement",
         resolution.Resolution,
         "run",
@@ -164,7 +164,7 @@ PLANTED = [
         "ops = moved + collected",
     ),
     Planted(
-        "a group's commit does not wait for its write",
+        "a multi-producer commit does not wait for its write",
         "group",
         transactions.MultiProducerTransactions,
         "_finish_commit",
@@ -172,7 +172,7 @@ PLANTED = [
         "self._store.when_written(durable)",
     ),
     Planted(
-        "a group's losers are left as they are",
+        "excluded members are not aborted",
         "group",
         transactions.MultiProducerTransactions,
         "_finish_commit",
@@ -180,7 +180,7 @@ PLANTED = [
         "self._free(group)",
     ),
     Planted(
-        "a start commits whoever voted in a committed group",
+        "recovery commits the excluded members of a multi-producer transaction",
         "group",
         recovery.TransactionRecovery,
         "_decide_member",

@@ -5,24 +5,23 @@ from __future__ import annotations
 from unittest.mock import patch
 
 from broker.replicas.raft.metadata_group import MetadataGroup, Role
-from raftish.host.group import Group
+from tests.support.fault_points import fault_point
 from txn.store import leading
 from txn.store.errors import BatchLost
 from txn.store.indexes import SecondaryIndex
 from txn.store.leading import LeaderJournal
-from txn.store.replicated import Replicated
 from txn.store.replicated_snapshots import ReplicatedSnapshots
 from txn.store.snapshot_file import SnapshotFile
 from txn.store.state import State
 from txn.store.watches import Watches
 
 
-def keeps_what_is_not_committed():
-    """No rollback at a step down."""
-    return patch.object(Replicated, "_roll_back", lambda self: self._uncommitted.clear())
+def keeps_uncommitted_batches():
+    """A leader that steps down does not roll back its uncommitted batches."""
+    return patch.object(*fault_point("metadata.roll-back"), lambda self: self._uncommitted.clear())
 
 
-def takes_back_in_the_order_of_applying():
+def rolls_back_oldest_first():
     undo = State.undo
 
     def mutant(self, batches, *before):
@@ -32,19 +31,21 @@ def takes_back_in_the_order_of_applying():
 
 
 def applies_before_the_commit():
-    """What a follower has in its log is applied there."""
-    apply = Group._apply
-    return patch.object(Group, "_apply", lambda self, commit: apply(self, self.raft.log.last_index))
+    """A node applies every entry in its log, committed or not."""
+    apply = fault_point("raft.apply-committed").function
+    return patch.object(
+        *fault_point("raft.apply-committed"), lambda self, commit: apply(self, self.raft.log.last_index)
+    )
 
 
 def counts_batches_in_place_of_entries():
-    """Followers know of no gaps between lsns."""
+    """Followers number the batches consecutively, although control entries leave gaps between LSNs."""
     plan_given = State.plan_given
     return patch.object(State, "plan_given", lambda self, lsn, *given: plan_given(self, self.lsn + 1, *given))
 
 
 def snapshot_without_the_applied_index():
-    """It holds that of the batch before the last one."""
+    """A snapshot records an LSN that is one too low."""
     init = SnapshotFile.__init__
 
     def mutant(self, *args, lsn, **kwargs):
@@ -53,12 +54,12 @@ def snapshot_without_the_applied_index():
     return patch.object(SnapshotFile, "__init__", mutant)
 
 
-def snapshot_with_what_is_not_committed():
+def snapshot_includes_uncommitted_batches():
     freeze = State.freeze
     return patch.object(State, "freeze", lambda self, without=(): freeze(self))
 
 
-def forgets_to_take_back_the_index():
+def does_not_roll_back_indexes():
     return patch.object(SecondaryIndex, "revert", lambda self, change: None)
 
 
@@ -66,27 +67,27 @@ def watches_lost_at_a_restore():
     return patch.object(Watches, "restart", lambda self, settled: None)
 
 
-def watches_begin_with_what_is_not_committed():
+def watches_start_from_uncommitted_state():
     return patch.object(LeaderJournal, "unpublished", property(lambda self: ()))
 
 
 def leads_before_it_has_caught_up():
-    """No barrier: what earlier leaders had committed may be missing."""
-    lead_if_caught_up = MetadataGroup._lead_if_caught_up
+    """A new leader serves before it has applied the entries of earlier terms."""
+    lead_if_caught_up = fault_point("metadata.lead-if-caught-up").function
 
     def mutant(self):
         if self.role is Role.CATCHING_UP:
             self._applied_term = self._leading_term
         lead_if_caught_up(self)
 
-    return patch.object(MetadataGroup, "_lead_if_caught_up", mutant)
+    return patch.object(*fault_point("metadata.lead-if-caught-up"), mutant)
 
 
-def calls_lost_what_is_not_known():
+def reports_unknown_outcomes_as_lost():
     return patch.object(leading, "OutcomeUnknown", BatchLost)
 
 
-def calls_durable_what_is_proposed():
+def reports_proposals_as_durable():
     when_durable = LeaderJournal.when_durable
 
     def mutant(self, lsn, callback):
@@ -113,19 +114,19 @@ def drops_the_log_before_the_snapshot_is_durable():
 
 
 MUTANTS = {
-    keeps_what_is_not_committed: 5,
-    takes_back_in_the_order_of_applying: 20,
+    keeps_uncommitted_batches: 5,
+    rolls_back_oldest_first: 20,
     applies_before_the_commit: 5,
     counts_batches_in_place_of_entries: 5,
     snapshot_without_the_applied_index: 5,
-    snapshot_with_what_is_not_committed: 20,
-    forgets_to_take_back_the_index: 5,
+    snapshot_includes_uncommitted_batches: 20,
+    does_not_roll_back_indexes: 5,
     watches_lost_at_a_restore: 20,
-    watches_begin_with_what_is_not_committed: 20,
+    watches_start_from_uncommitted_state: 20,
     leads_before_it_has_caught_up: 20,
-    calls_lost_what_is_not_known: 5,
-    calls_durable_what_is_proposed: 5,
+    reports_unknown_outcomes_as_lost: 5,
+    reports_proposals_as_durable: 5,
     confirms_reads_by_itself: 20,
     drops_the_log_before_the_snapshot_is_durable: 20,
 }
-"""With the number of seeds in which each is found."""
+"""For each fault: the number of seeds within which it must be detected."""

@@ -11,26 +11,27 @@ from raftish.core.follower import Following
 from raftish.core.leader import Leadership
 from raftish.core.log import RaftLog
 from raftish.core.membership import Membership
+from raftish.core.messages import Heartbeat, VoteRequest
 from raftish.core.outbox import Outbox
 from raftish.core.progress import Progress
 from raftish.core.raft import Raft
-from raftish.core.suspicion import Suspicion
+from tests.support.fault_points import fault_point
 
 
 def vote_not_persisted():
-    """A vote is told at once, and forgotten in a crash."""
+    """A vote is sent without being stored, so a crash forgets it."""
     set_hard_state = Outbox.set_hard_state
 
-    def keep_the_term_alone(self, hard_state):
+    def store_only_the_term(self, hard_state):
         if hard_state.term == self.hard_state.term and hard_state.vote != self.hard_state.vote:
             self.hard_state = hard_state
         else:
             set_hard_state(self, hard_state)
 
-    return patch.object(Outbox, "set_hard_state", keep_the_term_alone)
+    return patch.object(Outbox, "set_hard_state", store_only_the_term)
 
 
-def speaks_before_its_term_is_durable():
+def sends_before_its_term_is_durable():
     return patch.object(Outbox, "send_when_durable", lambda self, message: self.send(message))
 
 
@@ -39,8 +40,8 @@ def votes_twice():
         self.outbox.hard_state = self.outbox.hard_state._replace(vote=None)
         on_vote_request(self, message)
 
-    on_vote_request = Raft._on_vote_request
-    return patch.dict(Raft._HANDLERS, {_key("VoteRequest"): forget})
+    on_vote_request = fault_point("raft.vote-request").function
+    return patch.dict(Raft._HANDLERS, {VoteRequest: forget})
 
 
 def votes_for_a_shorter_log():
@@ -55,15 +56,15 @@ def votes_by_length_alone():
 
 def commits_an_old_term_by_counting():
     """Figure 8 of the raft paper."""
-    return patch.object(Leadership, "_may_count", lambda self, index: True)
+    return patch.object(*fault_point("raft.may-commit-by-counting"), lambda self, index: True)
 
 
 def leader_counts_itself_unflushed():
-    return patch.object(Leadership, "_own_match", lambda self: self._log.last_index)
+    return patch.object(*fault_point("raft.leader-match-index"), lambda self: self._log.last_index)
 
 
 def follower_acknowledges_before_the_flush():
-    return patch.object(Following, "_durable_index", lambda self: self._log.last_index)
+    return patch.object(*fault_point("raft.follower-durable-index"), lambda self: self._log.last_index)
 
 
 def a_minority_is_enough():
@@ -75,21 +76,21 @@ def a_minority_is_enough():
 
 
 def grants_pre_votes_beside_a_fresh_leader():
-    on_pre_vote_request = Raft._on_pre_vote_request
+    on_pre_vote_request = fault_point("raft.pre-vote-request").function
 
     def grant(self, message):
-        with patch.object(Raft, "_leader_is_fresh", lambda self: False):
+        with patch.object(*fault_point("raft.leader-stickiness"), lambda self: False):
             on_pre_vote_request(self, message)
 
-    return patch.object(Raft, "_on_pre_vote_request", grant)
+    return patch.object(*fault_point("raft.pre-vote-request"), grant)
 
 
 def changes_members_before_the_last_change_is_committed():
-    return patch.object(Leadership, "_change_is_pending", lambda self: False)
+    return patch.object(*fault_point("raft.membership-change-is-pending"), lambda self: False)
 
 
-def truncates_after_what_a_message_ends_with():
-    """An old message, come late, takes away what was acknowledged since."""
+def truncates_after_every_append():
+    """A delayed append truncates entries that were acknowledged after it was sent."""
     on_append_request = Following.on_append_request
 
     def truncate(self, message):
@@ -102,7 +103,7 @@ def truncates_after_what_a_message_ends_with():
     return patch.object(Following, "on_append_request", truncate)
 
 
-def does_not_compare_the_entry_before():
+def skips_the_consistency_check():
     on_append_request = Following.on_append_request
 
     def accept(self, message):
@@ -130,17 +131,16 @@ def follows_the_commit_index_unverified():
     def send(self):
         self._round += 1
         for node in self.progress:
-            self._raft.send(
-                _message("Heartbeat")(self._id, node, self._raft.term, self._round, self._raft.commit)
-            )
+            self._raft.send(Heartbeat(self._id, node, self._raft.term, self._round, self._raft.commit))
 
     on_heartbeat = Following.on_heartbeat
     return _both(
-        patch.object(Following, "on_heartbeat", follow), patch.object(Leadership, "_send_round", send)
+        patch.object(Following, "on_heartbeat", follow),
+        patch.object(*fault_point("raft.send-heartbeats"), send),
     )
 
 
-def a_start_forgets_promises():
+def restart_forgets_leader_stickiness():
     init = Raft.__init__
 
     def start(self, *args, **more):
@@ -158,11 +158,11 @@ def barrier_does_not_ask_a_majority():
 
 
 def barrier_accepts_an_earlier_round():
-    return patch.object(Leadership, "_confirmed_round", lambda self: self._barrier_round)
+    return patch.object(*fault_point("raft.barrier-confirmed-round"), lambda self: self._barrier_round)
 
 
 def barrier_does_not_wait_for_replication():
-    return patch.object(Leadership, "_replicated_index", lambda self: self._log.last_index)
+    return patch.object(*fault_point("raft.barrier-replicated-index"), lambda self: self._log.last_index)
 
 
 def power_cut_sets_no_suspect_mark():
@@ -170,29 +170,29 @@ def power_cut_sets_no_suspect_mark():
 
 
 def suspect_mark_is_cleared_before_catching_up():
-    return patch.object(Suspicion, "_has_reached", lambda self, target: True)
+    return patch.object(*fault_point("raft.suspect-has-caught-up"), lambda self, target: True)
 
 
 def candidate_ignores_its_own_suspect_mark():
-    loss_term_of_election = Raft._loss_term_of_election
+    loss_term_of_election = fault_point("raft.loss-term-of-election").function
 
     def trusting(self):
         with patch.object(self.outbox, "hard_state", self.outbox.hard_state._replace(suspect=False)):
             return loss_term_of_election(self)
 
-    return patch.object(Raft, "_loss_term_of_election", trusting)
+    return patch.object(*fault_point("raft.loss-term-of-election"), trusting)
 
 
 def follower_does_not_store_the_loss_term():
-    return patch.object(Raft, "_has_loss_term", lambda self, message: True)
+    return patch.object(*fault_point("raft.store-loss-term"), lambda self, message: True)
 
 
 def reads_before_its_term_has_a_commit():
-    return patch.object(Leadership, "_has_committed_in_term", lambda self: True)
+    return patch.object(*fault_point("raft.has-committed-in-term"), lambda self: True)
 
 
-def believes_an_old_write_after_a_truncation():
-    """A write reported durable counts, though its entries were taken away and came back since."""
+def counts_a_flush_from_before_a_truncation():
+    """A flush counts for entries that were truncated and written again after it began."""
     truncate = RaftLog.truncate
 
     def keep_marks(self, first):
@@ -204,12 +204,12 @@ def believes_an_old_write_after_a_truncation():
     def persisted(self, seq):
         while self._writes and self._writes[0][0] <= seq:
             self.durable_index = max(self.durable_index, min(self._writes.popleft()[1], self.last_index))
-        # What is handed out stays in the tail, so that only the acknowledgement is wrong.
+        # The written entries stay in the tail, so that only the acknowledgement is wrong.
 
     return _both(patch.object(RaftLog, "truncate", keep_marks), patch.object(RaftLog, "persisted", persisted))
 
 
-def sends_what_was_lost_never_again():
+def never_retransmits():
     return patch.object(Progress, "tick", lambda self, now_ms: False)
 
 
@@ -225,20 +225,11 @@ def _both(*patches):
         yield
 
 
-def _message(name):
-    from raftish.core import messages
-
-    return getattr(messages, name)
-
-
-_key = _message
-
-
 FAULTS, STALE, POWER = "faults", "stale leaders", "power cuts"
 
 MUTANTS = {
     vote_not_persisted: (FAULTS, 20),
-    speaks_before_its_term_is_durable: (FAULTS, 10),
+    sends_before_its_term_is_durable: (FAULTS, 10),
     votes_twice: (FAULTS, 30),
     votes_for_a_shorter_log: (FAULTS, 50),
     votes_by_length_alone: (FAULTS, 200),
@@ -247,10 +238,10 @@ MUTANTS = {
     a_minority_is_enough: (FAULTS, 10),
     grants_pre_votes_beside_a_fresh_leader: (FAULTS, 10),
     changes_members_before_the_last_change_is_committed: (FAULTS, 30),
-    truncates_after_what_a_message_ends_with: (FAULTS, 20),
-    does_not_compare_the_entry_before: (FAULTS, 200),
+    truncates_after_every_append: (FAULTS, 20),
+    skips_the_consistency_check: (FAULTS, 200),
     follows_the_commit_index_unverified: (FAULTS, 30),
-    a_start_forgets_promises: (STALE, 10),
+    restart_forgets_leader_stickiness: (STALE, 10),
     barrier_does_not_ask_a_majority: (FAULTS, 20),
     barrier_accepts_an_earlier_round: (STALE, 300),
     barrier_does_not_wait_for_replication: (POWER, 300),
@@ -259,8 +250,8 @@ MUTANTS = {
     candidate_ignores_its_own_suspect_mark: (POWER, 300),
     follower_does_not_store_the_loss_term: (POWER, 300),
     reads_before_its_term_has_a_commit: (FAULTS, 30),
-    believes_an_old_write_after_a_truncation: (FAULTS, 400),
-    sends_what_was_lost_never_again: (FAULTS, 50),
+    counts_a_flush_from_before_a_truncation: (FAULTS, 400),
+    never_retransmits: (FAULTS, 50),
     never_steps_down_without_a_majority: (FAULTS, 20),
 }
-"""Each with the kind of run, and the number of seeds, within which it is found."""
+"""For each fault: the kind of run, and the number of seeds within which it must be detected."""

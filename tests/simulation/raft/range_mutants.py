@@ -55,7 +55,7 @@ MUTANTS = [
         on_a_disk=True,
     ),
     Mutant(
-        "the high watermark moves with the own flush",
+        "the high watermark advances with the local flush",
         (
             (
                 NumberedChain,
@@ -69,17 +69,17 @@ MUTANTS = [
         1,
     ),
     Mutant(
-        "a truncation does not put producers back",
+        "a truncation does not restore producer state",
         ((Uncommitted, "roll_back", "revocable(log).revoke()", "revocable(log).replaced.pop()"),),
         5,
     ),
     Mutant(
-        "a truncation does not put offsets back",
+        "a truncation does not restore the end offset",
         ((Uncommitted, "roll_back", "log.end_offset = self.base_offset", "pass"),),
         5,
     ),
     Mutant(
-        "a truncation does not put the index back",
+        "a truncation does not restore the index",
         (
             (
                 Uncommitted,
@@ -91,7 +91,7 @@ MUTANTS = [
         5,
     ),
     Mutant(
-        "followers go on in the segment that was rolled",
+        "followers keep writing to a rolled segment",
         (
             (
                 NumberedChain,
@@ -103,12 +103,12 @@ MUTANTS = [
         0,
     ),
     Mutant(
-        "the first entry of a segment is looked for in the one before",
+        "the first entry of a segment is looked up in the previous segment",
         ((NumberedChain, "_segment_of", "self._numbered, index,", "self._numbered, index - 1,"),),
         0,
     ),
     Mutant(
-        "who waits is answered though the entry was truncated",
+        "a producer is acknowledged although its entry was truncated",
         (
             (RangeReplica, "stop_leading", "self._refuse_waiting(self._not_leading())", "pass"),
             (RangeReplica, "_entry_rolled_back", "self._lost.add(record.after, self._appended_lsn)", "pass"),
@@ -116,7 +116,7 @@ MUTANTS = [
         15,
     ),
     Mutant(
-        "an entry claims what is durable and not committed",
+        "the durable watermark covers uncommitted entries",
         (
             (
                 NumberedChain,
@@ -152,13 +152,13 @@ MUTANTS = [
         3,
     ),
     Mutant(
-        "a flush under way counts for what was written after a cut",
+        "a flush in progress counts for entries written after a truncation",
         ((NumberedChain, "_truncate", "self._round.cut(segment, cut_at)", "pass"),),
         30,
         on_a_disk=True,
     ),
     Mutant(
-        "a checkpoint speaks of what is not committed",
+        "a checkpoint covers uncommitted entries",
         (
             (
                 NumberedChain,
@@ -170,12 +170,12 @@ MUTANTS = [
         0,
     ),
     Mutant(
-        "a segment's terms do not go back with a truncation",
+        "a truncation does not restore the terms of a segment",
         ((Numbering, "truncate", "self.terms[-1][0] >= index", "False"),),
         108,
     ),
     Mutant(
-        "fetched segments are taken over before they are durable",
+        "fetched segments are installed before they are durable",
         (
             (
                 SegmentFetch,
@@ -188,7 +188,7 @@ MUTANTS = [
         retains=True,
     ),
     Mutant(
-        "the old log is closed before it is durable that another one takes its place",
+        "the old log is closed before its replacement is durably recorded",
         (
             (
                 RangeRestore,
@@ -201,13 +201,13 @@ MUTANTS = [
         retains=True,
     ),
     Mutant(
-        "a log that was replaced is taken to end where it begins",
+        "an installed snapshot is treated as an empty log",
         ((RaftLog, "restart", "index = self._view.last_index", "index = self._view.first_index - 1"),),
         4,
         retains=True,
     ),
     Mutant(
-        "a replaced log goes on in a segment that begins with another entry",
+        "the segment after a snapshot starts at the wrong index",
         (
             (
                 install_snapshot,
@@ -220,7 +220,7 @@ MUTANTS = [
         retains=True,
     ),
     Mutant(
-        "the removals of the begin are not made durable one after the other",
+        "segment deletions are not flushed one by one",
         (
             (
                 SegmentDeleter,
@@ -233,13 +233,13 @@ MUTANTS = [
         retains=True,
     ),
     Mutant(
-        "a segment goes when it is committed, though readers may still have it",
+        "a segment above the log start is deleted",
         ((log_start, "is_hidden", ").log_start_offset", ").high_watermark"),),
         10,
         retains=True,
     ),
     Mutant(
-        "the newest sealed segment goes as well",
+        "the newest sealed segment is deleted too",
         ((log_start, "droppable", "sealed[:-1]", "sealed"),),
         4,
         retains=True,
@@ -254,7 +254,7 @@ def planted(mutant):
         for owner, method, old, new in mutant.edits:
             original = getattr(owner, method)
             source = textwrap.dedent(inspect.getsource(original))
-            assert source.count(old) == 1, f"{owner.__name__}.{method} does not say {old!r} once"
+            assert source.count(old) == 1, f"{owner.__name__}.{method} must contain {old!r} exactly once"
             if "super()" in source:
                 source = source.replace("super()", f"super({owner.__name__}, self)")
                 new = new.replace("super()", f"super({owner.__name__}, self)")

@@ -295,16 +295,25 @@ def check(transactors, seen):
     for transactor in transactors:
         for wrote in transactor.committed:
             for partition, values in wrote.items():
-                places = [seen[partition].index(value) for value in values]
-                assert places == sorted(places), (transactor.name, values)
+                missing = [value for value in values if value not in seen[partition]]
+                assert not missing, (
+                    f"committed records are missing: {transactor.name}, {partition}, {missing}"
+                )
+                positions = [seen[partition].index(value) for value in values]
+                assert positions == sorted(positions), (
+                    f"records are out of order: {transactor.name}, {values}"
+                )
         for wrote in transactor.aborted:
             for partition, values in wrote.items():
-                assert not set(values) & set(seen[partition]), (transactor.name, partition, values)
+                visible = set(values) & set(seen[partition])
+                assert not visible, f"aborted records are visible: {transactor.name}, {partition}, {visible}"
         for wrote in transactor.unknown:
             there = [value in seen[partition] for partition, values in wrote.items() for value in values]
-            assert all(there) or not any(there), (transactor.name, wrote)
+            assert all(there) or not any(there), (
+                f"a transaction is partly visible: {transactor.name}, {wrote}"
+            )
     for values in seen.values():
-        assert len(values) == len(set(values)), "something is there twice"
+        assert len(values) == len(set(values)), "a record is duplicated"
 
 
 def all_seen(cluster, topic="t", partitions=PARTITIONS):

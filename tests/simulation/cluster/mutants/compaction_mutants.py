@@ -1,5 +1,6 @@
-"""Compactions of replicas that are wrong on purpose; `python -m tests.simulation.cluster.mutants.compaction_mutants
-20` says in which of so many seeds each is found.
+"""Faults planted in the compaction of replicas.
+
+`python -m tests.simulation.cluster.mutants.compaction_mutants 20` reports which of 20 seeds detect each fault.
 """
 
 from __future__ import annotations
@@ -10,20 +11,20 @@ from collections.abc import Iterator
 from unittest import mock
 
 from broker.replicas.cleanup_log import ReplicaLog
-from storage.cleanup import compaction, compaction_rewrite, replica_compaction
-from storage.cleanup.replica_compaction import ReplicaCompaction
+from storage.cleanup import compaction_rewrite, replica_compaction
 from storage.log.replicated import ancestry, compacted_names, install_snapshot
 from storage.log.replicated.install_snapshot import SnapshotStaging
 from storage.log.replicated.numbered_chain import NumberedChain
 from storage.segment.format import HeaderBlock
 from tests.simulation.cluster.harness.sim_compaction import run, run_with_reshapes
 from tests.simulation.detection import Planted, survey
+from tests.support.fault_points import fault_point
 from txn.participant.partition import Partition
 
 
 @contextlib.contextmanager
-def before_it_is_stable() -> Iterator[None]:
-    """Segments with records of open transactions take part."""
+def compacts_open_transactions() -> Iterator[None]:
+    """Segments with records of open transactions are compacted."""
 
     def high_watermark(log, number):  # type: ignore[no-untyped-def]
         return log.partition(number).high_watermark
@@ -33,19 +34,19 @@ def before_it_is_stable() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def without_what_follows() -> Iterator[None]:
-    """The group is given entries of segments that were written anew."""
+def serves_compacted_segments_to_raft() -> Iterator[None]:
+    """Raft reads its entries from segments that compaction has rewritten."""
 
     def all_of_them(chain: NumberedChain) -> None:
         chain._numbered[:] = [one for one in chain._segments if one.numbering is not None]
 
-    with mock.patch.object(NumberedChain, "_find_numbered", all_of_them):
+    with mock.patch.object(*fault_point("replica.segments-in-raft-log"), all_of_them):
         yield
 
 
 @contextlib.contextmanager
-def list_comes_later() -> Iterator[None]:
-    """Old files go before the list that names the new ones is there."""
+def deletes_before_publishing() -> Iterator[None]:
+    """The old files are deleted before the list of the new ones is durable."""
 
     def unnamed(disk, directory, name, done):  # type: ignore[no-untyped-def]
         disk.start_flush_dir(directory, done)
@@ -55,8 +56,8 @@ def list_comes_later() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def offsets_move_up() -> Iterator[None]:
-    """What is left of a batch gets offsets without gaps."""
+def renumbers_offsets() -> Iterator[None]:
+    """The remaining records of a batch get consecutive offsets."""
     build = compaction_rewrite.build_batch
 
     def closer(records, **more):  # type: ignore[no-untyped-def]
@@ -67,16 +68,16 @@ def offsets_move_up() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def aborted_counts() -> Iterator[None]:
-    """A key's last value is taken from an aborted transaction, too."""
-    with mock.patch.object(compaction_rewrite, "_is_aborted", return_value=lambda entry: False):
+def keeps_aborted_values() -> Iterator[None]:
+    """An aborted record counts as the latest value of its key."""
+    with mock.patch.object(*fault_point("compaction.is-aborted"), return_value=lambda entry: False):
         yield
 
 
 @contextlib.contextmanager
-def one_by_one() -> Iterator[None]:
-    """Of what a job wrote only the last file is named."""
-    named_by = ReplicaCompaction._named_by
+def publishes_only_the_last_file() -> Iterator[None]:
+    """Only the last file that a compaction wrote is added to the list of compacted files."""
+    named_by = fault_point("compaction.published-files").function
 
     def last_one(self, rewritten):  # type: ignore[no-untyped-def]
         names = named_by(self, rewritten)
@@ -84,32 +85,32 @@ def one_by_one() -> Iterator[None]:
             names.pop((one.segment_id, 0))
         return names
 
-    with mock.patch.object(ReplicaCompaction, "_named_by", last_one):
+    with mock.patch.object(*fault_point("compaction.published-files"), last_one):
         yield
 
 
 @contextlib.contextmanager
-def taken_over_unnamed() -> Iterator[None]:
-    """Copies of what compaction wrote are not named where they are taken over."""
+def snapshot_omits_compacted_names() -> Iterator[None]:
+    """An installed snapshot does not list its compacted files."""
     with mock.patch.object(install_snapshot, "write_names_now"):
         yield
 
 
 @contextlib.contextmanager
-def beyond_what_must_not_be() -> Iterator[None]:
-    """A segment takes part whatever comes of those before it."""
+def compacts_past_an_uncleanable_segment() -> Iterator[None]:
+    """A segment is compacted although an earlier one cannot be."""
 
     def each_by_itself(candidates, *more):  # type: ignore[no-untyped-def]
         return [pair for one in candidates for pair in prefixes([one], *more)]
 
-    prefixes = compaction._cleanable_prefixes
-    with mock.patch.object(compaction, "_cleanable_prefixes", each_by_itself):
+    prefixes = fault_point("compaction.cleanable-prefixes").function
+    with mock.patch.object(*fault_point("compaction.cleanable-prefixes"), each_by_itself):
         yield
 
 
 @contextlib.contextmanager
-def one_id_for_all() -> Iterator[None]:
-    """Of a file that was made of several segments only the last one's outcomes are looked for."""
+def reads_outcomes_of_the_last_segment_only() -> Iterator[None]:
+    """For a file that replaces several segments, only the last segment's outcomes are looked up."""
 
     def last_ones(self):  # type: ignore[no-untyped-def]
         return (index.segment.segment_id for index in reversed(self._state.indexes))
@@ -119,8 +120,8 @@ def one_id_for_all() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def parts_count_twice() -> Iterator[None]:
-    """After a start what a file was made of counts beside it, should it be there still."""
+def keeps_replaced_segments_at_startup() -> Iterator[None]:
+    """After a restart, a compacted file and the segments that it replaced are both read."""
     with mock.patch.object(
         HeaderBlock, "ids", property(lambda self: range(self.segment_id, self.segment_id + 1))
     ):
@@ -128,8 +129,8 @@ def parts_count_twice() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def keeps_what_came_before() -> Iterator[None]:
-    """A log is replaced by its leader's segments, and what came before the range is left as it was."""
+def snapshot_keeps_old_ancestors() -> Iterator[None]:
+    """Installing a snapshot replaces a range's own segments but keeps its old inherited ones."""
     name = SnapshotStaging.name
 
     def of_this_node(aside, done):  # type: ignore[no-untyped-def]
@@ -152,16 +153,16 @@ def keeps_what_came_before() -> Iterator[None]:
 
 WITHIN = 60
 PLANTED = [
-    Planted(before_it_is_stable, 15),
-    Planted(without_what_follows, 0, slow=True),
-    Planted(list_comes_later, 0),
-    Planted(offsets_move_up, 0),
-    Planted(aborted_counts, 1),
-    Planted(one_by_one, 0),
-    Planted(taken_over_unnamed, 0, slow=True),
+    Planted(compacts_open_transactions, 15),
+    Planted(serves_compacted_segments_to_raft, 0, slow=True),
+    Planted(deletes_before_publishing, 0),
+    Planted(renumbers_offsets, 0),
+    Planted(keeps_aborted_values, 1),
+    Planted(publishes_only_the_last_file, 0),
+    Planted(snapshot_omits_compacted_names, 0, slow=True),
 ]
-PLANTED_BESIDE_RESHAPES = [Planted(parts_count_twice, 4)]
-"""The others are found in scenes (`test_ranges_compaction_reshapes.py`)."""
+PLANTED_BESIDE_RESHAPES = [Planted(keeps_replaced_segments_at_startup, 4)]
+"""Detected in runs with splits and merges. The remaining faults have dedicated tests."""
 
 
 if __name__ == "__main__":

@@ -1,5 +1,6 @@
-"""Moves of replicas that are wrong on purpose; `python -m tests.simulation.cluster.mutants.move_mutants 20` says in
-which of so many seeds each is found.
+"""Faults planted in replica moves.
+
+`python -m tests.simulation.cluster.mutants.move_mutants 20` reports which of 20 seeds detect each fault.
 """
 
 from __future__ import annotations
@@ -10,23 +11,23 @@ from collections.abc import Iterator
 from unittest import mock
 
 from broker.controller import replica_moves
-from broker.controller.member_changes import MemberChanges
 from broker.metadata.moves import settled
 from broker.metadata.records import RangeRecord
 from broker.replicas import view
-from broker.replicas.reassignment import ReplicaReassigner
 from tests.simulation.cluster.harness.sim_moves import run
 from tests.simulation.detection import Planted, survey
+from tests.support.fault_points import fault_point
 
 
 @contextlib.contextmanager
 def leaves_at_once() -> Iterator[None]:
-    """The folder is removed when the target does not name the node, before the group has dropped the member."""
+    """A node deletes its replica as soon as the move's target omits it, while it is still a Raft member."""
     only_target = property(lambda record: frozenset(record.goal))
     with (
         mock.patch.object(RangeRecord, "holders", only_target),
         mock.patch.object(
-            ReplicaReassigner, "_leave", lambda moves, hosted: moves._replica_manager.depart(hosted.number)
+            *fault_point("move.leave-raft-group"),
+            lambda moves, hosted: moves._replica_manager.depart(hosted.number),
         ),
     ):
         yield
@@ -34,7 +35,7 @@ def leaves_at_once() -> Iterator[None]:
 
 @contextlib.contextmanager
 def learner_counts() -> Iterator[None]:
-    """A move is taken for done when the new node is a learner."""
+    """A move counts as complete while the new replica is still a learner."""
 
     def is_done(goal, members):  # type: ignore[no-untyped-def]
         return members.voters | members.learners == set(goal)
@@ -51,8 +52,8 @@ def learner_counts() -> Iterator[None]:
 
 @contextlib.contextmanager
 def removed_with_replicas() -> Iterator[None]:
-    """A node leaves the metadata's group while it holds ranges."""
-    with mock.patch.object(MemberChanges, "_holds", return_value=False):
+    """A node is removed from the metadata Raft group while it still holds replicas."""
+    with mock.patch.object(*fault_point("membership.node-holds-replicas"), return_value=False):
         yield
 
 

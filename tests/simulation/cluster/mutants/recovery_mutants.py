@@ -1,5 +1,7 @@
-"""Recoveries that are wrong on purpose. `python -m tests.simulation.cluster.mutants.recovery_mutants`: in how many
-seeds each is found."""
+"""Faults planted in unsafe recovery.
+
+`python -m tests.simulation.cluster.mutants.recovery_mutants` reports which seeds detect each fault.
+"""
 
 from __future__ import annotations
 
@@ -8,35 +10,37 @@ from collections.abc import Iterator
 from unittest import mock
 
 from broker.app import fenced_nodes
-from broker.cli.offline import unsafe_recovery
-from broker.cli.offline.recovery_plan import Planner
 from broker.replicas.raft.hard_states import HardStateTable
 from tests.simulation.cluster.harness.sim_recovery import run
 from tests.simulation.detection import Planted, survey
+from tests.support.fault_points import fault_point
 from txn import keys
 
 WITHIN = 60
-"""Seeds from the first on, in one of which it must be found."""
+"""The number of seeds within which each fault must be detected."""
 
 
 @contextlib.contextmanager
 def outcomes_are_kept() -> Iterator[None]:
-    """What the metadata say of offsets that are not here stays, and speaks of what comes to be there."""
-    with mock.patch.object(Planner, "_outcomes"):
+    """The outcomes of lost offsets stay in the metadata, and apply to the records that reuse those offsets."""
+    with mock.patch.object(*fault_point("unsafe-recovery.trim-outcomes")):
         yield
 
 
 @contextlib.contextmanager
-def halves_are_shown() -> Iterator[None]:
-    """A transaction of which some is lost stays committed."""
-    with mock.patch.object(Planner, "_transactions"):
+def partial_transactions_stay_committed() -> Iterator[None]:
+    """A transaction stays committed although some of its writes are lost."""
+    with mock.patch.object(*fault_point("unsafe-recovery.abort-partial-transactions")):
         yield
 
 
 @contextlib.contextmanager
-def what_is_settled_is_forgotten() -> Iterator[None]:
-    """Only transactions with a header are looked at."""
-    with mock.patch.object(Planner, "_is_half", _only_with_header(Planner._is_half)):
+def resolved_transactions_are_not_checked() -> Iterator[None]:
+    """Only transactions that still have a record are checked for lost writes."""
+    with mock.patch.object(
+        *fault_point("unsafe-recovery.is-partly-lost"),
+        _only_with_header(fault_point("unsafe-recovery.is-partly-lost").function),
+    ):
         yield
 
 
@@ -48,15 +52,15 @@ def _only_with_header(is_half):  # type: ignore[no-untyped-def]
 
 
 @contextlib.contextmanager
-def others_are_heard() -> Iterator[None]:
-    """Those that are out come back, a majority of the groups of before."""
+def accepts_messages_from_lost_nodes() -> Iterator[None]:
+    """The survivor accepts messages from the lost nodes, which are a majority of the old Raft groups."""
     with mock.patch.object(fenced_nodes.FencedNodes, "accepts", return_value=True):
         yield
 
 
 @contextlib.contextmanager
 def old_records_count() -> Iterator[None]:
-    """What a start is told of before the metadata's group has committed anything is gone by."""
+    """A starting node trusts range records from before the recovery."""
     recover = HardStateTable.recover
     with mock.patch.object(
         HardStateTable, "recover", lambda self, group, since, state: recover(self, group, 0, state)
@@ -65,18 +69,18 @@ def old_records_count() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def the_metadata_are_left_as_they_are() -> Iterator[None]:
-    """The groups have one member, and the records say otherwise."""
-    with mock.patch.object(unsafe_recovery.Recovery, "_batches", return_value=[]):
+def metadata_is_not_updated() -> Iterator[None]:
+    """Each Raft group is reduced to one member, but the metadata still lists the old replicas."""
+    with mock.patch.object(*fault_point("unsafe-recovery.metadata-changes"), return_value=[]):
         yield
 
 
 PLANTED = (
     Planted(outcomes_are_kept, 27),
-    Planted(halves_are_shown, 1),
-    Planted(what_is_settled_is_forgotten, 0),
+    Planted(partial_transactions_stay_committed, 1),
+    Planted(resolved_transactions_are_not_checked, 0),
     Planted(old_records_count, 0),
-    Planted(the_metadata_are_left_as_they_are, 0),
+    Planted(metadata_is_not_updated, 0),
 )
 
 if __name__ == "__main__":

@@ -1,27 +1,25 @@
-"""Brokers that are wrong on purpose where ranges are split and merged: each is a context manager."""
+"""Faults planted in splits and merges on a cluster. Each function returns a context manager that plants one."""
 
 from __future__ import annotations
 
 from unittest.mock import PropertyMock, patch
 
-from broker.controller.controller import Controller
 from broker.metadata import succession
 from broker.peers.transactions import PartitionOutcomes
-from broker.replicas.transactions.participants import Participants
-from broker.replicas.transactions.resolution import Reports
 from storage.log.replicated import ancestry
 from storage.log.replicated.ancestry import Parent
 from storage.log.replicated.numbered_chain import NumberedChain
 from storage.log.replicated.replica import RangeReplica
+from tests.support.fault_points import fault_point
 
 
-def takes_data_behind_its_end():
-    """S1: nothing is written to what other ranges have taken over."""
+def parent_accepts_writes_after_its_end():
+    """A parent range accepts writes after its final entry (violates S1)."""
     return patch.object(RangeReplica, "is_retiring", PropertyMock(return_value=False))
 
 
 def begins_from_parents_that_have_not_ended():
-    """A node makes its replica of a child from what it has of the parents at that moment."""
+    """A node creates a child replica from parents that it has not received completely."""
 
     def mutant(self):
         ends = {log.partition: log.high_watermark for log in self._partitions if log.high_watermark}
@@ -32,47 +30,47 @@ def begins_from_parents_that_have_not_ended():
 
 
 def succeeds_parents_that_have_not_ended():
-    """The children's records come with the wish."""
+    """The controller records the children as soon as the change is requested, before the parents have ended."""
     return patch.object(succession, "has_ended", lambda record, led: led is not None)
 
 
-def forgets_what_a_transaction_wrote_to_a_parent():
-    """The coordinator asks the ranges that there are now, and nobody else."""
-    groups = Participants._terms_by_range
+def commit_skips_retired_parents():
+    """A commit checks its writes only in the current ranges, and not in their retired parents."""
+    groups = fault_point("commit.ranges-written").function
 
     def mutant(self, transaction):
         found = groups(self, transaction)
         return {group: terms for group, terms in found.items() if not self._topics.ranges[group].retired}
 
-    return patch.object(Participants, "_terms_by_range", mutant)
+    return patch.object(*fault_point("commit.ranges-written"), mutant)
 
 
 def forgets_parents_that_transactions_need():
-    return patch.object(Controller, "_is_needed", lambda self, group: False)
+    return patch.object(*fault_point("split-merge.parent-is-needed"), lambda self, group: False)
 
 
 def forgets_parents_before_all_have_the_children():
     return patch.object(succession, "is_over", lambda record, ranges, leader_statuses: record.retired)
 
 
-def forgets_the_outcomes_of_what_the_children_have():
-    """T8: settled outcomes live as long as the data."""
+def forgets_outcomes_of_inherited_segments():
+    """Outcomes are deleted while a child still holds the parent's data (violates T8)."""
     return patch.object(succession, "alive", set)
 
 
-def resolves_in_the_last_segment_alone():
-    """A replica that has not got that one yet takes what is committed in those before for aborted."""
-    of = Reports._of
+def resolves_only_the_last_segment():
+    """Only the last segment is resolved, so a replica that lacks it treats earlier committed writes as aborted."""
+    of = fault_point("resolution.partition-report").function
 
     def mutant(self, partition):
         index, limit, is_all, segments, ranges = of(self, partition)
         return PartitionOutcomes(index, limit, is_all, segments[-1:], ranges)
 
-    return patch.object(Reports, "_of", mutant)
+    return patch.object(*fault_point("resolution.partition-report"), mutant)
 
 
 def begins_in_the_first_term():
-    """Leader epochs fall where a range succeeds another one."""
+    """A child starts in term 1, so the leader epochs of its partitions decrease."""
     succeeded = succession.succeeded
 
     def mutant(parents, leader_statuses, now_ms):
@@ -82,8 +80,8 @@ def begins_in_the_first_term():
     return patch.object(succession, "succeeded", mutant)
 
 
-def lists_ancestors_as_the_parents_come():
-    """S2: of ranges that share segments, one may have dropped some that the other has."""
+def lists_ancestors_out_of_order():
+    """A child lists its inherited segments in the wrong order (violates S2)."""
     of_child = ancestry.of_child
 
     def mutant(parents, first, last):
@@ -94,15 +92,15 @@ def lists_ancestors_as_the_parents_come():
 
 
 MUTANTS = {
-    takes_data_behind_its_end: (0, 30),
+    parent_accepts_writes_after_its_end: (0, 30),
     begins_from_parents_that_have_not_ended: (1, 30),
     succeeds_parents_that_have_not_ended: (1, 30),
-    forgets_what_a_transaction_wrote_to_a_parent: (0, 40),
+    commit_skips_retired_parents: (0, 40),
     forgets_parents_that_transactions_need: (6, 60),
     forgets_parents_before_all_have_the_children: (5, 60),
-    forgets_the_outcomes_of_what_the_children_have: (0, 40),
-    resolves_in_the_last_segment_alone: (26, 60),
+    forgets_outcomes_of_inherited_segments: (0, 40),
+    resolves_only_the_last_segment: (26, 60),
     begins_in_the_first_term: (0, 30),
-    lists_ancestors_as_the_parents_come: (0, 30),
+    lists_ancestors_out_of_order: (0, 30),
 }
-"""With the first seed and the number of seeds in which each is found."""
+"""For each fault: the first seed to try, and the number of seeds within which it must be detected."""

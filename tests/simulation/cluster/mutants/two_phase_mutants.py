@@ -1,4 +1,6 @@
-"""Two-phase commit over ranges that is wrong on purpose. Each is a patch, and a word on what it breaks."""
+"""Faults planted in two-phase commit (KIP-939) on a cluster. Each function returns a context manager that plants
+one.
+"""
 
 from __future__ import annotations
 
@@ -9,50 +11,50 @@ from broker.replicas.transactions.participants import Participants
 from broker.replicas.transactions.verification import Verified
 from storage.log.replicated.replica import RangeReplica
 from tests.simulation.cluster.mutants.txn_mutants import forgets_where_transactions_wrote
-from txn.coordinator import load
+from tests.support.fault_points import fault_point
 from txn.coordinator.open_transactions import OpenTransactions
 from txn.core.commit_protocol import CommitProtocol
 from txn.store import MetaStore
 
 
 def acknowledges_writes_before_their_flush():
-    """As in an ordinary transaction, whose commit would miss what is lost."""
+    """Writes of a durable transaction are acknowledged before their flush, like ordinary ones."""
     return patch.object(verification, "Verified", lambda key, durable: Verified(key, False))
 
 
 def verifies_writes_before_the_record_is_flushed():
-    """A power cut leaves no trace of where the transaction wrote."""
+    """A write is verified before the transaction's record is flushed, so a power cut can lose its partitions."""
     return patch.object(MetaStore, "when_durable", lambda self, lsn, done: self.when_replicated(done))
 
 
-def a_new_coordinator_drops_what_is_open():
-    """As it does with ordinary transactions after a loss."""
-    may_continue = load._may_continue
+def failover_drops_open_durable_transactions():
+    """After a possible loss, a new coordinator aborts durable transactions like ordinary ones."""
+    may_continue = fault_point("coordinator-load.may-continue").function
 
     def mutant(found, transaction, held, *, nothing_lost):
         return nothing_lost and may_continue(found, transaction, held, nothing_lost=True)
 
-    return patch.object(load, "_may_continue", mutant)
+    return patch.object(*fault_point("coordinator-load.may-continue"), mutant)
 
 
-def aborts_what_is_kept_with_a_hand_over():
-    """A coordinator takes over only what the present holder began."""
-    may_continue = load._may_continue
+def failover_aborts_kept_transactions():
+    """A new coordinator aborts a transaction that was kept for a later producer epoch."""
+    may_continue = fault_point("coordinator-load.may-continue").function
 
     def mutant(found, transaction, held, *, nothing_lost):
         is_own = held is not None and (held.producer_id, held.epoch) == transaction.key[:2]
         return is_own and may_continue(found, transaction, held, nothing_lost=nothing_lost)
 
-    return patch.object(load, "_may_continue", mutant)
+    return patch.object(*fault_point("coordinator-load.may-continue"), mutant)
 
 
 def keeps_without_telling_the_leaders():
-    """Who was let in before may write on."""
+    """Keeping a transaction does not fence its old producer at the range leaders."""
     return patch.object(CommitProtocol, "fence", lambda self, transaction, done: done(None))
 
 
-def misses_what_another_term_took():
-    """At every change of a range's leader, as if the writes in it were ordinary ones."""
+def aborts_after_a_range_leader_change():
+    """A commit treats the writes that an earlier range leader accepted as ordinary ones, which may be lost."""
     close = Participants.close
 
     def mutant(self, transaction, done, *, commit):
@@ -66,25 +68,25 @@ def misses_what_another_term_took():
     return patch.object(Participants, "close", mutant)
 
 
-def says_only_what_is_known_elsewhere():
-    """A leader leaves out what the log has."""
+def leader_reports_no_written_spans():
+    """A range leader does not report the transaction's writes that are in its log."""
     return patch.object(
         verification, "written_spans", lambda key, group, outcomes, log, partitions: ([], None)
     )
 
 
-def asks_only_who_serves_the_partition():
-    """The leader of a range whose successors are elsewhere knows of no outcomes."""
+def parent_leader_reports_no_writes():
+    """The leader of a retired range whose children are on other nodes reports no writes."""
     return patch.object(positions, "written_to", lambda log, index, key: {})
 
 
-def says_what_is_not_committed_yet():
-    """A leader does not wait for what it took last."""
+def leader_reports_uncommitted_writes():
+    """A range leader reports its writes without waiting for their Raft commit."""
     return patch.object(RangeReplica, "when_all_committed", lambda self, done: done(None))
 
 
-def ends_it_at_its_deadline():
-    """T9, of a transaction that has none."""
+def times_out_two_phase_transactions():
+    """A two-phase transaction is aborted at the ordinary transaction timeout (violates T9)."""
     begin = OpenTransactions.begin
 
     def mutant(self, held):
@@ -97,12 +99,12 @@ def ends_it_at_its_deadline():
 
 
 MUTANTS = {
-    a_new_coordinator_drops_what_is_open: (0, 20),
-    aborts_what_is_kept_with_a_hand_over: (0, 20),
+    failover_drops_open_durable_transactions: (0, 20),
+    failover_aborts_kept_transactions: (0, 20),
     keeps_without_telling_the_leaders: (0, 20),
-    misses_what_another_term_took: (0, 20),
-    says_only_what_is_known_elsewhere: (0, 20),
-    ends_it_at_its_deadline: (0, 20),
+    aborts_after_a_range_leader_change: (0, 20),
+    leader_reports_no_written_spans: (0, 20),
+    times_out_two_phase_transactions: (0, 20),
     forgets_where_transactions_wrote: (0, 20),
 }
-"""With the first seed and the number of seeds in which each is found; the others are found by scenes of their own."""
+"""For each fault: the first seed and the number of seeds to try. The other faults have dedicated tests."""

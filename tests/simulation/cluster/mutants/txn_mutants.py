@@ -1,4 +1,4 @@
-"""Transactions over ranges that are wrong on purpose. Each is a patch, and a word on what it breaks."""
+"""Faults planted in the transactions of a cluster. Each function returns a context manager that plants one."""
 
 from __future__ import annotations
 
@@ -8,13 +8,12 @@ from unittest.mock import patch
 from broker.controller import controller
 from broker.peers.transactions import CheckWritesResponse, PartitionOutcomes
 from broker.replicas.transactions import participants
-from broker.replicas.transactions.outcomes import Outcomes
 from broker.replicas.transactions.participants import Participants
-from broker.replicas.transactions.resolution import ClusterResolution, Reports
+from broker.replicas.transactions.resolution import ClusterResolution
 from broker.replicas.transactions.verification import WriteVerifier
 from raftish.host.group import Group
 from storage.log.replicated.replica import RangeReplica
-from txn.coordinator import load
+from tests.support.fault_points import fault_point
 from txn.core import commit_protocol
 from txn.core.commit_protocol import CommitProtocol
 from txn.core.identities import Identities
@@ -24,18 +23,17 @@ from txn.store.leading import LeaderJournal
 from txn.transaction import State, Transaction
 
 
-def stands_before_it_is_committed():
-    """T1: a leader says yes as soon as it is asked."""
+def confirms_writes_before_they_are_committed():
+    """A range leader confirms a transaction's writes without waiting for their Raft commit (violates T1)."""
     return patch.object(
-        WriteVerifier,
-        "_check_writes",
+        *fault_point("participant.check-writes"),
         lambda self, peer, request, respond: respond(CheckWritesResponse(True)),
     )
 
 
-def takes_writes_after_the_end():
-    """A closed transaction may write on."""
-    return patch.object(WriteVerifier, "_revoke", lambda self, key, group: None)
+def accepts_writes_after_end_txn():
+    """A range leader keeps accepting writes of a transaction that has been closed."""
+    return patch.object(*fault_point("participant.revoke-verification"), lambda self, key, group: None)
 
 
 @contextmanager
@@ -49,7 +47,7 @@ def ignores_the_loss_term_of_ranges():
 
 
 def answers_before_the_record_is_durable():
-    """T2: the ranges' word alone is waited for."""
+    """A commit waits for the ranges but not for its PREPARING record (violates T2)."""
 
     def mutant(self, transaction, with_ops, done, refused_ops):
         def closed(error):
@@ -61,11 +59,11 @@ def answers_before_the_record_is_durable():
 
         self._participants.close(transaction, closed, commit=True)
 
-    return patch.object(CommitProtocol, "_prepare", mutant)
+    return patch.object(*fault_point("commit.prepare"), mutant)
 
 
-def a_new_coordinator_commits_what_is_preparing():
-    """T3: without asking for its positions."""
+def failover_commits_preparing_transactions():
+    """A new coordinator commits a PREPARING transaction without checking its positions (violates T3)."""
     return patch.object(
         CommitProtocol,
         "settle_prepared",
@@ -73,8 +71,8 @@ def a_new_coordinator_commits_what_is_preparing():
     )
 
 
-def a_new_coordinator_aborts_what_is_preparing():
-    """The old one may have answered success."""
+def failover_aborts_preparing_transactions():
+    """A new coordinator aborts a PREPARING transaction, which the old one may have reported as committed."""
     return patch.object(
         CommitProtocol,
         "settle_prepared",
@@ -82,40 +80,43 @@ def a_new_coordinator_aborts_what_is_preparing():
     )
 
 
-def shows_what_has_no_header():
-    """T3: a batch whose transaction nobody remembers is taken for committed."""
-    outcome = Outcomes._outcome
+def shows_transactions_without_a_record():
+    """A batch whose transaction has no record counts as committed (violates T3)."""
+    outcome = fault_point("outcomes.look-up").function
 
     def mutant(self, key):
         return outcome(self, key) or (State.COMMITTED if key[2] >> 32 < self.recovered_term() else None)
 
-    return patch.object(Outcomes, "_outcome", mutant)
+    return patch.object(*fault_point("outcomes.look-up"), mutant)
 
 
-def shows_what_is_undecided():
+def shows_open_transactions():
     """The last stable offset passes open transactions."""
     return patch.object(PartitionTransactions, "opened", lambda self, key, first: None)
 
 
-def forgets_what_was_aborted_at_a_start():
-    """/aborted is not read."""
-    load = Outcomes._load
+def forgets_aborted_ranges_at_startup():
+    """A replica does not load the aborted offset ranges from /aborted."""
+    load = fault_point("outcomes.load-partition").function
 
     def mutant(self, partition):
         with patch.object(PartitionTransactions, "add_aborted", lambda *_: None):
             return load(self, partition)
 
-    return patch.object(Outcomes, "_load", mutant)
+    return patch.object(*fault_point("outcomes.load-partition"), mutant)
 
 
 def resolves_without_the_aborted_ranges():
-    """T8: reports name none."""
-    of = Reports._of
-    return patch.object(Reports, "_of", lambda self, partition: of(self, partition)._replace(aborted=[]))
+    """A leader's report omits the aborted offset ranges (violates T8)."""
+    of = fault_point("resolution.partition-report").function
+    return patch.object(
+        *fault_point("resolution.partition-report"),
+        lambda self, partition: of(self, partition)._replace(aborted=[]),
+    )
 
 
 def collects_headers_at_once():
-    """T8: before the leaders' reports are on record."""
+    """A transaction's record is deleted before the leaders' reports are stored (violates T8)."""
 
     def mutant(self, transaction, *, has_header=True):
         finished(self, transaction)
@@ -127,8 +128,8 @@ def collects_headers_at_once():
 
 
 def resolves_at_the_high_watermark():
-    """T8: what is open counts as decided."""
-    of = Reports._of
+    """A leader reports open transactions as resolved (violates T8)."""
+    of = fault_point("resolution.partition-report").function
 
     def mutant(self, partition):
         index, _, is_all, _, ranges = of(self, partition)
@@ -136,12 +137,12 @@ def resolves_at_the_high_watermark():
         segments = [[segment_id, min(last, end)] for segment_id, _, last in partition.segments_within(0, end)]
         return PartitionOutcomes(index, end, is_all, segments, ranges)
 
-    return patch.object(Reports, "_of", mutant)
+    return patch.object(*fault_point("resolution.partition-report"), mutant)
 
 
 @contextmanager
-def keeps_what_an_older_coordinator_let_in():
-    """Leaders are not told that their producers' transactions are over."""
+def keeps_verifications_of_an_old_coordinator():
+    """Range leaders are not told that the transactions which they verified have ended."""
     with ExitStack() as patches:
         patches.enter_context(patch.object(WriteVerifier, "coordinator_changed", lambda self, term: None))
         patches.enter_context(patch.object(WriteVerifier, "resolved", lambda self, key: None))
@@ -157,8 +158,8 @@ def keeps_what_an_older_coordinator_let_in():
         yield
 
 
-def an_untraced_transaction_is_not_missed():
-    """A change of coordinators takes one that left no trace, and its producer commits the rest."""
+def ignores_the_loss_of_a_lazy_begin():
+    """A failover loses a transaction that began lazily, and its producer may commit the remaining writes."""
     init = Identities.__init__
 
     def mutant(self, *args, lazy_begin_fence_term, **kwargs):
@@ -178,8 +179,10 @@ def verifies_writes_before_replication():
     )
 
 
-def a_new_coordinator_aborts_what_is_open():
-    return patch.object(load, "_may_continue", lambda found, transaction, held, *, nothing_lost: False)
+def failover_aborts_open_transactions():
+    return patch.object(
+        *fault_point("coordinator-load.may-continue"), lambda found, transaction, held, *, nothing_lost: False
+    )
 
 
 def answers_without_a_barrier():
@@ -188,7 +191,7 @@ def answers_without_a_barrier():
 
 
 def forgets_where_transactions_wrote():
-    """The OPEN headers do not say which leaders let them in."""
+    """The record of an OPEN transaction omits the terms of the leaders that accepted its writes."""
     header = Transaction.header
 
     def mutant(self, state=None):
@@ -199,12 +202,12 @@ def forgets_where_transactions_wrote():
     return patch.object(Transaction, "header", mutant)
 
 
-def gives_up_where_the_store_takes_nothing_now():
-    """An end that cannot be recorded at that moment is answered as if it never could, its repeat as if it was."""
-    return patch.object(commit_protocol, "apply_with_retry", _impatiently)
+def does_not_retry_a_refused_store_write():
+    """EndTxn fails if the store refuses its record temporarily, but a retried EndTxn then succeeds."""
+    return patch.object(commit_protocol, "apply_with_retry", _apply_without_retry)
 
 
-def _impatiently(store, scheduler, ops, applied, failed, lazily=False):
+def _apply_without_retry(store, scheduler, ops, applied, failed, lazily=False):
     try:
         lsn = store.apply(ops, lazily=lazily).lsn
     except StoreFailed as failure:
@@ -214,18 +217,18 @@ def _impatiently(store, scheduler, ops, applied, failed, lazily=False):
 
 
 MUTANTS = {
-    takes_writes_after_the_end: (0, 60),
+    accepts_writes_after_end_txn: (0, 60),
     answers_before_the_record_is_durable: (0, 60),
-    shows_what_is_undecided: (0, 60),
-    forgets_what_was_aborted_at_a_start: (0, 60),
+    shows_open_transactions: (0, 60),
+    forgets_aborted_ranges_at_startup: (0, 60),
     resolves_without_the_aborted_ranges: (0, 60),
     collects_headers_at_once: (0, 60),
     resolves_at_the_high_watermark: (0, 60),
 }
-"""With the first seed and the number of seeds in which each is found."""
+"""For each fault: the first seed to try, and the number of seeds within which it must be detected."""
 
 FAILOVER_MUTANTS = {
-    a_new_coordinator_aborts_what_is_open: (0, 80),
+    failover_aborts_open_transactions: (0, 80),
     forgets_where_transactions_wrote: (0, 80),
 }
-"""Found while one node at a time fails."""
+"""Like `MUTANTS`, for runs in which one node fails at a time."""

@@ -6,6 +6,8 @@ A mutant is a function that patches the broker's classes in the broker's process
 from collections.abc import Callable
 from typing import Any
 
+from tests.support.fault_points import fault_point
+
 Mutate = Callable[[], None]
 
 
@@ -42,9 +44,7 @@ def commit_before_flush() -> None:
 
 def recovery_without_positions() -> None:
     """Make recovery commit every PREPARING transaction, even if its data is missing from the logs (violates T3)."""
-    from txn.coordinator.recovery import TransactionRecovery
-
-    TransactionRecovery._has_all_writes = lambda *_: True  # type: ignore[method-assign]
+    setattr(*fault_point("recovery.has-all-writes"), lambda *_: True)
 
 
 MUTANTS: dict[str, Mutate] = {
