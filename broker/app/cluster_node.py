@@ -428,6 +428,7 @@ class ClusterNode:
             self._settings.settings,
             self.topics,
             self.view,
+            topic_access=self.access.authorizer,
             members=self.membership.voters,
             peer_address=self.membership.peer_address,
             transfer_leadership=self.leaderships.request_transfer,

@@ -204,7 +204,7 @@ class Node(StoreServices):
         self.store.when_failed(lambda error: log.error("the metadata store has failed: %s", error))
         self.topics.forget_partition = self._forget_partition
         self.coordinator.ends.forget_producer = self._forget_producer
-        self.groups = self._open_groups()
+        self.groups = self._open_groups(self.access.authorizer)
         self.arm_group_timer()
         self.offset_expiry = self._open_offset_expiry()
         self.balancer = LayoutBalancer(

@@ -102,3 +102,5 @@ class SecurityConfig(Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     """The size at which the audit log is rotated."""
     audit_log_files: _Positive = 10
     """How many rotated audit logs are kept."""
+    audit_bytes_per_s: _Positive = 1_024
+    """How fast one principal may fill the audit log with each kind of event. Four hours' worth may be used at once."""

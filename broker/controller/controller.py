@@ -20,6 +20,7 @@ from broker.controller.range_placement import RangePlacement
 from broker.controller.services import StoreServices
 from broker.controller.split_merge import SplitMergeController
 from broker.controller.topic_changes import ControllerTopics
+from broker.groups.consumer.topics import TopicAccess
 from broker.metadata import succession
 from broker.metadata.cluster_view import Broker
 from broker.metadata.followed_settings import record_of
@@ -91,6 +92,7 @@ class Controller(StoreServices):
         stats: TransactionStats,
         confirm: Callable[[Callable[[Exception | None], None]], None],
         loss_term: int,
+        topic_access: TopicAccess,
     ) -> None:
         """`topics` must contain every topic in `store`. `loss_term` is `Raft.loss_term` of the metadata group, and
         `confirm` is `MetadataGroup.confirm`.
@@ -113,7 +115,7 @@ class Controller(StoreServices):
         self.offsets = GroupOffsets(store)
         self._ending = CommitProtocol(store, scheduler, self.offsets, settlement, participants, stats)
         self._load_transactions(loss_term)
-        self.groups = self._open_groups()
+        self.groups = self._open_groups(topic_access)
         self.arm_group_timer()
         self.offset_expiry = self._open_offset_expiry()
         self.registry = NodeRegistry(store, scheduler.now_ms)

@@ -13,6 +13,7 @@ from uuid import UUID
 from broker.config.broker_config import BrokerConfig
 from broker.config.broker_settings import BrokerSettings, Level, broker_level
 from broker.groups import ConsumerConfig, GroupConfig, Groups, MigrationPolicy, group_views
+from broker.groups.consumer.topics import TopicAccess
 from broker.groups.group_store import GroupStore
 from broker.groups.offset_expiry import OffsetExpiry
 from broker.replicas.single.topics import storage_error
@@ -67,12 +68,13 @@ class StoreServices:
             migration_policy=MigrationPolicy(config.group_consumer_migration_policy),
         )
 
-    def _open_groups(self) -> Groups:
+    def _open_groups(self, access: TopicAccess) -> Groups:
         self._group_store = GroupStore(self.store, self.scheduler, self.arm_group_timer)
         groups = Groups(
             self._group_config(),
             self._consumer_config(),
             self.topics,
+            access=access,
             new_member_id=lambda client_id: f"{client_id}-{self._new_uuid()}",
             store=self._group_store.change,
         )

@@ -21,7 +21,7 @@ from broker.groups.consumer.group import ConsumerGroup, GroupChange
 from broker.groups.consumer.messages import ConsumerGroupDescription, HeartbeatReply, HeartbeatRequest
 from broker.groups.consumer.migration import REBALANCE_KEY
 from broker.groups.consumer.record import StoredGroup
-from broker.groups.consumer.topics import TopicSource
+from broker.groups.consumer.topics import TopicAccess, TopicSource
 from broker.groups.coordinator import GroupCoordinator
 from broker.groups.messages import (
     CONSUMER_TYPE,
@@ -48,6 +48,7 @@ class Groups:
 
     Args:
         topics: The broker's topics, used to resolve subscriptions.
+        access: Limits the topics that a pattern matches.
         new_member_id: Returns a unique member id for a prefix.
         store: Persists changes to a group.
     """
@@ -58,6 +59,7 @@ class Groups:
         consumer_config: ConsumerConfig,
         topics: TopicSource,
         *,
+        access: TopicAccess,
         new_member_id: Callable[[str], str],
         store: ChangeStore,
     ) -> None:
@@ -67,7 +69,9 @@ class Groups:
             store=lambda group_id, record, done: store(group_id, GroupChange(record, whole=True), done),
         )
         self._shared = self._classic.rebalancer
-        self._consumer = ConsumerCoordinator(consumer_config, self._shared, topics, store, new_member_id)
+        self._consumer = ConsumerCoordinator(
+            consumer_config, self._shared, topics, access, store, new_member_id
+        )
 
     # -- loading and timers
 

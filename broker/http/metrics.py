@@ -19,6 +19,7 @@ from broker.admin.offsets import list_offsets
 from broker.http.catalog import MAX_LAG_SERIES, MAX_TOPIC_LABELS, METRICS, OTHER
 from broker.http.context import HttpContext
 from broker.monitoring.problems import Kind
+from broker.security.visibility import Visibility
 from storage.io.histogram import BOUNDS_S, Histogram
 from wire.admin.inspection import DescribeNode, NodeStatus
 from wire.apis import APIS, ApiKey
@@ -75,15 +76,22 @@ class Exporter:
         """Stop sampling."""
         self._timer.cancel()
 
-    async def scrape(self, client: AdminClient) -> bytes:
+    async def scrape(self, client: AdminClient, visibility: Visibility) -> bytes:
         """Render all metrics in Prometheus's text format.
+
+        Topics that the caller may not describe are counted under OTHER, and the lag of such groups is left out.
 
         Raises:
             KafkaError: The client's principal may not describe the cluster.
         """
         status = (await client.private_request(None, ApiKey.SEALOG_INSPECT, DescribeNode())).node
-        lag = await self._consumer_lag(client) if status.controller >= 0 else {}
-        series = [*self._node(status), *self._requests(), *self._topics(), *self._transactions(status.now_ms)]
+        lag = await self._consumer_lag(client, visibility) if status.controller >= 0 else {}
+        series = [
+            *self._node(status),
+            *self._requests(),
+            *self._topics(visibility),
+            *self._transactions(status.now_ms),
+        ]
         registry = CollectorRegistry()
         registry.register(_Snapshot([_family(*one) for one in (*series, ("consumer_group_lag", lag))]))
         ProcessCollector(registry=registry)
@@ -122,7 +130,7 @@ class Exporter:
         yield "request_errors_total", errors
         yield "internal_errors_total", server.faults
 
-    def _topics(self) -> Families:
+    def _topics(self, visibility: Visibility) -> Families:
         probe = self._context.monitor.probe
         topics = dict(probe.topics())
         # A topic keeps its label for as long as it exists. If it moved in and out of OTHER, counters would jump.
@@ -133,7 +141,7 @@ class Exporter:
         )
         received, records, sent, size, unstable = (Counter[Labels]() for _ in range(5))
         for name, partitions in topics.items():
-            label = (name if name in self._labelled_topics else OTHER,)
+            label = (name if name in self._labelled_topics and visibility.topic(name) else OTHER,)
             received[label] += sum(one.bytes_in for one in partitions)
             records[label] += sum(one.records_in for one in partitions)
             sent[label] += sum(one.bytes_out for one in partitions)
@@ -162,12 +170,12 @@ class Exporter:
         yield "transaction_index_query_seconds", stats.index_query_latency
         yield "transaction_uncollected_records", {("header",): headers, ("operation",): operations}
 
-    async def _consumer_lag(self, client: AdminClient) -> Counter[Labels]:
+    async def _consumer_lag(self, client: AdminClient, visibility: Visibility) -> Counter[Labels]:
         """The offsets are stored here, but the high watermarks must come from the leaders."""
         remaining = islice(self._context.monitor.probe.committed_offsets(), MAX_LAG_OFFSETS)
         committed: list[tuple[str, str, int, int]] = []
         while chunk := list(islice(remaining, OFFSETS_PER_ITERATION)):
-            committed += chunk
+            committed += (one for one in chunk if visibility.group(one[0]) and visibility.topic(one[1]))
             await asyncio.sleep(0)
         lag = Counter[Labels]()
         if not committed:

@@ -22,8 +22,9 @@ from broker.http.authentication import HttpAuthenticator
 from broker.http.context import HttpContext
 from broker.http.metrics import Exporter
 from broker.http.transport import THIS_NODE, BrokerTransport
-from broker.security.audit import loggable
+from broker.security.audit import AuditBudgetExceeded, loggable
 from broker.security.caller import Caller
+from broker.security.visibility import Visibility
 from wire.errors import ErrorCode, KafkaError
 
 log = logging.getLogger("sealog")
@@ -128,6 +129,8 @@ class AdminApplication:
             status = _STATUS_BY_ERROR.get(error.code, 503 if error.retriable else 400)
             name = error.code.name.upper()
             response = _error(status, name, error.message or name.replace("_", " ").capitalize())
+        except AuditBudgetExceeded as error:
+            response = _error(429, "TOO_MANY_REQUESTS", str(error))
         except Unavailable as error:
             response = _error(503, "UNAVAILABLE", str(error))
         response.headers.update(browser_guard.RESPONSE_HEADERS)
@@ -163,9 +166,11 @@ class AdminApplication:
             {"ready": monitor.ready, "phase": monitor.phase, "problems": kinds}, 200 if monitor.ready else 503
         )
 
-    async def _metrics(self, client: AdminClient, _: web.Request) -> web.Response:
+    async def _metrics(self, client: AdminClient, request: web.Request) -> web.Response:
+        visibility = Visibility(self._context.security.authenticator.access.authorizer, request[_CALLER])
         return web.Response(
-            body=await self._exporter.scrape(client), headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4}
+            body=await self._exporter.scrape(client, visibility),
+            headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4},
         )
 
     async def _api(self, operation: api.Operation, client: AdminClient, request: web.Request) -> web.Response:

@@ -200,8 +200,14 @@ class Monitor:
             throughput=tuple(self._history),
         )
 
-    def describe_transactions(self, request: inspection.DescribeTransactions) -> inspection.Transactions:
-        """Report the transactions that this node coordinates and that match the request's filters."""
+    def describe_transactions(
+        self, request: inspection.DescribeTransactions, is_visible: Callable[[str], bool]
+    ) -> inspection.Transactions:
+        """Report the transactions that this node coordinates and that match the request's filters.
+
+        Args:
+            is_visible: Whether the caller may describe a transactional id.
+        """
         stats, name = self.probe.transaction_stats, request.transactional_id
         producer_ids = set(request.producer_ids) if request.producer_ids is not None else None
         undecided = [
@@ -209,6 +215,7 @@ class Monitor:
             for one in self.probe.open_transactions()
             if name in (None, one.transactional_id)
             and (producer_ids is None or one.producer_id in producer_ids)
+            and is_visible(one.transactional_id)
         ]
         oldest = heapq.nsmallest(MAX_OPEN_TRANSACTIONS, undecided, key=lambda one: one.created_ms)
         recent = (*stats.recent_commits, *stats.recent_aborts) if producer_ids is None else ()
@@ -226,7 +233,7 @@ class Monitor:
                     abort_cause=cause.value if cause is not None else None,
                 )
                 for transactional_id, producer_id, started_ms, finished_ms, partitions, cause in recent
-                if name in (None, transactional_id)
+                if name in (None, transactional_id) and is_visible(transactional_id)
             ),
         )
 

@@ -23,6 +23,7 @@ from broker.net.pacing import BUDGET_US, Pacer, Step
 from broker.net.read_ahead import ReadAhead
 from broker.security.caller import Caller
 from broker.security.login import Login
+from broker.security.visibility import UNRESTRICTED
 from storage.io.histogram import stopwatch
 from wire import codec
 from wire.admin import private_api
@@ -84,6 +85,7 @@ class Call:
         "started_s",
         "stats",
         "version",
+        "visibility",
     )
 
     def __init__(
@@ -109,6 +111,8 @@ class Call:
         self.correlation_id = correlation_id
         self.client_id = client_id or ""
         self.caller = caller
+        self.visibility = UNRESTRICTED
+        """Which names the caller may see. For handlers that report on the whole node or cluster."""
         self.login: Login | None = None
         """The connection's SASL state; None if its listener does not use SASL."""
         self.rewrites: tuple[Rewrite, ...] = ()

@@ -16,10 +16,11 @@ from typing_extensions import Buffer
 from broker.config.broker_config import BrokerConfig
 from broker.net.call import Call, Steps
 from broker.security.access import AccessControl
-from broker.security.audit import MAX_TEXT_CHARS, loggable
+from broker.security.audit import MAX_TEXT_CHARS, AuditBudgetExceeded, loggable
 from broker.security.permissions import Rule, screen
 from broker.security.quotas import QuotaKind
 from broker.security.screening import ITEM_COST_US, Amendment, KnownTopics, Screening, amended
+from broker.security.visibility import Visibility
 from storage.io.clock import Scheduler
 from wire import codec
 from wire.admin import private_api
@@ -120,6 +121,7 @@ class Gate:
             request,
         )
         if is_restricted:
+            call.visibility = Visibility(self._access.authorizer, call.caller)
             yield from screen(node.permissions[call.api_key], screening)
         if screening.amendments:
             call.rewrites = (partial(_amend, screening.amendments), *call.rewrites)
@@ -127,7 +129,12 @@ class Gate:
         is_silent = call.api_key == ApiKey.PRODUCE and request.acks == 0
         if screening.response is None:
             if not self._from_peer:
-                yield from self._audit(call, screening.request)
+                try:
+                    yield from self._audit(call, screening.request)
+                except AuditBudgetExceeded as refusal:
+                    # The APIs have no common error for this. Clients retry after a disconnection.
+                    call.disconnect(str(refusal))
+                    return
             handler(node, call, screening.request)
         elif not is_silent:
             call.answer_raw([_encode(call, screening.response)])

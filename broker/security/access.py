@@ -27,7 +27,7 @@ class AccessControl:
         self.config = config
         self.authorizer = Authorizer(enabled=config.authorization, super_users=config.super_users)
         self.quotas = Quotas()
-        self.audit = AuditLog(scheduler)
+        self.audit = AuditLog(scheduler, config.audit_bytes_per_s, self.authorizer.restricts)
         self.is_current = False
         self.stopwatch_ms: Callable[[], float] = scheduler.monotonic_ms
         self._scheduler = scheduler

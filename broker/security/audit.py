@@ -1,13 +1,16 @@
 """The audit log: one JSON object per line for logins, denials and administrative changes.
 
-Changes and successful logins are always written. Denials and failed logins cost an attacker nothing, so each address
-gets a budget of them per second, and a `suppressed` event counts the rest.
+The log is rotated by size, so a client that could write to it without limit could erase its history. Each principal
+therefore has a budget of bytes for each kind of event, and all failed logins share one. Beyond the budget, logins and
+denials are only counted, in a `suppressed` event. A change is never left out: it is refused instead. The changes of
+super users have no budget.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import json
+import logging
 import re
 from collections import Counter
 from collections.abc import Callable
@@ -21,39 +24,70 @@ from broker.security.caller import Caller
 from storage.io.clock import Scheduler
 from wire.acls import Operation, ResourceType
 
+log = logging.getLogger("sealog")
+
 REFUSALS_PER_SECOND: Final = 50
 """Denials and failed logins that are written for one address."""
+BURST_MS: Final = 4 * 3_600_000
+"""A budget holds what its rate adds in this time."""
+SUMMARY_INTERVAL_MS: Final = 10_000
+MAX_SUMMARY_ADDRESSES: Final = 10
+_MIN_PURGE_SIZE: Final = 1_000
 MAX_TEXT_CHARS: Final = 1_024
 REDACTED: Final = "[redacted]"
 _SECRET_SETTING: Final = re.compile(r"password|secret|jaas|token|credential|\.key$", re.IGNORECASE)
 
+_Account = tuple[str, str]
+"""A kind of event and a principal, which is "" for failed logins."""
+
+
+class AuditBudgetExceeded(Exception):
+    """A change is refused because its principal has used up its share of the audit log."""
+
 
 class AuditLog:
-    """Formats audit events.
+    """Formats audit events, and limits how fast a client can add them.
+
+    Args:
+        bytes_per_s: The rate at which each budget is refilled.
+        is_restricted: Whether ACLs apply to a caller. Other callers' changes have no budget.
 
     Attributes:
         sink: Takes each line. None turns the audit log off.
     """
 
-    def __init__(self, scheduler: Scheduler) -> None:
+    def __init__(
+        self, scheduler: Scheduler, bytes_per_s: int, is_restricted: Callable[[Caller], bool]
+    ) -> None:
         self.sink: Callable[[str], None] | None = None
         self._scheduler = scheduler
+        self._bytes_per_s = bytes_per_s
+        self._is_restricted = is_restricted
         self._refusals: Counter[str] = Counter()
+        self._paid_at_ms: dict[_Account, float] = {}
+        """The time at which each account's budget is full again."""
+        self._purge_size = _MIN_PURGE_SIZE
+        self._suppressed: dict[_Account, Counter[str]] = {}
         self._change_id = 0
 
     def login(self, caller: Caller, mechanism: str) -> None:
-        self.write("login", caller, mechanism=mechanism)
+        account = "login", caller.principal
+        if self._admits(account, caller):
+            self._write(account, "login", caller, mechanism=mechanism)
 
     def login_failed(self, caller: Caller, mechanism: str, reason: str) -> None:
         """`caller.principal` is only what the client claimed. `reason` must not hold a secret."""
-        if self._has_budget(caller.host):
-            self.write("login_failed", caller, mechanism=mechanism, reason=reason[:MAX_TEXT_CHARS])
+        account = "login_failed", ""
+        if self._admits(account, caller, is_refusal=True):
+            self._write(account, "login_failed", caller, mechanism=mechanism, reason=reason[:MAX_TEXT_CHARS])
 
     def denied(
         self, caller: Caller, api: str, operation: Operation, resource_type: ResourceType, name: str
     ) -> None:
-        if self._has_budget(caller.host):
-            self.write(
+        account = "denied", caller.principal
+        if self._admits(account, caller, is_refusal=True):
+            self._write(
+                account,
                 "denied",
                 caller,
                 api=api,
@@ -69,17 +103,25 @@ class AuditLog:
 
         Returns:
             The id to pass to `result`.
+
+        Raises:
+            AuditBudgetExceeded: Nothing was recorded, and the request must not run.
         """
+        account = "change", caller.principal
+        if self.sink is not None and self._is_restricted(caller) and not self._admits(account, caller):
+            raise AuditBudgetExceeded(
+                f"{caller.principal} makes changes faster than security.audit_bytes_per_s allows; try again later"
+            )
         self._change_id += 1
-        self.write("change", caller, id=self._change_id, api=api, request=request)
+        self._write(account, "change", caller, id=self._change_id, api=api, request=request)
         return self._change_id
 
     def result(self, caller: Caller, api: str, change_id: int, response: object) -> None:
         """Record the response to a change, which the caller has passed through `loggable`."""
-        self.write("result", caller, id=change_id, api=api, response=response)
+        self._write(("change", caller.principal), "result", caller, id=change_id, api=api, response=response)
 
-    def write(self, event: str, caller: Caller, **details: object) -> None:
-        """Write any event. The details must be JSON values without secrets."""
+    def _write(self, account: _Account, event: str, caller: Caller, /, **details: object) -> None:
+        """The details must be JSON values without secrets."""
         if self.sink is None:
             return
         time = datetime.fromtimestamp(self._scheduler.now_ms() / 1000, UTC).isoformat(timespec="milliseconds")
@@ -88,21 +130,45 @@ class AuditLog:
             "address": caller.host,
             "listener": caller.listener,
         }
-        self.sink(json.dumps({"time": time, "event": event, **origin, **details}))
+        line = json.dumps({"time": time, "event": event, **origin, **details})
+        self.sink(line)
+        now_ms = self._scheduler.monotonic_ms()
+        cost_ms = len(line) * 1_000 / self._bytes_per_s
+        self._paid_at_ms[account] = max(self._paid_at_ms.get(account, now_ms), now_ms) + cost_ms
+        if len(self._paid_at_ms) > self._purge_size:
+            self._paid_at_ms = {one: at_ms for one, at_ms in self._paid_at_ms.items() if at_ms > now_ms}
+            self._purge_size = max(_MIN_PURGE_SIZE, 2 * len(self._paid_at_ms))
 
-    def _has_budget(self, host: str) -> bool:
+    def _admits(self, account: _Account, caller: Caller, *, is_refusal: bool = False) -> bool:
+        """Whether an event may be written. If not, it is counted for the next `suppressed` event."""
         if self.sink is None:
             return False
-        if not self._refusals:
-            self._scheduler.call_later(1_000, self._renew_budgets)
-        self._refusals[host] += 1
-        return self._refusals[host] <= REFUSALS_PER_SECOND
+        if is_refusal:
+            if not self._refusals:
+                self._scheduler.call_later(1_000, self._refusals.clear)
+            self._refusals[caller.host] += 1
+        now_ms = self._scheduler.monotonic_ms()
+        is_flood = is_refusal and self._refusals[caller.host] > REFUSALS_PER_SECOND
+        if not is_flood and self._paid_at_ms.get(account, now_ms) - now_ms < BURST_MS:
+            return True
+        if not self._suppressed:
+            self._scheduler.call_later(SUMMARY_INTERVAL_MS, self._summarize)
+        addresses = self._suppressed.setdefault(account, Counter())
+        fits = caller.host in addresses or len(addresses) < MAX_SUMMARY_ADDRESSES
+        addresses[caller.host if fits else "other"] += 1
+        return False
 
-    def _renew_budgets(self) -> None:
-        refusals, self._refusals = self._refusals, Counter()
-        for host, count in refusals.items():
-            if count > REFUSALS_PER_SECOND:
-                self.write("suppressed", Caller("", host, ""), count=count - REFUSALS_PER_SECOND)
+    def _summarize(self) -> None:
+        suppressed, self._suppressed = self._suppressed, {}
+        for account, addresses in suppressed.items():
+            kind, principal = account
+            count = addresses.total()
+            origin = Caller(principal, "", "")
+            self._write(account, "suppressed", origin, kind=kind, count=count, addresses=addresses)
+            if kind == "change":
+                log.warning(
+                    "refused %d changes of %s, which exceed security.audit_bytes_per_s", count, principal
+                )
 
 
 def loggable(value: Any) -> Any:
@@ -117,6 +183,9 @@ def loggable(value: Any) -> Any:
             fields["value"] = REDACTED
         # An error message may quote a refused value. The error code says enough.
         fields.pop("error_message", None)
+        if "topic_config_error_code" in fields:
+            # A result of CreateTopics repeats every setting of the topic, which would take kilobytes.
+            del fields["configs"]
         return fields
     match value:
         case bytes() | memoryview():

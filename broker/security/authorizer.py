@@ -14,6 +14,7 @@ from wire.acls import WILDCARD, WILDCARD_PRINCIPAL, Acl, Operation, PatternType,
 
 MAX_CACHED_DECISIONS: Final = 50_000
 MAX_CACHED_NAME_CHARS: Final = 255
+MAX_CACHED_TOPIC_SETS: Final = 256
 
 _IMPLIED_BY: Final = {
     Operation.DESCRIBE: (Operation.READ, Operation.WRITE, Operation.DELETE, Operation.ALTER),
@@ -27,6 +28,7 @@ class Authorizer:
 
     Attributes:
         enabled: False if authorization is off, in which case everything is allowed.
+        changes: Increases whenever the ACLs change.
     """
 
     def __init__(self, *, enabled: bool, super_users: Iterable[str] = ()) -> None:
@@ -35,6 +37,9 @@ class Authorizer:
         self._acls: dict[tuple[str, ResourceType], dict[tuple[PatternType, str], set[Acl]]] = {}
         self._prefix_lengths: Counter[int] = Counter()
         self._decisions: dict[tuple[Caller, Operation, ResourceType, str], bool] = {}
+        self._describable: dict[tuple[Caller, frozenset[str]], frozenset[str]] = {}
+        self._acls_with_host = 0
+        self.changes = 0
 
     def add(self, acl: Acl) -> None:
         """Put an ACL in force that is not in force yet."""
@@ -42,7 +47,8 @@ class Authorizer:
         patterns.setdefault((acl.pattern, acl.name), set()).add(acl)
         if acl.pattern is PatternType.PREFIXED:
             self._prefix_lengths[len(acl.name)] += 1
-        self._decisions.clear()
+        self._acls_with_host += acl.host != WILDCARD
+        self._changed()
 
     def remove(self, acl: Acl) -> None:
         """Remove an ACL that is in force."""
@@ -54,12 +60,19 @@ class Authorizer:
             del self._acls[acl.principal, acl.resource_type]
         if acl.pattern is PatternType.PREFIXED:
             self._prefix_lengths -= Counter([len(acl.name)])
-        self._decisions.clear()
+        self._acls_with_host -= acl.host != WILDCARD
+        self._changed()
 
     def clear(self) -> None:
         self._acls.clear()
         self._prefix_lengths.clear()
+        self._acls_with_host = 0
+        self._changed()
+
+    def _changed(self) -> None:
         self._decisions.clear()
+        self._describable.clear()
+        self.changes += 1
 
     def restricts(self, caller: Caller) -> bool:
         """Whether ACLs apply to this caller at all."""
@@ -90,6 +103,21 @@ class Authorizer:
             for pattern, name in self._acls.get((principal, resource_type), ())
             for is_open in [pattern is PatternType.PREFIXED or name == WILDCARD]
         )
+
+    def describable_topics(self, principal: str, host: str, names: frozenset[str]) -> frozenset[str]:
+        """Return the topics among `names` that a client may describe. For pattern subscriptions."""
+        # The members of a large group differ only in their hosts, and share one result unless an ACL names a host.
+        caller = Caller(principal, host if self._acls_with_host else "")
+        if not self.restricts(caller):
+            return names
+        found = self._describable.get((caller, names))
+        if found is None:
+            if len(self._describable) >= MAX_CACHED_TOPIC_SETS:
+                self._describable.clear()
+            found = self._describable[caller, names] = frozenset(
+                name for name in names if self.allows(caller, Operation.DESCRIBE, ResourceType.TOPIC, name)
+            )
+        return found
 
     def _decide(self, caller: Caller, operation: Operation, resource_type: ResourceType, name: str) -> bool:
         allowed = False

@@ -138,7 +138,7 @@ def subscription(screening: Screening) -> Work:
         yield ITEM_COST_US
 
     def hide_topics(response: Any) -> Any:
-        """A pattern may match topics that the member may not see."""
+        """An assignment may be older than the removal of an ACL."""
         if response.assignment is None:
             return response
         # A topic that this node does not know yet stays, since the coordinator has filtered the assignment already.

@@ -152,13 +152,14 @@ MULTI_PRODUCER_API: Final = own_api(
     multi_producer_needs,
 )
 INSPECT_API: Final = own_api(
-    "Describe on the cluster; for one partition, Read on its topic", inspection_needs
+    "Describe on the cluster, and on each resource to see its name; for one partition, Read on its topic",
+    inspection_needs,
 )
 LAYOUT_API: Final = own_api(
     "Describe on the topic; Alter to split, merge or seal", layout_needs, reads=(layouts.Describe,)
 )
 CLUSTER_API: Final = own_api(
-    "Describe on the cluster; Alter to add, drain or remove a node",
+    "Describe on the cluster, and on each topic to see its name; Alter to add, drain or remove a node",
     cluster_needs,
     reads=(cluster.Status,),
 )

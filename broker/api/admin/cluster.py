@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from broker.api.admin.cluster_changes import check_add, check_remove
+from broker.api.admin.hidden_names import shown_range
 from broker.api.context import AdminContext
 from broker.config.listeners import DEFAULT_LISTENER, join_address
 from broker.metadata import node_registry
@@ -22,7 +23,7 @@ from wire.errors import ErrorCode, KafkaError
 def handle(node: AdminContext, call: Call, request: messages.Request) -> None:
     view = node.cluster
     if isinstance(request, messages.Status):
-        _answer(call, _status(node, view, call.caller.listener))
+        _answer(call, _status(node, view, call))
         return
     if isinstance(view, SingleBrokerView):
         why = "this is a single broker; start cluster nodes with --node-id and --peers"
@@ -65,7 +66,7 @@ def _change(
             event = "remove"
     before, changed = registry.check(request.node, event, **changes)
     notes = _notes(registry, view, request) if changed is not before else ()
-    plan = (*notes, *_plan(node, view, registry.all() | {request.node: changed}))
+    plan = (*notes, *_plan(node, _shown_ranges(node, call), registry.all() | {request.node: changed}))
     if request.dry_run or changed is before:
         _answer(call, messages.Response(plan=plan))
         return
@@ -94,16 +95,26 @@ def _notes(
     return check_remove(request, registry.all(), ranges[0], view.down_nodes())
 
 
-def _plan(node: AdminContext, view: ClusterView, nodes: dict[int, NodeRecord]) -> tuple[str, ...]:
+def _shown_ranges(node: AdminContext, call: Call) -> Sequence[RangeStatus]:
+    ranges = node.cluster.ranges()
+    if not call.visibility.is_restricted:
+        return ranges
+    return [replace(one, name=shown_range(one.name, call.visibility, node.topics)) for one in ranges]
+
+
+def _plan(
+    node: AdminContext, statuses: Sequence[RangeStatus], nodes: dict[int, NodeRecord]
+) -> tuple[str, ...]:
     """Describe the next steps that placement would take with these nodes."""
-    ranges = [one.for_placement() for one in view.ranges()]
+    view, ranges = node.cluster, [one.for_placement() for one in statuses]
     policy = Policy(replication_factor=max((len(one.replicas) for one in ranges), default=1))
     return tuple(
         decide(node_registry.views(nodes, view.down_nodes()), ranges, policy, node.scheduler.now_ms()).lines()
     )
 
 
-def _status(node: AdminContext, view: ClusterView, listener: str) -> messages.Response:
+def _status(node: AdminContext, view: ClusterView, call: Call) -> messages.Response:
+    listener, ranges = call.caller.listener, _shown_ranges(node, call)
     registry = NodeRegistry(node.store, node.scheduler.now_ms)
     nodes = _default_records(view) | registry.all()
     if listener != DEFAULT_LISTENER:
@@ -117,8 +128,8 @@ def _status(node: AdminContext, view: ClusterView, listener: str) -> messages.Re
         node_id=view.node_id,
         controller=view.controller(),
         nodes=tuple(describe_nodes(view, registry)),
-        ranges=tuple(describe_range(one) for one in view.ranges()),
-        plan=() if isinstance(view, SingleBrokerView) else _plan(node, view, nodes),
+        ranges=tuple(describe_range(one) for one in ranges),
+        plan=() if isinstance(view, SingleBrokerView) else _plan(node, ranges, nodes),
     )
 
 

@@ -29,7 +29,7 @@ def handle(node: NodeContext, call: Call, request: DescribeLogDirsRequest) -> No
                 for partition in partitions
             ),
         )
-        if topic is not None and partitions
+        if topic is not None and partitions and call.visibility.topic(topic.name)
         else None
         for topic, partitions in _wanted(node, request)
     )

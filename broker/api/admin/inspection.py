@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from broker.api.admin.hidden_names import shown_status, shown_transactions
 from broker.api.context import MonitoredContext
 from broker.net.call import Call
 from wire.admin import inspection
@@ -13,9 +14,12 @@ MAX_ABORTED_RANGES = 10_000
 def handle(node: MonitoredContext, call: Call, request: inspection.Request) -> None:
     match request:
         case inspection.DescribeNode():
-            response = inspection.Response(node=node.monitor.describe_node())
+            response = inspection.Response(
+                node=shown_status(node.monitor.describe_node(), call.visibility, node.topics)
+            )
         case inspection.DescribeTransactions():
-            response = inspection.Response(transactions=node.monitor.describe_transactions(request))
+            found = node.monitor.describe_transactions(request, call.visibility.transactional_id)
+            response = inspection.Response(transactions=shown_transactions(found, call.visibility))
         case inspection.DescribePartition():
             try:
                 response = inspection.Response(partition=_describe_partition(node, request))

@@ -47,6 +47,7 @@ def handle(node: CoordinatorContext, call: Call, request: ConsumerGroupHeartbeat
             rack_id=request.rack_id,
             client_id=call.client_id,
             client_host=call.client_host,
+            principal=call.caller.principal,
             rebalance_timeout_ms=None if timeout_ms == -1 else timeout_ms,
             topics=request.subscribed_topic_names,
             pattern=getattr(request, "subscribed_topic_regex", None),

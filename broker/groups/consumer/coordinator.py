@@ -25,7 +25,7 @@ from broker.groups.consumer.messages import (
 )
 from broker.groups.consumer.migration import Migration
 from broker.groups.consumer.record import StoredGroup, read_group
-from broker.groups.consumer.topics import TopicSource
+from broker.groups.consumer.topics import TopicAccess, TopicSource
 from broker.groups.rebalance import Rebalancer
 from wire.errors import ErrorCode
 
@@ -38,10 +38,11 @@ class ConsumerCoordinator:
         config: ConsumerConfig,
         rebalancer: Rebalancer,
         topics: TopicSource,
+        access: TopicAccess,
         store: ChangeStore,
         new_member_id: Callable[[str], str],
     ) -> None:
-        self._core = Core(config, rebalancer, topics, store)
+        self._core = Core(config, rebalancer, topics, access, store)
         migration = Migration(self._core, rebalancer)
         self._heartbeats = Heartbeats(self._core, migration, new_member_id)
         self.classic_members = ClassicMembers(self._core, migration, new_member_id)

@@ -12,7 +12,7 @@ Source: consumer groups in Kafka's group coordinator; KIP-848.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from typing import Final, Protocol, TypeAlias, TypeVar
 from uuid import UUID
@@ -21,10 +21,10 @@ from broker.groups.config import GroupConfig
 from broker.groups.consumer.assignors import ASSIGNORS, Subscriber
 from broker.groups.consumer.config import ConsumerConfig
 from broker.groups.consumer.group import ConsumerGroup, GroupChange, SharedAccounting, Timers, Write
-from broker.groups.consumer.member import Member, MemberState, Partitions, Profile
+from broker.groups.consumer.member import Member, MemberState, Partitions, PatternSubscriber, Profile
 from broker.groups.consumer.reconcile import reconcile
 from broker.groups.consumer.record import make_change
-from broker.groups.consumer.topics import TopicPatterns, TopicSource, topics_hash
+from broker.groups.consumer.topics import TopicAccess, TopicPatterns, TopicSource, topics_hash
 from broker.groups.deadlines import Deadlines
 from broker.groups.group import Budget
 from broker.groups.outbox import Outbox
@@ -69,11 +69,17 @@ class Core:
     """Holds all KIP-848 groups. Call methods that can send a response inside the shared `Outbox` context."""
 
     def __init__(
-        self, config: ConsumerConfig, shared: Shared, topics: TopicSource, store: ChangeStore
+        self,
+        config: ConsumerConfig,
+        shared: Shared,
+        topics: TopicSource,
+        access: TopicAccess,
+        store: ChangeStore,
     ) -> None:
         self.config = config
         self.shared = shared
         self.topics = topics
+        self._access = access
         self.patterns = TopicPatterns(topics)
         self.accounting = SharedAccounting(shared.budget, self.patterns)
         self.groups: dict[str, ConsumerGroup] = {}
@@ -177,25 +183,39 @@ class Core:
 
     def subscribed_names(self, group: ConsumerGroup) -> set[str]:
         """Return the names of all subscribed topics, including topics that do not exist."""
-        names = set(group.names)
-        for pattern in group.patterns:
-            names |= self.patterns.matches(pattern)
-        return names
+        return set(group.names).union(*{self._matches(one) for one in group.pattern_subscribers})
+
+    def _matches(self, subscriber: PatternSubscriber) -> frozenset[str]:
+        pattern, principal, host = subscriber
+        return self._access.describable_topics(principal, host, self.patterns.matches(pattern))
+
+    def _exclusions(self, group: ConsumerGroup, names: set[str]) -> Iterator[str]:
+        """Describe the subscribed topics that match a member's pattern but are hidden from that member."""
+        hidden: dict[tuple[str, frozenset[str]], str] = {}
+        for one in group.pattern_subscribers:
+            visible = self._matches(one)
+            key = one.pattern, visible
+            if key not in hidden:
+                hidden[key] = ",".join(sorted((self.patterns.matches(one.pattern) - visible) & names))
+            if hidden[key]:
+                yield " ".join((*one, hidden[key]))
 
     def topic_ids(self, profile: Profile) -> frozenset[UUID]:
         """Return the ids of the existing topics that a member subscribes to."""
         names = profile.topics
         if profile.pattern:
-            names |= self.patterns.matches(profile.pattern)
+            names |= self._matches(profile.pattern_subscriber)
         found = (self.topics.get(name) for name in names)
         return frozenset(topic.id for topic in found if topic is not None)
 
     def update_group_epoch(self, group: ConsumerGroup, *, changed: bool) -> None:
-        """Bump the group epoch if `changed` is set or the subscribed topics' ids or partition counts changed."""
-        if not changed and group.topics_seen == self.topics.changes:
+        """Bump the group epoch if `changed` is set or the subscribed topics, or who may see them, changed."""
+        changes = self.topics.changes + self._access.changes
+        if not changed and group.topics_seen == changes:
             return
-        group.topics_seen = self.topics.changes
-        found = topics_hash(self.topics, self.subscribed_names(group))
+        group.topics_seen = changes
+        names = self.subscribed_names(group)
+        found = topics_hash(self.topics, names, self._exclusions(group, names))
         if changed or found != group.header.topics_hash:
             group.set_header(group.header._replace(epoch=group.epoch + 1, topics_hash=found))
 
@@ -219,11 +239,14 @@ class Core:
         group.set_header(group.header._replace(assignment_epoch=group.epoch))
 
     def _assign(self, group: ConsumerGroup, counts: dict[UUID, int]) -> dict[str, Partitions]:
-        subscribed: dict[tuple[frozenset[str], str], frozenset[UUID]] = {}
+        subscribed: dict[tuple[frozenset[str], frozenset[str]], frozenset[UUID]] = {}
         subscribers: dict[str, Subscriber] = {}
         for member in group.members.values():
             profile = member.profile
-            key = (profile.topics, profile.pattern)
+            key = (
+                profile.topics,
+                self._matches(profile.pattern_subscriber) if profile.pattern else frozenset(),
+            )
             if key not in subscribed:
                 subscribed[key] = self.topic_ids(profile)
             subscribers[member.member_id] = Subscriber(

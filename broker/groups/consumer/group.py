@@ -12,10 +12,10 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 from uuid import UUID
 
-from broker.groups.consumer.member import Epochs, Member, Partitions
+from broker.groups.consumer.member import Epochs, Member, Partitions, PatternSubscriber
 from broker.groups.consumer.topics import TopicPatterns
 from broker.groups.deadlines import Deadline
 from broker.groups.group import Budget
@@ -98,13 +98,14 @@ class ConsumerGroup:
         self.assigned_ms: int | None = None
         """When the target was computed, by the coordinator's clock. None after a restore or rollback."""
         self.topics_seen: int | None = None
-        """The value of `TopicSource.changes` when the group last checked its topics."""
+        """The sum of `TopicSource.changes` and `TopicAccess.changes` when the group last checked its topics."""
         self.members: dict[str, Member] = {}
         self.target: dict[str, Partitions] = {}
         self.static_ids: dict[str, str] = {}
         self.timers: dict[str, Timers] = {}
         self.names: Counter[str] = Counter()
         self.patterns: Counter[str] = Counter()
+        self.pattern_subscribers: Counter[PatternSubscriber] = Counter()
         self.votes: Counter[str] = Counter()
         """The number of members that request each assignor."""
         self.classic_protocols: Counter[str] = Counter()
@@ -299,6 +300,7 @@ class ConsumerGroup:
         _add(self.names, profile.topics, sign)
         if profile.pattern:
             _add(self.patterns, (profile.pattern,), sign)
+            _add(self.pattern_subscribers, (profile.pattern_subscriber,), sign)
             if self._accounting is not None:
                 patterns = self._accounting.patterns
                 patterns.acquire(profile.pattern) if sign > 0 else patterns.release(profile.pattern)
@@ -336,7 +338,10 @@ def _size(partitions: Partitions | Epochs) -> int:
     return sum(len(numbers) for numbers in partitions.values())
 
 
-def _add(counter: Counter[str], keys: Iterable[str], sign: int) -> None:
+Key = TypeVar("Key")
+
+
+def _add(counter: Counter[Key], keys: Iterable[Key], sign: int) -> None:
     for key in keys:
         counter[key] += sign
         if not counter[key]:

@@ -141,6 +141,8 @@ class Heartbeats:
         if member != group.members.get(member_id):
             group.put(member)
         subscription_changed = (profile.topics, profile.pattern) != (old.topics, old.pattern)
+        if profile.pattern_subscriber != old.pattern_subscriber:
+            group.topics_seen = None  # Another principal or host may see other topics.
         core.update_group_epoch(group, changed=subscription_changed)
         core.update_target(group)
         core.watch(group, member)
@@ -193,6 +195,7 @@ def _updated(profile: Profile, request: HeartbeatRequest) -> Profile:
         return old if value is None else value
 
     timeout_ms = request.rebalance_timeout_ms
+    pattern = profile.pattern if request.pattern is None else request.pattern
     return Profile(
         instance_id=new(request.instance_id, profile.instance_id),
         rack_id=new(request.rack_id, profile.rack_id),
@@ -200,7 +203,8 @@ def _updated(profile: Profile, request: HeartbeatRequest) -> Profile:
         client_host=request.client_host,
         rebalance_timeout_ms=profile.rebalance_timeout_ms if timeout_ms is None else timeout_ms,
         topics=profile.topics if request.topics is None else frozenset(request.topics),
-        pattern=profile.pattern if request.pattern is None else request.pattern,
+        pattern=pattern,
+        principal=request.principal if pattern else "",
         assignor=new(request.assignor, profile.assignor),
     )
 

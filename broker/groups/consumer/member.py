@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from types import MappingProxyType
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 from uuid import UUID
 
 Partitions: TypeAlias = Mapping[UUID, frozenset[int]]
@@ -78,6 +78,14 @@ class ClassicMetadata:
     """(name, metadata) pairs in order of preference, as in JoinGroup."""
 
 
+class PatternSubscriber(NamedTuple):
+    """Everything that decides which topics a member's pattern matches."""
+
+    pattern: str
+    principal: str
+    host: str
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Profile:
     """The identity, subscription and timeouts that a member reports."""
@@ -93,15 +101,21 @@ class Profile:
     """Subscribed topics by name; they need not exist."""
     pattern: str = ""
     """A regular expression that subscribes to additional topics, or "" for none."""
+    principal: str = ""
+    """Whose permissions limit what `pattern` matches. "" without a pattern."""
     assignor: str | None = None
     """The server-side assignor that the member requests."""
     classic: ClassicMetadata | None = None
 
     @property
+    def pattern_subscriber(self) -> PatternSubscriber:
+        return PatternSubscriber(self.pattern, self.principal, self.client_host if self.pattern else "")
+
+    @property
     def size_bytes(self) -> int:
         """The profile's estimated memory use."""
         size = len(self.client_id) + len(self.client_host) + len(self.instance_id or "") + len(self.pattern)
-        size += sum(len(topic) + 64 for topic in self.topics)
+        size += len(self.principal) + sum(len(topic) + 64 for topic in self.topics)
         if self.classic is not None:
             size += sum(len(name) + len(metadata) for name, metadata in self.classic.protocols)
         return size

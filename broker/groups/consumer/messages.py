@@ -22,6 +22,7 @@ class HeartbeatRequest:
     rack_id: str | None = None
     client_id: str = ""
     client_host: str = ""
+    principal: str = ""
     rebalance_timeout_ms: int | None = None
     topics: Sequence[str] | None = None
     pattern: str | None = None

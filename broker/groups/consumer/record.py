@@ -104,6 +104,7 @@ def _profile_record(profile: Profile) -> GroupRecord:
         "rebalance_timeout_ms": profile.rebalance_timeout_ms,
         "topics": sorted(profile.topics),
         "pattern": profile.pattern,
+        **({"principal": profile.principal} if profile.principal else {}),
         "assignor": profile.assignor,
         "classic": None
         if classic is None
@@ -147,6 +148,7 @@ def _read_member(group: ConsumerGroup, member_id: str, record: _Stored, assignme
         rebalance_timeout_ms=record["rebalance_timeout_ms"],
         topics=frozenset(record["topics"]),
         pattern=record["pattern"],
+        principal=record.get("principal", ""),
         assignor=record["assignor"],
         classic=None
         if classic is None

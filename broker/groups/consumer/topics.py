@@ -44,10 +44,24 @@ class TopicSource(Protocol):
     def __iter__(self) -> Iterator[TopicInfo]: ...
 
 
-def topics_hash(topics: TopicSource, names: Iterable[str]) -> int:
+class TopicAccess(Protocol):
+    """The ACLs. A pattern matches only topics that its subscriber may describe, so it cannot probe for others."""
+
+    @property
+    def changes(self) -> int:
+        """A counter that increases whenever the ACLs change."""
+        ...
+
+    def describable_topics(self, principal: str, host: str, names: frozenset[str]) -> frozenset[str]: ...
+
+
+def topics_hash(topics: TopicSource, names: Iterable[str], exclusions: Iterable[str] = ()) -> int:
     """Return a 64-bit hash of the names, ids and partition counts of these topics, or 0 if none exists.
 
     The hash is stored with the group, so that topic changes are also detected across a restart.
+
+    Args:
+        exclusions: Further text to hash, which says who may not be assigned which of the topics.
     """
     digest = blake2b(digest_size=8)
     found = False
@@ -58,6 +72,8 @@ def topics_hash(topics: TopicSource, names: Iterable[str]) -> int:
             digest.update(b"%s/%s/%d\n" % (name.encode(), topic.id.bytes, len(topic.partitions)))
     if not found:
         return 0
+    for exclusion in sorted(exclusions):
+        digest.update(exclusion.encode() + b"\n")
     return int.from_bytes(digest.digest(), "big", signed=True)
 
 

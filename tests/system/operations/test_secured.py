@@ -130,6 +130,24 @@ def test_acls_apply_on_whichever_node_leads_and_changes_are_audited(nodes: list[
     assert "held" in change["request"]
 
 
+def test_metrics_name_only_what_the_caller_may_describe(nodes: list[Node]) -> None:
+    names = ("m-seen", "m-unseen")
+    nodes[0].create_topics(*names)
+    nodes[0].add_user("scraper", "describe cluster", "describe topic m-seen", "describe group m-seen")
+    offsets = [{"name": name, "partitions": [{"partition_index": 0}]} for name in names]
+    for name in names:
+        with nodes[0].connect() as connection:
+            connection.call(ApiKey.OFFSET_COMMIT, 8, group_id=name, topics=offsets)
+
+    def scrape(authorization: str) -> str:
+        return "".join(str(node.http("/metrics", authorization)[1]) for node in nodes)
+
+    until(lambda: 'group="m-unseen",topic="m-seen"' in scrape(nodes[0].as_admin), "the lag of both groups")
+    text = until(lambda: 'group="m-seen"' in (found := scrape(basic("scraper"))) and found, "the new user")
+    assert 'sealog_topic_size_bytes{topic="m-seen"}' in text
+    assert "m-unseen" not in text
+
+
 def test_a_changed_password_ends_a_cached_login(nodes: list[Node]) -> None:
     node = nodes[0]
     node.add_user("prometheus", "describe cluster")

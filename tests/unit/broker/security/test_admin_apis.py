@@ -6,7 +6,7 @@ from uuid import UUID
 import pytest
 
 from broker.config.broker_config import Limits
-from broker.security.audit import REFUSALS_PER_SECOND
+from broker.security.audit import REFUSALS_PER_SECOND, SUMMARY_INTERVAL_MS
 from tests.support.secure import acl, creations, upsertions
 from tests.unit.broker.security.world import ADDRESS, World
 from wire.acls import Operation, PatternType, ResourceType
@@ -150,13 +150,12 @@ def test_a_flood_of_denials_is_counted_and_does_not_hide_other_addresses():
     world = World()
     world.client("mallory").call(ApiKey.DESCRIBE_GROUPS, groups=[str(n) for n in range(200)])
     world.client("eve", host="10.0.0.8").call(ApiKey.DESCRIBE_GROUPS, groups=["g"])
-    world.scheduler.advance(1_001)
+    world.scheduler.advance(SUMMARY_INTERVAL_MS + 1)
     assert len(world.events("denied")) == REFUSALS_PER_SECOND + 1
     assert [event["count"] for event in world.events("suppressed")] == [200 - REFUSALS_PER_SECOND]
 
 
 def test_a_user_without_acls_cannot_write_changes_to_the_audit_log(world):
-    """Changes have no budget, so forged ones could rotate the real ones out of the log."""
     mallory = world.client("mallory")
     for key in (
         ApiKey.CREATE_TOPICS,

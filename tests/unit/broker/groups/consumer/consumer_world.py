@@ -26,6 +26,7 @@ from broker.groups import (
     MigrationPolicy,
     StoredGroup,
 )
+from broker.security.authorizer import Authorizer
 from tests.unit.broker.groups.consumer.consumer_clients import GROUP, REBALANCE_MS, ClassicConsumer, Consumer
 from tests.unit.broker.groups.groups_world import World
 
@@ -103,6 +104,7 @@ class ConsumerWorld(World):
             self.config,
             self.consumer_config,
             self.topics,
+            access=Authorizer(enabled=False),
             new_member_id=self._new_member_id,
             store=self._store_change,
         )
