@@ -107,6 +107,7 @@ class _Runtime:
             random.random,
             tls=_peer_tls(config, self.scheduler.monotonic_ms),
             report=lambda line: log.debug("%s", line),
+            warn=lambda line: log.warning("%s", line),
         )
         self.raft_config = Config(
             election_timeout_ms=config.election_timeout_ms,

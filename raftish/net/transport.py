@@ -78,6 +78,7 @@ class Transport:
         random_bytes: A cryptographically secure source.
         jitter: Returns a random number between 0 and 1.
         report: Gets a line for each refused or broken stream and datagram.
+        warn: Gets a line when a peer answers but its handshake fails, once for each reason until it connects.
 
     Attributes:
         accept_tunnel: Makes the protocol for a tunnel that a peer has opened. It returns None to refuse one.
@@ -94,6 +95,7 @@ class Transport:
         limits: TransportLimits | None = None,
         tls: PeerTls | None = None,
         report: Callable[[str], None] = lambda line: None,
+        warn: Callable[[str], None] = lambda line: None,
     ) -> None:
         self.node = node
         self.secret = secret
@@ -105,6 +107,7 @@ class Transport:
         """The number of messages and datagrams that were dropped instead of sent."""
         self.strangers = 0
         self.accept_tunnel: Callable[[], asyncio.Protocol | None] = lambda: None
+        self._warn = warn
         self._tls = tls
         self._jitter = jitter
         self._gates: dict[int, deque[Gate]] = {}
@@ -223,6 +226,7 @@ class Transport:
         backoff_ms = self.limits.first_backoff_ms
         loop = asyncio.get_running_loop()
         is_up = self._peer_is_up.setdefault(peer, asyncio.Event())
+        warned = ""
         while True:
             is_up.clear()
             stream = _Outgoing(self, peer)
@@ -234,10 +238,13 @@ class Transport:
                 self._udp_addresses[peer] = stream.address
                 self._senders[peer] = Sender(stream.session_key, self.node, peer)
                 self._outgoing[peer] = stream
-                backoff_ms = self.limits.first_backoff_ms
+                backoff_ms, warned = self.limits.first_backoff_ms, ""
                 await asyncio.shield(stream.closed)
             except (OSError, TimeoutError, HandshakeFailed) as error:
                 self.report(f"no stream to node {peer}: {error}")
+                if isinstance(error, HandshakeFailed | ssl.SSLCertVerificationError) and str(error) != warned:
+                    warned = str(error)
+                    self._warn(f"cannot connect to node {peer} at {address[0]}:{address[1]}: {error}")
             finally:
                 if self._outgoing.get(peer) is stream:
                     del self._outgoing[peer]

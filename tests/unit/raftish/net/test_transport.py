@@ -7,6 +7,7 @@ import contextlib
 import itertools
 import os
 import socket
+from functools import partial
 
 import pytest
 import uvloop
@@ -17,7 +18,7 @@ from raftish.core.entries import Entry, Kind
 from raftish.core.messages import AppendRequest, Heartbeat, TimeoutNow
 from raftish.net.codec import encode
 from raftish.net.datagram import Sender
-from raftish.net.handshake import CHALLENGE_BYTES, Acceptor, Initiator
+from raftish.net.handshake import CHALLENGE_BYTES, HELLO_BYTES, Acceptor, Initiator
 from raftish.net.transport import PeerTls, Transport, TransportLimits
 from tests.support.broker_process import free_port
 from tests.support.certificates import write_certificate
@@ -42,6 +43,7 @@ class Node:
     def __init__(self, node, *, secret=SECRET, limits=FAST, tls=None):
         self.heard = Heard()
         self.lines = []
+        self.warnings = []
         self.transport = Transport(
             node,
             secret,
@@ -51,6 +53,7 @@ class Node:
             limits=limits,
             tls=tls,
             report=self.lines.append,
+            warn=self.warnings.append,
         )
 
 
@@ -123,11 +126,27 @@ def test_restarted_peer_is_reconnected(run):
     run(go())
 
 
+def test_a_peer_without_a_common_version_is_refused_with_one_warning(run, monkeypatch):
+    monkeypatch.setattr("raftish.net.transport.Acceptor", partial(Acceptor, versions=(200, 201)))
+
+    async def go():
+        one, two = Node(1), Node(2)
+        async with nodes(one, two):
+            await until(lambda: sum("peer protocol" in line for line in one.lines) >= 3)
+            assert not one.transport.connected(2)
+            (warning,) = one.warnings
+            assert "node 2 speaks peer protocol versions 200 to 201" in warning
+            assert "upgrade this node" in warning
+
+    run(go())
+
+
 def test_node_with_a_different_secret_is_rejected(run):
     async def go():
         one, stranger = Node(1), Node(2, secret=b"another")
         async with nodes(one, stranger):
             await until(lambda: any("secret" in line for line in one.lines))
+            assert "secret" in one.warnings[0]
             assert not one.transport.connected(2)
             assert not stranger.transport.connected(1)
             assert one.heard.messages == []
@@ -192,7 +211,7 @@ def test_messages_to_a_stalled_peer_are_dropped_without_blocking(run):
 
         async def accept(reader, writer):
             acceptor = Acceptor(SECRET, 2, b"n" * 32)
-            writer.write(acceptor.challenge(await reader.readexactly(48)))
+            writer.write(acceptor.challenge(await reader.readexactly(HELLO_BYTES)))
             acceptor.accept(await reader.readexactly(32))
             await asyncio.sleep(3600)
 

@@ -235,6 +235,28 @@ def test_handshake_authenticates_both_nodes():
     assert shake(Initiator(SECRET, 1, 2, NONCES[0]), Acceptor(SECRET, 2, NONCES[1])) == 1
 
 
+@pytest.mark.parametrize(("ours", "theirs", "common"), [((1, 2), (2, 3), 2), ((1, 3), (1, 1), 1)])
+def test_both_sides_choose_the_newest_common_version(ours, theirs, common):
+    initiator = Initiator(SECRET, 1, 2, NONCES[0], versions=ours)
+    acceptor = Acceptor(SECRET, 2, NONCES[1], versions=theirs)
+    shake(initiator, acceptor)
+    assert initiator.version == acceptor.version == common
+
+
+def test_either_side_rejects_a_node_without_a_common_version():
+    initiator = Initiator(SECRET, 1, 2, NONCES[0], versions=(3, 4))
+    acceptor = Acceptor(SECRET, 2, NONCES[1], versions=(1, 2))
+    hello = initiator.hello()
+    challenge = acceptor.challenge(hello)
+    with pytest.raises(HandshakeFailed, match="versions 1 to 2, and this node 3 to 4; upgrade node 2"):
+        initiator.prove(challenge)
+    careless = Initiator(SECRET, 1, 2, NONCES[0], versions=(3, 4))
+    careless.hello()
+    careless._versions = 1, 4
+    with pytest.raises(HandshakeFailed, match="upgrade this node"):
+        acceptor.accept(careless.prove(challenge))
+
+
 def test_either_side_rejects_a_node_without_the_secret():
     initiator, acceptor = Initiator(b"no", 1, 2, NONCES[0]), Acceptor(SECRET, 2, NONCES[1])
     challenge = acceptor.challenge(initiator.hello())
