@@ -254,15 +254,12 @@ class RealDisk:
         file.pin()
         started = stopwatch()
 
-        def timed(error: OSError | None) -> None:
-            self.flush_latency.observe(stopwatch() - started)
-            done(error)
-
         if self._kernel is not None and not self._closed:
 
             def ended(error: OSError | None) -> None:
                 file.unpin()
-                timed(error)
+                self.flush_latency.observe(stopwatch() - started)
+                done(error)
 
             if self._kernel.start(file.fileno(), ended):
                 return
@@ -272,6 +269,10 @@ class RealDisk:
                 file.flush()
             finally:
                 file.unpin()
+
+        def timed(error: OSError | None) -> None:
+            self.flush_latency.observe(stopwatch() - started)
+            done(error)
 
         self._submit(flush, timed)
 

@@ -11,7 +11,7 @@ import argparse
 import json
 import sys
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from functools import partial
 from pathlib import Path
 from types import CodeType, FrameType
@@ -28,6 +28,7 @@ ROOT = Path(__file__).resolve().parents[3]
 TABLE = Path(__file__).with_suffix(".json")
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 TIMES = 100
+WARM_UP = 10
 VALUE = bytes(1024)
 _BROKER = tuple(f"{ROOT / name}/" for name in ("broker", "raftish", "storage", "txn"))
 _TESTS = f"{ROOT / 'tests'}/"
@@ -109,9 +110,15 @@ OPERATIONS: dict[str, Callable[[], Operation]] = {
 }
 
 
-def count(operation: Operation) -> Counter[CodeType]:
-    """Count instructions by function over `TIMES` operations, background work included, after a warm-up."""
-    for _ in range(10):
+def count(
+    operation: Operation, times: int = TIMES, lines: Callable[[str], Container[int]] | None = None
+) -> Counter[CodeType]:
+    """Count instructions by function over `times` operations, background work included, after a warm-up.
+
+    Args:
+        lines: Returns the line numbers to count in a source file. By default, all lines count.
+    """
+    for _ in range(WARM_UP):
         operation()
     # Keyed by id, because hashing a code object takes longer than the instruction that is counted.
     codes: dict[int, CodeType] = {}
@@ -126,8 +133,10 @@ def count(operation: Operation) -> Counter[CodeType]:
         if not (file.startswith(_BROKER) or (by_the_broker and not file.startswith(_TESTS))):
             return None
 
+        counted = lines(file) if lines is not None else None
+
         def step(frame: FrameType, event: str, _: object) -> Any:
-            if event == "opcode":
+            if event == "opcode" and (counted is None or frame.f_lineno in counted):
                 executed[key] += 1
             return frame.f_trace
 
@@ -139,7 +148,7 @@ def count(operation: Operation) -> Counter[CodeType]:
     before = sys.gettrace()
     sys.settrace(called)
     try:
-        for _ in range(TIMES):
+        for _ in range(times):
             operation()
     finally:
         sys.settrace(before)

@@ -7,6 +7,7 @@ import pytest
 from broker.api.data import produce
 from tests.support.left_out import leave_out
 from tests.system.bench.counts import OPERATIONS, PYTHON, TIMES, count, recorded
+from tests.system.bench.metrics_cost import measure
 
 JUMP = 0.05
 
@@ -29,3 +30,11 @@ def test_a_batch_that_is_checked_twice_is_noticed(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(produce, "validate_batch", twice)  # built with eval, because test code is not counted
     with pytest.raises(AssertionError, match="says where they go"):
         hold_to_the_record("transaction, 50 partitions")
+
+
+@pytest.mark.parametrize("name", ["produce, 1 partition", "transaction, 1 partition", "fetch, 1 batch"])
+def test_metrics_add_at_most_three_percent(name: str) -> None:
+    """The smallest operations have the highest share."""
+    if PYTHON not in recorded():
+        leave_out("left out: no counts of instructions", f"none of Python {PYTHON}: ./run counts --record")
+    assert 0 < measure(name).overhead <= 0.03, "python -m tests.system.bench.metrics_cost shows the figures"
