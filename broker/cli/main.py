@@ -107,12 +107,18 @@ def _data_directory_errors() -> tuple[type[Exception], ...]:
 def check(directory: str) -> None:
     """Check a data directory without changing it. Exits with 1 if a file is damaged."""
     from broker.cli.offline.check import check_node
+    from broker.metadata.data_directory import ForeignDataDirectory
+    from broker.metadata.node_marker import check_readable
     from storage.io.real_disk import RealDisk
     from storage.recovery.check import check_directory
 
     if not Path(directory).is_dir():
         raise click.ClickException(f"{directory} is not a directory")
     disk = RealDisk(directory, lambda callback, *args: callback(*args))
+    try:
+        check_readable(disk)
+    except ForeignDataDirectory as error:
+        raise click.ClickException(f"{directory}: {error}") from error
     damaged = 0
     for finding in check_directory(disk):
         damaged += finding.damaged

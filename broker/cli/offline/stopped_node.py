@@ -11,7 +11,8 @@ from typing import Any, Final
 
 import msgpack
 
-from broker.metadata.node_marker import HARD_STATES, MARKER, METADATA_DIRECTORY
+from broker.metadata.data_directory import ForeignDataDirectory
+from broker.metadata.node_marker import HARD_STATES, MARKER, METADATA_DIRECTORY, owner_of
 from broker.metadata.records import FIRST_GROUP, RangeRecord, directory
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.raft_log import CorruptRaftLog, FileLog, NoRaftLog
@@ -62,28 +63,16 @@ class Unreadable(Exception):
 
 def node_of(disk: Disk) -> int:
     """Return the node id from the directory's marker. Raises Unreadable."""
-    words = _marker(disk)
-    if (
-        words[:4] == ["sealog", "cluster", "of", "ranges"]
-        and words[-2:-1] == ["node"]
-        and words[-1].isdigit()
-    ):
-        return int(words[-1])
-    raise Unreadable("it is not the data directory of a cluster node")
+    if not is_cluster_node(disk):
+        raise Unreadable("it is not the data directory of a cluster node")
+    try:
+        return owner_of(disk)
+    except ForeignDataDirectory as error:
+        raise Unreadable(str(error)) from error
 
 
 def is_cluster_node(disk: Disk) -> bool:
-    return _marker(disk)[:4] == ["sealog", "cluster", "of", "ranges"]
-
-
-def _marker(disk: Disk) -> list[str]:
-    if not disk.exists(MARKER):
-        return []
-    file = disk.open_readonly(MARKER)
-    try:
-        return file.pread(128, 0).decode("ascii", "replace").split()
-    finally:
-        file.close()
+    return disk.exists(MARKER)
 
 
 class Metadata:
