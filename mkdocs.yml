@@ -38,6 +38,7 @@ nav:
   - Guides:
       - guides/kafka-python.md
       - guides/topics.md
+      - guides/pytest.md
       - guides/spark.md
       - guides/flink.md
       - guides/kafka-connect.md
@@ -45,6 +46,8 @@ nav:
   - Operations:
       - operations/broker.md
       - operations/cluster.md
+      - operations/deployment.md
+      - operations/upgrading.md
       - operations/security.md
       - operations/monitoring.md
       - operations/console.md

@@ -1,0 +1,136 @@
+"""The sdist and the wheel install into an empty environment, and the broker serves from there."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+import tarfile
+import tomllib
+from collections.abc import Sequence
+from importlib import metadata
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+
+from tests.support.broker_process import CHECKOUT, ServerProcess, free_port
+from tests.support.toolchains import require_program
+from tests.system.operations.site import Site, http
+
+pytestmark = pytest.mark.xdist_group("distributions")
+
+PROJECT = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())
+ISOLATED = {"PYTHONPATH": ""}
+
+
+def run(*command: object, cwd: Path, **environment: str) -> str:
+    result = subprocess.run(
+        list(map(str, command)),
+        cwd=cwd,
+        env=os.environ | ISOLATED | environment,
+        capture_output=True,
+        text=True,
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
+
+
+@pytest.fixture(scope="module")
+def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Build the sdist from a copy of the sources, and the wheel from that sdist."""
+    require_program("gcc", "compiles the record walker")
+    source = tmp_path_factory.mktemp("source")
+    for pattern in [*PROJECT["tool"]["setuptools"]["packages"]["find"]["include"], "deploy"]:
+        name = pattern.rstrip("*")
+        shutil.copytree(CHECKOUT / name, source / name, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
+    for name in ("pyproject.toml", "setup.py", "MANIFEST.in", "README.md", "CHANGELOG.md", "SECURITY.md"):
+        shutil.copy(CHECKOUT / name, source)
+    run(sys.executable, "-m", "build", "--no-isolation", cwd=source, CFLAGS="-O0")
+    return source / "dist"
+
+
+class InstalledBroker(ServerProcess):
+    start_timeout_s = 60.0
+
+    def __init__(self, environment: Path) -> None:
+        super().__init__(environment / "data", env=ISOLATED)
+        self.program = environment / "bin/sealog"
+        self.admin_address = f"127.0.0.1:{free_port()}"
+
+    def command(self) -> Sequence[str]:
+        addresses = ["--listen", self.address, "--admin-listen", self.admin_address]
+        return [str(self.program), "serve", "--data", str(self.data), *addresses]
+
+
+def assert_works(environment: Path) -> None:
+    located = "import wire.records.native as n; print(n.__file__, n.IS_COMPILED)"
+    path, is_compiled = run(environment / "bin/python", "-P", "-c", located, cwd=environment).split()
+    assert Path(path).is_relative_to(environment)
+    assert is_compiled == "True"
+
+    with InstalledBroker(environment) as broker:
+        site = Site(broker.address, [f"http://{broker.admin_address}"])
+        topic, producer = site.new_topic(), site.producer("installed")
+        producer.begin_transaction()
+        site.write(producer, topic, [b"from the wheel"])
+        producer.commit_transaction()
+        consume = ["topic", "consume", topic, "-n", "1", "-b", broker.address]
+        assert "from the wheel" in run(broker.program, *consume, cwd=environment)
+        assert site.metric("sealog_transaction_commits_total") == 1
+        for asset in (CHECKOUT / "broker/http/static").iterdir():
+            url = site.url + ("/" if asset.name == "index.html" else f"/static/{asset.name}")
+            assert http(url) == (200, asset.read_text()), url
+        broker.sigterm()
+        assert "Traceback" not in broker.log_tail()
+    run(broker.program, "check", broker.data, cwd=environment)
+    assert "config" in run(broker.program, "--help", cwd=environment)  # This imports every command.
+
+
+def link_requirements(requirements: Sequence[str], site_packages: Path) -> None:
+    """Make these packages and their dependencies, as installed here, available in another environment."""
+    for requirement in map(Requirement, requirements):
+        if requirement.marker is None or requirement.marker.evaluate({"extra": ""}):
+            distribution = metadata.distribution(requirement.name)
+            names = {file.parts[0] for file in distribution.files} - {"..", "__pycache__"}
+            missing = [name for name in names if not (site_packages / name).is_symlink()]
+            for name in missing:
+                (site_packages / name).symlink_to(distribution.locate_file(name))
+            if missing:
+                link_requirements(distribution.requires or [], site_packages)
+
+
+def test_the_wheel_serves_with_only_its_declared_dependencies(dist: Path, tmp_path: Path) -> None:
+    """This test needs no package index."""
+    run(sys.executable, "-m", "venv", "--without-pip", tmp_path, cwd=tmp_path)
+    python = tmp_path / "bin/python"
+    install = ["install", "--no-deps", "--no-index", "--no-compile", *dist.glob("*.whl")]
+    run(sys.executable, "-m", "pip", "--python", python, *install, cwd=tmp_path)
+    site_packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(tmp_path)}))
+    link_requirements(PROJECT["project"]["dependencies"], site_packages)
+    assert_works(tmp_path)
+
+    link_requirements(["pytest"], site_packages)
+    (tmp_path / "app").mkdir()
+    (tmp_path / "app/test_app.py").write_text(
+        "def test(sealog_broker): assert sealog_broker.bootstrap_servers"
+    )
+    run(python, "-m", "pytest", "--basetemp", tmp_path / "temp", cwd=tmp_path / "app")
+
+
+def test_the_sdist_has_the_deployment_files_and_no_build_products(dist: Path) -> None:
+    with tarfile.open(*dist.glob("*.tar.gz")) as archive:
+        names = {name.partition("/")[2] for name in archive.getnames()}
+    assert {"deploy/kubernetes/sealog.yaml", "deploy/prometheus/alerts.yml"} <= names
+    assert [name for name in names if name.endswith((".c", ".so", ".pyc"))] == []
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("pattern", ["*.whl", "*.tar.gz"])
+def test_pip_installs_it_with_dependencies_from_the_index(dist: Path, pattern: str, tmp_path: Path) -> None:
+    run(sys.executable, "-m", "venv", "--without-pip", tmp_path, cwd=tmp_path)
+    install = ["install", "--no-compile", *dist.glob(pattern)]
+    run(sys.executable, "-m", "pip", "--python", tmp_path / "bin/python", *install, cwd=tmp_path)
+    assert_works(tmp_path)
