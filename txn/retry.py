@@ -13,11 +13,14 @@ from txn.store import MetaStore, Op, StoreFailed, TryAgain
 
 AGAIN_MS: Final = 20
 
+Ops = Sequence[Op] | Callable[[], Sequence[Op]]
+"""A batch, or a function that builds it for each attempt if other requests can invalidate it in between."""
+
 
 def apply_with_retry(
     store: MetaStore,
     scheduler: Scheduler,
-    ops: Sequence[Op],
+    ops: Ops,
     applied: Callable[[int], None],
     failed: Callable[[StoreFailed], None],
     lazily: bool = False,
@@ -27,7 +30,7 @@ def apply_with_retry(
     Calls `failed` if the store has failed permanently. `lazily` is passed to `MetaStore.apply`.
     """
     try:
-        lsn = store.apply(ops, lazily=lazily).lsn
+        lsn = store.apply(ops() if callable(ops) else ops, lazily=lazily).lsn
     except TryAgain:
         scheduler.call_later(AGAIN_MS, apply_with_retry, store, scheduler, ops, applied, failed, lazily)
         return

@@ -16,7 +16,7 @@ from txn import keys
 from txn.core.identities import unavailable
 from txn.core.offsets import GroupOffsets
 from txn.core.stats import TransactionStats
-from txn.retry import apply_with_retry
+from txn.retry import Ops, apply_with_retry
 from txn.store import MetaStore, Op, Put, StoreFailed
 from txn.transaction import AbortCause, State, Transaction, span
 from wire.errors import ErrorCode, KafkaError
@@ -282,7 +282,7 @@ class CommitProtocol:
 
     def _apply(
         self,
-        ops: Sequence[Op],
+        ops: Ops,
         applied: Callable[[int], None],
         failed: Callable[[StoreFailed], None],
         *,
@@ -322,13 +322,18 @@ class CommitProtocol:
         """Finish a durably decided commit: write COMMITTED, commit its offsets and make its records visible."""
         transaction.move(State.COMMITTED)
         now_ms = transaction.finalized_ms = self._scheduler.now_ms()
-        batch: list[Op] = [Put(keys.txn(transaction.key), transaction.header())]
-        for group_id, offsets in transaction.offsets.items():
-            batch += self._offsets.put_ops(group_id, offsets, now_ms)
+
+        def batch() -> list[Op]:
+            # Built for each attempt, because deleting a topic removes its offsets from the transaction.
+            ops: list[Op] = [Put(keys.txn(transaction.key), transaction.header())]
+            for group_id, offsets in transaction.offsets.items():
+                ops += self._offsets.put_ops(group_id, offsets, now_ms)
+            return ops
+
         # Do not wait for this write. If it is lost, recovery reaches the same outcome from PREPARING (T1).
         self._apply_and_expose(transaction, batch)
 
-    def _apply_and_expose(self, transaction: Transaction, ops: Sequence[Op]) -> None:
+    def _apply_and_expose(self, transaction: Transaction, ops: Ops) -> None:
         def applied(_: object) -> None:
             self.expose(transaction)
 

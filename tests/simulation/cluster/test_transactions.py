@@ -6,6 +6,7 @@ SEALOG_RANGES_TXN_SEEDS sets the number of random-fault seeds.
 from __future__ import annotations
 
 from collections import Counter
+from unittest.mock import patch
 
 import pytest
 
@@ -31,7 +32,10 @@ from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
 from tests.support.peer_messages import peer_message
 from txn import keys
+from txn.core.commit_protocol import CommitProtocol
+from txn.store import TryAgain
 from wire.admin import multi_producer as messages
+from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
 SEEDS = campaign_size("SEALOG_RANGES_TXN_SEEDS", 6, soak=24)
@@ -133,6 +137,37 @@ def test_commit_waits_until_it_can_be_recorded():
         pytest.raises(AssertionError, match="committed records are missing"),
     ):
         while_the_metadata_are_handed_over()
+
+
+def test_topic_deleted_while_a_committed_record_is_retried_regains_no_offsets():
+    cluster = SimRanges(25)
+    for topic in ("kept", "deleted"):
+        cluster.create_topic(topic, 1)
+    member = cluster.controller()
+    producer = Transactor(cluster, "x", "kept", [0], 2)
+    list(producer.begin())
+    identity = {
+        "transactional_id": "x",
+        "producer_id": producer.producer_id,
+        "producer_epoch": producer.epoch,
+    }
+    partitions = ({"partition_index": 0, "committed_offset": 7, "committed_metadata": ""},)
+    topics = tuple({"name": name, "partitions": partitions} for name in ("kept", "deleted"))
+    group = {"group_id": "g", "generation_id": -1, "member_id": ""}
+    cluster.ask(member.node_id, ApiKey.TXN_OFFSET_COMMIT, 5, **identity, **group, topics=topics)
+    controller, finish_commit = member.node.controller, CommitProtocol.finish_commit
+
+    def finish_while_the_store_is_full(protocol, transaction):
+        with patch.object(controller.store, "apply", side_effect=TryAgain("full")):
+            finish_commit(protocol, transaction)
+
+    with patch.object(CommitProtocol, "finish_commit", finish_while_the_store_is_full):
+        ended = cluster.ask(member.node_id, ApiKey.END_TXN, 5, **identity, committed=True)
+    assert ended.error_code is ErrorCode.none
+    assert controller.offsets.is_pending("g", "deleted", 0), "the COMMITTED record awaits its retry"
+    cluster.ask(member.node_id, ApiKey.DELETE_TOPICS, 4, topic_names=("deleted",), timeout=1000)
+    cluster.run_until(lambda: not controller.offsets.pending_count)
+    assert list(controller.offsets.committed_partitions("g")) == [("kept", 0)]
 
 
 def test_leader_repeats_where_a_transaction_wrote_when_its_responses_are_lost():

@@ -209,7 +209,7 @@ def does_not_retry_a_refused_store_write():
 
 def _apply_without_retry(store, scheduler, ops, applied, failed, lazily=False):
     try:
-        lsn = store.apply(ops, lazily=lazily).lsn
+        lsn = store.apply(ops() if callable(ops) else ops, lazily=lazily).lsn
     except StoreFailed as failure:
         failed(failure)
         return
