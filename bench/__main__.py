@@ -18,7 +18,7 @@ from bench.report import Result
 from bench.setting import SEALOG, SYSTEMS, Setting
 from bench.workloads import WORKLOADS
 
-PAGE = "sealog beside Apache Kafka"
+PAGE = "sealog compared with Apache Kafka"
 
 folder_option = click.option(
     "--data",

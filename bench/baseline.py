@@ -44,7 +44,9 @@ def run(folder: Path, checkout: Path, *, megabytes: int, rounds: int) -> Result:
         f"Medians of {rounds} alternating runs of {megabytes} MB, as in the bulk workload. The loss is the median of "
         "the rounds' losses. CPU: milliseconds of the broker's processor time per megabyte.",
     )
-    table = Table("", ["records", "baseline, MB/s", "this, MB/s", "loss, %", "CPU, baseline", "CPU, this"])
+    table = Table(
+        "", ["records", "baseline, MB/s", "checkout, MB/s", "loss, %", "CPU, baseline", "CPU, checkout"]
+    )
     numbers = itertools.count()
     with (
         JavaLoad() as load,

@@ -140,11 +140,11 @@ def _repeat(client: _Client, frame: bytes | None, seconds: float) -> list[float]
 def run(folder: Path, *, seconds: float, items: int, megabytes: int) -> Result:
     result = Result(
         "bystander",
-        "A bystander beside expensive requests",
+        "Latency of a small request during expensive ones",
         f"One client repeats an expensive request for {seconds:g} s; long arrays have {items:,} items. Another "
         "produces one small record with acks=1 every millisecond. All times are in milliseconds.",
     )
-    table = Table("", ["the other client sends", "its median", "bystander, p50", "p99", "max"])
+    table = Table("", ["expensive request", "request p50", "bystander, p50", "p99", "max"])
     small = _produce("bystander", build_batch([Record(None, b"x")]))
     requests: dict[str, bytes | None] = {"nothing": None, **_requests(items, megabytes)}
     with SealogProcess(folder / "data") as broker, ThreadPoolExecutor(1) as pool:

@@ -30,7 +30,7 @@ def run(folder: Path, *, times: int, rest_s: float) -> Result:
         "partition's leader, in milliseconds. SIGKILL kills the leader; after SIGTERM it transfers leadership and "
         "stops cleanly.",
     )
-    table = Table("", ["the leader gets", "times", "shortest", "p50", "p90", "longest", "records failed"])
+    table = Table("", ["signal", "trials", "shortest", "p50", "p90", "longest", "records failed"])
     with SealogCluster(folder / "cluster") as cluster:
         for number in (signal.SIGKILL, signal.SIGTERM):
             load = _Load(cluster.address)

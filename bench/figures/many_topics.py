@@ -46,11 +46,11 @@ def _measure(data: Path, topics: int, partitions: int, idle_s: float) -> dict[st
     with SealogProcess(data, settings=settings) as broker:
         began = time.monotonic()
         _create(broker.address, names, partitions)
-        found["creating them, s"] = time.monotonic() - began
+        found["topic creation, s"] = time.monotonic() - began
         began = time.monotonic()
         _write(broker.address, names, partitions)
         found["one record to each partition, s"] = time.monotonic() - began
-        found["files on the disk, MiB"], found["their lengths, MiB"] = disk_mib(data)
+        found["disk space used, MiB"], found["total file length, MiB"] = disk_mib(data)
         began = time.monotonic()
         broker.sigterm()
         found["clean stop, s"] = time.monotonic() - began

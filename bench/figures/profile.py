@@ -27,7 +27,7 @@ FULL = {"seconds": 12.0, "megabytes": 500}
 
 SAMPLES_PER_S = 100
 """Each sample briefly pauses the broker. --nonblocking would bias the result, as it drops only busy samples."""
-WAITING, OTHER = "waiting, the loop", "other"
+WAITING, OTHER = "idle or event loop", "other"
 PARTS: Mapping[str, tuple[str, ...]] = {
     "sockets": ("broker/net/server.py",),
     "files": ("storage/io/real_disk.py", "storage/io/kernel_flush.py"),

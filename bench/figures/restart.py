@@ -45,10 +45,10 @@ def run(folder: Path, *, megabytes: int, transactions: int, starts: int) -> Resu
     with JavaLoad() as load:
         full = folder / "full"
         _fill(full, load, megabytes, transactions)
-        columns["without data"] = _measure(folder / f"empty-{os.getpid()}", load, starts)
-        columns["with it"] = _measure(full, load, starts)
+        columns["empty"] = _measure(folder / f"empty-{os.getpid()}", load, starts)
+        columns["filled"] = _measure(full, load, starts)
     table = Table("", ["", *columns])
-    table.rows = [[row, *(column[row] for column in columns.values())] for row in columns["with it"]]
+    table.rows = [[row, *(column[row] for column in columns.values())] for row in columns["filled"]]
     result.tables.append(table)
     return result
 
@@ -95,7 +95,7 @@ def _measure(data: Path, load: JavaLoad, starts: int) -> dict[str, Cell]:
         if is_new:
             load.ask("topic", broker, topic=TOPIC, partitions=PARTITIONS)
         _first_commit(broker, load)  # Keep one-time initialization out of the measurement.
-        found["files on the disk, MiB"] = disk_mib(data)[0]
+        found["disk space used, MiB"] = disk_mib(data)[0]
         ways = (("a clean stop", broker.sigterm), ("SIGKILL", broker.sigkill))
         for how, stop in ways:
             times, processor = [], []
@@ -108,7 +108,7 @@ def _measure(data: Path, load: JavaLoad, starts: int) -> dict[str, Cell]:
                 assert broker.process is not None
                 processor.append(usage(broker.process.pid).cpu_s)
             found[f"after {how}, s"] = percentile(times, 50)
-            found[f"after {how}, quickest and slowest, s"] = f"{min(times):.2f} .. {max(times):.2f}"
+            found[f"after {how}, fastest and slowest, s"] = f"{min(times):.2f} .. {max(times):.2f}"
             found[f"after {how}, the broker's processor time, s"] = percentile(processor, 50)
         assert broker.process is not None
         found["resident memory, MiB"] = usage(broker.process.pid).resident_mib

@@ -106,7 +106,7 @@ final class Turns {
         for (int partition = 0; partition < partitions; partition++) {
             producer.send(new ProducerRecord<>(topic, partition, null, value), (metadata, error) -> {
                 if (error != null) {
-                    failure = error; // what a callback throws, the client only logs
+                    failure = error; // the client only logs an exception that a callback throws
                 }
             });
         }

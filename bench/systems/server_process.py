@@ -136,7 +136,7 @@ class ServerProcess(ABC):
         except subprocess.TimeoutExpired:
             self.end()
             raise BrokerDied(
-                f"still there {self.stop_timeout_s} s after SIGTERM; its log:\n{self.log_tail()}"
+                f"still running {self.stop_timeout_s} s after SIGTERM; its log:\n{self.log_tail()}"
             ) from None
         self.process = None
         assert code in self.clean_exit_codes, f"exit code {code} after SIGTERM; its log:\n{self.log_tail()}"

@@ -61,7 +61,7 @@ def run(
     )
     table = Table(
         "transactions",
-        ["system", "producers", "partitions", "transactions/s", "p50", "p99", "rate, sealog / it"],
+        ["system", "producers", "partitions", "transactions/s", "p50", "p99", "rate, sealog / this system"],
     )
     bulk = Table("produce, MB/s", ["partitions", *names, "sealog / Kafka"])
     running: dict[str, Cluster] = {}

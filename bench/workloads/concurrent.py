@@ -27,7 +27,7 @@ def run(
         f"transaction, back to back. Rates are medians of {rounds} rounds of {seconds:g} s; latencies, and processor "
         "time for each transaction (CPU), in milliseconds.",
     )
-    columns = ["system", "producers", "transactions/s", "spread", "rate, sealog / it"]
+    columns = ["system", "producers", "transactions/s", "spread", "rate, sealog / this system"]
     table = Table("", [*columns, "p50", "p99", "CPU, client", "CPU, broker"])
     shape = {"topic": TOPIC, "partitions": PARTITIONS, "width": WIDTH, "seconds": seconds}
     with JavaLoad() as load, setting.running() as systems:

@@ -69,7 +69,12 @@ def run(setting: Setting, *, starts: int, megabytes: int, transactions: int, idl
             1.0,
             False,
         ),
-        Target("the same after SIGKILL, s", of(SEALOG, "the same after SIGKILL, s"), 1.0, False),
+        Target(
+            "restart after SIGKILL to first commit, s",
+            of(SEALOG, "restart after SIGKILL to first commit, s"),
+            1.0,
+            False,
+        ),
     ]
     return result
 
@@ -115,7 +120,7 @@ def _one(
         killed = _restart(system, load, transaction=True, kill=True)
         times = [_restart(system, load, transaction=True) for _ in range(starts)]
         found["restart after load to first commit, s"] = percentile(times, 50)
-        found["the same after SIGKILL, s"] = killed
+        found["restart after SIGKILL to first commit, s"] = killed
     return found
 
 

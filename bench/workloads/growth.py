@@ -39,7 +39,7 @@ FLAT = 1.5
 """The largest acceptable ratio of latency at the last step to latency on an unloaded broker."""
 OTHER = "other"
 """The topic of the transactions that are not timed."""
-WITH, WITHOUT = "sealog with them", "sealog without"
+WITH, WITHOUT = "sealog, loaded", "sealog, unloaded"
 
 
 def run(
@@ -47,15 +47,15 @@ def run(
 ) -> Result:
     result = Result(
         "growth",
-        "7. How cost grows",
+        "7. Latency as broker state grows",
         "One producer writes one record per transaction to its own topic while one kind of broker state grows. Runs "
         "alternate with an unloaded broker, because the machine's speed varies over time. Times are in milliseconds. "
         "Targets use the mean, because a median hides occasional work.",
     )
     table = Table(
-        "", ["sealog beside", "how many", "p50", "p99", "spread", "mean", "mean without", "with / without"]
+        "", ["broker state", "count", "p50", "p99", "spread", "mean", "mean unloaded", "loaded / unloaded"]
     )
-    plot = Plot("transaction latency as state grows", "count", "mean, with / without", {}, log_x=True)
+    plot = Plot("transaction latency as state grows", "count", "mean, loaded / unloaded", {}, log_x=True)
     _allow_files()
     with JavaLoad() as load:
         for number, (dimension, counts) in enumerate(steps.items()):

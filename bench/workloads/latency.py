@@ -24,14 +24,14 @@ Found = dict[tuple[str, int, str], Samples]
 def run(setting: Setting, *, widths: tuple[int, ...], seconds: float, warmup_s: float, rounds: int) -> Result:
     result = Result(
         "latency",
-        "1 and 2. Latency of a transaction, and its price",
+        "1 and 2. Transaction latency and overhead",
         f"One producer: begin, one 1 KB record to each partition, commit, back to back; milliseconds, {rounds} rounds "
         f"of {seconds:g} s. Spread: the range of the rounds' medians. Plain: p50 of the same records from an "
         "idempotent producer. Rested: p50 with a plain write between transactions, which gives Kafka time to write "
         "its markers. CPU: processor time per transaction.",
     )
     for delay_ms, those in ((0.0, setting), (DELAY_MS, setting.without(KAFKA_TUNED))):
-        title = f"every flush delayed by {delay_ms:g} ms" if delay_ms else "bare disk"
+        title = f"every flush delayed by {delay_ms:g} ms" if delay_ms else "no added flush delay"
         setting.say(f"latency: {title}")
         with JavaLoad() as load, those.running(flush_delay_ms=delay_ms) as systems:
             warm_up(load, systems, warmup_s)

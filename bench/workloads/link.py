@@ -36,13 +36,22 @@ def run(
 ) -> Result:
     result = Result(
         "link",
-        "8. Over a link",
+        "8. With network delay",
         "The client reaches the broker through a proxy that delays each direction by half the round trip time. "
         f"Every flush is delayed by {DELAY_MS:g} ms. Milliseconds, p50. "
         "Commit alone: the commit call, after all of the transaction's records are acknowledged. Smallest request: "
         "sequential FindCoordinator requests, which show the link's actual round-trip time.",
     )
-    columns = ["system", "RTT", "partitions", "plain", "transaction", "commit alone", "its p99", "its spread"]
+    columns = [
+        "system",
+        "RTT",
+        "partitions",
+        "plain",
+        "transaction",
+        "commit alone",
+        "commit p99",
+        "commit spread",
+    ]
     table = Table("", [*columns, "smallest request"])
     names = setting.without(KAFKA_TUNED).systems
     for rtt_ms in rtts_ms:
@@ -59,9 +68,14 @@ def run(
             if name == SEALOG:
                 text = f"RTT {rtt_ms:g} ms, {width} partitions: commit"
                 result.targets += [
-                    Target(f"{text} / (RTT + flush), as set", commit.p50 / (rtt_ms + DELAY_MS), 1.25, False),
                     Target(
-                        f"{text} / a plain write, which is one of each", commit.p50 / plain.p50, 1.25, False
+                        f"{text} / (configured RTT + flush delay)",
+                        commit.p50 / (rtt_ms + DELAY_MS),
+                        1.25,
+                        False,
+                    ),
+                    Target(
+                        f"{text} / a plain write (one RTT and one flush)", commit.p50 / plain.p50, 1.25, False
                     ),
                 ]
     result.tables.append(table)

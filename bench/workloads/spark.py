@@ -41,7 +41,7 @@ FULL = {
     "delays_ms": (0.0, FLUSH_DELAY_MS),
 }
 
-OURS = "sealog's own on sealog"
+OURS = "native connector on sealog"
 CONNECTOR = {SEALOG: "connector on sealog", KAFKA: "connector on Kafka"}
 
 
@@ -183,7 +183,7 @@ def _commits(
 
     from bench.timed_sink import TimedSink
 
-    title = f"every flush delayed by {delay_ms:g} ms" if delay_ms else "bare disk"
+    title = f"every flush delayed by {delay_ms:g} ms" if delay_ms else "no added flush delay"
     setting.say(f"spark: commits, {title}")
     spark.dataSource.register(TimedSink)
     times = setting.new_folder("commits")
@@ -211,14 +211,14 @@ def _commits(
     if delay_ms:
         apart = (max(medians) - min(medians)) / delay_ms
         result.targets.append(
-            Target(f"commit, {title}: slowest - quickest shape, in flushes", apart, 1.0, False)
+            Target(f"commit, {title}: slowest - fastest shape, in flushes", apart, 1.0, False)
         )
     else:
         apart = ratio(max(medians), min(medians))
-        result.targets.append(Target(f"commit, {title}: slowest / quickest shape", apart, 1.5, False))
+        result.targets.append(Target(f"commit, {title}: slowest / fastest shape", apart, 1.5, False))
     table = Table(
         f"a batch's commit, {title}; p50 of {commits}",
-        ["tasks", "partitions of each", "commit, ms", "spread", "whole write, s"],
+        ["tasks", "partitions per task", "commit, ms", "spread", "whole write, s"],
     )
     for name, (tasks, partitions) in names.items():
         table.rows.append(

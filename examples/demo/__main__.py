@@ -63,7 +63,9 @@ def main(bootstrap_server: str | None, data: Path | None, flights: int, keep: bo
             if server is not None and keep:
                 click.echo(f"Watch it in the console: http://{server.admin_address}")
             holds = stream(server.bootstrap if server is not None else str(bootstrap_server), flights, server)
-            click.echo(f"{'all holds' if holds else 'BROKEN'}, in {time.monotonic() - started:.0f} s")
+            click.echo(
+                f"{'all checks passed' if holds else 'some checks FAILED'} in {time.monotonic() - started:.0f} s"
+            )
             if server is not None and keep:
                 serve_until_interrupted(server)
     except (DemoFailed, BrokerFailed, FileNotFoundError) as error:
@@ -95,7 +97,7 @@ def stream(bootstrap: str, flights: int, server: Server | None) -> bool:
         verdict = run.run()
     screen.show(verdict)
     in_doubt = sum(stage.in_doubt for stage in run.ledger.stages.values())
-    click.echo(f"\n{in_doubt} transactions got no answer and were looked up")
+    click.echo(f"\n{in_doubt} transactions got no response to their commit, so their outcome was looked up")
     return verdict.holds
 
 

@@ -28,7 +28,7 @@ class Seen:
 
     numbers: Counter[int] = field(default_factory=Counter)
     transactions: Counter[str] = field(default_factory=Counter)
-    doubled_totals: int = 0
+    duplicated_totals: int = 0
     by_carrier: Counter[str] = field(default_factory=Counter)
     departures: Counter[str] = field(default_factory=Counter)
     arrivals: Counter[str] = field(default_factory=Counter)
@@ -39,7 +39,7 @@ class Seen:
     def add(self, other: "Seen") -> None:
         self.numbers.update(other.numbers)
         self.transactions.update(other.transactions)
-        self.doubled_totals += other.doubled_totals
+        self.duplicated_totals += other.duplicated_totals
         self.by_carrier.update(other.by_carrier)
         self.departures.update(other.departures)
         self.arrivals.update(other.arrivals)
@@ -64,7 +64,7 @@ def read_totals_topic(plan: Plan, partitions: list[int]) -> Seen:
     for record in _read(plan, plan.totals_topic, partitions, seen):
         value = json.loads(record.value)
         identity = (value["transaction"], record.key)
-        seen.doubled_totals += identity in once
+        seen.duplicated_totals += identity in once
         once.add(identity)
         seen.transactions[value["transaction"]] += 1
         seen.departures[record.key.decode()] += value["departures"]
@@ -123,7 +123,7 @@ class Row(NamedTuple):
     aborted: int
     seen: int
     lost: int
-    doubled: int
+    duplicated: int
     lag: int
 
 
@@ -158,10 +158,10 @@ def judge(
 ) -> Verdict:
     """Compare what consumers saw with the ledger and with the expected totals. Does no I/O."""
     of_flights, of_totals = ledger.stages["flights"], ledger.stages["airport-totals"]
-    doubled_flights = sum(count - 1 for count in flights.numbers.values())
+    duplicated_flights = sum(count - 1 for count in flights.numbers.values())
     rows = [
-        _row("flights", of_flights, flights, doubled_flights, lag_of_group),
-        _row("airport-totals", of_totals, totals, totals.doubled_totals, totals.lag),
+        _row("flights", of_flights, flights, duplicated_flights, lag_of_group),
+        _row("airport-totals", of_totals, totals, totals.duplicated_totals, totals.lag),
     ]
     missing = plan.flights - len(flights.numbers)
     shown = _of_aborted(of_flights, flights) + _of_aborted(of_totals, totals)
@@ -170,26 +170,26 @@ def judge(
     counted = sum(totals.departures.values())
     checks = [
         Check(not any(row.lost for row in rows), "no acknowledged record is lost"),
-        Check(not any(row.doubled for row in rows), "no record is doubled"),
-        Check(missing == 0, f"every flight of the file is there ({plan.flights:,} less {missing:,})"),
-        Check(shown == 0, f"no record of an aborted transaction is seen ({shown:,})"),
-        Check(parts == 0, f"every transaction is seen whole or not at all ({parts:,} in part)"),
-        Check(unknown == 0, f"no record is of an unknown transaction ({unknown:,})"),
-        Check(not any(row.lag for row in rows), "lag is 0"),
+        Check(not any(row.duplicated for row in rows), "no record is duplicated"),
+        Check(missing == 0, f"all {plan.flights:,} flights of the file arrived ({missing:,} missing)"),
+        Check(shown == 0, f"no aborted record is visible ({shown:,} found)"),
+        Check(parts == 0, f"every transaction is atomic ({parts:,} partly visible)"),
+        Check(unknown == 0, f"no record belongs to an unknown transaction ({unknown:,} found)"),
+        Check(not any(row.lag for row in rows), "the consumers have no lag"),
         Check(
             flights.by_carrier == expected.by_carrier and flights.wrong_keys == 0,
-            f"flights per carrier equal the file's ({len(expected.by_carrier)} carriers)",
+            f"flights per carrier match the file ({len(expected.by_carrier)} carriers)",
         ),
         Check(
             +totals.departures == expected.departures and +totals.arrivals == expected.arrivals,
-            f"flights per airport equal the file's ({counted:,} departures,"
+            f"flights per airport match the file ({counted:,} departures,"
             f" {len(expected.departures | expected.arrivals)} airports)",
         ),
     ]
     return Verdict(rows, checks)
 
 
-def _row(topic: str, ledger: StageLedger, seen: Seen, doubled: int, lag: int) -> Row:
+def _row(topic: str, ledger: StageLedger, seen: Seen, duplicated: int, lag: int) -> Row:
     """Build one topic's row. An undecided transaction counts as committed if consumers saw any of its records."""
     found = {name: records for name, records in ledger.undecided.items() if seen.transactions[name]}
     not_found = sum(records for name, records in ledger.undecided.items() if name not in found)
@@ -201,7 +201,7 @@ def _row(topic: str, ledger: StageLedger, seen: Seen, doubled: int, lag: int) ->
         aborted=sum(ledger.aborted.values()) + not_found,
         seen=sum(seen.transactions.values()),
         lost=lost,
-        doubled=doubled,
+        duplicated=duplicated,
         lag=lag,
     )
 

@@ -56,7 +56,7 @@ class Run:
             self._stream(wires, orders)
         finally:
             end_workers(processes)
-        self.screen.tell("counting: both topics from the start, read_committed, and the file itself")
+        self.screen.tell("auditing: reading both topics with read_committed and comparing them with the file")
         verdict = audit(self.plan, self.ledger, plain_totals(self.plan.flights), context)
         if orders:
             killed = Check(
@@ -97,7 +97,7 @@ class Run:
         if report.kind == "in-doubt":
             outcome = {True: "it was committed", False: "it will be retried", None: "the audit will decide"}
             self.screen.tell(
-                f"{LABELS[report.stage]}: transaction {report.transaction} got no answer;"
+                f"{LABELS[report.stage]}: transaction {report.transaction} got no response;"
                 f" {outcome[report.resolved]} ({report.message})"
             )
         if report.kind == "committed" or report.resolved:

@@ -65,7 +65,7 @@ class Screen:
         self._show_table(verdict.rows)
         self.tell("")
         for check in verdict.checks:
-            self.tell(f"{'holds' if check.holds else 'BROKEN':7} {check.text}")
+            self.tell(f"{'ok' if check.holds else 'FAILED':7} {check.text}")
 
     def _show_table(self, rows: list[Row]) -> None:
         table = Table("topic", box=box.HEAVY_HEAD if self._console.is_terminal else box.ASCII)

@@ -18,7 +18,7 @@ PLAN = Plan("nowhere", 4, "", kills=True)
 EXPECTED = Totals(Counter(UA=3, B6=1), Counter(JFK=3, EWR=1), Counter(MIA=4))
 
 
-def honest() -> tuple[Ledger, Seen, Seen]:
+def correct_run() -> tuple[Ledger, Seen, Seen]:
     """A correct run: four flights in two transactions per stage, with one abort and one lost response."""
     ledger = Ledger()
     for report in (
@@ -47,8 +47,8 @@ def verdict(ledger: Ledger, flights: Seen, totals: Seen, lag: int = 0) -> Verdic
     return judge(PLAN, ledger, EXPECTED, flights, totals, lag)
 
 
-def test_an_honest_run_holds() -> None:
-    result = verdict(*honest())
+def test_correct_run_passes() -> None:
+    result = verdict(*correct_run())
     assert result.holds
     assert result.rows == [
         ("flights", 4, 2, 4, 0, 0, 0),
@@ -62,7 +62,7 @@ def lose_a_flight(ledger: Ledger, flights: Seen, totals: Seen) -> None:
     flights.by_carrier["UA"] -= 1
 
 
-def double_a_flight(ledger: Ledger, flights: Seen, totals: Seen) -> None:
+def duplicate_a_flight(ledger: Ledger, flights: Seen, totals: Seen) -> None:
     flights.numbers[3] += 1
     flights.transactions["1:1"] += 1
 
@@ -78,7 +78,7 @@ def show_an_aborted_record(ledger: Ledger, flights: Seen, totals: Seen) -> None:
     flights.numbers[1] += 1
 
 
-def show_half_of_one_without_an_answer(ledger: Ledger, flights: Seen, totals: Seen) -> None:
+def show_half_of_an_in_doubt_transaction(ledger: Ledger, flights: Seen, totals: Seen) -> None:
     totals.transactions["1:1"] = 1
 
 
@@ -87,11 +87,11 @@ def lose_a_total(ledger: Ledger, flights: Seen, totals: Seen) -> None:
     totals.departures["JFK"] -= 1
 
 
-def double_a_total(ledger: Ledger, flights: Seen, totals: Seen) -> None:
-    totals.doubled_totals = 1
+def duplicate_a_total(ledger: Ledger, flights: Seen, totals: Seen) -> None:
+    totals.duplicated_totals = 1
 
 
-def show_a_stranger(ledger: Ledger, flights: Seen, totals: Seen) -> None:
+def show_an_unknown_transaction(ledger: Ledger, flights: Seen, totals: Seen) -> None:
     totals.transactions["7:7"] = 1
 
 
@@ -108,24 +108,24 @@ def leave_a_reader_behind(ledger: Ledger, flights: Seen, totals: Seen) -> None:
 
 
 @pytest.mark.parametrize(
-    ("harm", "figure"),
+    ("fault", "figure"),
     [
         (lose_a_flight, "lost"),
-        (double_a_flight, "doubled"),
-        (swap_one_flight_for_another, "doubled"),
-        (show_an_aborted_record, "doubled"),
-        (show_half_of_one_without_an_answer, "lost"),
+        (duplicate_a_flight, "duplicated"),
+        (swap_one_flight_for_another, "duplicated"),
+        (show_an_aborted_record, "duplicated"),
+        (show_half_of_an_in_doubt_transaction, "lost"),
         (lose_a_total, "lost"),
-        (double_a_total, "doubled"),
-        (show_a_stranger, None),
+        (duplicate_a_total, "duplicated"),
+        (show_an_unknown_transaction, None),
         (count_a_flight_at_another_airport, None),
         (key_a_flight_wrongly, None),
         (leave_a_reader_behind, "lag"),
     ],
 )
-def test_any_harm_is_found(harm: Callable[[Ledger, Seen, Seen], None], figure: str | None) -> None:
-    account = honest()
-    harm(*account)
+def test_audit_detects_each_fault(fault: Callable[[Ledger, Seen, Seen], None], figure: str | None) -> None:
+    account = correct_run()
+    fault(*account)
     result = verdict(*account)
     assert not result.holds
     if figure is not None:
@@ -133,10 +133,10 @@ def test_any_harm_is_found(harm: Callable[[Ledger, Seen, Seen], None], figure: s
 
 
 def test_a_lagging_group_is_found() -> None:
-    assert not verdict(*honest(), lag=1).holds
+    assert not verdict(*correct_run(), lag=1).holds
 
 
-def test_the_demo_runs_and_holds() -> None:
+def test_demo_runs_and_passes_its_audit() -> None:
     """Runs a small subset of the flights against this checkout's broker, with both kills."""
     try:
         data_file()
@@ -152,5 +152,5 @@ def test_the_demo_runs_and_holds() -> None:
     )
     assert done.returncode == 0, done.stdout + done.stderr
     assert "killed in mid-transaction 2 times" in done.stdout
-    assert "all holds" in done.stdout
-    assert "BROKEN" not in done.stdout
+    assert "all checks passed" in done.stdout
+    assert "FAILED" not in done.stdout

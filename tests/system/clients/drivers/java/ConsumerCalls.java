@@ -26,7 +26,7 @@ final class ConsumerCalls implements Driver.Handle, ConsumerRebalanceListener {
     private static final JsonNodeFactory NODES = Driver.JSON.getNodeFactory();
 
     final KafkaConsumer<byte[], byte[]> consumer;
-    /** What the listener heard and nobody asked for yet: [what, [[topic, partition], ...]] each. */
+    /** Rebalance listener events that the test has not fetched yet, each as [kind, [[topic, partition], ...]]. */
     private ArrayNode rebalances = NODES.arrayNode();
 
     ConsumerCalls(JsonNode request) {
@@ -39,12 +39,12 @@ final class ConsumerCalls implements Driver.Handle, ConsumerRebalanceListener {
         settings.put(ConsumerConfig.AUTO_OFFSET_RESET_CONFIG, "earliest");
         settings.put(ConsumerConfig.FETCH_MAX_WAIT_MS_CONFIG, maxWaitMs);
         settings.put(ConsumerConfig.DEFAULT_API_TIMEOUT_MS_CONFIG, TIMEOUT_MS);
-        // A fetch may wait for longer than other requests.
+        // A fetch may take longer than other requests.
         settings.put(ConsumerConfig.REQUEST_TIMEOUT_MS_CONFIG, maxWaitMs + 30_000);
         if (!request.get("group").isNull()) {
             settings.put(ConsumerConfig.GROUP_ID_CONFIG, request.get("group").asText());
             if (classic) {
-                // In the new protocol both are the broker's to say, and refused here.
+                // Under KIP-848 the broker sets both values, and the client rejects them.
                 settings.put(ConsumerConfig.SESSION_TIMEOUT_MS_CONFIG, request.get("session_timeout_ms").asInt());
                 settings.put(ConsumerConfig.HEARTBEAT_INTERVAL_MS_CONFIG, HEARTBEAT_MS);
             }
@@ -148,7 +148,7 @@ final class ConsumerCalls implements Driver.Handle, ConsumerRebalanceListener {
         return pairs;
     }
 
-    /** [[topic, partition, offset], ...] as this client wants it. */
+    /** Converts [[topic, partition, offset], ...] to the client's offset map. */
     static Map<TopicPartition, OffsetAndMetadata> offsets(JsonNode triples) {
         Map<TopicPartition, OffsetAndMetadata> offsets = new HashMap<>();
         triples.forEach(each -> offsets.put(partition(each), new OffsetAndMetadata(each.get(2).asLong())));

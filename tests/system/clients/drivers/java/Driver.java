@@ -11,13 +11,13 @@ import java.util.Map;
 import org.apache.kafka.common.errors.InvalidProducerEpochException;
 import org.apache.kafka.common.errors.ProducerFencedException;
 
-/** Serves the requests of tests/system/clients/adapters/driver_process.py with Apache Kafka's own client, one after the other. */
+/** Serves the requests of tests/system/clients/adapters/driver_process.py, one at a time, with the Java client. */
 public final class Driver {
     static final ObjectMapper JSON = new ObjectMapper();
 
     /** A producer or a consumer. */
     interface Handle {
-        /** The result of an operation, null if it has none. */
+        /** Runs an operation and returns its result, or null if it has none. */
         JsonNode call(String op, JsonNode request, Driver driver) throws Exception;
     }
 
@@ -26,7 +26,7 @@ public final class Driver {
 
     public static void main(String[] args) throws IOException {
         PrintStream out = System.out;
-        // Whatever else is printed must not get between the answers.
+        // Keep other output out of the stream of responses.
         System.setOut(System.err);
         Driver driver = new Driver();
         BufferedReader in = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
@@ -35,7 +35,7 @@ public final class Driver {
                     .getBytes(StandardCharsets.UTF_8));
             out.flush();
         }
-        // Not exit(): what is still open need not be closed in good order.
+        // Not exit(): open clients do not need a clean shutdown.
         Runtime.getRuntime().halt(0);
     }
 
@@ -82,7 +82,7 @@ public final class Driver {
         return handle;
     }
 
-    /** The client's settings by the request's own `config`, which goes before everything else. */
+    /** Applies the request's `config`, which overrides all other settings. */
     static void configure(Map<String, Object> settings, JsonNode request) {
         JsonNode config = request.path("config");
         config.fieldNames().forEachRemaining(name -> settings.put(name, config.get(name).asText()));
@@ -96,7 +96,7 @@ public final class Driver {
         return text.toString();
     }
 
-    /** A write of a fenced producer is told INVALID_PRODUCER_EPOCH; this client hands that on until it aborts. */
+    /** A fenced producer's write fails with INVALID_PRODUCER_EPOCH, which the client rethrows until it aborts. */
     private static boolean fenced(Throwable error) {
         for (Throwable cause = error; cause != null; cause = cause.getCause()) {
             if (cause instanceof ProducerFencedException || cause instanceof InvalidProducerEpochException) {

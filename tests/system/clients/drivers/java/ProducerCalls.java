@@ -19,7 +19,7 @@ final class ProducerCalls implements Driver.Handle {
 
     private final KafkaProducer<byte[], byte[]> producer;
     private List<Future<RecordMetadata>> sent = new ArrayList<>();
-    /** What send() threw instead of giving a future. */
+    /** A failure that send() threw instead of returning a future. */
     private RuntimeException refused;
 
     ProducerCalls(JsonNode request) {
@@ -87,7 +87,7 @@ final class ProducerCalls implements Driver.Handle {
         raiseFirst();
     }
 
-    /** All that was sent has its answer by now: raise the first failure, and forget them all. */
+    /** Throws the first failure of the sends, all of which have completed, and clears the results. */
     private void raiseFirst() throws Exception {
         List<Future<RecordMetadata>> answered = sent;
         RuntimeException first = refused;

@@ -9,15 +9,15 @@ const EARLIEST = '-2'
 
 const name = (topic, partition) => `${topic}/${partition}`
 
-// This client reads as a member of a group alone: partitions that are assigned by hand are those that a group of one
-// listens to, a group of its own where none was named.
+// kafkajs can only consume as a group member. Manual assignment is emulated with a single-member group, which gets
+// its own name if the test gave none, and reads only the assigned partitions.
 class ConsumerHandle {
   constructor(kafka, request) {
     this.group = request.group ?? `alone-${randomUUID()}`
     this.wanted = null
     this.held = []
     this.closing = false
-    // By partition: the batch that is being handed out, and the offset behind all that is done with.
+    // By partition: the batch that polls are draining, and the offset after the last processed record.
     this.handing = new Map()
     this.reached = new Map()
     this.admin = kafka.admin()
@@ -38,7 +38,7 @@ class ConsumerHandle {
     this.consumer.on(REBALANCING, () => {
       this.held = []
     })
-    // How this client tells of batches in which there is nothing to see.
+    // This event is the only report of a batch that has no visible records.
     this.consumer.on(END_BATCH_PROCESS, ({ payload: { topic, partition, batchSize, lastOffset } }) => {
       if (batchSize === 0) this.reached.set(name(topic, partition), Number(lastOffset) + 1)
     })
@@ -59,7 +59,7 @@ class ConsumerHandle {
     })
   }
 
-  // Holds a batch until polls took all of it, and heartbeats meanwhile, which fails where the group rebalances.
+  // Holds a batch until polls have drained it. It heartbeats meanwhile, which fails if the group rebalances.
   async handOut({ batch, resolveOffset, heartbeat, isRunning, isStale }) {
     const at = name(batch.topic, batch.partition)
     if (this.wanted && !this.wanted.has(at)) {
@@ -145,7 +145,7 @@ class ConsumerHandle {
 
   async close() {
     this.closing = true
-    // It waits for the fetch under way, which the broker may hold for long.
+    // Disconnecting waits for the fetch in progress, which the broker may delay for a long time.
     const closed = Promise.all([this.consumer.disconnect(), this.admin.disconnect()])
     await Promise.race([closed, sleep(CLOSE_TIMEOUT_MS)])
   }

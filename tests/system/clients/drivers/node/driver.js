@@ -1,4 +1,4 @@
-// Serves the requests of tests/system/clients/adapters/driver_process.py with kafkajs, one after the other.
+// Serves the requests of tests/system/clients/adapters/driver_process.py, one at a time, with kafkajs.
 'use strict'
 
 const readline = require('node:readline')
@@ -6,7 +6,7 @@ const { CompressionCodecs, CompressionTypes, Kafka, logLevel } = require('kafkaj
 const { ConsumerHandle } = require('./consumer')
 const { ProducerHandle } = require('./producer')
 
-// It comes with gzip alone; this is the codec that its makers give for snappy.
+// kafkajs has only gzip built in. Its documentation recommends this codec for snappy.
 CompressionCodecs[CompressionTypes.Snappy] = require('kafkajs-snappy')
 
 const handles = new Map()
@@ -15,11 +15,11 @@ const kafka = (request) =>
   new Kafka({
     brokers: [request.bootstrap],
     logLevel: logLevel.WARN,
-    // Its own logger writes to stdout, which is the protocol's.
+    // The default logger writes to stdout, which carries the responses.
     logCreator: () => (entry) => console.error(JSON.stringify(entry)),
-    // A fetch may wait for longer than other requests.
+    // A fetch may take longer than other requests.
     requestTimeout: 30_000 + (request.max_wait_ms ?? 0),
-    // A broker that restarts is away for longer than this client tries by itself.
+    // The default number of retries does not outlast a broker restart.
     retry: { initialRetryTime: 100, maxRetryTime: 1_000, retries: 50 },
   })
 
@@ -38,7 +38,7 @@ function* causes(error) {
   for (let each = error; each; each = each.cause ?? each.originalError) yield each
 }
 
-// A write of a fenced producer is told INVALID_PRODUCER_EPOCH, and this client hands that on.
+// A fenced producer's write fails with INVALID_PRODUCER_EPOCH, which this client returns unchanged.
 const fenced = (error) =>
   [...causes(error)].some(({ type }) => type === 'PRODUCER_FENCED' || type === 'INVALID_PRODUCER_EPOCH')
 

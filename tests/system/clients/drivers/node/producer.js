@@ -6,7 +6,7 @@ const COMPRESSIONS = { none: CompressionTypes.None, gzip: CompressionTypes.GZIP,
 
 const bytes = (base64) => (base64 === null ? null : Buffer.from(base64, 'base64'))
 
-// Hands its records over in flush: this client's send waits for the answer.
+// Buffers records until flush, because a kafkajs send resolves only when it is acknowledged.
 class ProducerHandle {
   constructor(kafka, request) {
     this.compression = COMPRESSIONS[request.compression]
@@ -26,7 +26,7 @@ class ProducerHandle {
     return this.producer.connect()
   }
 
-  // This client does so within its first transaction(), whose other half is local: that one is kept for begin.
+  // kafkajs initializes transactions in its first transaction() call. Keep that transaction for begin.
   async init_transactions() {
     this.begun = await this.producer.transaction()
   }

@@ -15,10 +15,10 @@ import org.apache.kafka.streams.kstream.Materialized;
 import org.apache.kafka.streams.kstream.Produced;
 
 /**
- * How often did each word come? Every record of the input is a word; every one gives a record of the output, the word
- * and its count so far. The words go through a repartition topic, the counts are kept in a store with a changelog.
+ * Counts words. Each input record is one word, and produces one output record with the word and its count so far.
+ * The words pass through a repartition topic, and the counts are kept in a state store with a changelog.
  *
- * <p>Arguments: bootstrap, application id, input, output, folder of the state, and optionally a properties file. Runs
+ * <p>Arguments: bootstrap, application id, input, output, state directory, and optionally a properties file. Runs
  * until it is killed.
  */
 public final class CountWords {
@@ -32,16 +32,16 @@ public final class CountWords {
         settings.put(StreamsConfig.STATE_DIR_CONFIG, args[4]);
         settings.put(StreamsConfig.PROCESSING_GUARANTEE_CONFIG, StreamsConfig.EXACTLY_ONCE_V2);
         settings.put(StreamsConfig.NUM_STREAM_THREADS_CONFIG, 2);
-        // Without a cache every count is handed on, so that one that is left out or comes twice shows.
+        // Without a cache every count is emitted, so that a missing or duplicated one is visible.
         settings.put(StreamsConfig.STATESTORE_CACHE_MAX_BYTES_CONFIG, 0);
         settings.put(StreamsConfig.COMMIT_INTERVAL_MS_CONFIG, 300);
         settings.put(StreamsConfig.REPARTITION_PURGE_INTERVAL_MS_CONFIG, 1_000);
         settings.put(StreamsConfig.consumerPrefix(ConsumerConfig.SESSION_TIMEOUT_MS_CONFIG), 6_000);
         settings.put(StreamsConfig.consumerPrefix(ConsumerConfig.HEARTBEAT_INTERVAL_MS_CONFIG), 500);
         settings.put(StreamsConfig.consumerPrefix(ConsumerConfig.AUTO_OFFSET_RESET_CONFIG), "earliest");
-        // Small bites: there is a commit, and a kill, in the middle of every backlog.
+        // Keep the steps small, so that commits and kills happen in the middle of a backlog.
         settings.put(StreamsConfig.consumerPrefix(ConsumerConfig.MAX_POLL_RECORDS_CONFIG), 50);
-        // Long, so that no test gets on because a transaction ran out of time.
+        // Long enough that no test makes progress because a transaction timed out.
         settings.put(StreamsConfig.producerPrefix(ProducerConfig.TRANSACTION_TIMEOUT_CONFIG), 300_000);
 
         StreamsBuilder builder = new StreamsBuilder();

@@ -15,17 +15,17 @@ import (
 	"sealog/drivers/protocol"
 )
 
-// consumer makes its client when it knows whether it is a group's: that is an option of the client.
+// consumer creates its client lazily, because franz-go takes group membership as a client option.
 type consumer struct {
 	request *protocol.Request
 	client  *kgo.Client
 	member  bool
-	// admin asks for offsets, with connections of its own.
+	// admin looks up offsets over its own connections.
 	admin *kadm.Client
 
 	mu       sync.Mutex
 	assigned map[protocol.Partition]bool
-	// reached is the offset behind the last record of a partition, also one that no application sees.
+	// reached is the offset after the last fetched record of each partition, control records included.
 	reached map[protocol.Partition]int64
 }
 
@@ -53,7 +53,7 @@ func (c *consumer) options() []kgo.Opt {
 		kgo.FetchIsolationLevel(isolation),
 		kgo.FetchMaxWait(c.request.MaxWait()),
 		kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()),
-		// Without them this client tells nobody that it got past a transaction's end.
+		// Without control records, franz-go does not report that the position has passed the end of a transaction.
 		kgo.KeepControlRecords(),
 	}
 }
@@ -70,7 +70,7 @@ func (c *consumer) groupOptions(topic string) []kgo.Opt {
 		kgo.OnPartitionsLost(func(_ context.Context, _ *kgo.Client, gone map[string][]int32) { c.hold(gone, false) }),
 	}
 	if c.request.GroupProtocol == "consumer" {
-		// Without this it stays with the classic protocol, whatever the broker has; its name of "uniform" is sticky.
+		// franz-go uses KIP-848 only with these options. Its sticky balancer maps to the "uniform" assignor.
 		options = append(options, kgo.Balancers(kgo.StickyBalancer()), kgo.ServerSideBalancer())
 	}
 	if c.request.InstanceID != nil {
@@ -177,7 +177,7 @@ func (c *consumer) seek(at protocol.Partition, offset int64) {
 		c.client.SetOffsets(map[string]map[int32]kgo.EpochOffset{at.Topic: {at.Index: there}})
 		return
 	}
-	// SetOffsets would pass over a partition that this client has not begun with yet.
+	// SetOffsets ignores a partition that the client has not started to consume.
 	c.client.RemoveConsumePartitions(map[string][]int32{at.Topic: {at.Index}})
 	c.client.AddConsumePartitions(map[string]map[int32]kgo.Offset{at.Topic: {at.Index: kgo.NewOffset().At(offset)}})
 }
@@ -197,7 +197,7 @@ func (c *consumer) poll(
 		switch {
 		case errors.Is(failed.Err, context.DeadlineExceeded):
 		case errors.As(failed.Err, &session):
-			// For information: the client goes on trying to join its group.
+			// Not fatal: the client keeps trying to join its group.
 			fmt.Fprintln(os.Stderr, failed.Err)
 		default:
 			return nil, failed.Err

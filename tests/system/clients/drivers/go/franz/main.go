@@ -18,7 +18,7 @@ func main() {
 			"consumer": openConsumer,
 			"session":  openSession,
 		},
-		// A write of a fenced producer is told INVALID_PRODUCER_EPOCH, and this client hands that on.
+		// A fenced producer's write fails with INVALID_PRODUCER_EPOCH, which this client returns unchanged.
 		Fenced: func(err error) bool {
 			return errors.Is(err, kerr.ProducerFenced) || errors.Is(err, kerr.InvalidProducerEpoch)
 		},
@@ -29,7 +29,7 @@ func limited() (context.Context, context.CancelFunc) {
 	return context.WithTimeout(context.Background(), protocol.CallTimeout)
 }
 
-// within runs a close that may wait for ever.
+// within runs a close call with a timeout, because it may block forever.
 func within(close func()) {
 	done := make(chan struct{})
 	go func() {

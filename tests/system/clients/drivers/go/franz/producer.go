@@ -10,7 +10,7 @@ import (
 	"sealog/drivers/protocol"
 )
 
-// sent gathers the outcomes of what was handed to the client.
+// sent collects the results of the records passed to the client.
 type sent struct {
 	mu    sync.Mutex
 	first error
@@ -24,7 +24,7 @@ func (s *sent) outcome(_ *kgo.Record, err error) {
 	}
 }
 
-// take gives the first failure, and forgets it.
+// take returns the first failure and clears it.
 func (s *sent) take() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()

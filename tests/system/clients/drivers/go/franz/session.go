@@ -8,10 +8,10 @@ import (
 	"sealog/drivers/protocol"
 )
 
-// Small polls, so that a loop has many transactions.
+// Polls are small, so that a consume-transform-produce loop runs many transactions.
 const pollRecords = 17
 
-// session is this client's way to consume, transform and produce: one client that is both ends of a transaction.
+// session wraps franz-go's API for consume-transform-produce, in which one client both consumes and produces.
 type session struct {
 	*consumer
 	opened *protocol.Request

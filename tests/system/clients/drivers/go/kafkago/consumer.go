@@ -11,7 +11,7 @@ import (
 	"sealog/drivers/protocol"
 )
 
-// consumer has a reader per partition, for those that it was given or those of its group's present generation.
+// consumer has one reader for each partition, assigned manually or by the current generation of its group.
 type consumer struct {
 	request *protocol.Request
 	network *kafka.Transport
@@ -112,7 +112,7 @@ func (c *consumer) read(at protocol.Partition, offset int64) error {
 	return reader.SetOffset(offset)
 }
 
-// poll goes round the readers until a record came, and takes what else is there.
+// poll tries each reader in turn until a record arrives, then adds the records that are already buffered.
 func (c *consumer) poll(timeout time.Duration) ([]protocol.Record, error) {
 	found := []protocol.Record{}
 	deadline := time.Now().Add(timeout)
@@ -132,7 +132,7 @@ func (c *consumer) poll(timeout time.Duration) ([]protocol.Record, error) {
 				message, err := reader.FetchMessage(ctx)
 				cancel()
 				if err != nil {
-					// A reader that is closed meanwhile ends with EOF: its generation is over.
+					// A reader returns EOF if it was closed because its generation ended.
 					break
 				}
 				found = append(found, record(message))
@@ -227,7 +227,7 @@ func (c *consumer) close() error {
 	return c.drop()
 }
 
-// drop closes the readers, and holds nothing after it.
+// drop closes all readers and clears the assignment.
 func (c *consumer) drop() error {
 	c.mu.Lock()
 	readers := c.readers

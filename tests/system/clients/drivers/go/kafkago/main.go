@@ -24,7 +24,7 @@ func limited() (context.Context, context.CancelFunc) {
 	return context.WithTimeout(context.Background(), protocol.CallTimeout)
 }
 
-// transport is one per handle: the shared one takes seconds to notice that there is a new topic.
+// transport creates one transport per handle, because the shared one takes seconds to notice a new topic.
 func transport() *kafka.Transport { return &kafka.Transport{MetadataTTL: 200 * time.Millisecond} }
 
 var compressions = map[string]kafka.Compression{

@@ -13,7 +13,7 @@ import (
 	"sealog/drivers/protocol"
 )
 
-// member follows the generations of a group. A Reader with a group would not tell what it holds.
+// member follows the generations of a consumer group. A Reader with a group id does not expose its assignment.
 type member struct {
 	consumer *consumer
 	group    *kafka.ConsumerGroup
@@ -50,7 +50,7 @@ func (m *member) run() {
 			return
 		}
 		if err != nil {
-			// For information: the group goes on with the next one.
+			// Not fatal: the group continues with the next generation.
 			log.Println(err)
 			continue
 		}

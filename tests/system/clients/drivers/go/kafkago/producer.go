@@ -8,7 +8,7 @@ import (
 	"sealog/drivers/protocol"
 )
 
-// producer hands its records over in flush: this client's write waits for the answer.
+// producer buffers records until flush, because a kafka-go write blocks until it is acknowledged.
 type producer struct {
 	writer  *kafka.Writer
 	network *kafka.Transport
@@ -23,9 +23,9 @@ func openProducer(request *protocol.Request) (protocol.Handle, error) {
 		RequiredAcks: kafka.RequireAll,
 		Compression:  compressions[request.Compression],
 		BatchTimeout: 2 * time.Millisecond,
-		// A broker that restarts is away for longer than this client tries by itself.
+		// The default number of retries does not outlast a broker restart.
 		MaxAttempts: 60,
-		// A message cannot say where it goes, but it can carry something for the one who decides that.
+		// The writer ignores Message.Partition, so WriterData passes the partition to the balancer.
 		Balancer: kafka.BalancerFunc(func(message kafka.Message, _ ...int) int { return message.WriterData.(int) }),
 	}
 	return &producer{writer: writer, network: network}, nil

@@ -1,4 +1,4 @@
-// Package protocol serves the requests of tests/system/clients/adapters/driver_process.py with a client in Go, one after the other.
+// Package protocol serves the requests of tests/system/clients/adapters/driver_process.py, one at a time, with a Go client.
 package protocol
 
 import (
@@ -11,11 +11,11 @@ import (
 )
 
 const (
-	// CallTimeout is for how long a call may try.
+	// CallTimeout limits a call, retries included.
 	CallTimeout = 60 * time.Second
-	// Heartbeat is the interval of every group member.
+	// Heartbeat is the heartbeat interval of consumer group members.
 	Heartbeat = 200 * time.Millisecond
-	// CloseTimeout is for how long a close may try: what is closed may be fenced, or its broker gone.
+	// CloseTimeout limits a close, which may block if the client is fenced or its broker is down.
 	CloseTimeout = 5 * time.Second
 )
 
@@ -51,26 +51,26 @@ type Request struct {
 	Commit        bool        `json:"commit"`
 }
 
-// ReadCommitted says which isolation level a consumer asks for.
+// ReadCommitted reports whether the consumer's isolation level is read_committed.
 func (r *Request) ReadCommitted() bool { return r.Isolation == "read_committed" }
 
-// SessionTimeout of a group member.
+// SessionTimeout returns the session timeout of a consumer group member.
 func (r *Request) SessionTimeout() time.Duration {
 	return time.Duration(r.SessionTimeoutMs) * time.Millisecond
 }
 
-// MaxWait is for how long the broker may hold a fetch.
+// MaxWait returns how long the broker may delay a fetch response.
 func (r *Request) MaxWait() time.Duration { return time.Duration(r.MaxWaitMs) * time.Millisecond }
 
-// TransactionTimeout of a producer.
+// TransactionTimeout returns the producer's transaction timeout.
 func (r *Request) TransactionTimeout() time.Duration {
 	return time.Duration(r.TransactionTimeoutMs) * time.Millisecond
 }
 
-// Timeout of a poll.
+// Timeout returns the timeout of a poll.
 func (r *Request) Timeout() time.Duration { return time.Duration(r.TimeoutS * float64(time.Second)) }
 
-// At is the partition of a request for one.
+// At returns the partition that the request names.
 func (r *Request) At() Partition { return Partition{r.Topic, r.Partition} }
 
 // Partition is [topic, partition] in JSON.
@@ -109,12 +109,12 @@ func (h *Header) UnmarshalJSON(data []byte) error {
 	return json.Unmarshal(data, &[]any{&h.Name, &h.Value})
 }
 
-// MarshalJSON writes [name, value]; a value that the client gave as nothing is an empty one.
+// MarshalJSON writes [name, value]. A nil value is written as an empty one.
 func (h Header) MarshalJSON() ([]byte, error) {
 	return json.Marshal([]any{h.Name, append([]byte{}, h.Value...)})
 }
 
-// Record is what a poll gives.
+// Record is one record returned by a poll.
 type Record struct {
 	Topic     string   `json:"topic"`
 	Partition int32    `json:"partition"`
@@ -124,12 +124,12 @@ type Record struct {
 	Headers   []Header `json:"headers"`
 }
 
-// Handle is a producer or a consumer. Its Call gives the result of an operation, nil if it has none.
+// Handle is a producer or a consumer. Call returns the result of an operation, or nil if it has none.
 type Handle interface {
 	Call(request *Request, driver *Driver) (any, error)
 }
 
-// Client makes the handles of one client, and knows its errors.
+// Client creates the handles of one client library and classifies its errors.
 type Client struct {
 	Open   map[string]func(request *Request) (Handle, error)
 	Fenced func(err error) bool
@@ -142,10 +142,10 @@ type Driver struct {
 	last    int
 }
 
-// Handle finds what was opened before.
+// Handle returns an open handle by its number.
 func (d *Driver) Handle(number int) Handle { return d.handles[number] }
 
-// Unknown is the error for an operation that a handle does not have.
+// Unknown returns the error for an operation that a handle does not support.
 func Unknown(request *Request) error { return fmt.Errorf("no operation %s here", request.Op) }
 
 type failure struct {
@@ -161,7 +161,7 @@ type answer struct {
 	Error  *failure `json:"error,omitempty"`
 }
 
-// Serve answers the requests of stdin on stdout until stdin ends.
+// Serve reads requests from stdin and writes responses to stdout until stdin is closed.
 func Serve(client Client) {
 	driver := &Driver{client: client, handles: map[int]Handle{}}
 	in := bufio.NewReader(os.Stdin)

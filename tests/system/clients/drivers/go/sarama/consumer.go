@@ -11,10 +11,10 @@ import (
 	"sealog/drivers/protocol"
 )
 
-// Small polls, so that a loop has many transactions: a member of a group has no seek to set back what it polled.
+// Polls are small, so that a loop runs many transactions. A group member cannot seek back over polled records.
 const pollRecords = 17
 
-// consumer reads partitions that it was given, or those that a membership claims.
+// consumer reads partitions that are assigned manually or claimed through a consumer group.
 type consumer struct {
 	request *protocol.Request
 	client  sarama.Client
@@ -42,7 +42,7 @@ func openConsumer(request *protocol.Request) (protocol.Handle, error) {
 	config.Consumer.Group.Session.Timeout = request.SessionTimeout()
 	config.Consumer.Group.Heartbeat.Interval = protocol.Heartbeat
 	config.Metadata.Retry.Max = 100
-	// A fetch may wait for longer than other requests.
+	// A fetch may take longer than other requests.
 	config.Net.ReadTimeout += request.MaxWait()
 	if request.InstanceID != nil {
 		config.Consumer.Group.InstanceId = *request.InstanceID
@@ -119,7 +119,7 @@ func (c *consumer) assign(request *protocol.Request) error {
 	return nil
 }
 
-// read a partition from an offset on: for this client a seek is another reader.
+// read starts reading a partition at an offset. sarama has no seek, so a seek creates a new reader.
 func (c *consumer) read(at protocol.Partition, offset int64) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -141,13 +141,13 @@ func (c *consumer) read(at protocol.Partition, offset int64) error {
 	return nil
 }
 
-// poll waits for a record of any partition, and takes what else is there.
+// poll waits for a record from any partition, then adds the records that are already buffered.
 func (c *consumer) poll(timeout time.Duration) ([]protocol.Record, error) {
 	found := []protocol.Record{}
 	deadline := time.Now().Add(timeout)
 	for len(found) < pollRecords {
 		c.mu.Lock()
-		// What is claimed while this waits is seen by the next turn.
+		// Wait in short steps, so that newly claimed partitions are noticed.
 		turn := min(time.Until(deadline), 20*time.Millisecond)
 		if len(found) > 0 {
 			turn = 0
@@ -164,7 +164,7 @@ func (c *consumer) poll(timeout time.Duration) ([]protocol.Record, error) {
 		case chosen != 0 && open:
 			found = append(found, record(value.Interface().(*sarama.ConsumerMessage)))
 		case chosen != 0:
-			// The claim is over, and about to go from the sources.
+			// The claim has ended and is about to be removed from the sources.
 			time.Sleep(time.Millisecond)
 		}
 	}
@@ -192,7 +192,7 @@ func (c *consumer) assignment() []protocol.Partition {
 	return held
 }
 
-// commit without being a member.
+// commit commits offsets without group membership.
 func (c *consumer) commit(offsets []protocol.Offset) error {
 	var err error
 	if c.offsets == nil {
@@ -206,7 +206,7 @@ func (c *consumer) commit(offsets []protocol.Offset) error {
 				return err
 			}
 		}
-		// Marking goes forward only, resetting back only.
+		// MarkOffset only moves forward and ResetOffset only backward, so call both.
 		c.managed[each.Partition].MarkOffset(each.Offset, "")
 		c.managed[each.Partition].ResetOffset(each.Offset, "")
 	}
@@ -252,7 +252,7 @@ func (c *consumer) beginAndEnd(at protocol.Partition) ([]int64, error) {
 	return result, nil
 }
 
-// metadata says in whose name offsets are committed in a transaction.
+// metadata returns the group metadata with which a transaction commits offsets.
 func (c *consumer) metadata() *sarama.ConsumerGroupMetadata {
 	if c.member != nil {
 		return c.member.metadata()

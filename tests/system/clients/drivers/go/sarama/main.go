@@ -19,21 +19,21 @@ func main() {
 			"producer": openProducer,
 			"consumer": openConsumer,
 		},
-		// A write of a fenced producer is told INVALID_PRODUCER_EPOCH, and this client hands that on.
+		// A fenced producer's write fails with INVALID_PRODUCER_EPOCH, which this client returns unchanged.
 		Fenced: func(err error) bool {
 			return errors.Is(err, sarama.ErrProducerFenced) || errors.Is(err, sarama.ErrInvalidProducerEpoch)
 		},
 	})
 }
 
-// newest is the configuration of the newest protocol that this client knows; by itself it keeps to an old one.
+// newest returns a configuration for the newest protocol version that sarama supports. Its default is an old one.
 func newest() *sarama.Config {
 	config := sarama.NewConfig()
 	config.Version = sarama.MaxVersion
 	return config
 }
 
-// within runs a close that may wait for ever.
+// within runs a close call with a timeout, because it may block forever.
 func within(close func()) {
 	done := make(chan struct{})
 	go func() {

@@ -10,7 +10,7 @@ import (
 	"sealog/drivers/protocol"
 )
 
-// member is a consumer's part in a group: its claims are the consumer's sources while a session lasts.
+// member is a consumer's group membership. The consumer reads from its claims while a session lasts.
 type member struct {
 	consumer *consumer
 	group    sarama.ConsumerGroup
@@ -39,7 +39,7 @@ func join(c *consumer, topic string) (*member, error) {
 	}()
 	go func() {
 		defer close(m.stopped)
-		// It returns with every rebalance.
+		// Consume returns at every rebalance.
 		for ctx.Err() == nil {
 			if err := group.Consume(ctx, []string{topic}, m); errors.Is(err, sarama.ErrClosedConsumerGroup) {
 				return
@@ -57,10 +57,10 @@ func (m *member) Setup(session sarama.ConsumerGroupSession) error {
 	return nil
 }
 
-// Cleanup is called when all claims of a session are over.
+// Cleanup is called when all claims of a session have ended.
 func (m *member) Cleanup(sarama.ConsumerGroupSession) error { return nil }
 
-// ConsumeClaim lends a claim to the consumer until the session ends.
+// ConsumeClaim makes a claim available to the consumer until the session ends.
 func (m *member) ConsumeClaim(session sarama.ConsumerGroupSession, claim sarama.ConsumerGroupClaim) error {
 	at := protocol.Partition{Topic: claim.Topic(), Index: claim.Partition()}
 	m.consumer.mu.Lock()
@@ -79,7 +79,7 @@ func (m *member) commit(offsets []protocol.Offset) error {
 	m.failed = nil
 	m.mu.Unlock()
 	for _, each := range offsets {
-		// Marking goes forward only, resetting back only.
+		// MarkOffset only moves forward and ResetOffset only backward, so call both.
 		session.MarkOffset(each.Topic, each.Index, each.Offset, "")
 		session.ResetOffset(each.Topic, each.Index, each.Offset, "")
 	}

@@ -26,7 +26,7 @@ func openProducer(request *protocol.Request) (protocol.Handle, error) {
 	config.Producer.Return.Errors = true
 	config.Producer.Partitioner = sarama.NewManualPartitioner
 	config.Producer.Compression = compressions[request.Compression]
-	// A broker that restarts is away for longer than this client tries by itself.
+	// The default number of retries does not outlast a broker restart.
 	config.Producer.Retry.Max = 100
 	config.Producer.Transaction.Retry.Max = 100
 	config.Metadata.Retry.Max = 100
@@ -70,7 +70,7 @@ func (p *producer) outcome(err error) {
 func (p *producer) Call(request *protocol.Request, driver *protocol.Driver) (any, error) {
 	switch request.Op {
 	case "init_transactions":
-		// A new producer of this client comes with that done.
+		// sarama initializes transactions when it creates the producer.
 		return nil, nil
 	case "begin":
 		return nil, p.client.BeginTxn()
@@ -83,7 +83,7 @@ func (p *producer) Call(request *protocol.Request, driver *protocol.Driver) (any
 		return nil, p.sendOffsets(driver.Handle(request.Consumer).(*consumer), request.Offsets)
 	case "commit":
 		err := p.client.CommitTxn()
-		// What ended the transaction says more than that it ended.
+		// Report the failed send first: it explains why the commit failed.
 		return nil, errors.Join(p.flush(), err)
 	case "abort":
 		err := p.client.AbortTxn()
@@ -112,7 +112,7 @@ func (p *producer) send(request *protocol.Request) {
 	p.client.Input() <- message
 }
 
-// flush waits for all outcomes, gives the first failure, and forgets it.
+// flush waits for the results of all sends, then returns the first failure and clears it.
 func (p *producer) flush() error {
 	late := false
 	timer := time.AfterFunc(protocol.CallTimeout, func() {
