@@ -42,7 +42,7 @@ FULL = {
 }
 
 OURS = "native connector on sealog"
-CONNECTOR = {SEALOG: "connector on sealog", KAFKA: "connector on Kafka"}
+CONNECTOR = {SEALOG: "Kafka connector on sealog", KAFKA: "Kafka connector on Kafka"}
 
 
 def run(

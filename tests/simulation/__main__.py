@@ -41,12 +41,18 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=100, help="how many (100)")
     parser.add_argument("--first-seed", type=int, default=0)
     parser.add_argument(
-        "--nodes", type=int, choices=(1, 3, 5), default=1, help="a broker alone (1), or a cluster"
+        "--nodes",
+        type=int,
+        choices=(1, 3, 5),
+        default=1,
+        help="1 for a single broker, or the size of a cluster",
     )
     parser.add_argument("--jobs", type=int, default=1, help="processes")
     parser.add_argument("--keep-going", action="store_true", help="do not stop at the first seed that fails")
     parser.add_argument(
-        "--mutant", choices=sorted(MUTANTS), help="plant a fault in the broker, to see it found"
+        "--mutant",
+        choices=sorted(MUTANTS),
+        help="plant a fault in the broker, to check that the simulation detects it",
     )
     parser.add_argument("--trace", action="store_true", help="print what happens, for one seed")
     parser.add_argument("--plan", type=Path, help="run a plan from a file, in place of seeds")

@@ -88,10 +88,10 @@ def test_the_seeds_do_what_they_are_for() -> None:
     wanted += ["records acknowledged", "records read", "rebalances", "zombies", "topics deleted"]
     wanted += [
         "settings changed",
-        "records deleted from the front",
-        "transactions that went on after a start",
+        "DeleteRecords requests",
+        "transactions that continued after a restart",
     ]
-    wanted += ["damage that a start refused"]
+    wanted += ["corruption detected at startup"]
     missing = [what for what in wanted if not total[what]]
     assert not missing, f"{missing} did not happen: {total}"
 

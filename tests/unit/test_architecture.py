@@ -78,7 +78,7 @@ def test_only_the_edge_touches_the_world(package: str) -> None:
         if name in EDGE or name.startswith(EDGE_PACKAGES):
             continue
         touched = imported_roots(path) & STATE_MACHINES_AVOID
-        assert not touched, f"{name} imports {sorted(touched)}: hand it in instead"
+        assert not touched, f"{name} imports {sorted(touched)}: pass it in as an argument instead"
         assert not calls_open(path), f"{name} opens a file by itself: use the Disk it is given"
 
 

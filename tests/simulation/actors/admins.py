@@ -66,7 +66,7 @@ class Truncator(Actor):
             timeout=30_000,
         )
         if answer.topics[0].partitions[0].error_code is OK:
-            self.world.count("records deleted from the front")
+            self.world.count("DeleteRecords requests")
 
     async def _alter(self, topic: str) -> None:
         name, values = self.random.choice(

@@ -157,7 +157,7 @@ def test_a_log_never_ends_with_an_empty_batch(world: World) -> None:
         assert (last.last_offset, last.record_count, last.is_control) == (2, 1, False)
     world.write(0, (b"c", b"1"))
     world.advance(2_500)
-    assert world.read(0) == [(b"a", b"1"), (b"c", b"1")], "the tombstone goes once a record follows it"
+    assert world.read(0) == [(b"a", b"1"), (b"c", b"1")], "the tombstone is removed once a record follows it"
 
 
 def test_a_busy_topic_does_not_keep_a_quiet_one_waiting(world: World) -> None:

@@ -53,7 +53,7 @@ def test_writes_are_refused_before_the_disk_is_full_and_resume(
     for _ in range(4):
         world.advance(600)
         leaders.add(world.leaders("t")[0])
-    assert len(leaders) == 1, "the leadership does not go round when no node has space"
+    assert len(leaders) == 1, "leadership is not transferred when no node has space"
     assert values(world) == [LARGE]
     world.delete_records(0, -1)
     world.advance(2_500)

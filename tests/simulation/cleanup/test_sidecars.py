@@ -79,7 +79,9 @@ def test_reading_stops_at_the_segment_of_an_open_transaction(world: World, tmp_p
         world.write(0, (b"k", b"%d" % number))
         world.seal()
     world.advance(2_500)
-    assert not any(read_files(world, 0, tmp_path / "open").values()), "later segments alone would be a gap"
+    assert not any(read_files(world, 0, tmp_path / "open").values()), (
+        "reading only the later segments would leave a gap"
+    )
     assert producer.end(commit=False) is ErrorCode.none
     world.advance(2_500)
     assert_files_match_consumers(world, tmp_path)

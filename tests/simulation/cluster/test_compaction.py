@@ -139,7 +139,7 @@ def test_lagging_node_fetches_compacted_segments_and_deleted_keys_stay_deleted()
     assert all(rewritten(cluster, node) > 3 for node in others)
     cluster.heal()
     check(cluster, writer)
-    assert rewritten(cluster, away) > 3, "it got the files, not the entries"
+    assert rewritten(cluster, away) > 3, "the replica installed a snapshot instead of replaying entries"
     replica = hosted_at(cluster)[away].replica
     assert all(one.cleaned_ms is None for one in replica.names.values())
     cluster.advance(3000)
@@ -210,7 +210,9 @@ def test_small_compacted_segments_are_joined_and_compaction_then_stops():
         replica = hosted_at(cluster)[node].replica
         assert max(len(one.header.ids) for one in replica.segments) >= 4
         held = [number for one in replica.segments for number in one.header.ids]
-        assert held == list(range(held[0], replica.active.segment_id + 1)), "all are there, once"
+        assert held == list(range(held[0], replica.active.segment_id + 1)), (
+            "every record is present exactly once"
+        )
         names = [n for n in cluster.disks[node].list(directory(16 + 1)) if n.endswith(".seg")]
         assert len(names) == len(replica.segments)
     check(cluster, writer)

@@ -234,7 +234,7 @@ def deleted_while_one_was_away(seed):
     cluster.heal()
     check(cluster, writers)
     (replica,) = replicas(cluster, away)
-    assert rewritten(replica, own=True), "it got the files, not the entries"
+    assert rewritten(replica, own=True), "the replica installed a snapshot instead of replaying entries"
     assert any(replica.is_ancestor(one) for one in replica.segments)
     assert any(len(expected(writer)) < KEYS for writer in writers)
     cluster.advance(8000)

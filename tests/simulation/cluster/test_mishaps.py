@@ -73,7 +73,7 @@ def test_leader_is_replaced_when_its_log_fails_outside_a_write(scene):
     """No Raft write sees this failure, as happens when sealing a segment fails."""
     write_more([scene.writer], 3)
     scene.cluster.whole()
-    scene.replica(scene.leader).fail(OSError(errno.EIO, "the device says no"))
+    scene.replica(scene.leader).fail(OSError(errno.EIO, "injected disk error"))
     scene.goes_on_elsewhere()
 
 

@@ -215,7 +215,7 @@ def test_move_adds_one_replica_and_then_removes_one():
     assert settled(there, 1, {0, 1, 2, 3}) is None
     removing = ordered(there, RemoveReplica("t 0", 0, ""))
     assert removing.goal == (1, 2, 3)
-    assert 0 in removing.holders, "it takes part until the group has let it go"
+    assert 0 in removing.holders, "the replica runs until its Raft group has removed it"
     assert ordered(removing, AddReplica("t 0", 0, "")) is None
     gone = settled(removing, 2, {1, 2, 3})
     assert (gone.replicas, gone.left) == ((1, 2, 3), (0,))
@@ -227,7 +227,7 @@ def test_pending_replica_addition_can_be_cancelled():
     adding = ordered(RECORD, AddReplica("t 0", 3, ""))
     given_up = ordered(adding, RemoveReplica("t 0", 3, ""))
     assert (given_up.goal, given_up.left) == ((0, 1, 2), (3,))
-    assert may_hold(given_up, 3), "the group may have it for a moment yet"
+    assert may_hold(given_up, 3), "the Raft group may still list the replica briefly"
     # A report for the previous step is ignored, although its voters match.
     assert settled(given_up, 1, {0, 1, 2}) is None
     rest = settled(given_up, 2, {0, 1, 2})
@@ -357,7 +357,7 @@ class ThreeEntries:
         return {0: 0, 1: 4, 2: 4, 3: 4}.get(index)
 
     def entries(self, first, last, max_bytes):
-        raise AssertionError("nobody asks")
+        raise AssertionError("this must not be called")
 
 
 def test_sole_voter_does_not_become_leader_while_it_may_not_campaign():

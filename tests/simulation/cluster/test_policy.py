@@ -84,7 +84,7 @@ def test_busy_range_is_split_and_idle_ranges_are_merged():
     assert spans(cluster, "t") == [(0, 0), (1, 1), (2, 3), (4, 5)]
     assert ("split", 0, 1) not in actions(cluster)
     cluster.advance(45_000)
-    assert len(spans(cluster, "t")) == 3, "as many as there are nodes, as it began"
+    assert len(spans(cluster, "t")) == 3, "the topic still has one range per node"
     cluster.advance(45_000)
     assert len(spans(cluster, "t")) == 3
     write_for(cluster, writers, 100)

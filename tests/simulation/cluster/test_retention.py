@@ -146,7 +146,7 @@ def test_old_segments_are_rolled_and_deleted():
     assert [len(files(cluster, node, group)) for node in cluster.names] == [2] * 3
     count = len(logs[0].segments)
     cluster.advance(300_000)
-    assert len(logs[0].segments) == count, "nothing is rolled where nothing is written"
+    assert len(logs[0].segments) == count, "an empty segment is not rolled"
     write(writer, 1)
     cluster.whole()
 
@@ -370,7 +370,7 @@ def live_with_retention(seed, beside=lambda cluster: lambda: None):
     for writer in writers:
         cluster.run_until(lambda n=writer.partition: len(set(starts(cluster, "t", n))) == 1)
         start = starts(cluster, "t", writer.partition)[0]
-        assert start >= deleted[writer.partition], f"seed {seed}: what was deleted is back"
+        assert start >= deleted[writer.partition], f"seed {seed}: deleted records reappeared"
         end = check_content(cluster, writer, start)
         assert end == len(writer.acked), f"seed {seed}"
         for node in cluster.names:

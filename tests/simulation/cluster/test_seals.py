@@ -75,11 +75,13 @@ def test_seal_applies_to_all_replicas_and_writes_continue():
     assert (answer.error, answer.changed) == (0, True), answer
     assert answer.ranges == tuple(spans(cluster, "t"))
     leader = replicas(cluster, 1)[leader_of(cluster, 1)]
-    assert [state for _, state in states(leader)] == ["SEALED", "WRITABLE"], "answered when it has its footer"
+    assert [state for _, state in states(leader)] == ["SEALED", "WRITABLE"], (
+        "the response waits for the segment's footer"
+    )
     cluster.whole()
     cluster.run_until(lambda: len({str(sealed_ends(one)) for one in replicas(cluster, 1).values()}) == 1)
     assert all(len(sealed_ends(one)) == 1 for one in replicas(cluster, 1).values())
-    assert len(leader_segments(cluster, 0)) == 1, "the other ranges are as they were"
+    assert len(leader_segments(cluster, 0)) == 1, "the other ranges are unchanged"
     answer = layout(cluster, "seal", "t", partition=1)
     assert (answer.error, answer.changed) == (0, False), answer
     write_more(writers, 2)

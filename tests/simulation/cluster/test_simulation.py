@@ -147,7 +147,7 @@ def test_starting_node_never_reports_an_existing_topic_as_unknown():
         cluster.run_until(lambda node=node: cluster.controller().node_id != node)
         cluster.start(node)
         early = cluster.members[node]
-        assert early.topics.get("t") is None, "it does not know yet what it had"
+        assert early.topics.get("t") is None, "the node has not recovered its replicas yet"
         answer = cluster.ask(node, ApiKey.LIST_OFFSETS, 5, **offsets)
         assert answer is None or answer.topics[0].partitions[0].error_code is not (
             ErrorCode.unknown_topic_or_partition
@@ -307,10 +307,10 @@ def test_node_that_receives_nothing_from_peers_closes_client_connections():
         include_cluster_authorized_operations=False,
         include_topic_authorized_operations=False,
     )
-    assert client.closed, "it does not know who leads"
+    assert client.closed, "the node does not know the leader"
     client = cluster.client(deaf)
     client.send(ApiKey.API_VERSIONS, 0)
-    assert client.closed, "a client that has this connection alone would ask again and again"
+    assert client.closed, "a client with only this connection would retry forever"
     # No leadership is transferred to a node that can send but not receive.
     cluster.advance(60_000)
     assert not cluster.members[deaf].replica_manager.led()

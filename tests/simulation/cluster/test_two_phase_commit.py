@@ -290,7 +290,7 @@ def committed_over_a_write_that_is_under_way():
         committed=True,
     )
     cluster.advance(300)
-    assert number not in client.answers, "the position of what is not committed is said"
+    assert number not in client.answers, "the leader reported the position of an uncommitted write"
     cluster.cut_power(leader)
     cluster.lost = nothing_is_lost
     cluster.run_until(lambda: number in client.answers)

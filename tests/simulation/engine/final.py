@@ -18,7 +18,7 @@ class Auditor(Actor):
     def trouble(self, what: str) -> None:
         """Report an error response as a violation, unless the run damaged files on purpose."""
         if self.options.get("damaged"):
-            self.world.count("damage that a reader was told of")
+            self.world.count("corruption reported to a consumer")
         else:
             self.world.faults_found.append(what)
 

@@ -22,7 +22,7 @@ def turned(knobs: Mapping[str, Any]) -> Iterator[None]:
     }
     of_store = {name: value for name, value in knobs.items() if name in {one.name for one in fields(Options)}}
     left = set(knobs) - set(of_logs) - set(of_store)
-    assert not left, f"knobs that turn nothing: {left}"
+    assert not left, f"unused knobs: {left}"
     log_config, options = Rules.log_config, node.Options
     Rules.log_config = lambda self, config: replace(log_config(self, config), **of_logs)  # type: ignore[method-assign]
     node.Options = cluster_node.Options = partial(options, **of_store)  # type: ignore[misc, assignment]

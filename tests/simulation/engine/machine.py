@@ -149,7 +149,7 @@ class Machine:
         except Exception as error:
             process.alive = False
             self.refusal = "".join(traceback.format_exception(error)[-4:])
-            self.on_fault(f"a start failed without a word: {self.refusal}")
+            self.on_fault(f"startup failed without an error message: {self.refusal}")
             raise Refused(self.refusal) from error
 
     def _launch(self, process: Process) -> None:
@@ -164,7 +164,7 @@ class Machine:
         )
         report = node.start(lambda error: self._ready(process, node, error))
         if report.transactions.resumed:
-            self.count("transactions that went on after a start")
+            self.count("transactions that continued after a restart")
 
     def _ready(self, process: Process, node: Node | RequestRouter, error: Exception | None) -> None:
         if error is not None:
@@ -174,7 +174,7 @@ class Machine:
         self.serving = True
 
     def _failed_start(self, process: Process) -> None:
-        self.count("starts that met a fault of the disk")
+        self.count("restarts that hit a disk error")
         self.die("kill")
 
     @property

@@ -188,7 +188,7 @@ class _Run:
             world.machine.die(how)
         after = self._read_all("auditor-3", damaged=True)
         if world.machine.refusal is not None:
-            world.count("damage that a start refused")
+            world.count("corruption detected at startup")
         return [f"{where} ({how}): {what}" for what in compare(before, after or [], CHANGING)]
 
     def _read_all(self, name: str, *, damaged: bool = False) -> list[Any] | None:

@@ -47,7 +47,7 @@ class Watcher(Actor):
             fetched = await connection.within(waiting, ENOUGH_MS)
         except Gone:
             self.world.faults_found.append(
-                f"a reader that waits at {topic}-{partition} was not told of a record"
+                f"a reader that waits at {topic}-{partition} was not woken by a new record"
             )
         else:
             found, _ = decode(fetched.responses[0].partitions[0].records, end)

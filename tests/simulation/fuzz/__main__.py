@@ -25,9 +25,9 @@ def main() -> int:
         "targets", nargs="*", metavar="TARGET", help=f"of {', '.join(TARGETS)}; all by default"
     )
     parser.add_argument("--seconds", type=float, default=10.0, help="per target")
-    parser.add_argument("--seed", type=int, default=0, help="the first one")
-    parser.add_argument("--count", type=int, help="so many seeds instead of a time")
-    parser.add_argument("--guided", action="store_true", help="by coverage, with atheris")
+    parser.add_argument("--seed", type=int, default=0, help="the first seed")
+    parser.add_argument("--count", type=int, help="run this many seeds instead of running for a fixed time")
+    parser.add_argument("--guided", action="store_true", help="use coverage-guided fuzzing (atheris)")
     chosen = parser.parse_args()
     unknown = [name for name in chosen.targets if name not in TARGETS]
     if unknown:
@@ -62,7 +62,7 @@ def guided(parser: argparse.ArgumentParser, names: list[str], seconds: float) ->
     import atheris  # type: ignore[import-not-found, unused-ignore]
 
     if len(names) != 1 or isinstance(TARGETS[names[0]], Seeded):
-        parser.error("--guided takes one target, of those that read bytes")
+        parser.error("--guided needs exactly one target, which must take bytes as input")
     target = TARGETS[names[0]]
     corpus = FOUND / f"corpus-{target.name}"
     corpus.mkdir(parents=True, exist_ok=True)

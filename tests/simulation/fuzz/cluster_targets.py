@@ -176,7 +176,7 @@ def _check_handshake(said: bytes) -> None:
 def _names(error: Exception, file: str) -> None:
     """Check that the error names the file."""
     if file not in str(error):
-        raise AssertionError("refused without the name of the file") from error
+        raise AssertionError("the error does not name the file") from error
 
 
 LOG = "log"

@@ -48,7 +48,7 @@ class FuzzClient(SimClient):
 
     @staticmethod
     def _fault() -> None:
-        raise Fault("a request failed with an exception that nobody expected")
+        raise Fault("a request failed with an unexpected exception")
 
     def write(self, buffers: Sequence[Any]) -> None:
         try:

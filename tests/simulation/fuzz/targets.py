@@ -209,7 +209,7 @@ def _check_store(data: bytes) -> None:
             image = load(Folder(disk, "m"))
         except (CorruptStore, UnknownFormat) as error:
             if "m/" not in str(error):
-                raise AssertionError("refused without the name of the file") from error
+                raise AssertionError("the error does not name the file") from error
         else:
             assert image is not None
 

@@ -40,7 +40,7 @@ def test_damage_is_refused_or_does_no_harm(images: dict[str, Image]) -> None:
             raise AssertionError(f"seed {seed}, the {image.name} folder, {what}") from error
     assert set(found) <= {"refused", "served", "unreadable", "cut"}
     assert min(found["refused"], found["served"], found["unreadable"]) > SEEDS // 40, (
-        "or the seeds show nothing"
+        "otherwise these seeds test nothing"
     )
 
 

@@ -83,14 +83,14 @@ def check_lists(
         if len(names) > 1:
             found.append(Violation(LOST_UPDATE, f"{names} of {key} after {at} values"))
     for allowed, kind in _KINDS:
-        circle = _circle(edges, allowed)
-        if circle:
-            found.append(Violation(kind, " -> ".join(map(str, circle))))
+        cycle = _find_cycle(edges, allowed)
+        if cycle:
+            found.append(Violation(kind, " -> ".join(map(str, cycle))))
             break
     return found
 
 
-def _circle(edges: Mapping[Name, Mapping[Name, str]], allowed: frozenset[str]) -> list[Name]:
+def _find_cycle(edges: Mapping[Name, Mapping[Name, str]], allowed: frozenset[str]) -> list[Name]:
     """Return one cycle over the `allowed` kinds of edges, or an empty list. Iterative depth-first search."""
     done: set[Name] = set()
     for start in edges:

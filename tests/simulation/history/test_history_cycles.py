@@ -74,7 +74,7 @@ def test_a_read_that_is_no_prefix() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_what_ran_in_order_has_no_circle(seed: int) -> None:
+def test_serial_history_has_no_cycle(seed: int) -> None:
     rng = random.Random(seed)
     lists: dict[str, list[str]] = {key: [] for key in "xyz"}
     values = itertools.count()

@@ -170,7 +170,7 @@ def test_markers_are_found_only_where_they_are_not_to_be():
 def test_violations_say_where():
     violations = check([*txn(1, "commit", "a0", "b1"), *final(0, "a0"), *final(1)])
     assert str(violations[0]) == (
-        "an acknowledged commit is not wholly there: transaction 1 of p: b1 (t-1) of 2 missing"
+        "an acknowledged commit is incomplete: transaction 1 of p: b1 (t-1) of 2 missing"
     )
 
 

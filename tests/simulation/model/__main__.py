@@ -14,7 +14,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="./run model", description=__doc__)
     parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help=f"of {', '.join(SCENARIOS)}")
     parser.add_argument("--states", type=int, default=1 << 60)
-    parser.add_argument("--finish-every", type=int, default=4, help="which states are let run to their end")
+    parser.add_argument("--finish-every", type=int, default=4, help="which states are run to completion")
     chosen = parser.parse_args()
     logging.disable(logging.CRITICAL)
     failed = 0

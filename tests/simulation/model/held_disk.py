@@ -39,7 +39,7 @@ class HeldDisk(SimDisk):
 
     def _failed(self, path: str, covered: int) -> None:
         node = self._node(path)
-        assert isinstance(node, Inode), "only files' flushes are let fail"
+        assert isinstance(node, Inode), "only file flushes can be made to fail"
         node.flushing = False
         node.lose(covered)
 

@@ -192,9 +192,9 @@ class World(SimNode):
         wanted = {value for values in txn.values.values() for value in values}
         shown = {value for values in visible.values() for value in values if value in wanted}
         if shown and not txn.commit_asked:
-            raise Broken(f"T1: {txn.name} shows, and nobody asked for its commit")
+            raise Broken(f"T1: {txn.name} is visible, but its commit was never requested")
         if shown and txn.aborted:
-            raise Broken(f"T2: {txn.name} shows, and its client heard that it was aborted")
+            raise Broken(f"T2: {txn.name} is visible, but was reported as aborted")
         below = {
             value
             for partition, values in txn.values.items()
@@ -202,13 +202,13 @@ class World(SimNode):
             if self._is_below_stable(partition, value)
         }
         if txn.committed and shown != below:
-            raise Broken(f"T2: {txn.name} was answered as committed, and {below - shown} does not show")
+            raise Broken(f"T2: {txn.name} was acknowledged, but {below - shown} is not visible")
         if txn.committed and any(
             value not in self._all_values(p) for p, vs in txn.values.items() for value in vs
         ):
-            raise Broken(f"T1: {txn.name} was answered as committed, and data of it is gone")
+            raise Broken(f"T1: {txn.name} was acknowledged, but some of its data is lost")
         if shown and shown != below:
-            raise Broken(f"T1: {txn.name} shows in part: {shown} of {below}")
+            raise Broken(f"T1: {txn.name} is partly visible: {shown} of {below}")
         for partition, values in txn.values.items():
             order = [value for value in visible[partition] if value in values]
             if order != [value for value in values if value in order]:
@@ -239,7 +239,7 @@ class World(SimNode):
                 and not failed
                 and not self.node.store.failure
             ):
-                raise Broken(f"T9: {partition}: an open transaction holds its readers for good")
+                raise Broken(f"T9: {partition}: an open transaction blocks consumers forever")
         for how in ("lose all", "kill"):
             self.crash(how)
             self.disk.release()
@@ -247,7 +247,7 @@ class World(SimNode):
             self.check()
             for partition in self.partitions():
                 if partition.last_stable_offset != partition.high_watermark:
-                    raise Broken(f"T3: {partition}: after a start a transaction is undecided")
+                    raise Broken(f"T3: {partition}: a transaction is undecided after recovery")
 
 
 Step = Callable[[World, SimClient], int]

@@ -127,7 +127,7 @@ class Checker:
                 term, at_ms = self.answers.get((node, other), (0, 0))
                 if term == raft.term and now_ms - at_ms <= limit:
                     heard.append(other)
-            require(raft.membership.is_majority(heard), node, "leads having heard only", heard)
+            require(raft.membership.is_majority(heard), node, "still leads with responses only from", heard)
 
     def read_asked(self, context, last_index):
         self.read_floors[context] = len(self.committed) - 1, last_index
@@ -249,12 +249,20 @@ class Checker:
             if message.granted:
                 since = now_ms - self.heard.get(node, float("-inf"))
                 require(
-                    since >= self.election_timeout_ms, node, "would elect", since, "ms after a leader's word"
+                    since >= self.election_timeout_ms,
+                    node,
+                    "would elect",
+                    since,
+                    "ms after a message from the leader",
                 )
             return
         disk = self.disks[node]
         require(
-            disk.hard_state.term >= message.term, node, "speaks in term", message.term, "before it is durable"
+            disk.hard_state.term >= message.term,
+            node,
+            "sends a message in term",
+            message.term,
+            "before it is durable",
         )
         if kind is VoteRequest or (kind is VoteResponse and message.granted):
             candidate = node if kind is VoteRequest else message.target

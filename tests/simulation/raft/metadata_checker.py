@@ -122,7 +122,7 @@ class Checker:
                 batch.lsn,
                 "of term",
                 batch.term,
-                "is told before it is so",
+                "is reported too early",
             )
             require(
                 batch.lsn > batch.floor, "batch", batch.lsn, "comes before", batch.floor, "told before it"
@@ -143,8 +143,8 @@ class Checker:
             self.naive.skip()
             return
         batch = self.batches.get((entry.term, entry.index))
-        require(batch is not None, "nobody asked for entry", entry.index, "of term", entry.term)
-        require(batch.outcome != "lost", "batch", batch.lsn, "of term", batch.term, "was told to be lost")
+        require(batch is not None, "no client proposed entry", entry.index, "of term", entry.term)
+        require(batch.outcome != "lost", "batch", batch.lsn, "of term", batch.term, "was reported as lost")
         self.counts["committed"] += 1
         self.naive.apply(batch.ops, batch.keys)
 
@@ -152,7 +152,7 @@ class Checker:
 
     def state(self, node, lsn, contents, indexed):
         """Check the contents and index of a node that has applied everything up to `lsn`."""
-        require(lsn < len(self.entries), "node", node, "is at", lsn, "and nobody committed that")
+        require(lsn < len(self.entries), "node", node, "is at", lsn, "which was never committed")
         expected = self.naive.at[lsn]
         require(
             contents == expected,
@@ -184,9 +184,18 @@ class Checker:
     def finish(self):
         for (term, lsn), batch in self.batches.items():
             if batch.outcome == "durable":
-                require(self._is_committed(batch), "batch", lsn, "of term", term, "was durable and is gone")
+                require(
+                    self._is_committed(batch), "batch", lsn, "of term", term, "was durable but is missing"
+                )
             elif batch.outcome == "lost":
-                require(not self._is_committed(batch), "batch", lsn, "of term", term, "was lost and is there")
+                require(
+                    not self._is_committed(batch),
+                    "batch",
+                    lsn,
+                    "of term",
+                    term,
+                    "was reported as lost but is present",
+                )
 
 
 class Watcher:
@@ -256,7 +265,7 @@ class Watcher:
                 restores > self._restores,
                 "node",
                 self.node,
-                "tells another snapshot without having taken one",
+                "reports a new snapshot without having installed one",
             )
             require(event.lsn > self.lsn, "a snapshot as of", event.lsn, "after", self.lsn)
         self._restores = restores
@@ -276,5 +285,5 @@ class Watcher:
 
     def finish(self):
         """Check that the watch received every change that its node has applied."""
-        require(self.lsn is not None, "node", self.node, "never told the snapshot of a watch")
+        require(self.lsn is not None, "node", self.node, "never delivered the snapshot of a watch")
         self._check_gap(self.group.replicated.applied_lsn + 1)

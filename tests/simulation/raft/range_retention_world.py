@@ -32,7 +32,12 @@ class RetentionWorld(World):
     def __init__(self, seed, voters=3, **more):
         self.starts = [0] * PARTITIONS
         super().__init__(seed, voters, **more)
-        self.counts |= {"restores": 0, "begun": 0, "dropped": 0, "taken over by a start": 0}
+        self.counts |= {
+            "restores": 0,
+            "begun": 0,
+            "dropped": 0,
+            "snapshot installations finished at startup": 0,
+        }
         self._retain()
 
     # Retention.
@@ -125,7 +130,7 @@ class RetentionWorld(World):
     def open(self, node, scheduler):
         node.was_named = is_taking_over(node.disk, FOLDER)
         for finding in check_directory(node.disk, FOLDER):
-            require(not finding.damaged, "a crash is taken for damage:", finding)
+            require(not finding.damaged, "recovery reports a crash as corruption:", finding)
         return super().open(node, scheduler)
 
     def _as_found(self, node, replica):
@@ -159,16 +164,23 @@ class RetentionWorld(World):
         self.counts["recoveries"] += 1
         committed = self.checker.committed
         if node.was_named:
-            self.counts["taken over by a start"] += 1
-            require(replica.commit_index == replica.last_index, node.name, "took over what is not committed")
+            self.counts["snapshot installations finished at startup"] += 1
+            require(replica.commit_index == replica.last_index, node.name, "installed uncommitted entries")
         else:
-            require(device.base <= base, node.name, "has lost its begin, up to", device.base, "not", base)
+            require(
+                device.base <= base,
+                node.name,
+                "has lost the start of its log, up to",
+                device.base,
+                "not",
+                base,
+            )
             require(replica.last_index >= base + sure, node.name, "has lost entries", replica.last_index)
             kept = found[base - device.base :]
             require(
                 any(kept == state[: len(kept)] for state in states_),
                 node.name,
-                "has a log that never was:",
+                "has a log that was never written:",
                 [(entry.term, entry.index) for entry in kept][-8:],
             )
         sure_of = found if node.was_named else found[: base - device.base]
@@ -258,7 +270,7 @@ def check_client(client, committed):
         expected = 0
         for _, header in batches_of(committed, partition):
             if header.producer_id == client.producer_id:
-                require(header.base_sequence == expected, "doubled or lost:", header, "not", expected)
+                require(header.base_sequence == expected, "duplicated or lost:", header, "not", expected)
                 expected += header.record_count
                 mine[header.base_sequence] = (header.base_offset, header.last_offset)
         for at, sequence, base, last in client.acknowledged:

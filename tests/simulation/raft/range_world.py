@@ -272,7 +272,7 @@ class World:
         require(
             any(found == state[: len(found)] for state in states),
             node.name,
-            "has a log that never was:",
+            "has a log that was never written:",
             [(entry.term, entry.index) for entry in found][-8:],
         )
         device.pending.clear()
@@ -643,7 +643,7 @@ class Client:
             for batch in self.world.read(node, partition, whole=True):
                 if batch.producer_id == self.producer_id:
                     header = parse_header(batch.data)
-                    require(header.base_sequence == expected, "doubled or lost:", header, "not", expected)
+                    require(header.base_sequence == expected, "duplicated or lost:", header, "not", expected)
                     expected += header.record_count
                     mine[header.base_sequence] = (batch.base_offset, batch.last_offset)
             for at, sequence, base, last in self.acknowledged:

@@ -34,7 +34,7 @@ def test_nothing_acknowledged_is_lost_and_all_replicas_are_one() -> None:
     print(counts, acknowledged, segments)
     assert acknowledged > 30 * SEEDS
     assert segments > 3 * SEEDS
-    assert counts["recoveries"] > 7 * SEEDS, "each node once at the begin and at the end, and some more"
+    assert counts["recoveries"] > 7 * SEEDS, "each node recovers at the start, at the end, and after crashes"
     assert counts["truncations"] > SEEDS // 4
     assert counts["rolls undone"] > SEEDS // 40
 

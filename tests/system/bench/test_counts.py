@@ -15,7 +15,7 @@ JUMP = 0.05
 def hold_to_the_record(name: str) -> None:
     if PYTHON not in recorded():
         leave_out("left out: no counts of instructions", f"none of Python {PYTHON}: ./run counts --record")
-    advice = f"./run counts '{name}' --top 20 says where they go; --record if it is meant"
+    advice = f"./run counts '{name}' --top 20 says where they go; use --record if the change is intended"
     each = count(OPERATIONS[name]()).total() / TIMES
     assert each == pytest.approx(recorded()[PYTHON][name], rel=JUMP), advice
 

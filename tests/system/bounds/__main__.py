@@ -44,7 +44,7 @@ def measure(nuisance: Nuisance, seconds: float) -> tuple[int, float, float]:
             took.append((time.perf_counter() - began) * 1000)
             time.sleep(0.002)
         if not other.is_alive():
-            raise RuntimeError("the client that misbehaves has ended by itself")
+            raise RuntimeError("the misbehaving client exited early")
         stop.set()
         other.join(10)
         other.kill()

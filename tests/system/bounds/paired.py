@@ -85,7 +85,7 @@ def beside(nuisance: Nuisance, address: str) -> Iterator[None]:
         time.sleep(0.7)
         yield
         if not other.is_alive():
-            raise RuntimeError("the client that misbehaves has ended by itself")
+            raise RuntimeError("the misbehaving client exited early")
     finally:
         stop.set()
         other.join(3)

@@ -84,7 +84,7 @@ class FeatureRun:
         shown = [name for name in features.client_names() if self.table.ran(name)]
         if not shown:
             return
-        terminalreporter.section("clients and what they showed")
+        terminalreporter.section("features tested per client")
         terminalreporter.write_line(", ".join(f"{name} {versions[name]}" for name in shown))
         width = max(map(len, features.FEATURES))
         terminalreporter.write_line(" ".join([" " * width, *(f"{name:<15}" for name in shown)]))
@@ -92,7 +92,8 @@ class FeatureRun:
             terminalreporter.write_line(" ".join([f"{feature:<{width}}", *(f"{cell:<15}" for cell in cells)]))
         if self._wrong:
             terminalreporter.section(
-                "docs/reference/compatibility.md says otherwise: python -m tools.docgen.client_table", sep="!"
+                "docs/reference/compatibility.md is out of date; run python -m tools.docgen.client_table",
+                sep="!",
             )
         for line in self._wrong:
             terminalreporter.write_line(line)

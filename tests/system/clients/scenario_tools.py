@@ -19,7 +19,9 @@ def eventually(
     """Repeat `step` (or a short sleep) until the condition holds; fails after a minute."""
     deadline = time.monotonic() + HANG_S
     while not condition():
-        assert time.monotonic() < deadline, f"never came: {what if isinstance(what, str) else what()}"
+        assert time.monotonic() < deadline, (
+            f"timed out waiting for: {what if isinstance(what, str) else what()}"
+        )
         if step is None:
             time.sleep(0.02)
         else:

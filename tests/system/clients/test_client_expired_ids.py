@@ -69,7 +69,7 @@ def test_an_expired_id(opened: Opened, server: BrokerProcess, unique: Unique) ->
     began = time.monotonic()
     with pytest.raises(Exception):  # noqa: B017 - the end of this producer
         abort_and_go_on()
-    assert time.monotonic() - began < CALL_TIMEOUT_S, "told, and not by a timeout"
+    assert time.monotonic() - began < CALL_TIMEOUT_S, "the client gets an error, not a timeout"
     successor = opened.producer(transactional_id=transactional_id)
     transaction(successor, {partition: [b"two"]})
     consumer = opened.consumer()

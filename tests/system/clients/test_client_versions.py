@@ -74,5 +74,5 @@ def test_every_request_is_of_a_version_that_is_served(recorder: ApiRecorder, kin
     wanted |= {ApiKey.SYNC_GROUP, ApiKey.OFFSET_COMMIT, ApiKey.OFFSET_FETCH}
     if clients.can("transactional_id"):
         wanted |= {ApiKey.INIT_PRODUCER_ID, ApiKey.END_TXN}
-    assert wanted <= {key for key, _ in asked}, "the scenario reaches what it is for"
+    assert wanted <= {key for key, _ in asked}, "the scenario uses the API versions under test"
     assert min(recorder.versions(ApiKey.PRODUCE)) >= PRODUCE_AT_LEAST[kind.name]

@@ -33,7 +33,7 @@ def test_it_reads_committed_records_alone_and_gets_past_an_aborted_tail(
     unique: Callable[[str], str],
     sealog_only: Callable[[str], None],
 ) -> None:
-    sealog_only("kafka-go hands Apache Kafka's markers and aborted records to its application")
+    sealog_only("kafka-go delivers Apache Kafka's markers and aborted records to the application")
     writer, reader = opened
     partition = (topic(), 0)
     producer = writer.producer(transactional_id=unique("tx"))
@@ -59,7 +59,7 @@ def test_it_sees_no_undecided_record(
     unique: Callable[[str], str],
     sealog_only: Callable[[str], None],
 ) -> None:
-    sealog_only("kafka-go hands Apache Kafka's markers and aborted records to its application")
+    sealog_only("kafka-go delivers Apache Kafka's markers and aborted records to the application")
     writer, reader = opened
     partition = (topic(), 0)
     producer = writer.producer(transactional_id=unique("tx"))

@@ -16,10 +16,12 @@ from tests.system.cluster.harness.machines import RaftishCluster
 
 @click.command()
 @click.option("--faults", default=100, show_default=True, help="How many.")
-@click.option("--seed", type=int, help="Repeats a plan of faults.  [default: another one each time]")
+@click.option("--seed", type=int, help="Seed of the fault plan.  [default: random]")
 @click.option("--nodes", default=3, show_default=True)
 @click.option("--target", type=click.Choice(["brokers", "logs"]), default="brokers", show_default=True)
-@click.option("--keep", metavar="DIR", help="Where data and logs of the nodes stay.  [default: removed]")
+@click.option(
+    "--keep", metavar="DIR", help="Directory in which to keep the nodes' data and logs.  [default: temporary]"
+)
 def main(faults: int, seed: int | None, nodes: int, target: str, keep: str | None) -> None:
     """Kill, pause, partition and slow down the nodes of a cluster under load, and check what clients observed."""
     seed = seed or random.randrange(1, 1 << 31)

@@ -41,7 +41,9 @@ class Load(threading.Thread):
 
     def wait_for_progress(self, brokers, count=10):
         before = len(self.delivered)
-        until(lambda: len(self.delivered) > before + count, f"no work goes on\n{brokers.logs()}")
+        until(
+            lambda: len(self.delivered) > before + count, f"the producer makes no progress\n{brokers.logs()}"
+        )
 
     def stop(self):
         self.stopping = True
@@ -62,7 +64,7 @@ def read_all(bootstrap, topic):
                 values.extend(m.value().decode() for m in consumer.consume(1000, 0.5) if not m.error())
                 or len(values) >= end
             ),
-            "not all is read",
+            "some records were not consumed",
         )
         return values
     finally:

@@ -44,7 +44,7 @@ class Load(threading.Thread):
 
     def wait_for_progress(self, brokers, count=10):
         before = len(self.acked)
-        until(lambda: len(self.acked) > before + count, f"no work goes on\n{brokers.logs()}")
+        until(lambda: len(self.acked) > before + count, f"the producer makes no progress\n{brokers.logs()}")
 
     def stop(self):
         self.stopping = True
@@ -84,7 +84,7 @@ def through_changes(folder):
         added = command(brokers, 0, "add", str(node), "--peer", brokers.places[node], "--timeout", "60")
         assert added.exit_code == 0, f"{added.output}\n{brokers.logs()}"
         assert f"node {node} has joined" in added.output
-        until(lambda: held(brokers, 0, node) == 2, f"it gets no replicas\n{brokers.logs()}")
+        until(lambda: held(brokers, 0, node) == 2, f"the new node gets no replicas\n{brokers.logs()}")
         load.wait_for_progress(brokers)
         # After a kill it keeps its replicas and finds all nodes, although its --peers lists only one.
         brokers.kill(node)
@@ -92,7 +92,7 @@ def through_changes(folder):
         brokers.launch(node)
         until(
             lambda: (seen := status(brokers, 0)) and not any(one.away for one in seen.nodes),
-            f"it does not come back\n{brokers.logs()}",
+            f"the node does not rejoin\n{brokers.logs()}",
         )
         # Remove that original node. Its replicas are moved away first.
         removed = command(brokers, 1, "remove", "0", "--yes", "--timeout", "120")
@@ -106,7 +106,7 @@ def through_changes(folder):
         # A node learns about ranges led by other nodes with a short delay.
         until(
             lambda: [held(brokers, 1, one) for one in (1, 2, node)] == [3, 3, 3],
-            f"the others do not have all\n{brokers.logs()}",
+            f"the other nodes have not caught up\n{brokers.logs()}",
         )
         load.wait_for_progress(brokers)
         # A removed node's id cannot be reused.

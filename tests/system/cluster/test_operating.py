@@ -107,7 +107,9 @@ def work(brokers):
 
 
 def test_it_is_seen_from_any_node_and_drained_under_load(brokers, work):
-    leader = until(lambda: (found := led(brokers, 0, "work")) >= 0 and found + 1, "nobody leads") - 1
+    leader = (
+        until(lambda: (found := led(brokers, 0, "work")) >= 0 and found + 1, "the range has no leader") - 1
+    )
     other = next(node for node in brokers.nodes if node not in (leader, brokers.leader()))
     picture = command(brokers, other, "status").output
     assert re.search(
@@ -144,13 +146,13 @@ def test_it_is_seen_from_any_node_and_drained_under_load(brokers, work):
     )
     assert {one.id: one.state for one in moved.nodes}[leader] == "DRAINING"
     before = work.delivered
-    until(lambda: work.delivered > before + 20, "no work goes on under the new leader")
+    until(lambda: work.delivered > before + 20, "no progress under the new leader")
     assert "is no longer drained" in command(brokers, leader, "drain", str(leader), "--undo").output
 
 
 def test_who_does_not_lead_names_the_leader(brokers):
     make_topic(brokers, "t")
-    leader = until(lambda: (found := led(brokers, 0, "t")) >= 0 and found + 1, "nobody leads") - 1
+    leader = until(lambda: (found := led(brokers, 0, "t")) >= 0 and found + 1, "the range has no leader") - 1
     other = next(node for node in brokers.nodes if node != leader)
 
     def hinted():
@@ -170,7 +172,7 @@ def test_a_rolling_restart_fails_no_record_and_makes_no_producer_begin_anew(brok
     for node in brokers.nodes:
         before = work.delivered
         assert brokers.terminate(node) == 0
-        until(lambda before=before: work.delivered > before + 5, f"no work goes on without node {node}")
+        until(lambda before=before: work.delivered > before + 5, f"no progress without node {node}")
         brokers.launch(node)
         until(
             lambda: (

@@ -53,7 +53,9 @@ class Transactions(threading.Thread):
 
     def wait_for_progress(self, brokers, count=20):
         before = len(self.committed)
-        until(lambda: len(self.committed) > before + count, f"no work goes on\n{brokers.logs()}")
+        until(
+            lambda: len(self.committed) > before + count, f"the producer makes no progress\n{brokers.logs()}"
+        )
 
 
 def end_of(consumer, place):
@@ -63,7 +65,7 @@ def end_of(consumer, place):
         try:
             return consumer.get_watermark_offsets(place, timeout=5)[1]
         except KafkaException:
-            assert time.monotonic() < deadline, "no end is told"
+            assert time.monotonic() < deadline, "no end offset was returned"
 
 
 def read_all(bootstrap):
@@ -126,7 +128,7 @@ def through_recovery(folder):
         # Wait until the third node has them too.
         until(
             lambda: (seen := status(brokers, 0)) and not any(any(one.lag.values()) for one in seen.ranges),
-            f"somebody is behind\n{brokers.logs()}",
+            f"a replica is behind\n{brokers.logs()}",
         )
         left, *gone = (2, 0, 1)
         data = folder / str(left)
@@ -186,7 +188,7 @@ def through_recovery(folder):
             assert added.exit_code == 0, f"{added.output}\n{brokers.logs()}"
         until(
             lambda: [held(brokers, left, one) for one in (left, 3, 4)] == [3, 3, 3],
-            f"the new ones do not have all\n{brokers.logs()}",
+            f"the new nodes have not caught up\n{brokers.logs()}",
         )
         after.wait_for_progress(brokers)
         after.stopping = True

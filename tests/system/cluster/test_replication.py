@@ -58,7 +58,7 @@ def read_by_kafka_python(brokers):
             assert time.monotonic() < deadline, "the ends were not reached"
             for one, records in consumer.poll(500).items():
                 for record in records:
-                    assert record.value.decode() not in found, "it is there twice"
+                    assert record.value.decode() not in found, "a record is duplicated"
                     found[record.value.decode()] = (one.partition, record.offset)
         return found
     finally:

@@ -105,7 +105,7 @@ def through_retention(folder):
         had = segments(brokers, away)
         brokers.kill(away)
         write(brokers, acked, 900)
-        wait_until(lambda: not had & segments(brokers, here[0]), "what the node has is still there")
+        wait_until(lambda: not had & segments(brokers, here[0]), "the node's segments have not been deleted")
         brokers.launch(away)
         brokers.leader()
         wait_until(

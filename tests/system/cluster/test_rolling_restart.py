@@ -82,7 +82,7 @@ def rolling(folder):
             while waiting := [
                 load.name for load in loads if load.count < before[load] + 2 and not load.error
             ]:
-                assert time.monotonic() < deadline, f"{waiting} do not go on\n{brokers.logs()}"
+                assert time.monotonic() < deadline, f"{waiting} make no progress\n{brokers.logs()}"
                 time.sleep(0.05)
             failed = {load.name: repr(load.error) for load in loads if load.error}
             assert not failed, f"{failed}\n{brokers.logs()}"

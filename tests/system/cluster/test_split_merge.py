@@ -183,7 +183,7 @@ def judged(brokers, plain, transactional, reader):
     assert len(plain.acked) > 100
     assert len(transactional.acked) > PARTITIONS
     values = reader.values
-    assert len(values) == len(set(values)), "something is there twice"
+    assert len(values) == len(set(values)), "a record is duplicated"
     assert not transactional.aborted & set(values)
     assert reader.wanted <= set(values)
     found = read_by_kafka_python(brokers)

@@ -28,7 +28,7 @@ def test_answers_are_alike_or_different_on_purpose(servers: Servers) -> None:
     assert report.is_good, "\n".join(report.lines())
 
     met = {each for outcome in report.outcomes for found in outcome.found for each in on_purpose(found)}
-    assert [each for each in DIFFERENCES if each not in met] == [], "differences that no case meets"
+    assert [each for each in DIFFERENCES if each not in met] == [], "listed differences that no case triggers"
 
     # The cases must cover the lowest, middle and highest common version of every API that Kafka advertises.
     with RawKafka(servers.address(KAFKA)) as kafka:

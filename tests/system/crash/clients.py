@@ -223,7 +223,7 @@ class KafkaPythonProducer:
         result = start(*args)
         self._producer._sender.wakeup()
         if not result.wait(timeout_ms=3000):
-            raise Lost("no end of waiting")
+            raise Lost("the wait timed out")
 
     def send_offset(self, group: str, topic: str, partition: int, offset: int) -> None:
         offsets = {KafkaPythonPartition(topic, partition): OffsetAndMetadata(offset, "", -1)}

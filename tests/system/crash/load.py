@@ -130,7 +130,7 @@ class Load:
             if not worker.idle.wait(max(0.0, deadline - time.monotonic())):
                 frame = sys._current_frames().get(worker.ident or 0)
                 stack = "".join(traceback.format_stack(frame)) if frame else ""
-                raise AssertionError(f"{worker.name} does not come to rest:\n{self.report()}\n{stack}")
+                raise AssertionError(f"{worker.name} does not become idle:\n{self.report()}\n{stack}")
         self._raise_failures()
 
     def fence(self) -> None:

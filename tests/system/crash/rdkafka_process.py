@@ -163,7 +163,7 @@ def _serve(pipe: Connection, settings: Mapping[str, Any], make: type[Any]) -> No
             error, cause = raised, repr(raised.__cause__)
             if isinstance(raised, Lost) and not raised.fenced:
                 cause = "\n      ".join([cause, *said.lines])
-        except Exception:  # noqa: BLE001 - whoever called fails with it
+        except Exception:  # noqa: BLE001 - re-raised in the caller
             failure = traceback.format_exc()
         with contextlib.suppress(ConnectionError):
             pipe.send((error, cause, failure))

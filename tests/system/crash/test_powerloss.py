@@ -25,4 +25,4 @@ def cut_power_at_random_moments(folder):
     print(run.report())
     print(f"  bytes that no flush had covered: {machine.lost_bytes}")
     assert not violations, run.told(violations)
-    assert machine.lost_bytes > 0, "no cut met anything unflushed: the test shows nothing"
+    assert machine.lost_bytes > 0, "no power cut hit unflushed data, so the test proves nothing"

@@ -61,7 +61,7 @@ class Writing:
             code = self.write(raw)
             if wanted(code):
                 return code
-        raise AssertionError(f"{limit} writes, and not what was waited for")
+        raise AssertionError(f"{limit} writes without the expected result")
 
     def check(self) -> None:
         """Assert that the log has each acknowledged value once and in order, and nothing that was never sent."""
@@ -125,7 +125,7 @@ def test_a_real_disk_is_full_and_grows(tmp_path: Path) -> None:
     disk.mkdir()
     mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=12m", "sealog-test", disk], check=False)
     if mounted.returncode:
-        pytest.skip("no small file system can be mounted here; test_no_room_and_room_again has the shim's")
+        pytest.skip("cannot mount a small tmpfs here; another test simulates a full disk with the shim")
     try:
         with BrokerProcess(disk / "data", log=tmp_path / "log") as broker, serving(broker.address) as raw:
             writing = Writing(broker, size=50_000)
@@ -253,7 +253,7 @@ def test_no_file_descriptors_left(tmp_path: Path) -> None:
             with contextlib.suppress(OSError, ConnectionClosed), serving(broker.address) as raw:
                 assert writing.write(raw) is OK
                 break
-            assert time.monotonic() < deadline, "nobody gets in any more"
+            assert time.monotonic() < deadline, "the broker no longer accepts connections"
             time.sleep(0.05)
         writing.check()
         broker.sigkill()

@@ -145,7 +145,7 @@ def records(replica: Any) -> dict[int, list[tuple[int, bytes | None, bytes | Non
                 partition, at, limit_offset=log.high_watermark, max_bytes=400, at_least_one=True
             )
             last = read.last_skipped or (read.batches[-1] if read.batches else None)
-            assert last is not None, f"nothing gets past offset {at}"
+            assert last is not None, f"the reader is stuck at offset {at}"
             for batch in read.batches:
                 mine += [(one.offset, one.key, one.value) for one in iterate_records(batch.data)]
             at = last.last_offset + 1

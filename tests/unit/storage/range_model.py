@@ -343,7 +343,9 @@ class Owner:
                 written = [batch.end_offset for batch in batches if batch.lsn <= self.written_lsn]
                 assert log.end_offset >= max(written, default=0), "a killed process lost what it had written"
             kept = [batch for batch in batches if batch.end_offset <= log.end_offset]
-            assert log.end_offset == (kept[-1].end_offset if kept else 0), "offsets that nobody assigned"
+            assert log.end_offset == (kept[-1].end_offset if kept else 0), (
+                "the end offset is beyond the assigned offsets"
+            )
             del batches[len(kept) :]
             self.promised[partition] = log.end_offset
             self.check_read(partition, 0, log.high_watermark, 1 << 30)

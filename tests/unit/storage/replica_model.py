@@ -236,8 +236,10 @@ class ReplicaWorld:
         self.replica = open_one(self.disk, self.scheduler)
         found = read_all(self.replica)
         assert len(found) >= self.sure, f"{len(found)} entries are left of {self.sure} that were durable"
-        assert any(found == state[: len(found)] for state in self.states), "a log that never was"
-        assert self.replica.commit_index <= self.commit, "what is not committed counts as committed"
+        assert any(found == state[: len(found)] for state in self.states), (
+            "the recovered log was never written"
+        )
+        assert self.replica.commit_index <= self.commit, "uncommitted entries count as committed"
         self.model = Model(found)
         self.states = [found]
         self._forgotten = 0
@@ -259,7 +261,9 @@ class ReplicaWorld:
             assert log.end_offset == ends[partition]
             assert log.epochs == epochs[partition]
             assert states(log.producers) == producers[partition]
-            assert log.high_watermark == committed[partition], "a high watermark that is not the commit's"
+            assert log.high_watermark == committed[partition], (
+                "the high watermark does not match the commit index"
+            )
         sealed = sum(segment.state == "SEALED" for segment in replica.segments)
         self.counts["sealed"] = max(self.counts["sealed"], sealed)
 

@@ -23,7 +23,9 @@ class Failing(Sweep):
         return False
 
 
-@pytest.mark.parametrize(("error", "parts"), [(TryAgain("a hand-over"), 4), (StoreFailed("no disk"), 1)])
+@pytest.mark.parametrize(
+    ("error", "parts"), [(TryAgain("a leadership transfer"), 4), (StoreFailed("no disk"), 1)]
+)
 def test_sweep_resumes_after_the_store_rejected_a_batch(error, parts):
     scheduler = SimScheduler()
     sweep = Failing(scheduler, [error])
@@ -47,7 +49,9 @@ class Store:
             self.paths.remove(op.key)
 
 
-@pytest.mark.parametrize(("error", "left"), [(TryAgain("a hand-over"), 0), (StoreFailed("no disk"), 3)])
+@pytest.mark.parametrize(
+    ("error", "left"), [(TryAgain("a leadership transfer"), 0), (StoreFailed("no disk"), 3)]
+)
 def test_records_are_deleted_once_the_store_accepts_batches(error, left):
     scheduler = SimScheduler()
     store = Store(["/resolved/1", "/resolved/2", "/resolved/3"], [error])

@@ -81,7 +81,7 @@ def shown(partition, start=None):
     found, offset = [], partition.log_start_offset if start is None else start
     while offset < partition.last_stable_offset:
         part = partition.fetch(offset, read_committed=True, max_bytes=1 << 20, at_least_one=True)
-        assert part.next_offset > offset, f"{partition}: nothing gets past {offset}"
+        assert part.next_offset > offset, f"{partition}: the reader is stuck at offset {offset}"
         for data in part.records:
             view = memoryview(bytes(data))
             while len(view) >= BATCH_HEADER_SIZE:
@@ -134,7 +134,7 @@ def judge(cluster, writers, transactors):
             for key, (offset, value) in expected.items():
                 if is_mark(value) or offset < partition.log_start_offset:
                     assert key not in last or last[key][0] > offset, (
-                        f"{where}: {key!r} was deleted and is back"
+                        f"{where}: {key!r} was deleted and reappeared"
                     )
                 else:
                     assert last.get(key) == (offset, value), f"{where}: the last value of {key!r} is gone"
@@ -154,7 +154,7 @@ def check_transactions(where, index, last, found, transactors, start):
     values = {value.rstrip(b".") for _, _, value in found if value is not None}
     for transactor in transactors:
         for wrote in transactor.aborted:
-            assert not values.intersection(wrote.get(index, ())), f"{where}: something aborted is there"
+            assert not values.intersection(wrote.get(index, ())), f"{where}: an aborted record is visible"
         known = {}
         for wrote in transactor.committed:
             known |= {transacted_key(value): value for value in wrote.get(index, ())}
@@ -289,7 +289,7 @@ def run(seed, steps=STEPS, *, reshapes=False):
             one.run(True)
         for writer in writers:
             writer.step()
-            assert any(writer.waiting is None or writer.step() for _ in range(500)), "no write is taken"
+            assert any(writer.waiting is None or writer.step() for _ in range(500)), "no write is accepted"
         cluster.advance(1500)
         judge(cluster, writers, transactors)
         # Let the tombstones expire.

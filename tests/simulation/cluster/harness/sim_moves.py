@@ -87,7 +87,7 @@ class Watch:
                 ]
                 members = self.membership(groups[0])
                 assert members.voters == set(changed.replicas), (
-                    f"{changed} is not what the group has: {members}"
+                    f"{changed} differs from the Raft membership: {members}"
                 )
                 self.settled += 1
             return changed
@@ -129,7 +129,7 @@ def at_rest(cluster):
 def judge(cluster, writers):
     """Write once more with each writer, then check that acknowledged records are present once and in order."""
     for writer in writers:
-        assert any(writer.step() for _ in range(500)), "no write is taken"
+        assert any(writer.step() for _ in range(500)), "no write is accepted"
     cluster.whole()
     for writer in writers:
         error, values = None, []

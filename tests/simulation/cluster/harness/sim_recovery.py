@@ -147,14 +147,16 @@ def run(seed):
 def _judge(before, marks, kept, seen):
     counts = {"whole": 0, "gone": 0}
     for partition, values in kept.items():
-        assert seen[partition][: len(values)] == values, f"what all nodes had is not there: {partition}"
+        assert seen[partition][: len(values)] == values, (
+            f"records that all nodes had are missing: {partition}"
+        )
     for one in before:
         committed, aborted, unknown = marks[one]
         for wrote in one.aborted[aborted:]:
             for partition, values in wrote.items():
-                assert not set(values) & set(seen[partition]), f"aborted, and seen: {values}"
+                assert not set(values) & set(seen[partition]), f"aborted records are visible: {values}"
         for wrote in one.committed[committed:] + one.unknown[unknown:]:
             there = [value in seen[partition] for partition, values in wrote.items() for value in values]
-            assert all(there) or not any(there), f"a half of {wrote}"
+            assert all(there) or not any(there), f"a transaction is partly visible: {wrote}"
             counts["whole" if all(there) else "gone"] += 1
     return counts

@@ -329,7 +329,7 @@ def all_seen(cluster, topic="t", partitions=PARTITIONS):
         values, stable, high_watermark = found
         if stable != high_watermark:
             return False
-        assert seen.setdefault(partition, values) == values, f"node {node} shows something else"
+        assert seen.setdefault(partition, values) == values, f"node {node} serves different records"
         return True
 
     for partition in partitions:
@@ -339,7 +339,7 @@ def all_seen(cluster, topic="t", partitions=PARTITIONS):
                 break
             cluster.advance(50)
         else:
-            raise AssertionError(f"{topic}-{partition}: readers of what is committed do not reach the end")
+            raise AssertionError(f"{topic}-{partition}: read_committed consumers do not reach the end")
     return seen
 
 

@@ -174,8 +174,8 @@ class AioKafkaConsumer(Consumer):
 class AioKafka(Client):
     name = "aiokafka"
     lacks: ClassVar[Mapping[str, str]] = {
-        "transactions v2 (KIP-890)": "it knows the first protocol alone",
-        "groups of KIP-848": "it knows the classic protocol alone",
+        "transactions v2 (KIP-890)": "it supports only transactions v1",
+        "groups of KIP-848": "it supports only the classic group protocol",
     }
 
     def producer(

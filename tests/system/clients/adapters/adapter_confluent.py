@@ -144,7 +144,7 @@ class ConfluentConsumer(Consumer):
 class Confluent(Client):
     name = "confluent-kafka"
     lacks: ClassVar[Mapping[str, str]] = {
-        "transactions v2 (KIP-890)": "it knows the first protocol alone",
+        "transactions v2 (KIP-890)": "it supports only transactions v1",
     }
 
     def producer(

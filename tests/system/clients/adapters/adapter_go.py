@@ -24,7 +24,7 @@ class FranzGo(GoClient):
     name = "franz-go"
     program = "franz"
     lacks: ClassVar[Mapping[str, str]] = {
-        "send_offsets": "one client is both ends of its transactions; test_franz_go has it",
+        "send_offsets": "one client both consumes and produces; test_franz_go covers it",
     }
     elsewhere = frozenset(
         (feature, "send_offsets")
@@ -38,9 +38,9 @@ class Sarama(GoClient):
     name = "sarama"
     program = "sarama"
     lacks: ClassVar[Mapping[str, str]] = {
-        "transactions v2 (KIP-890)": "it knows the first protocol alone",
-        "groups of KIP-848": "it knows the classic protocol alone",
-        "position": "it tells what it delivered, and the high watermark",
+        "transactions v2 (KIP-890)": "it supports only transactions v1",
+        "groups of KIP-848": "it supports only the classic group protocol",
+        "position": "it reports only delivered offsets and the high watermark",
         "seek_in_group": "a member begins where its group left off",
     }
 
@@ -51,11 +51,11 @@ class KafkaGo(GoClient):
     name = "kafka-go"
     program = "kafkago"
     lacks: ClassVar[Mapping[str, str]] = {
-        "transactions v2 (KIP-890)": "its Writer knows no transactions",
-        "groups of KIP-848": "it knows the classic protocol alone",
-        "transactional_id": "its Writer knows no transactions",
+        "transactions v2 (KIP-890)": "its Writer does not support transactions",
+        "groups of KIP-848": "it supports only the classic group protocol",
+        "transactional_id": "its Writer does not support transactions",
         "idempotent": "its Writer has no producer id",
-        "empty_value": "its Reader gives an empty value as none",
-        "instance_id": "it knows no static members",
+        "empty_value": "its Reader returns an empty value as null",
+        "instance_id": "it does not support static membership",
     }
     elsewhere = frozenset({("read_committed", "transactional_id"), ("compression", "transactional_id")})

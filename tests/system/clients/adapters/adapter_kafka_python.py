@@ -121,8 +121,8 @@ class KafkaPythonConsumer(Consumer):
 class KafkaPython(Client):
     name = "kafka-python"
     lacks: ClassVar[Mapping[str, str]] = {
-        "transactions v2 (KIP-890)": "it knows the first protocol alone",
-        "groups of KIP-848": "it knows the classic protocol alone",
+        "transactions v2 (KIP-890)": "it supports only transactions v1",
+        "groups of KIP-848": "it supports only the classic group protocol",
     }
 
     def producer(

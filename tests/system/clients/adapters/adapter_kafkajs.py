@@ -17,11 +17,11 @@ PACKAGE = Path(__file__).parents[1] / "drivers" / "node"
 class KafkaJs(RemoteClient):
     name = "kafkajs"
     lacks: ClassVar[Mapping[str, str]] = {
-        "transactions v2 (KIP-890)": "it knows the first protocol alone",
-        "groups of KIP-848": "it knows the classic protocol alone",
-        "compression=lz4": "it has no codec for it, and the package that does is native code of old",
-        "compression=zstd": "it has no codec for it, and the package that does is native code of old",
-        "instance_id": "it knows no static members",
+        "transactions v2 (KIP-890)": "it supports only transactions v1",
+        "groups of KIP-848": "it supports only the classic group protocol",
+        "compression=lz4": "the codec needs an outdated native package",
+        "compression=zstd": "the codec needs an outdated native package",
+        "instance_id": "it does not support static membership",
     }
 
     @classmethod

@@ -167,7 +167,7 @@ def test_half_open_connections(broker: Broker) -> None:
 def test_announced_sizes_are_not_reserved(
     broker: Broker, first_rss: int | None, sealog_only: Callable[[str], None]
 ) -> None:
-    sealog_only("Apache Kafka reserves what is announced: with 512 MiB of heap it never recovers from this")
+    sealog_only("Apache Kafka allocates the announced size, and with 512 MiB of heap never recovers")
     opened = [RawKafka(broker.bootstrap) for _ in range(30)]
     for each in opened:
         each.send_bytes(struct.pack(">i", 60 * MIB) + bytes(100))
@@ -219,7 +219,7 @@ def test_a_bad_batch_is_refused(
 CUT = {
     "half a batch": GOOD[: len(GOOD) // 2],
     "a length beyond its end": GOOD[:8] + struct.pack(">i", 10_000) + GOOD[12:],
-    "a length of nothing": GOOD[:8] + struct.pack(">i", 0) + GOOD[12:],
+    "a length of zero": GOOD[:8] + struct.pack(">i", 0) + GOOD[12:],
     "fewer bytes than a header": GOOD[:20],
     "no batch": b"",
 }

@@ -142,7 +142,7 @@ def test_two_share_and_the_one_left_takes_all(member: MemberFactory, topic: Topi
     eventually(lambda: len(anna.share[name]) == 2, "less", step=anna.ask)
     epoch = anna.epoch
     ben.beat()
-    assert ben.share == {}, "nothing is given before the other has given it up"
+    assert ben.share == {}, "a partition is assigned only after its owner has revoked it"
     assert anna.beat().member_epoch > epoch
     settle(anna, ben)
     assert ben.share == {name: {0, 1, 2, 3} - anna.share[name]}
@@ -184,12 +184,12 @@ REFUSED: Mapping[str, tuple[dict[str, Any], ErrorCode]] = {
     "an empty instance id": ({"instance_id": ""}, ErrorCode.invalid_request),
     "an empty rack id": ({"rack_id": " "}, ErrorCode.invalid_request),
     "no rebalance timeout": ({"rebalance_timeout": -1}, ErrorCode.invalid_request),
-    "no word of what it owns": ({"topic_partitions": None}, ErrorCode.invalid_request),
+    "no owned partitions": ({"topic_partitions": None}, ErrorCode.invalid_request),
     "no topics": ({"subscribed_topic_names": None}, ErrorCode.invalid_request),
-    "a strange epoch": ({"member_epoch": -3}, ErrorCode.invalid_request),
-    "away without an instance id": ({"member_epoch": -2}, ErrorCode.invalid_request),
-    "an assignor nobody has": ({"server_assignor": "sticky"}, ErrorCode.unsupported_assignor),
-    "a pattern that is none": ({"subscribed_topic_regex": "(a"}, ErrorCode.invalid_regular_expression),
+    "an invalid epoch": ({"member_epoch": -3}, ErrorCode.invalid_request),
+    "a temporary leave without an instance id": ({"member_epoch": -2}, ErrorCode.invalid_request),
+    "an unknown assignor": ({"server_assignor": "sticky"}, ErrorCode.unsupported_assignor),
+    "an invalid pattern": ({"subscribed_topic_regex": "(a"}, ErrorCode.invalid_regular_expression),
     "a pattern that looks ahead": (
         {"subscribed_topic_regex": "(?=a)"},
         ErrorCode.invalid_regular_expression,
@@ -206,7 +206,7 @@ def test_what_is_refused(member: MemberFactory, topic: TopicFactory, case: str) 
     answer = anna.join(**fields)
     assert answer.error_code is code
     assert answer.error_message
-    assert anna.join().error_code is ErrorCode.none, "and nothing has come of it"
+    assert anna.join().error_code is ErrorCode.none, "the refused requests had no effect"
 
 
 def test_version_0_may_leave_its_name_to_the_broker(member: MemberFactory, topic: TopicFactory) -> None:
@@ -257,7 +257,7 @@ def test_static_members(member: MemberFactory, topic: TopicFactory) -> None:
 def test_a_static_member_that_lost_track_joins_again(
     member: MemberFactory, topic: TopicFactory, sealog_only: Callable[[str], None]
 ) -> None:
-    sealog_only("Apache Kafka says UNRELEASED_INSTANCE_ID to the very member that has the instance id")
+    sealog_only("Apache Kafka returns UNRELEASED_INSTANCE_ID even to the member that owns the instance id")
     name = topic(partitions=2)
     anna = member("anna", name, instance="a")
     anna.join()
@@ -318,10 +318,16 @@ def test_who_may_commit(raw: RawKafka, group: str, pair: Any) -> None:
         assert commit(raw, group, "anna", anna.epoch, her_partition, version=version) is ErrorCode.none
     assert commit(raw, group, "anna", anna.epoch, her_partition, version=8) is ErrorCode.unsupported_version
     older = anna.epoch - 1
-    assert commit(raw, group, "anna", older, her_partition) is ErrorCode.none, "it was hers then as well"
+    assert commit(raw, group, "anna", older, her_partition) is ErrorCode.none, (
+        "the member owned the partition in that epoch too"
+    )
     stale = ErrorCode.stale_member_epoch
-    assert commit(raw, group, "anna", older, his_partition) is stale, "it is hers no more"
-    assert commit(raw, group, "ben", older, his_partition) is stale, "it was not his yet"
+    assert commit(raw, group, "anna", older, his_partition) is stale, (
+        "the member no longer owns the partition"
+    )
+    assert commit(raw, group, "ben", older, his_partition) is stale, (
+        "the member did not own the partition in that epoch"
+    )
     for epoch in (anna.epoch + 1, 0, -1):
         assert commit(raw, group, "anna", epoch, her_partition) is stale
     for stranger, epoch in (("carl", anna.epoch), ("", -1)):

@@ -136,7 +136,7 @@ def control_batch(offset: int, leader_epoch: int, pid: int, epoch: int, timestam
 def test_an_aborted_tail_is_one_control_batch(
     raw: RawKafka, topic: TopicFactory, producer: RawTransactions, sealog_only: SealogOnly
 ) -> None:
-    sealog_only("it stands where Apache Kafka sends the aborted records themselves and their markers")
+    sealog_only("Apache Kafka sends the aborted records and their markers instead")
     name = topic()
     write(producer, name, [b"kept", b"kept"], commit=True)
     expect_last_stable_offset(raw, name, 2)

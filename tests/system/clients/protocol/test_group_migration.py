@@ -239,7 +239,7 @@ def test_up_and_down_again(
     carl = member("carl", name)
     assert carl.join().error_code is ErrorCode.none
     assert carl.epoch > generation
-    assert carl.share == {}, "all is still the others'"
+    assert carl.share == {}, "the other members still own all partitions"
     kinds = {each.member_id: each.member_type for each in described(raw, group).members}
     assert kinds == {anna.member_id: 0, ben.member_id: 0, "carl": 1}
 
@@ -344,7 +344,7 @@ def test_groups_that_cannot_be_upgraded(
     assert anna.send_sync({anna.member_id: {name: {0}}}, user_data=b"mine")().error_code is ErrorCode.none
     answer = carl.join()
     assert answer.error_code is ErrorCode.group_id_not_found
-    assert anna.heartbeat() is ErrorCode.none, "the group is what it was"
+    assert anna.heartbeat() is ErrorCode.none, "the group is unchanged"
 
 
 def test_groups_of_other_protocol_types_are_left_alone(
@@ -386,6 +386,6 @@ def test_a_static_member_changes_its_protocol(
     assert old.heartbeat() is ErrorCode.fenced_instance_id
     back = classic(name, instance="s")
     assert back.join().error_code is ErrorCode.none
-    assert new.ask().error_code is ErrorCode.group_id_not_found, "the last of the new protocol is gone"
+    assert new.ask().error_code is ErrorCode.group_id_not_found, "the last KIP-848 member has left"
     eventually(lambda: back.sync().error_code is ErrorCode.none, "its assignment", step=back.live)
     assert back.share == {name: {0, 1}}

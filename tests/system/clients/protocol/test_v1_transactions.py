@@ -167,7 +167,7 @@ def test_the_next_transaction_starts_at_once(
 def test_a_new_instance_is_never_told_to_wait(
     raw: RawKafka, topic: TopicFactory, producer: RawTransactions, sealog_only: SealogOnly
 ) -> None:
-    sealog_only("Apache Kafka answers CONCURRENT_TRANSACTIONS until what it fenced is aborted")
+    sealog_only("Apache Kafka answers CONCURRENT_TRANSACTIONS until the fenced transaction is aborted")
     name = topic()
     for number in range(50):
         assert producer.add_partitions(name) == {0: ErrorCode.none}

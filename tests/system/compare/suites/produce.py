@@ -128,7 +128,7 @@ def _broken() -> dict[str, bytes]:
         "transactional without a producer": batch([b"x"], transactional=True),
         "a time far ahead": batch([b"x"], timestamp_ms=TIMESTAMP_MS * 2),
         "no time": batch([b"x"], timestamp_ms=-1),
-        "a time before all time": batch([b"x"], timestamp_ms=-5),
+        "a negative timestamp": batch([b"x"], timestamp_ms=-5),
         "too large": batch([bytes(1_100_000)]),
     }
 

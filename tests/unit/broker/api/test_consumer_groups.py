@@ -155,7 +155,7 @@ def test_no_response_reveals_state_that_a_power_cut_can_lose(world: SimNode) -> 
     heartbeat = anna.client.send(ApiKey.CONSUMER_GROUP_HEARTBEAT, 1, **anna.fields())
     world.scheduler.advance(500)
     assert number not in carl.client.answers
-    assert heartbeat not in anna.client.answers, "she would hear of Carl"
+    assert heartbeat not in anna.client.answers, "the response would reveal Carl's join"
     world.cut_power(keep="none")
     reconnect(world, anna, ben, carl)
     assert anna.ask().error_code is ErrorCode.none
@@ -254,7 +254,7 @@ def test_failed_metadata_store(world: SimNode) -> None:
     assert carl.join("t").error_code is ErrorCode.coordinator_not_available
     group = describe(world.client())
     assert (group.group_epoch, {member.member_id for member in group.members}) == (3, {"anna", "ben"})
-    assert anna.ask().error_code is ErrorCode.none, "what is durable is still told"
+    assert anna.ask().error_code is ErrorCode.none, "durable state is still reported"
 
 
 # -- with classic members

@@ -84,7 +84,7 @@ async def test_hanging_request_fails_when_its_node_loses_leadership(next_leader)
     told = ask(relay)
     await leader.asked.wait()
     done, _ = await asyncio.wait({told}, timeout=0.7)
-    assert not done, "as long as it leads it is waited for"
+    assert not done, "the request waits while that node leads"
     known = next_leader
     assert await asyncio.wait_for(told, SOON_S) is None
     relay.close()

@@ -130,4 +130,4 @@ def test_calls_per_operation_stay_near_the_baseline() -> None:
     found = measure()
     for name, calls in TABLE.items():
         assert found[name] <= calls * JUMP, f"{name}: {found[name]} calls, the table says {calls}"
-        assert found[name] >= calls / JUMP / 1.1, f"{name}: only {found[name]} calls: let the table say so"
+        assert found[name] >= calls / JUMP / 1.1, f"{name}: only {found[name]} calls; update the table"

@@ -124,7 +124,7 @@ def test_transaction_stays_ended_after_the_end_txn_response(commit: bool, v2: bo
         for partition in (0, 1):
             assert list_offset(other, "t", partition) == list_offset(other, "t", partition, committed=False)
     world.scheduler.advance(2_000)
-    assert world.node.store.count(keys.TXNS) == 0, "and what it left is collected"
+    assert world.node.store.count(keys.TXNS) == 0, "its records are deleted"
 
 
 @pytest.mark.parametrize("turns", range(10))
@@ -376,7 +376,7 @@ def test_offset_fetch_is_not_stale_after_a_lost_commit_response(v2: bool, turns:
     final = stable_offset(world.client())
     records = read_all(world.client(), "t")[0]
     assert final in ((1, OK), (2, OK))
-    assert records == ([b"result"] if final[0] == 2 else []), "offsets and records are one"
+    assert records == ([b"result"] if final[0] == 2 else []), "offsets and records are committed atomically"
     if acknowledged or not ending:
         assert final == (2, OK)
     assert (1, OK) not in seen

@@ -134,7 +134,7 @@ def test_interrupted_commit_is_atomic_and_its_outcome_is_final(v2: bool, cut_at:
     if again is ErrorCode.none:
         assert seen == [[b"a"], [b"b"]]
     elif again in (ErrorCode.transaction_abortable, ErrorCode.invalid_producer_id_mapping):
-        assert seen == [[], []], "who is told to abort must not have committed"
+        assert seen == [[], []], "a transaction that must abort has not been committed"
         assert producer.end(commit=False) is ErrorCode.none
     else:
         assert again in (ErrorCode.producer_fenced, ErrorCode.invalid_txn_state), again
@@ -253,7 +253,7 @@ def test_batches_left_by_an_earlier_power_cut_do_not_affect_a_later_end_txn(stop
     producer.send("t", {0: [b"kept"]})
     assert producer.end() is ErrorCode.none
     world.cut_power(keep="none") if stop == "cut_power" else world.kill()
-    assert world.report.transactions.unknown == 1, "not settled yet: the test shows something"
+    assert world.report.transactions.unknown == 1, "the transaction must still be unresolved for this test"
     reconnect(world, producer)
     # After a power cut, a retry cannot be told from the next EndTxn. A kill loses nothing.
     heard = ErrorCode.producer_fenced if stop == "cut_power" else ErrorCode.none

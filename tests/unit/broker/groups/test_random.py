@@ -53,7 +53,7 @@ class Auditor:
             assert len(self.leaders[generation]) == 1, "at most one leader"
             self.views.setdefault(generation, {joined.member_id for joined in result.members})
         if generation in self.views:
-            assert self.dynamic[generation] <= self.views[generation], "nobody the leader does not know of"
+            assert self.dynamic[generation] <= self.views[generation], "the group leader knows every member"
 
     def synced(self, instance: str | None, member_id: str, generation_id: int, result: SyncResult) -> None:
         if result.error is not ErrorCode.none:
@@ -62,9 +62,9 @@ class Auditor:
             generation, owner = result.assignment.decode().split(" for ")
             assert generation == f"g{generation_id}", "no assignment from another generation"
             mine = owner == member_id if instance is None else owner.startswith(f"{instance}-")
-            assert mine, "nobody else's assignment"
+            assert mine, "a member receives only its own assignment"
         stored = self.world.record()
-        assert stored["generation"] == generation_id, "nothing is told that is not durable"
+        assert stored["generation"] == generation_id, "only durable state is sent to members"
         assert stored["members"][member_id]["assignment"] == result.assignment
 
 
@@ -240,7 +240,7 @@ def check_books(world: World) -> None:
         used_bytes += sum(member.size_bytes for member in group.members.values())
         used_bytes += PENDING_BYTES * len(group.pending)
         if group.state is GroupState.STABLE and group.joins_held:
-            assert world.stores_in_flight, "a join held for nothing"
+            assert world.stores_in_flight, "a join is delayed without reason"
     assert rebalancer.budget.used_bytes == used_bytes
 
 
@@ -256,7 +256,7 @@ def check_group(group: Group) -> None:
     assert all(deadline.due_ms is not None for deadline in group.pending.values())
     for member in members:
         spared = not member.is_new and (member.join_reply or member.sync_reply)
-        assert member.session.due_ms is not None or spared, "a member that would live for ever"
+        assert member.session.due_ms is not None or spared, "a member has no deadline"
     if members:
         assert group.leader_id in group.members
         assert any(count == len(members) for count in group._support.values())

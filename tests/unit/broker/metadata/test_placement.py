@@ -68,7 +68,7 @@ CASES = {
         ranges("123", "231", "312", "123"),
         ["t 0 1>2", "t 3 1>3"],
     ),
-    "an away node's leaders are elected, not moved": (
+    "leadership of an unreachable node changes by election": (
         nodes("away", "up", "up"),
         ranges("123", "231", "312"),
         [],
@@ -80,13 +80,13 @@ CASES = {
     ),
     "a missing replica": (nodes(*UP3), ranges("12", "231", "312"), ["t 0 +3"]),
     "a removed node's replica": (nodes(*UP3), ranges("124", "231", "312"), ["t 0 +3"]),
-    "a removed node, and nobody to take its place": (nodes("up", "up"), ranges("123", "213"), ["t 0 -3"]),
+    "a removed node without a replacement": (nodes("up", "up"), ranges("123", "213"), ["t 0 -3"]),
     "a leaving node that leads hands over first": (
         nodes("leaving", "up", "up"),
         ranges("123", "213"),
         ["t 0 1>3", "t 1 -1"],
     ),
-    "a leaving node, and one to take its place": (
+    "a leaving node with a replacement": (
         nodes("leaving", "up", "up", "up"),
         ranges("213"),
         ["t 0 +4"],
@@ -241,7 +241,7 @@ def settle(views, made, policy):
                 assert sum(node in up for node in after.replicas) > len(after.replicas) // 2
         made = list(by_name.values())
         done += plan.moves
-    raise AssertionError("moves without an end")
+    raise AssertionError("the moves do not converge")
 
 
 @settings(max_examples=150)

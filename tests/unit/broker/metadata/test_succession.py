@@ -62,7 +62,7 @@ def test_split_creates_children_that_inherit_from_the_parent():
     assert retired == {16: replace(wished, retired=True)}
     assert [(group, one.first, one.last) for group, one in children.items()] == list(CHILDREN)
     for one in children.values():
-        assert one.replicas == (2, 1, 3), "who led it shall lead"
+        assert one.replicas == (2, 1, 3), "the parent's leader is the preferred leader"
         assert (one.parents, one.before, one.factor, one.becomes) == ((16,), (16,), 3, ())
         assert one.base_term > LED.term + 1
     assert succession.alive({21: children[21]}) == {16, 21}

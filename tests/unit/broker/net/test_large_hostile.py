@@ -118,7 +118,7 @@ CASES: list[tuple[str, bytes, list[ErrorCode] | str]] = [
     ),
     ("a negative partition", produce([oversized()], first=-1), [E.unknown_topic_or_partition]),
     ("no such acks", produce([oversized()], acks=5), [E.invalid_required_acks]),
-    ("nobody waits", produce([oversized()], acks=0), "closed"),
+    ("acks=0", produce([oversized()], acks=0), "closed"),
     ("records beyond the request", produce([oversized()], sizes={0: SIZE + 1}), "closed"),
     ("records beyond anything", produce([oversized()], sizes={0: 0x7FFFFFFF}), "closed"),
     ("a negative size", produce([oversized()], sizes={0: -2}), "closed"),
@@ -244,7 +244,7 @@ def test_memory_of_closed_connection_is_released_without_garbage_collection() ->
                 if end == "lost":
                     session.lost()
                 else:
-                    session.close("the test says so")
+                    session.close("closed by the test")
                 while due:
                     call = due.pop(0)
                     call[0](*call[1:])

@@ -60,7 +60,7 @@ def test_memory_is_released_in_pieces_after_last_view_is_dropped() -> None:
     assert frame.readonly
     part = frame[100:200]
     del frame
-    assert not turns.due, "somebody looks at it still"
+    assert not turns.due, "the frame is still being scanned"
     assert part == data[100:200]
     assert pool.held_bytes == SIZE
     del part

@@ -126,7 +126,7 @@ def test_session_cannot_resume_reading_before_the_pause_ends() -> None:
 def test_closed_connection_is_neither_resumed_nor_paused() -> None:
     world, client, transport = connected()
     client.data_received(struct.pack(">i", 10 * len(PIECE)) + PIECE + PIECE)
-    client.session.close("the test says so")
+    client.session.close("closed by the test")
     world.scheduler.run_ready()
     assert transport.aborted
     assert not transport.reading
@@ -263,5 +263,5 @@ def test_overdue_large_request_is_dropped_when_memory_is_exhausted() -> None:
     world.scheduler.advance(2000)
     with pytest.raises(FrameError):
         to.allocate_large(LARGE_REQUEST_BYTES)
-    assert first_transport.aborted, "that it still sends a little changes nothing"
+    assert first_transport.aborted, "a slow trickle does not extend the deadline"
     assert not second_transport.aborted

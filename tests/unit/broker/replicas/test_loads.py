@@ -122,7 +122,7 @@ def test_lost_report_triggers_a_full_resend():
     pair.lost = False
     pair.turn()
     assert pair.rate(1) > MB
-    assert pair.rate(2) is None, "it leads that no more, and said so in the note that was lost"
+    assert pair.rate(2) is None, "the lost report said that the node no longer leads the range"
 
 
 def test_load_becomes_unknown_when_node_stops_reporting():
@@ -159,7 +159,9 @@ def test_partial_report_is_refused_from_unknown_incarnation_or_after_a_gap():
     assert not controller.apply(1, LoadReport(7, 5, INTERVAL_MS, False, {1: Load(1)}, ()))
     assert controller.of(1, 1) is None
     assert controller.apply(1, LoadReport(7, 6, INTERVAL_MS, True, {1: Load(1)}, ()))
-    assert controller.apply(1, LoadReport(7, 6, INTERVAL_MS, False, {1: Load(9)}, ())), "it was heard already"
+    assert controller.apply(1, LoadReport(7, 6, INTERVAL_MS, False, {1: Load(9)}, ())), (
+        "the report is a duplicate"
+    )
     assert controller.of(1, 1)[0] == Load(1)
     assert not controller.apply(1, LoadReport(7, 8, INTERVAL_MS, False, {}, ()))
 

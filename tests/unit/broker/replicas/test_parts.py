@@ -74,7 +74,7 @@ def test_leader_report_with_highest_term_wins():
     assert leaders.apply_all(1, {16: status(1, 3), 17: status(1, 1)}) == set()
     assert leaders.apply_all(2, {16: status(2, 4)}) == {16}
     assert leaders.apply_all(1, {16: status(1, 3), 17: status(1, 1)}) == set(), (
-        "who does not know yet changes nothing"
+        "a node that is not up to date changes nothing"
     )
     assert (leaders.get(16).leader, leaders.get(16).term) == (2, 4)
     assert leaders.apply_all(1, {}) == {17}

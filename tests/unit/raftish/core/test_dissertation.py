@@ -187,7 +187,7 @@ def test_a_leader_leads_until_its_removal_is_committed_and_does_not_count_itself
     rig.use("change_members", Change(Step.REMOVE, 1))
     rig.flush()
     rig.acknowledge(2)
-    assert rig.raft.is_leader, "one of the two that are left is no majority"
+    assert rig.raft.is_leader, "one of the two remaining voters is not a majority"
     messages = rig.acknowledge(3)
     assert rig.raft.role is Role.FOLLOWER
     assert len([m for m in messages if isinstance(m, TimeoutNow)]) == 1

@@ -128,7 +128,7 @@ def test_a_heartbeat_commits_what_was_acknowledged_in_its_term_also_before_a_res
     rig.restart()
     assert rig.raft.commit == 0
     rig.step(Heartbeat, 2, 2, 3, 4)
-    assert rig.raft.commit == 4, "with nothing new to append, nothing else would tell it"
+    assert rig.raft.commit == 4, "without new entries, only a heartbeat carries the commit index"
 
 
 # RequestVote RPC, receiver implementation

@@ -134,7 +134,7 @@ def test_a_crash_at_any_change_leaves_the_old_files_or_the_new_ones(keep: str) -
         found = records(replica)
         assert found in (old, new)
         seen["new" if found == new else "old"] += 1
-        assert len(files(disk, "c0")) == len(replica.segments), "a start removes what does not count"
+        assert len(files(disk, "c0")) == len(replica.segments), "recovery removes the unlisted files"
         assert disk.scheduler is not None
         again = KeyedRange(disk, disk.scheduler, replica)
         compact(again)

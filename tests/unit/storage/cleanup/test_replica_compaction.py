@@ -80,7 +80,7 @@ def test_the_last_value_of_each_key_stays_and_nothing_else_changes() -> None:
         segment_name(2, 1),
         segment_name(3),
         segment_name(4),
-    ], "there was nothing to take from the third one, and what was replaced is gone"
+    ], "the third segment is unchanged, and the replaced files are deleted"
     # Followers can be sent appends only from after the compacted segments.
     assert replica.first_index == 2 * PER_SEGMENT + 1
     assert replica.term_at(2 * PER_SEGMENT) is not None
@@ -113,7 +113,7 @@ def test_compacted_replica_still_works_as_a_raft_log() -> None:
     compact(chain, dirty=[4])
     assert [one.header.generation for one in chain.replica.segments] == [1, 1, 1, 1, 0]
     assert chain.replica.first_index == chain.replica.last_index + 1, (
-        "nothing but the active one is left to the group"
+        "only the active segment remains in the Raft log"
     )
     assert chain.replica.last_term == 1
     before = shape(chain.replica)
@@ -146,7 +146,7 @@ def test_a_crash_at_any_change_leaves_the_old_files_or_the_new_ones(keep: str) -
         found = records(replica)
         assert found in (old, new)
         seen["new" if found == new else "old"] += 1
-        assert len(seg_files(disk)) == 4, "a start removes what does not count"
+        assert len(seg_files(disk)) == 4, "recovery removes the unlisted files"
         # The next compaction reaches the same result.
         chain.disk, chain.scheduler, chain.replica = disk, disk.scheduler, replica
         chain.compaction = chain.compaction_of()
@@ -180,7 +180,7 @@ def test_crash_during_retention_after_a_compaction_leaves_no_gap() -> None:
         first.add(replica.segments[0].segment_id)
         assert replica.last_index == chain.replica.last_index
     assert first == {1, 2, 3, 4}
-    assert set(read_names(chain.disk, FOLDER)) == {(4, 0)}, "of what is gone nothing is said any more"
+    assert set(read_names(chain.disk, FOLDER)) == {(4, 0)}, "deleted segments are no longer listed"
 
 
 def test_nothing_is_dropped_while_files_are_being_replaced() -> None:
@@ -287,7 +287,7 @@ def test_aborted_records_are_removed_once_their_transaction_is_resolved() -> Non
     before = shape(chain.replica)[:-1]
     compact(chain, recorded={0: first + 2}, **aborted)
     values = [value for _, key, value in records(chain.replica)[0] if key == b"k"]
-    assert values == [b"old", b"aborted too"], "the second is only found out about by looking at it"
+    assert values == [b"old", b"aborted too"], "the second segment is found only by scanning it"
     compact(chain, recorded={0: first + 3}, **aborted)
     values = [value for _, key, value in records(chain.replica)[0] if key == b"k"]
     assert values == [b"old"]

@@ -10,7 +10,7 @@ def test_paced_call_runs_soon_and_coalesces_requests_within_the_interval():
     paced = Paced(scheduler, 10, lambda: ran.append(scheduler.monotonic_ms() - begin))
     paced.wake()
     paced.wake()
-    assert not ran, "never from within"
+    assert not ran, "the callback never runs synchronously"
     scheduler.run_ready()
     assert ran == [0]
     for _ in range(3):

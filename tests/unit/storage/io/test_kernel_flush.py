@@ -122,7 +122,7 @@ async def test_raising_callback_does_not_block_other_completions(tmp_path: Path)
         outcomes: list[OSError | None] = []
 
         def fail(error: OSError | None) -> None:
-            raise RuntimeError("a fault of whoever waits")
+            raise RuntimeError("a bug in a callback")
 
         for done in (fail, outcomes.append, fail, outcomes.append):
             disk.start_flush(file, done)

@@ -163,7 +163,7 @@ def test_lost_positions() -> None:
     ]  # fmt: skip
     for number in range(2000):
         lost.add(100 + 2 * number, 101 + 2 * number)
-    assert 15 in lost, "what is long ago is told as gone"
+    assert 15 in lost, "old entries are reported as unavailable"
     assert 3 in lost
 
 
@@ -241,7 +241,9 @@ def test_truncation_is_durable_before_new_entries_are_written() -> None:
     flushes = rig.disk.flushes[path]
     rig.replica.write(3, [batch_entry(4, 3, 0, 2)])
     assert rig.disk.flushes[path] == flushes + 1
-    assert not any(rig.disk.durable_content(path)[end - 130 : end]), "the device has nothing of the old end"
+    assert not any(rig.disk.durable_content(path)[end - 130 : end]), (
+        "the truncated tail is gone from the disk"
+    )
     assert rig.replica.partition(0).epochs == [(1, 0), (4, 2)]
 
 
@@ -367,7 +369,7 @@ def test_appends_of_one_iteration_are_proposed_together_and_acknowledged_on_comm
     rig.scheduler.advance(20)
     assert not rig.told, "durable is not committed"
     rig.replica.commit_to(3)
-    assert not rig.told, "one position stands for the turn"
+    assert not rig.told, "one event-loop iteration shares one position"
     rig.replica.commit_to(4)
     assert rig.told == [(1, None), (2, None), (3, None)]
     assert rig.replica.partition(0).epochs == [(1, 0)]
@@ -393,7 +395,7 @@ def test_waiters_fail_at_once_when_the_leader_steps_down() -> None:
         (2, ErrorCode.not_leader_or_follower),
     ]
     log = rig.replica.partition(0)
-    assert log.end_offset == 1, "what was not proposed never was"
+    assert log.end_offset == 1, "a batch that was not proposed is discarded"
     assert states(log.producers) == {5: (0, [(0, 0, 0, 0)])}
     rig.replica.write(None, [Entry(2, 3, NOOP, b"")])
     rig.replica.commit_to(3)
@@ -406,7 +408,7 @@ def test_waiters_fail_at_once_when_the_leader_steps_down() -> None:
     later: list[Any] = []
     rig.replica.when_durable(kept.lsn, later.append)
     rig.scheduler.run_ready()
-    assert later[0].code is ErrorCode.not_leader_or_follower, "a lost position is never told as done"
+    assert later[0].code is ErrorCode.not_leader_or_follower, "a lost position is never reported as durable"
 
 
 @pytest.mark.parametrize("kind", [NOOP, NORMAL])
@@ -492,7 +494,9 @@ def test_duplicate_waits_for_the_original() -> None:
     repeated = rig.append(0, producer=5, number=2)
     assert repeated.duplicate
     rig.scheduler.run_ready()
-    assert [number for number, _ in rig.told] == [1], "the one of before heard of the end of that leadership"
+    assert [number for number, _ in rig.told] == [1], (
+        "the earlier waiter was notified when that leadership ended"
+    )
     rig.replica.commit_to(3)
     assert rig.told[-1] == (2, None)
 

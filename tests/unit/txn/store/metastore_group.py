@@ -21,7 +21,7 @@ LIMITS = LogLimits(part_bytes=1500, keep_bytes=500)
 
 class _NoNetwork:
     def send(self, peer: int, messages: object) -> None:
-        raise AssertionError("a group of one speaks to nobody")
+        raise AssertionError("a single-node group sends no messages")
 
     send_beats = send
 

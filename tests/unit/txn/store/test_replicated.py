@@ -164,7 +164,7 @@ def test_waiters_of_a_deposed_leader_get_an_unknown_outcome() -> None:
     # In the same event-loop iteration, Raft truncated the log from that index.
     for lsn in (5, 4):
         node.log[lsn][1]()
-    assert node.outcomes == [], "whoever owns the store ends first"
+    assert node.outcomes == [], "the store's owner is stopped first"
     expected = [("2", OK), ("3", OutcomeUnknown), ("4", BatchLost), ("5", BatchLost), ("failed", NotLeading)]
     assert node.told() == expected
     assert isinstance(store.failure, NotLeading)
@@ -212,7 +212,7 @@ def test_follower_applies_committed_batches_across_lsn_gaps() -> None:
     assert node.contents() == {"/i/x": (6, 6)}
     assert list(node.view.scan_index("at")) == [((6,), "/i/x")]
     node.replicated.committed(6, payload(1, ["/no", 1]), own=False)
-    assert node.contents() == {"/i/x": (6, 6)}, "what is applied is passed over"
+    assert node.contents() == {"/i/x": (6, 6)}, "applied entries are skipped"
 
 
 @pytest.mark.parametrize(

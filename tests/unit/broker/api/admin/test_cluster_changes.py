@@ -60,11 +60,13 @@ def test_unsafe_node_removal_is_refused():
         check_remove(Remove(node=1), UP, group(1), [])
     with pytest.raises(KafkaError, match=r"\(1, 3\) must be up, but 3 is down: start or remove it first"):
         check_remove(Remove(node=2), UP, group(1, 2, 3), [3])
-    assert check_remove(Remove(node=3), UP, group(1, 2, 3), [3]), "the one that is away can go"
+    assert check_remove(Remove(node=3), UP, group(1, 2, 3), [3]), "an unreachable node can be removed"
     with pytest.raises(KafkaError, match="node 3 is leaving"):
         check_remove(Remove(node=2), UP | {3: NodeRecord("LEAVING")}, group(1, 2, 3), [])
     coming = UP | {4: NodeRecord("JOINING")}
-    assert check_remove(Remove(node=4), coming, group(1, 2, 3), []) == (), "so a coming one is given up"
+    assert check_remove(Remove(node=4), coming, group(1, 2, 3), []) == (), (
+        "removing a joining node cancels the join"
+    )
 
 
 def seen(*nodes, voters=(1, 2, 3), learners=(), leader=1, lag=None, joining=None):
@@ -86,7 +88,7 @@ def test_progress_messages_for_joining_and_leaving_nodes():
     learner = coming_in(4, seen(1, 2, 3, 4, learners=(4,), lag={4: 1234}))
     assert learner == ("node 4 is catching up, 1,234 entries are left", False)
     assert not coming_in(4, seen(1, 2, 3, 4, voters=(1, 2, 3, 4), joining=4)).is_done, (
-        "the next one is refused yet"
+        "the next change is still refused"
     )
     assert coming_in(4, seen(1, 2, 3, 4, voters=(1, 2, 3, 4))) == (
         "node 4 has joined: the cluster has 4 nodes",

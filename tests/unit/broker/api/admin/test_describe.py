@@ -181,4 +181,4 @@ class TestLogDirs:
             getattr(world, ending)()
             assert self.sizes(world.client()) == before, ending
         delete_records(world.client(), "t", {0: 10})
-        assert self.sizes(world.client()) == before, "the bytes stay until their segment goes"
+        assert self.sizes(world.client()) == before, "the size is unchanged until the segment is deleted"

@@ -114,7 +114,7 @@ def test_adding_partitions_is_atomic_under_crashes(ending: str) -> None:
         assert count in (2, 4)
         if answer is not None:
             assert answer.results[0].error_code is ErrorCode.none
-            assert count == 4, "what was answered is there"
+            assert count == 4, "acknowledged records are present"
         assert segment_files(world) == named_segments(world), "no orphans"
         assert read_all(world.client(), "t")[0] == [b"kept"]
         assert grow(world.client(), "t", 6) is ErrorCode.none

@@ -293,7 +293,7 @@ class TestAborts:
         ]
         assert write_markers(client, producer_id, epoch, (1,)) == [ErrorCode.none], "not open there"
         assert write_markers(client, 987_654, 0) == [ErrorCode.none], "nothing of it is open"
-        assert producer.end() is ErrorCode.none, "nothing of that touched the transaction"
+        assert producer.end() is ErrorCode.none, "the refused requests did not affect the transaction"
         assert read_all(world.client(), "t", 0)[0] == [b"x", b"y"]
 
     def test_admin_abort_during_a_commit(self) -> None:

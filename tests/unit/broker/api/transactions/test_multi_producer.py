@@ -143,7 +143,7 @@ def test_losers_leave_no_trace_and_are_fenced() -> None:
     assert writing.send("t", {1: [b"more"]}) == {1: ErrorCode.invalid_producer_epoch}
     assert writing.end() is ErrorCode.producer_fenced
     assert voted.send("t", {0: [b"more"]}) == {0: ErrorCode.invalid_producer_epoch}
-    assert list_offset(world.client(), "t", 1) == 1, "nothing of a loser holds readers back"
+    assert list_offset(world.client(), "t", 1) == 1, "excluded members do not block consumers"
 
 
 def test_replay_and_second_committer_get_the_recorded_outcome() -> None:
@@ -383,7 +383,7 @@ def test_attempt_without_members_may_commit_after_an_aborted_attempt() -> None:
     world = World()
     _, old = world.writer("w1", 0, b"a", attempt="old")
     assert world.abort(attempt="old").error == 0
-    assert world.commit(attempt="old").error == ErrorCode.producer_fenced, "what was aborted never comes back"
+    assert world.commit(attempt="old").error == ErrorCode.producer_fenced, "aborted records never reappear"
     done = world.commit(attempt="new")
     assert (done.error, done.members, done.repeated) == (0, 0, False)
     assert world.commit(old, attempt="old").repeated

@@ -32,7 +32,7 @@ def test_idle_sink_expires(ending: str) -> None:
         _, member = world.writer("p", 0, b"%d" % batch, batch=batch)
         assert world.commit(member, batch=batch).error == 0
         world.scheduler.advance(EXPIRATION_MS - 2 * INTERVAL_MS)
-        assert is_known(world), "each commit counts anew"
+        assert is_known(world), "each commit restarts the expiry time"
     if ending:
         getattr(world, ending)()
     world.scheduler.advance(INTERVAL_MS)

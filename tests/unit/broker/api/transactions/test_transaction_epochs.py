@@ -134,7 +134,7 @@ def test_a_timeout_bumps_once(epoch: int, v2: bool, ending: str) -> None:
         assert after == (old.producer_id, LAST)
     world.scheduler.advance(130_000)
     end_process(world, producer, ending)
-    assert recorded(world) == after, "the sweep comes by again and again; the bump does not"
+    assert recorded(world) == after, "repeated sweeps bump the epoch only once"
     late = old.but(client=world.client())
     assert late.produce(12 if v2 else 9, sequence=1) is ErrorCode.invalid_producer_epoch
     answer = late.end_answer(5 if v2 else 3, commit=False)
@@ -160,7 +160,7 @@ def test_init_producer_id_while_the_timeout_aborts() -> None:
     second = Producer(world.client(), "p")
     assert second.init() is OK
     assert second.producer_id != producer.producer_id
-    assert second.epoch == 1, "0 was the timeout's, which nobody was told of"
+    assert second.epoch == 1, "the timeout used epoch 0, which no producer received"
     assert read_all(world.client(), "t") == ([], 1)
 
 

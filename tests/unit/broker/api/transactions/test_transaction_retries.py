@@ -331,7 +331,7 @@ def test_commit_rejected_by_a_failed_flush_does_not_succeed_after_a_crash(v2: bo
         else:
             # With transactions v1, the error may also mean that the outcome is unknown (T5).
             refused += 1
-    assert refused, "or the turns reach no refusal"
+    assert refused, "otherwise no request is refused and the test proves nothing"
 
 
 @pytest.mark.parametrize("v2", [False, True], ids=["v1", "v2"])

@@ -109,7 +109,7 @@ def test_an_open_transaction_keeps_its_id(v2: bool, ending: str) -> None:
     getattr(world, ending)()
     producer.client = world.client()
     world.scheduler.advance(EXPIRATION_MS / 2)
-    assert is_known(world), "it was in use until the start, whatever became of it"
+    assert is_known(world), "the id counts as used until the restart"
     if ending == "cut_power":
         assert producer.end(False) is OK
     else:

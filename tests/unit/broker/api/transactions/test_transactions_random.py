@@ -113,7 +113,7 @@ def check(world: SimNode, workers: list[Worker]) -> None:
         assert position == list_offset(world.client(), "out", partition, committed=False)
     for worker in workers:
         offset = worker.committed()
-        assert offset >= worker.done, "what was answered stands"
+        assert offset >= worker.done, "an acknowledged outcome is final"
         expected = [b"%d:%d" % (worker.number, number) for number in range(offset)]
         for values, _ in read:
             assert [value for value in values if value.startswith(b"%d:" % worker.number)] == expected
@@ -156,7 +156,7 @@ def test_each_number_is_processed_exactly_once(seed: int) -> None:
     check(world, workers)
     world.cut_power()
     check(world, workers)
-    assert sum(worker.done for worker in workers) > 10, "or the seed shows nothing"
+    assert sum(worker.done for worker in workers) > 10, "otherwise this seed tests nothing"
 
 
 def _die(world: SimNode, random_: random.Random) -> None:

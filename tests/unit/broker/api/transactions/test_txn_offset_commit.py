@@ -122,7 +122,7 @@ GROUPS: dict[str, Callable[[SimNode], Who]] = {
 
 CHANGES: dict[str, Callable[[Who], dict[str, Any]]] = {
     "itself": lambda who: {},
-    "nobody in particular": lambda who: {"member": "", "generation": -1, "instance": None},
+    "no member identity": lambda who: {"member": "", "generation": -1, "instance": None},
     "an older generation": lambda who: {"generation": who.generation - 1},
     "a newer generation": lambda who: {"generation": who.generation + 1},
     "another member": lambda who: {"member": "another"},
@@ -134,7 +134,7 @@ CHANGES: dict[str, Callable[[Who], dict[str, Any]]] = {
 
 LIVING = {
     "itself": OK,
-    "nobody in particular": OK,
+    "no member identity": OK,
     "an older generation": GENERATION,
     "a newer generation": GENERATION,
     "another member": UNKNOWN,
@@ -145,7 +145,7 @@ LIVING = {
 }
 NOBODY_THERE = {
     "itself": UNKNOWN,
-    "nobody in particular": OK,
+    "no member identity": OK,
     "an older generation": UNKNOWN,
     "a newer generation": UNKNOWN,
     "another member": UNKNOWN,
@@ -156,7 +156,7 @@ NOBODY_THERE = {
 }
 # Only classic groups check the instance id. KIP-848 groups identify static members by their epochs.
 TABLE: dict[str, dict[str, ErrorCode]] = {
-    "no group": dict.fromkeys(CHANGES, GENERATION) | {"nobody in particular": OK, "no generation": OK},
+    "no group": dict.fromkeys(CHANGES, GENERATION) | {"no member identity": OK, "no generation": OK},
     "empty classic": NOBODY_THERE,
     "stable classic": LIVING,
     "rebalancing classic": LIVING,
@@ -184,7 +184,7 @@ def test_who_may_commit(group: str, change: str, version: int) -> None:
     assert producer.send("t", {0: [b"a"]}) == {0: OK}
     code = caller.commit_offset(version, 7, **named)
     assert code is (TABLE[group][change] if version >= MEMBER_VERSION else OK)
-    assert caller.commit(5 if version == 5 else 3) is OK, "the transaction is none the worse"
+    assert caller.commit(5 if version == 5 else 3) is OK, "the transaction is unaffected"
     assert committed(world.client(), "g") == ({("t", 0): 7} if code is OK else {})
 
 

@@ -73,7 +73,7 @@ def test_waiting_member_is_notified_when_its_partitions_are_free(mixed: Mixed) -
     ben = world.classic("ben")
     ben.live()
     ben.live()
-    assert ben.heartbeat() is ErrorCode.none, "coming again could not help"
+    assert ben.heartbeat() is ErrorCode.none, "a retry could not succeed"
     carl.stubborn = False
     world.settle(anna, ben, carl)
     assert all_shares(anna, ben, carl) == [("orders", number) for number in range(5)]
@@ -101,7 +101,7 @@ JOIN_REFUSED: dict[str, tuple[dict[str, Any], ErrorCode]] = {
         {"protocols": (("sticky", subscription(("orders",))),)},
         ErrorCode.inconsistent_group_protocol,
     ),
-    "metadata that is none": ({"protocols": (("range", b"\0"),)}, ErrorCode.inconsistent_group_protocol),
+    "invalid metadata": ({"protocols": (("range", b"\0"),)}, ErrorCode.inconsistent_group_protocol),
     "a short session": ({"session_timeout_ms": 1}, ErrorCode.invalid_session_timeout),
     "an unknown instance": (
         {"member_id": "x", "group_instance_id": "nobody"},

@@ -32,8 +32,8 @@ NONE, STALE, UNKNOWN = ErrorCode.none, ErrorCode.stale_member_epoch, ErrorCode.u
 
 def test_old_epoch_may_commit_only_partitions_owned_since_then(anna: Consumer) -> None:
     assert anna.commit(HERS) is NONE
-    assert anna.commit(HERS, epoch=2) is NONE, "it was hers then as well"
-    assert anna.commit(HERS, HIS, epoch=2) is STALE, "one of them is hers no more"
+    assert anna.commit(HERS, epoch=2) is NONE, "the member owned the partition in that epoch too"
+    assert anna.commit(HERS, HIS, epoch=2) is STALE, "the member no longer owns one of the partitions"
     assert anna.commit(HERS, epoch=1) is STALE
     assert anna.commit(HERS, epoch=-1) is STALE
     assert anna.commit(HERS, epoch=4) is STALE
@@ -58,7 +58,9 @@ def test_partition_being_revoked_may_still_be_committed(world: ConsumerWorld, an
 def test_commits_of_unknown_members(world: ConsumerWorld, anna: Consumer) -> None:
     stranger = world.consumer("carl", member_id="")
     assert stranger.commit(HERS, epoch=-1) is UNKNOWN
-    assert stranger.commit(HERS, epoch=-1, transactional=True) is NONE, "TxnOffsetCommit need not say who"
+    assert stranger.commit(HERS, epoch=-1, transactional=True) is NONE, (
+        "TxnOffsetCommit may omit the member id"
+    )
     stranger.member_id = "carl"
     assert stranger.commit(HERS, epoch=3) is UNKNOWN
     assert stranger.commit(HERS, epoch=3, transactional=True) is UNKNOWN

@@ -246,15 +246,15 @@ def change(part: Any, *path: Any, to: Any) -> None:
 
 BAD: dict[str, Any] = {
     "no state": lambda s: setattr(s, "state", None),
-    "a version of the future": lambda s: change(s.state, "version", to=99),
-    "a kind of the future": lambda s: change(s.state, "kind", to="share"),
+    "an unknown version": lambda s: change(s.state, "version", to=99),
+    "an unknown kind": lambda s: change(s.state, "kind", to="share"),
     "a member too few": lambda s: s.members.pop("anna"),
     "an assignment too few": lambda s: s.assignments.pop("anna"),
     "a member for another": lambda s: s.members.update(carl=s.members.pop("anna")),
     "a count that is wrong": lambda s: change(s.state, "members", to=3),
     "no topics": lambda s: s.members["anna"].pop("topics"),
-    "a state that is none": lambda s: change(s.assignments, "anna", "state", to="lost"),
-    "a topic id that is none": lambda s: change(s.assignments, "anna", "target", to=[[b"short", [0]]]),
+    "an invalid state": lambda s: change(s.assignments, "anna", "state", to="lost"),
+    "an invalid topic id": lambda s: change(s.assignments, "anna", "target", to=[[b"short", [0]]]),
     "epochs too few": lambda s: change(s.assignments, "anna", "assigned", 0, 2, to=[]),
     "a partition of two owners": lambda s: change(
         s.assignments, "anna", "assigned", to=s.assignments["ben"]["assigned"]

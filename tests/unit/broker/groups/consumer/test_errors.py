@@ -33,10 +33,13 @@ CASES: Mapping[str, Case] = {
         lambda m: m.join(owned={m.world.topics.get("orders").id: frozenset({0})}),
         ErrorCode.invalid_request,
     ),
-    "joining without a word of partitions": (lambda m: m.join(owned=None), ErrorCode.invalid_request),
+    "joining with null partitions": (lambda m: m.join(owned=None), ErrorCode.invalid_request),
     "joining without topics": (lambda m: m.join(topics=None), ErrorCode.invalid_request),
-    "away without an instance id": (lambda m: m.request(member_epoch=-2), ErrorCode.invalid_request),
-    "an epoch that is none": (lambda m: m.request(member_epoch=-3), ErrorCode.invalid_request),
+    "a temporary leave without an instance id": (
+        lambda m: m.request(member_epoch=-2),
+        ErrorCode.invalid_request,
+    ),
+    "an invalid epoch": (lambda m: m.request(member_epoch=-3), ErrorCode.invalid_request),
     "an unknown assignor": (lambda m: m.join(assignor="sticky"), ErrorCode.unsupported_assignor),
     "an unknown assignor later": (
         lambda m: m.request(member_epoch=5, assignor="sticky"),
@@ -55,13 +58,13 @@ CASES: Mapping[str, Case] = {
         lambda m: m.join(pattern="a" * 5_000),
         ErrorCode.invalid_regular_expression,
     ),
-    "a member that is not": (lambda m: m.request(member_epoch=1), ErrorCode.unknown_member_id),
-    "leaving without being there": (lambda m: m.request(member_epoch=-1), ErrorCode.unknown_member_id),
-    "an instance id that is not": (
+    "a member that does not exist": (lambda m: m.request(member_epoch=1), ErrorCode.unknown_member_id),
+    "leaving without being a member": (lambda m: m.request(member_epoch=-1), ErrorCode.unknown_member_id),
+    "an instance id that does not exist": (
         lambda m: m.request(member_epoch=1, instance_id="nobody"),
         ErrorCode.unknown_member_id,
     ),
-    "leaving by an instance id that is not": (
+    "leaving with an unknown instance id": (
         lambda m: m.request(member_epoch=-2, instance_id="nobody"),
         ErrorCode.unknown_member_id,
     ),
@@ -81,11 +84,11 @@ CASES: Mapping[str, Case] = {
         lambda m: m.request(member_id="anna", member_epoch=1),
         ErrorCode.fenced_member_epoch,
     ),
-    "a group that is not": (
+    "a group that does not exist": (
         lambda m: m.request(member_epoch=1, group_id="none"),
         ErrorCode.group_id_not_found,
     ),
-    "leaving a group that is not": (
+    "leaving a group that does not exist": (
         lambda m: m.request(member_epoch=-1, group_id="none"),
         ErrorCode.group_id_not_found,
     ),
@@ -163,7 +166,7 @@ def test_too_many_patterns(monkeypatch: pytest.MonkeyPatch) -> None:
     assert anna.join().answer.error is ErrorCode.none
     carl.pattern = "b.*"
     assert carl.join().answer.error is ErrorCode.group_max_size_reached
-    assert ben.join().answer.error is ErrorCode.none, "the same pattern is one"
+    assert ben.join().answer.error is ErrorCode.none, "identical patterns count once"
 
 
 def test_group_accounting_is_consistent_after_errors() -> None:

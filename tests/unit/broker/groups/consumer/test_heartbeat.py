@@ -33,8 +33,8 @@ def test_a_partition_moves_only_when_its_owner_has_given_it_up() -> None:
     anna.join()
     anna.stubborn = True
     assert ben.join().answer.member_epoch == 3
-    assert ben.has == {}, "all is still Anna's"
-    assert anna.beat().answer.member_epoch == 2, "she stays in her epoch until she has given up"
+    assert ben.has == {}, "Anna still owns all partitions"
+    assert anna.beat().answer.member_epoch == 2, "Anna keeps her epoch until she has revoked the partitions"
     assert world.by_name({t: frozenset(n) for t, n in anna.target.items()}) == {"orders": {0, 1}}
     ben.beat()
     assert ben.has == {}
@@ -56,7 +56,7 @@ def test_many_members_share_evenly_and_few_partitions_move() -> None:
         world.settle(*members[:count])
         assert {len(one.has["orders"]) for one in members[:count]} == {12 // count}
         for one in members[: count - 1]:
-            assert one.has["orders"] < before[one.name], "nobody who was there is given another's"
+            assert one.has["orders"] < before[one.name], "an existing member gains no partitions"
     assert sorted(owner for (owner,) in world.owners().values()) == ["anna"] * 4 + ["ben"] * 4 + ["carl"] * 4
 
 
@@ -205,7 +205,9 @@ def test_a_subscription_that_changes() -> None:
     answer = anna.subscribe("bills").answer
     assert world.by_name(answer.assignment) == {"bills": {0, 1}}
     assert set(anna.has) == {"orders", "bills"}
-    assert {owner for (owner,) in world.owners().values()} == {"anna"}, "it has not said that it gave up"
+    assert {owner for (owner,) in world.owners().values()} == {"anna"}, (
+        "the member has not confirmed the revocation"
+    )
     anna.give_up()
     anna.beat()
     assert world.owners().keys() == {("bills", 0), ("bills", 1)}

@@ -137,7 +137,7 @@ def test_empty_classic_group_is_replaced() -> None:
 
 REFUSED: dict[str, Any] = {
     "another protocol type": {"protocol_type": "connect"},
-    "metadata that is none": {"protocols": (("range", b"?"),)},
+    "invalid metadata": {"protocols": (("range", b"?"),)},
 }
 
 
@@ -306,7 +306,9 @@ def test_the_downgrade_is_durable_before_it_is_answered() -> None:
     assert leaving.answer.error is ErrorCode.none
     world.restart()
     assert world.coordinator.describe(GROUP).group_type == "classic"
-    assert anna.heartbeat() is ErrorCode.rebalance_in_progress, "what the leaver had is still nobody's"
+    assert anna.heartbeat() is ErrorCode.rebalance_in_progress, (
+        "the partitions of the member that left are still unassigned"
+    )
     world.settle(anna, ben)
     assert all_shares(anna, ben) == EVERYTHING
     world.restart()
@@ -420,7 +422,7 @@ def test_static_downgrade_rebalances_while_others_still_revoke() -> None:
     assert new.has == {}
     old = world.classic("old", instance="s")
     joining = old.join_once()
-    assert joining.held, "what it should have is still Anna's"
+    assert joining.held, "Anna still owns the target partitions"
     assert world.coordinator.describe(GROUP).group_type == "classic"
     anna.must_join = True
     old.must_join = False

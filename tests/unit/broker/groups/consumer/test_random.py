@@ -269,7 +269,7 @@ def check_group(group: ConsumerGroup) -> None:
                     assert epoch <= max(member.epoch, group.epoch)
                     owners[topic_id][number] = member.member_id
         timers = group.timers[member.member_id]
-        assert timers.session.due_ms is not None, "a member that would live for ever"
+        assert timers.session.due_ms is not None, "a member has no deadline"
         revoking = member.state is MemberState.REVOKING
         assert bool(member.revoking) == revoking
         if not member.speaks_classic:
@@ -311,7 +311,7 @@ def check_use(chaos: Chaos) -> None:
             assert used.setdefault(at, member_id) == member_id, f"{at} is used twice"
             if chaos.world.topics.get_by_id(at[0]) is not None:
                 assert member.assignment_epoch_of(*at) is not None, (
-                    "nothing is used that the group could give to others"
+                    "no member uses a partition that the group considers free"
                 )
 
 

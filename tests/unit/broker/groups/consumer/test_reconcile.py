@@ -125,7 +125,7 @@ def test_a_target_that_changes_while_it_revokes() -> None:
     taken = numbers(a={0, 1, 2})  # held by the member itself
     back = step(member, numbers(a={0, 1, 2}), epoch=7, owned=numbers(a={1, 2}), taken=taken)
     assert shape(back) == (STABLE, 7, numbers(a={0, 1, 2}), {}), (
-        "what it gave up was its own: it may have it back"
+        "a member may regain a partition that it revoked"
     )
     more = step(member, numbers(a={1}), epoch=7, owned=numbers(a={1, 2}), taken=taken)
     assert shape(more) == (REVOKING, 5, numbers(a={1}), numbers(a={2}))
@@ -214,8 +214,10 @@ def test_step_invariants_hold_in_every_state(
     for topic in BOTH:
         for number in range(4):
             if had(topic, number) and after.assignment_epoch_of(topic, number) is None:
-                assert owned is not None, "nothing is free that the member has not let go of"
-                assert number not in owned.get(topic, ()), "nor what it says it holds"
+                assert owned is not None, "no partition is free before the member has revoked it"
+                assert number not in owned.get(topic, ()), (
+                    "no partition that the member reports as owned is free"
+                )
     if after.epoch > member.epoch:
         assert after.revoking == {}
         assert {

@@ -80,7 +80,7 @@ def test_hash_covers_topic_ids_partition_counts_and_names(topics: Topics) -> Non
     before = topics_hash(topics, names)
     assert topics_hash(topics, sorted(names)) == before
     assert topics_hash(topics, names | {"orders.eu"}) != before
-    assert topics_hash(topics, names | {"no.more"}) == before, "what is not there does not count"
+    assert topics_hash(topics, names | {"no.more"}) == before, "missing topics are ignored"
     topics.grow("orders", 3)
     grown = topics_hash(topics, names)
     assert grown != before

@@ -45,7 +45,7 @@ def test_promises_of_all_groups_are_found_again():
     assert found.groups == {2: 20, 16: 160, 18: 1}
     assert found.state(2) == found.state(18) == HardState(0, None)
     assert found.state(16) == HardState(7, 2)
-    assert disk.content(PATH)[2 * SLOT_BYTES :], "the place of a group that is gone is used again"
+    assert disk.content(PATH)[2 * SLOT_BYTES :], "the slot of a removed group is reused"
     assert len(disk.content(PATH)) <= 3 * SLOT_BYTES
 
 

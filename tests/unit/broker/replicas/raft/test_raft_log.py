@@ -54,7 +54,7 @@ def test_entries_come_back_in_parts_and_within_the_bytes_asked_for():
         rig.log.write(None, [entry_])
     assert len(rig.disk.list("log")) > 2
     assert rig.all() == wanted
-    assert len(rig.log.entries(1, 100, 1)) == 1, "one, however little was asked for"
+    assert len(rig.log.entries(1, 100, 1)) == 1, "at least one entry is returned"
     assert 2 <= len(rig.log.entries(1, 100, 500)) <= 5
     assert rig.log.entries(3, 4, 1 << 20) == wanted[2:4]
     assert [rig.log.term_at(index) for index in (0, 1, 30, 100, 101)] == [0, 1, 2, 4, None]
@@ -101,7 +101,7 @@ def test_what_a_checkpoint_covers_is_dropped_by_whole_files():
     for index in range(2, 101):
         rig.log.write(None, [entry(2, index)])
     rig.log.trim(60, keep_bytes=1 << 20)
-    assert rig.log.first_index == 1, "so much is kept for nodes that come back"
+    assert rig.log.first_index == 1, "these entries are retained for lagging nodes"
     rig.log.trim(60, keep_bytes=0)
     first = rig.log.first_index
     assert 30 < first <= 61
@@ -139,7 +139,7 @@ def test_changes_of_members_are_known_after_a_start():
         assert rig.log.members_after(1) == [(3, members[1])]
         rig.power_cut(1)
     rig.log.write(3, [entry(2, 3)])
-    assert rig.log.members_after(0) == [(1, members[0])], "what is cut off is forgotten"
+    assert rig.log.members_after(0) == [(1, members[0])], "truncated entries are forgotten"
     rig.log.restart_at(9, 2)
     assert rig.log.members_after(0) == []
 

@@ -117,7 +117,7 @@ def test_the_last_value_of_each_key_stays_at_its_offset(ending: str) -> None:
     expected = {2: (b"c", b"1"), 4: (b"b", b"2"), 5: (b"a", b"3"), 6: (b"c", b"not sealed yet")}
     assert before.keys() == set(range(7))
     assert len(files_on_disk(world)) == 3
-    assert generations(world) == [1, 0, 0], "nothing was to be taken from the second"
+    assert generations(world) == [1, 0, 0], "the second segment had nothing to remove"
     if ending != "nothing":
         getattr(world, ending)()
     assert read(world.client()) == expected

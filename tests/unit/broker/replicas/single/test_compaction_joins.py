@@ -130,7 +130,7 @@ def test_small_neighbours_become_one() -> None:
     for ending in ("kill", "cut_power", "restart"):
         getattr(world, ending)()
         assert_whole(world, from_offsets=True)
-        assert world.node.store.count(keys.TXNS) == 0, "nothing settled is taken for unknown"
+        assert world.node.store.count(keys.TXNS) == 0, "no resolved transaction is treated as unknown"
     # More come, and are joined among themselves; the producer goes on where it was.
     producer = Producer(world.client(), "p")
     producer.init()

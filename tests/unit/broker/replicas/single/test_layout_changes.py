@@ -104,7 +104,7 @@ def test_split_and_merge_and_read_through_all_generations() -> None:
     world.scheduler.advance(1_000)
     topic = world.node.topics.get("t")
     assert topic is not None
-    assert topic.retired == [], "the old ranges have come to their end"
+    assert topic.retired == [], "the parent ranges have ended"
     layout = world.node.store.get(keys.layout("t"))
     assert layout is not None
     states = [segment["state"] for segment in layout.value["segments"]]
@@ -262,8 +262,8 @@ def test_a_power_cut_at_every_turn_leaves_the_old_layout_or_the_new(
     sent = [value for _, value in numbers]
     for values in contents(world):
         assert values[0] == b"committed"
-        assert values[1:] == sent[: len(values) - 1], "in order, none doubled, none left out"
-        assert set(acknowledged) <= set(values), "none that was acknowledged is lost"
+        assert values[1:] == sent[: len(values) - 1], "in order, without duplicates or gaps"
+        assert set(acknowledged) <= set(values), "no acknowledged record is lost"
     before = contents(world)
     assert producer_goes_on(world, producer)
     assert contents(world) == [[*values, b"next"] for values in before]

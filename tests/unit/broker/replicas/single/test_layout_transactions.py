@@ -137,7 +137,7 @@ class Story:
         self.ended.add(producer)
 
     def restarted(self) -> None:
-        """Clients connect anew, and nobody answers what the old process was asked."""
+        """Reconnect the clients. Requests to the old process get no response."""
         self._answers = None
         for producer in (self.first, self.second):
             producer.client = self.world.client()
@@ -154,7 +154,7 @@ class Story:
             wanted = self.expected(partition, committed)
             values, end = read_all(client, "t", partition)
             assert values == wanted
-            assert end == len(self.log[partition]), "nobody is held back, and no offset is without a record"
+            assert end == len(self.log[partition]), "no consumer is blocked, and every offset has a record"
             everything = [value for value, _ in self.log[partition]]
             assert read_all(client, "t", partition, committed=False)[0] == everything
             plain = 0
@@ -249,7 +249,7 @@ def tell_of_a_power_cut(cut_at: int, keep: str, *, v2: bool, first_commits: bool
 
 
 def check_after_a_power_cut(story: Story) -> None:
-    """Transactional writes that nobody ended may be gone, from any offset on; the rest is as it was told."""
+    """Writes of open transactions may be lost from any offset on. All other records are as acknowledged."""
     world = story.world
     may_commit = {one for one in (story.ending,) if one is not None and story.outcome[one]}
     must_commit = {one for one in story.ended if story.outcome[one]}
@@ -258,7 +258,7 @@ def check_after_a_power_cut(story: Story) -> None:
         if story.pending is not None and story.pending[0] == partition:
             sent.append((story.pending[1], story.pending[2]))
         found = read_all(world.client(), "t", partition, committed=False)[0]
-        assert found == [value for value, _ in sent[: len(found)]], "in order, none doubled, none left out"
+        assert found == [value for value, _ in sent[: len(found)]], "in order, without duplicates or gaps"
         kept = [owner for _, owner in story.log[partition][len(found) :]]
         assert None not in kept, "a plain record was acknowledged"
         assert not must_commit & set(kept), "a committed record was acknowledged"

@@ -129,7 +129,7 @@ def test_an_open_transaction_holds_its_segment_until_its_timeout() -> None:
     world.scheduler.advance(310_000)
     assert list_offset(world.client(), "t", at=-2) == 1
     assert read_all(world.client(), "t") == ([], 1)
-    assert world.node.store.count(keys.ABORTED) == 0, "known outcomes go with their segment"
+    assert world.node.store.count(keys.ABORTED) == 0, "outcomes are deleted with their segment"
 
 
 def test_outcomes_go_with_their_segment() -> None:
