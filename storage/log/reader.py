@@ -103,7 +103,7 @@ def read(
     skip: Skip | None,
     skip_scan_bytes: int,
 ) -> ReadResult:
-    """See `RangeLog.read`."""
+    """Read batches of one partition. `RangeReader.read` describes the arguments."""
     # Data at or above the high watermark may still be queued in memory and could be lost in a crash.
     assert limit_offset <= log.high_watermark, "a read may not pass the high watermark"
     if not log.log_start_offset <= offset <= log.end_offset:
