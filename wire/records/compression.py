@@ -11,6 +11,7 @@ import struct
 from typing import Any, Final
 
 import cramjam
+import lz4.frame
 
 from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import (
@@ -32,11 +33,7 @@ CODECS: Final = {
 DEFAULT_LEVELS: Final = {COMPRESSION_GZIP: -1, COMPRESSION_LZ4: 9, COMPRESSION_ZSTD: 3}
 """Kafka's defaults. For lz4, Kafka's default selects the fast compressor and every other level the slow one."""
 
-_STREAMS: Final[dict[int, Any]] = {
-    COMPRESSION_GZIP: cramjam.gzip,
-    COMPRESSION_LZ4: cramjam.lz4,
-    COMPRESSION_ZSTD: cramjam.zstd,
-}
+_STREAMS: Final[dict[int, Any]] = {COMPRESSION_GZIP: cramjam.gzip, COMPRESSION_ZSTD: cramjam.zstd}
 _OUTPUT_FULL: Final = "failed to write whole buffer"  # cramjam has no exception type for this
 _SCRATCH_BYTES: Final = 1 << 20
 _scratch_buffers: Final[list[memoryview]] = []
@@ -52,7 +49,6 @@ _XERIAL_BLOCK_SIZE: Final = 32 << 10
 _XERIAL_LENGTH: Final = struct.Struct(">i")
 
 _LZ4_MAGIC: Final = b"\x04\x22\x4d\x18"
-_LZ4_BLOCK_SIZE: Final = 64 << 10
 _LZ4_LENGTH: Final = struct.Struct("<I")
 _LZ4_INDEPENDENT, _LZ4_BLOCK_CHECKSUM, _LZ4_CONTENT_SIZE, _LZ4_CONTENT_CHECKSUM = 0x20, 0x10, 0x08, 0x04
 
@@ -78,6 +74,8 @@ def decompress_view(compression: int, data: bytes | memoryview, max_bytes: int) 
     """
     if compression == COMPRESSION_NONE:
         return data
+    if compression == COMPRESSION_LZ4:
+        return _decompress_lz4(memoryview(data), max_bytes)
     if len(data) <= _SCRATCH_BYTES or max_bytes <= _SCRATCH_BYTES:
         try:
             scratch = _scratch_buffers.pop()
@@ -90,9 +88,40 @@ def decompress_view(compression: int, data: bytes | memoryview, max_bytes: int) 
                 raise
         finally:
             _scratch_buffers.append(scratch)
-    # The kernel provides only the pages that are written to.
-    output = memoryview(mmap.mmap(-1, max_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS))
+    output = _large_buffer(max_bytes)
     return output[: _decompress_into(compression, data, output)]
+
+
+def _large_buffer(size_bytes: int) -> memoryview:
+    # The kernel provides only the pages that are written to.
+    return memoryview(mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS))
+
+
+def _decompress_lz4(data: memoryview, max_bytes: int) -> bytes | memoryview:
+    """cramjam is not used here, because its two extra copies take longer than lz4 itself."""
+    context = lz4.frame.create_decompression_context()
+    output: memoryview | None = None
+    written = 0
+    while True:
+        try:
+            piece, consumed, is_complete = lz4.frame.decompress_chunk(context, data, _SCRATCH_BYTES)
+        except RuntimeError as error:
+            raise _corrupt(f"records do not decompress: {error}") from None
+        if written + len(piece) > max_bytes:
+            raise OutputLimitError(max_bytes)
+        if is_complete and consumed != len(data):
+            raise _corrupt("the lz4 frame does not end where the batch ends")
+        if not (is_complete or piece or consumed):
+            raise _corrupt("the lz4 frame is cut off")
+        if output is None:
+            if is_complete:
+                return bytes(piece)
+            output = _large_buffer(max(1, max_bytes))
+        output[written : written + len(piece)] = piece
+        written += len(piece)
+        if is_complete:
+            return output[:written]
+        data = data[consumed:]
 
 
 def _decompress_into(compression: int, data: bytes | memoryview, output: memoryview) -> int:
@@ -187,18 +216,10 @@ def compress(compression: int, data: bytes | memoryview, level: int | None = Non
     if compression == COMPRESSION_SNAPPY:
         return _compress_snappy(memoryview(data))
     if compression == COMPRESSION_LZ4:
-        return _compress_lz4(memoryview(data), level)
+        return bytes(lz4.frame.compress(data, level or 0, block_linked=False, store_size=False))
     if compression == COMPRESSION_ZSTD:
         return bytes(cramjam.zstd.compress(data, level=level))
     raise ValueError(f"unknown compression type {compression}")
-
-
-def _compress_lz4(data: memoryview, level: int | None) -> bytes:
-    # Only the streaming compressor can write independent blocks. It holds the GIL, so it gets one block at a time.
-    lz4 = cramjam.lz4.Compressor(level=level or 0, block_linked=False)
-    for start in range(0, len(data), _LZ4_BLOCK_SIZE):
-        lz4.compress(bytes(data[start : start + _LZ4_BLOCK_SIZE]))
-    return bytes(lz4.finish())
 
 
 def _compress_snappy(data: memoryview) -> bytes:

@@ -239,6 +239,25 @@ class RecordWalker:
     def _read_varint(self, bits: cython.int) -> cython.int:
         """Read a zigzag varint of at most `bits` bits into `_value`."""
         position: cython.Py_ssize_t = self._position
+        # Nearly all numbers have one or two bytes. Reading them here keeps this function small enough to be inlined.
+        if position >= self._limit:
+            return self._read_any_varint(bits)
+        encoded: cython.longlong = self._data[position]
+        if encoded < 0x80:
+            self._position = position + 1
+        elif position + 1 < self._limit and self._data[position + 1] < 0x80:
+            encoded = encoded & 0x7F | self._data[position + 1] << 7
+            self._position = position + 2
+        else:
+            return self._read_any_varint(bits)
+        self._value = (encoded >> 1) ^ -(encoded & 1)
+        return 0
+
+    @cython.cfunc
+    @cython.nogil
+    @cython.exceptval(-1, check=False)
+    def _read_any_varint(self, bits: cython.int) -> cython.int:
+        position: cython.Py_ssize_t = self._position
         encoded: cython.ulonglong = 0
         shift: cython.int = 0
         byte: cython.ulonglong = 0x80
