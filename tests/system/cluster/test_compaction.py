@@ -12,7 +12,7 @@ from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from broker.cli.main import main
-from storage.segment.format import HEADER_BLOCK_BYTES, CorruptLog, decode_header_block
+from storage.segment.format import HEADER_BLOCK_BYTES, CorruptLog, decode_header_block, segment_name
 from tests.system.cluster.harness.brokers import Brokers
 from tests.system.cluster.test_retention import PATIENCE_S, wait_until
 from tests.system.cluster.test_split_merge import asked
@@ -170,14 +170,21 @@ def rewritten_before(brokers, node, *, or_looked_at=False):
     return found
 
 
-def joined(brokers, node):
-    """Count the files that were merged from several segments."""
-    count = 0
-    for path in brokers.range_files(node):
-        # On a running node a file may vanish or have an incomplete header block. `are_well` checks for damage.
-        with contextlib.suppress(FileNotFoundError, CorruptLog), path.open("rb") as file:
-            count += len(decode_header_block(file.read(HEADER_BLOCK_BYTES), path.name).ids) > 1
-    return count
+def is_joined(path):
+    """Return whether the file was merged from several segments."""
+    # On a running node a file may vanish or have an incomplete header block. `are_well` checks for damage.
+    with contextlib.suppress(FileNotFoundError, CorruptLog), path.open("rb") as file:
+        return len(decode_header_block(file.read(HEADER_BLOCK_BYTES), path.name).ids) > 1
+    return False
+
+
+def has_finished_a_join(brokers, node, group):
+    """The output of a running job does not count, because a split or a kill discards it."""
+    (listing,) = (path for path in brokers.range_files(node, "compacted") if int(path.parent.name) == group)
+    names = msgpack.unpackb(listing.read_bytes()[4:])
+    return any(
+        is_joined(listing.with_name(segment_name(number, generation))) for number, generation, *_ in names
+    )
 
 
 def through_reshapes(folder):
@@ -198,7 +205,10 @@ def through_reshapes(folder):
         assert read(brokers)[1] == expected(table)
         (merged,) = rewritten_before(brokers, 0)
         # A split or a kill cancels a running join, and later there may be too few small segments for another.
-        wait_until(lambda: all(joined(brokers, node) for node in brokers.nodes), "no segments were joined")
+        wait_until(
+            lambda: all(has_finished_a_join(brokers, node, merged) for node in brokers.nodes),
+            "no segments were joined",
+        )
 
         assert len(asked(brokers, lambda client: client.split("table", (1,))).ranges) == 2
         away = (brokers.leader() + 1) % 3
@@ -225,7 +235,10 @@ def through_reshapes(folder):
         assert len(asked(brokers, lambda client: client.merge("table", 0, 1)).ranges) == 1
         assert read(brokers)[1] == expected(table)
         wait_until(lambda: read(brokers)[0] < 8 * KEYS, "too much is left")
-        wait_until(lambda: all(joined(brokers, node) for node in brokers.nodes), "a joined segment is gone")
+        wait_until(
+            lambda: all(any(map(is_joined, brokers.range_files(node))) for node in brokers.nodes),
+            "a joined segment is gone",
+        )
         for node in brokers.nodes:
             brokers.kill(node)
         for node in brokers.nodes:
