@@ -70,7 +70,7 @@ def _peer_tls(config: BrokerConfig, monotonic_ms: Callable[[], int]) -> PeerTls 
     if not files.ca_file:
         raise ConfigError("security.peer_tls needs ca_file")
     try:
-        server = TlsContext(files, monotonic_ms, client_auth="required").for_server()
+        server = TlsContext(files, monotonic_ms, client_auth="required").current
         return PeerTls(server, TlsContext(files, monotonic_ms, client_auth=None).current)
     except ValueError as error:
         raise ConfigError(f"security.peer_tls: {error}") from error

@@ -10,6 +10,7 @@ from typing import TypeVar
 import click
 
 from broker.cli.client import PrivateClient
+from broker.cli.diagnosis import connection_hint
 from broker.config.broker_config import ConfigError, parse_address
 from wire.client import PLAINTEXT, AuthenticationError, ClientSecurity, read_properties
 from wire.errors import KafkaError
@@ -114,7 +115,6 @@ def ask(
         except (OSError, ValueError) as error:
             closed = isinstance(error, ConnectionError) and not isinstance(error, ConnectionRefusedError)
             if not closed or time.monotonic() >= until:
-                needs_login = closed and not client_security().uses_sasl
-                hint = "; if the listener requires TLS or SASL, pass --command-config" if needs_login else ""
+                hint = connection_hint(split_servers(server), client_security()) if closed else ""
                 raise click.ClickException(f"{server}: {error}{hint}") from error
         time.sleep(PAUSE_S)

@@ -8,7 +8,7 @@ import socket
 from collections.abc import Awaitable, Callable
 from functools import partial
 from importlib import resources
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from aiohttp import web
@@ -25,6 +25,7 @@ from broker.http.transport import THIS_NODE, BrokerTransport
 from broker.security.audit import AuditBudgetExceeded, loggable
 from broker.security.caller import Caller
 from broker.security.visibility import Visibility
+from raftish.net.strangers import TlsServer
 from wire.errors import ErrorCode, KafkaError
 
 log = logging.getLogger("sealog")
@@ -212,13 +213,20 @@ async def serve(listening: socket.socket, context: HttpContext) -> Callable[[], 
             oldest.force_close()
         return http()
 
-    tls: dict[str, Any] = {}
-    if context.security.tls is not None:
-        tls = {"ssl": context.security.tls.for_server(), "ssl_handshake_timeout": TLS_HANDSHAKE_S}
-    server = await asyncio.get_running_loop().create_server(accept, sock=listening, **tls)
+    tls = context.security.tls
+    server: asyncio.Server | TlsServer
+    if tls is None:
+        server = await asyncio.get_running_loop().create_server(accept, sock=listening)
+    else:
+        server = TlsServer(
+            listening, accept, tls.current, max_handshakes=MAX_CONNECTIONS, handshake_s=TLS_HANDSHAKE_S
+        )
 
     async def stop() -> None:
-        server.close()
+        if isinstance(server, TlsServer):
+            await server.close()
+        else:
+            server.close()
         application.close()
         await runner.cleanup()
 

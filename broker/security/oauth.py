@@ -9,13 +9,14 @@ import time
 from http.client import HTTPException
 from typing import Final
 from urllib.parse import urlsplit
-from urllib.request import HTTPRedirectHandler, HTTPSHandler, build_opener
+from urllib.request import HTTPSHandler, build_opener
 
 import jwt
 
 from broker.config.listeners import is_loopback
 from broker.config.security_config import OAuthConfig
 from broker.security.mechanisms import Identity, LoginFailed, LoginUnavailable
+from wire.client.oauth import NoRedirects
 
 log = logging.getLogger("sealog")
 
@@ -27,13 +28,6 @@ MIN_FETCH_INTERVAL_S: Final = 10
 """Anybody can send a token with an unknown key id, which must not turn into a flood of requests to the provider."""
 FETCH_TIMEOUT_S: Final = 5
 MAX_KEY_SET_BYTES: Final = 1 << 20
-
-
-class _NoRedirects(HTTPRedirectHandler):
-    """A redirect could lead from HTTPS to plain HTTP."""
-
-    def redirect_request(self, *_: object, **__: object) -> None:
-        return None
 
 
 class TokenVerifier:
@@ -55,7 +49,7 @@ class TokenVerifier:
             context = ssl.create_default_context(cafile=config.ca_file or None)
         except OSError as error:
             raise ValueError(f"cannot load {config.ca_file}: {error}") from error
-        self._opener = build_opener(HTTPSHandler(context=context), _NoRedirects)
+        self._opener = build_opener(HTTPSHandler(context=context), NoRedirects)
         self._config = config
         self._keys: list[jwt.PyJWK] = []
         self._fetched_at = -math.inf
@@ -113,6 +107,14 @@ class TokenVerifier:
             with self._opener.open(self._config.jwks_url, timeout=FETCH_TIMEOUT_S) as response:
                 keys = jwt.PyJWKSet.from_json(response.read(MAX_KEY_SET_BYTES).decode()).keys
             self._keys = [key for key in keys if key.key_type != "oct" and key.public_key_use != "enc"]
-        except (OSError, HTTPException, ValueError, AttributeError, jwt.PyJWTError) as error:
+        except (
+            OSError,
+            HTTPException,
+            ValueError,
+            AttributeError,
+            TypeError,
+            KeyError,
+            jwt.PyJWTError,
+        ) as error:
             log.error("cannot fetch the OAuth key set %s: %s", self._config.jwks_url, error)
         self._fetched_at = time.monotonic()

@@ -58,16 +58,6 @@ class TlsContext:
                     log.info("reloaded the certificate %s", self._config.cert_file)
         return self._context
 
-    def for_server(self) -> ssl.SSLContext:
-        """A context for `asyncio` servers, which take one for their lifetime. Each handshake switches to `current`."""
-
-        def switch(connection: ssl.SSLObject | ssl.SSLSocket, _name: str | None, _old: object) -> None:
-            connection.context = self.current()
-
-        context = self._load()
-        context.sni_callback = switch
-        return context
-
     def _file_versions(self) -> list[tuple[int, int, int] | None]:
         config = self._config
         versions: list[tuple[int, int, int] | None] = []

@@ -12,11 +12,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 import ssl
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple, Protocol, cast
+from typing import Final, NamedTuple, Protocol, cast
 
 import asyncio_dgram
 
@@ -32,6 +33,7 @@ from raftish.net.handshake import (
     HandshakeFailed,
     Initiator,
 )
+from raftish.net.strangers import Strangers, TlsServer
 
 Address = tuple[str, int]
 """Host and port, of both TCP and UDP."""
@@ -43,11 +45,10 @@ began."""
 
 
 class PeerTls(NamedTuple):
-    """Mutual TLS between nodes."""
+    """Mutual TLS between nodes. Both are called for each new stream, so they can return a renewed certificate."""
 
-    server: ssl.SSLContext
+    server: Callable[[], ssl.SSLContext]
     client: Callable[[], ssl.SSLContext]
-    """Called for each new stream, so that it can return a renewed certificate."""
 
 
 class Receiver(Protocol):
@@ -64,8 +65,8 @@ class TransportLimits:
     max_queued_bytes: int = 64 << 20
     """The limit, per peer, of bytes that are written but not yet accepted by the kernel."""
     max_queued_datagrams: int = 256
-    max_strangers: int = 64
-    """The limit of incoming streams that have not completed the handshake."""
+    max_strangers: int = 128
+    """The limit of incoming streams in the TLS handshake, and again of those in the handshake that follows it."""
     handshake_ms: float = 5000
     first_backoff_ms: float = 50
     max_backoff_ms: float = 2000
@@ -105,7 +106,7 @@ class Transport:
         self.report = report
         self.dropped = 0
         """The number of messages and datagrams that were dropped instead of sent."""
-        self.strangers = 0
+        self.strangers = Strangers(self.limits.max_strangers)
         self.accept_tunnel: Callable[[], asyncio.Protocol | None] = lambda: None
         self._warn = warn
         self._tls = tls
@@ -122,15 +123,23 @@ class Transport:
         self._keepers: dict[int, tuple[Address, asyncio.Task[None]]] = {}
         """By peer: its address, and the task that keeps the stream to it open."""
         self._server: asyncio.Server | None = None
+        self._tls_server: TlsServer | None = None
         self._udp: asyncio_dgram.DatagramServer | None = None
 
     async def start(self, listen: Address, peers: Mapping[int, Address]) -> None:
         """Listen on `listen` and connect to `peers`. Raises OSError if the address cannot be bound."""
         loop = asyncio.get_running_loop()
-        tls: dict[str, Any] = {}
-        if self._tls is not None:
-            tls = {"ssl": self._tls.server, "ssl_handshake_timeout": self.limits.handshake_ms / 1000}
-        self._server = await loop.create_server(lambda: _Incoming(self), *listen, **tls)
+        if self._tls is None:
+            self._server = await loop.create_server(lambda: _Incoming(self), *listen)
+        else:
+            (family, *_, address), *_ = await loop.getaddrinfo(*listen, type=socket.SOCK_STREAM)
+            self._tls_server = TlsServer(
+                socket.create_server(address, family=family),
+                lambda: _Incoming(self),
+                self._tls.server,
+                max_handshakes=self.limits.max_strangers,
+                handshake_s=self.limits.handshake_ms / 1000,
+            )
         self._udp = await asyncio_dgram.bind(listen)
         self._tasks = [
             loop.create_task(self._receive_datagrams(self._udp)),
@@ -158,6 +167,9 @@ class Transport:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        if self._tls_server is not None:
+            server, self._tls_server = self._tls_server, None
+            await server.close()
         for stream in [*self._outgoing.values(), *self._incoming]:
             stream.abort()
         if self._udp is not None:
@@ -255,12 +267,9 @@ class Transport:
                     await is_up.wait()
             backoff_ms = min(2 * backoff_ms, self.limits.max_backoff_ms)
 
-    def admit(self, stream: _Incoming) -> bool:
-        if self.strangers >= self.limits.max_strangers:
-            return False
-        self.strangers += 1
+    def admit(self, stream: _Incoming, host: str) -> None:
         self._incoming.add(stream)
-        return True
+        self.strangers.add(stream, host, stream.abort)
 
     def authenticated(self, peer: int, session_key: bytes) -> None:
         """A peer has opened its stream of messages. Its datagrams are signed with this key from now on."""
@@ -400,16 +409,13 @@ class _Incoming(_Stream):
         self._handshake: Acceptor | None = Acceptor(owner.secret, owner.node, owner.random_bytes(NONCE_BYTES))
         self._challenged = False
         self._peer = -1
-        self._admitted = False
         self._frames = Frames(owner.limits.max_frame_bytes)
         self._deadline: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self._admitted = self.owner.admit(self)
-        if not self._admitted:
-            self.abort()
-            return
+        name = transport.get_extra_info("peername")
+        self.owner.admit(self, name[0] if name else "")
         loop = asyncio.get_running_loop()
         self._deadline = loop.call_later(self.owner.limits.handshake_ms / 1000, self.abort)
 
@@ -469,9 +475,8 @@ class _Incoming(_Stream):
         if self._deadline is not None:
             self._deadline.cancel()
             self._deadline = None
-            self.owner.strangers -= 1
+            self.owner.strangers.discard(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if self._admitted:
-            self._no_stranger_any_more()
-            self.owner.forget(self)
+        self._no_stranger_any_more()
+        self.owner.forget(self)

@@ -4,16 +4,11 @@ from __future__ import annotations
 
 import base64
 import hmac
-import json
 import secrets
 from collections.abc import Callable
-from typing import Final
 
 from wire.client.settings import AuthenticationError, ClientSecurity
 from wire.scram import MAX_ITERATIONS, MIN_ITERATIONS, ScramMechanism, escape_name
-
-TOKEN_TIMEOUT_S: Final = 30
-MAX_TOKEN_BYTES: Final = 1 << 20
 
 Exchange = Callable[[bytes], bytes]
 """Sends one SASL message to the broker and returns the reply."""
@@ -31,7 +26,14 @@ def authenticate(security: ClientSecurity, exchange: Exchange) -> None:
         _scram(scram, security.username, security.password, exchange)
     elif security.mechanism == "PLAIN":
         exchange(f"\0{security.username}\0{security.password}".encode())
-    elif exchange(f"n,,\x01auth=Bearer {_token(security)}\x01\x01".encode()):
+    else:
+        _bearer(security, exchange)
+
+
+def _bearer(security: ClientSecurity, exchange: Exchange) -> None:
+    from wire.client.oauth import fetch_token  # Slow to import, and few clients use OAuth.
+
+    if exchange(f"n,,\x01auth=Bearer {fetch_token(security)}\x01\x01".encode()):
         # A reply that is not empty describes an error, and RFC 7628 requires an acknowledgement.
         exchange(b"\x01")
         raise AuthenticationError("the broker refused the token")
@@ -55,32 +57,3 @@ def _scram(mechanism: ScramMechanism, username: str, password: str, exchange: Ex
     signature = mechanism.server_signature(mechanism.server_key(salted), auth_message)
     if not hmac.compare_digest(reply, b"v=" + base64.b64encode(signature)):
         raise AuthenticationError("the broker did not prove that it knows the user's SCRAM credential")
-
-
-def _token(security: ClientSecurity) -> str:
-    """Read the token from its file, or get one by the OAuth client credentials grant (KIP-768)."""
-    # Imported here because they slow down the start of every client, and few use OAuth.
-    from urllib.error import HTTPError
-    from urllib.parse import quote_plus, urlencode
-    from urllib.request import Request, urlopen
-
-    request = Request(security.token_url)
-    if request.type != "file":
-        form = {"grant_type": "client_credentials"}
-        if security.oauth_scope:
-            form["scope"] = security.oauth_scope
-        request.data = urlencode(form).encode()
-        client = f"{quote_plus(security.oauth_client_id)}:{quote_plus(security.oauth_client_secret)}"
-        request.add_unredirected_header(
-            "Authorization", "Basic " + base64.b64encode(client.encode()).decode()
-        )
-    try:
-        with urlopen(request, timeout=TOKEN_TIMEOUT_S) as response:
-            body = response.read(MAX_TOKEN_BYTES)
-        return str(body.decode().strip() if request.type == "file" else json.loads(body)["access_token"])
-    except HTTPError as error:
-        if error.code >= 500:
-            raise
-        raise AuthenticationError(f"{security.token_url} refused to issue a token: {error}") from error
-    except (KeyError, TypeError, ValueError) as error:
-        raise AuthenticationError(f"{security.token_url} did not return an access token") from error

@@ -18,6 +18,7 @@ from rich.text import Text
 from broker.admin.client import AdminClient, Unavailable
 from broker.admin.tcp import TcpTransport
 from broker.cli.connect import client_security, server_option, split_servers
+from broker.cli.diagnosis import connection_hint
 from wire.client import AuthenticationError
 from wire.errors import KafkaError
 
@@ -57,8 +58,7 @@ def admin_command(operation: Callable[..., Awaitable[int | None]]) -> Callable[.
         except AuthenticationError as error:
             raise click.ClickException(str(error)) from error
         except Unavailable as error:
-            may_need_login = not security.uses_sasl and "Connection refused" not in str(error)
-            hint = "; if the listener requires TLS or SASL, pass --command-config" if may_need_login else ""
+            hint = connection_hint(split_servers(bootstrap_server), security)
             raise _Unreachable(f"cannot reach the cluster: {error}{hint}") from error
         click.get_current_context().exit(exit_code or 0)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import socket
 import ssl
 from base64 import b64encode
 from collections.abc import Iterator
@@ -14,6 +15,7 @@ import pytest
 from confluent_kafka import Producer
 
 from broker.http.api import ROUTES
+from broker.http.server import MAX_CONNECTIONS
 from broker.security.certificates import CertificateAuthority
 from tests.support.broker_process import free_port
 from tests.support.certificates import write_certificate
@@ -119,7 +121,9 @@ def test_acls_apply_on_whichever_node_leads_and_changes_are_audited(nodes: list[
         assert node.http("/api/v1/transactions/abort", reader, abort)[0] == 403
     assert [one["name"] for one in nodes[0].http("/api/v1/topics", reader)[1]] == ["public", "secret"]
     assert "held" in nodes[0].cli("txn", "why", "public", fails=True)
-    assert "--command-config" in sealog("topic", "list", "-b", nodes[0].bootstrap, fails=True)
+    assert "requires TLS: pass --command-config" in sealog(
+        "topic", "list", "-b", nodes[0].bootstrap, fails=True
+    )
 
     leader = nodes[0].http("/api/v1/topics/public", reader)[1]["partitions"][0]["leader"]
     node = nodes[(leader + 1) % 3]
@@ -135,17 +139,39 @@ def test_metrics_name_only_what_the_caller_may_describe(nodes: list[Node]) -> No
     nodes[0].create_topics(*names)
     nodes[0].add_user("scraper", "describe cluster", "describe topic m-seen", "describe group m-seen")
     offsets = [{"name": name, "partitions": [{"partition_index": 0}]} for name in names]
-    for name in names:
-        with nodes[0].connect() as connection:
-            connection.call(ApiKey.OFFSET_COMMIT, 8, group_id=name, topics=offsets)
+
+    def commit(group: str) -> bool:
+        with contextlib.suppress(OSError), nodes[0].connect() as connection:
+            response = connection.call(ApiKey.OFFSET_COMMIT, 8, group_id=group, topics=offsets)
+            return not any(one.partitions[0].error_code for one in response.topics)
+        return False
+
+    until(lambda: all(map(commit, names)), "the commits")
 
     def scrape(authorization: str) -> str:
         return "".join(str(node.http("/metrics", authorization)[1]) for node in nodes)
 
     until(lambda: 'group="m-unseen",topic="m-seen"' in scrape(nodes[0].as_admin), "the lag of both groups")
-    text = until(lambda: 'group="m-seen"' in (found := scrape(basic("scraper"))) and found, "the new user")
-    assert 'sealog_topic_size_bytes{topic="m-seen"}' in text
-    assert "m-unseen" not in text
+    wanted = ('group="m-seen"', 'sealog_topic_size_bytes{topic="m-seen"}')
+
+    def complete() -> str:
+        text = scrape(basic("scraper"))
+        return text if all(one in text for one in wanted) else ""
+
+    assert "m-unseen" not in until(complete, "the new user's series")
+
+
+def test_idle_connections_cannot_use_up_descriptors_before_the_tls_handshake(nodes: list[Node]) -> None:
+    host, port = nodes[0].admin_address.split(":")
+    with contextlib.ExitStack() as stack:
+        idle = [
+            stack.enter_context(socket.create_connection((host, int(port)), 60))
+            for _ in range(MAX_CONNECTIONS + 1)
+        ]
+        assert nodes[0].http("/health/live")[0] == 200
+        # The request above was accepted after all of these, so the oldest has had to make room already.
+        idle[0].setblocking(False)
+        assert idle[0].recv(1) == b""
 
 
 def test_a_changed_password_ends_a_cached_login(nodes: list[Node]) -> None:

@@ -12,6 +12,7 @@ from dataclasses import replace
 import pytest
 from confluent_kafka import Producer
 
+from broker.cli.diagnosis import NOT_READY, connection_hint
 from broker.security.certificates import CertificateAuthority
 from tests.support.broker_process import BrokerProcess, free_port
 from tests.support.certificates import write_certificate
@@ -285,3 +286,27 @@ def test_a_broker_that_is_open_to_the_network_warns_and_advertises_a_host_name(t
         with Connection("127.0.0.1", port) as connection:
             assert connection.call(ApiKey.METADATA, 12).brokers[0].host == socket.gethostname()
         assert "without authentication" in broker.log_tail()
+
+
+def test_the_command_says_which_security_setting_is_missing(broker, tmp_path):
+    tls_only = tmp_path / "tls.properties"
+    tls_only.write_text(f"security.protocol=SSL\nssl.ca.location={broker.ca_file}\n")
+    assert "requires TLS" in sealog("user", "list", "-b", broker.bootstrap, fails=True)
+    output = sealog("user", "list", "-b", broker.bootstrap, "--command-config", tls_only, fails=True)
+    assert "requires SASL (SCRAM-SHA-512" in output
+
+
+def test_a_node_without_a_controller_is_not_mistaken_for_a_secured_one(tmp_path):
+    (tmp_path / "secret").write_text("a secret of the cluster")
+    peers = ",".join(f"{number}@127.0.0.1:{free_port()}" for number in range(3))
+    node = BrokerProcess(tmp_path / "data")
+    command = [*node.command(), "--peers", peers, "--cluster-secret-file", str(tmp_path / "secret")]
+    node.command = lambda: [*command, "--node-id", "0"]
+    node.launch()
+    try:
+        wait_for(lambda: node.check_alive() or connection_hint([node.address], PLAINTEXT) == NOT_READY)
+        output = sealog("topic", "list", "-b", node.address, fails=True)
+    finally:
+        node.end()
+    assert "--command-config" not in output
+    assert "knows no controller" in output

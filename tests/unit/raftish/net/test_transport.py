@@ -19,6 +19,7 @@ from raftish.core.messages import AppendRequest, Heartbeat, TimeoutNow
 from raftish.net.codec import encode
 from raftish.net.datagram import Sender
 from raftish.net.handshake import CHALLENGE_BYTES, HELLO_BYTES, Acceptor, Initiator
+from raftish.net.strangers import Strangers
 from raftish.net.transport import PeerTls, Transport, TransportLimits
 from tests.support.broker_process import free_port
 from tests.support.certificates import write_certificate
@@ -189,12 +190,12 @@ def test_unauthenticated_connections_are_limited_and_time_out(run):
         one = Node(1, limits=TransportLimits(max_strangers=2, handshake_ms=200))
         async with nodes(one) as addresses:
             streams = [await asyncio.open_connection(*addresses[1]) for _ in range(4)]
-            await until(lambda: one.transport.strangers == 2)
+            await until(lambda: len(one.transport.strangers) == 2)
             for reader, writer in streams:
                 with contextlib.suppress(ConnectionError):
                     assert await reader.read() == b""
                 writer.close()
-            await until(lambda: one.transport.strangers == 0)
+            await until(lambda: len(one.transport.strangers) == 0)
             _, writer = await shake_hands(addresses[1], 2, 1)
             writer.write(encode(1, TimeoutNow(2, 1, 1)))
             await until(lambda: one.heard.messages)
@@ -278,7 +279,7 @@ def peer_tls(directory, name, authority, trusted, host="127.0.0.1"):
     files = write_certificate(directory, name, authority, hosts=[host], trusted=trusted)
     clock = itertools.count(step=1000).__next__
     server = TlsContext(files, clock, client_auth="required")
-    return PeerTls(server.for_server(), TlsContext(files, clock, client_auth=None).current)
+    return PeerTls(server.current, TlsContext(files, clock, client_auth=None).current)
 
 
 def test_messages_and_tunnels_work_over_mutual_tls(run, tmp_path):
@@ -336,3 +337,39 @@ def test_heartbeats_without_a_receiver_are_harmless(run):
             assert not any(task.done() for task in one.transport._tasks)
 
     run(go())
+
+
+@pytest.mark.parametrize("with_tls", [False, True])
+def test_idle_strangers_are_bounded_and_cannot_keep_a_peer_out(run, tmp_path, with_tls):
+    authority = CertificateAuthority.create()
+    # No deadline ends a connection during this test, so only the limit can.
+    limits = TransportLimits(max_strangers=3, handshake_ms=600_000)
+
+    async def go():
+        one, two = (
+            Node(
+                n,
+                limits=limits,
+                tls=peer_tls(tmp_path, f"node-{n}", authority, authority) if with_tls else None,
+            )
+            for n in (1, 2)
+        )
+        async with nodes(one) as addresses, contextlib.AsyncExitStack() as stack:
+            idle = [await asyncio.open_connection(*addresses[1]) for _ in range(8)]
+            for _, writer in idle:
+                stack.callback(writer.close)
+            await until(lambda: sum(reader.at_eof() or bool(reader.exception()) for reader, _ in idle) == 5)
+            stack.push_async_callback(two.transport.close)
+            await two.transport.start(("127.0.0.1", free_port()), addresses)
+            await until(lambda: two.transport.connected(1))
+            two.transport.send(1, [(1, TimeoutNow(2, 1, 1))])
+            await until(lambda: one.heard.messages)
+
+    run(go())
+
+
+def test_a_flood_from_one_address_displaces_only_its_own_handshakes():
+    strangers, closed = Strangers(3), []
+    for name in ("peer-1", "flood-1", "flood-2", "flood-3", "flood-4"):
+        strangers.add(name, name.partition("-")[0], lambda name=name: closed.append(name))
+    assert closed == ["flood-1", "flood-2"]
