@@ -19,6 +19,7 @@ RECOVERIES = "/recoveries"
 PRODUCER_IDS = "/producer-ids"
 SEGMENT_IDS = "/segment-ids"
 BROKER_CONFIGS = "/broker-config/"
+GROUP_CONFIGS = "/group-config/"
 
 TXIDS = "/txid/"
 TXNS = "/txn/"
@@ -28,6 +29,7 @@ LAYOUTS = "/layout/"
 RANGES = "/range/"
 GROUP_NUMBERS = "/group-numbers"
 MERGES = "/merge/"
+REASSIGNMENTS = "/reassignment/"
 LOG_STARTS = "/log-start/"
 DURABLE_ENDS = "/durable-end/"
 RESOLVED = "/resolved/"
@@ -57,6 +59,11 @@ def term_of(txn_seq: int) -> int:
 
 def broker_config(level: str) -> str:
     return BROKER_CONFIGS + level
+
+
+def group_config(group_id: str) -> str:
+    """Return the key of a consumer group's own settings, which outlive the group."""
+    return GROUP_CONFIGS + group_id
 
 
 def cluster_node(node_id: int) -> str:
@@ -120,6 +127,11 @@ def range_of(segment_id: int) -> int:
 
 def parse_range(path: str) -> int:
     return int(path[len(RANGES) :])
+
+
+def reassignment(topic: str) -> str:
+    """Return the key of a topic's pending partition reassignments."""
+    return REASSIGNMENTS + topic
 
 
 def merge(topic: str) -> str:

@@ -55,18 +55,23 @@ class ApiKey(IntEnum):
     SASL_AUTHENTICATE = 36
     CREATE_PARTITIONS = 37
     DELETE_GROUPS = 42
+    ELECT_LEADERS = 43
     INCREMENTAL_ALTER_CONFIGS = 44
+    ALTER_PARTITION_REASSIGNMENTS = 45
+    LIST_PARTITION_REASSIGNMENTS = 46
     OFFSET_DELETE = 47
     DESCRIBE_CLIENT_QUOTAS = 48
     ALTER_CLIENT_QUOTAS = 49
     DESCRIBE_USER_SCRAM_CREDENTIALS = 50
     ALTER_USER_SCRAM_CREDENTIALS = 51
+    DESCRIBE_QUORUM = 55
     DESCRIBE_CLUSTER = 60
     DESCRIBE_PRODUCERS = 61
     DESCRIBE_TRANSACTIONS = 65
     LIST_TRANSACTIONS = 66
     CONSUMER_GROUP_HEARTBEAT = 68
     CONSUMER_GROUP_DESCRIBE = 69
+    LIST_CONFIG_RESOURCES = 74
     DESCRIBE_TOPIC_PARTITIONS = 75
     SEALOG_MULTI_PRODUCER = 20_000
     """Not Kafka's: `wire.admin.multi_producer`. Its own number, far from Kafka's, which count up from 0."""
@@ -168,18 +173,23 @@ _SPECS: Final = (
     _spec(ApiKey.SASL_AUTHENTICATE, "SaslAuthenticate", 0, 2, 2),
     _spec(ApiKey.CREATE_PARTITIONS, "CreatePartitions", 0, 3, 2),
     _spec(ApiKey.DELETE_GROUPS, "DeleteGroups", 0, 2, 2),
+    _spec(ApiKey.ELECT_LEADERS, "ElectLeaders", 0, 2, 2),
     _spec(ApiKey.INCREMENTAL_ALTER_CONFIGS, "IncrementalAlterConfigs", 0, 1, 1),
+    _spec(ApiKey.ALTER_PARTITION_REASSIGNMENTS, "AlterPartitionReassignments", 0, 1, 0),
+    _spec(ApiKey.LIST_PARTITION_REASSIGNMENTS, "ListPartitionReassignments", 0, 0, 0),
     _spec(ApiKey.OFFSET_DELETE, "OffsetDelete", 0, 0, _NEVER),
     _spec(ApiKey.DESCRIBE_CLIENT_QUOTAS, "DescribeClientQuotas", 0, 1, 1),
     _spec(ApiKey.ALTER_CLIENT_QUOTAS, "AlterClientQuotas", 0, 1, 1),
     _spec(ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS, "DescribeUserScramCredentials", 0, 0, 0),
     _spec(ApiKey.ALTER_USER_SCRAM_CREDENTIALS, "AlterUserScramCredentials", 0, 0, 0),
+    _spec(ApiKey.DESCRIBE_QUORUM, "DescribeQuorum", 0, 2, 0),
     _spec(ApiKey.DESCRIBE_CLUSTER, "DescribeCluster", 0, 2, 0),
     _spec(ApiKey.DESCRIBE_PRODUCERS, "DescribeProducers", 0, 0, 0),
     _spec(ApiKey.DESCRIBE_TRANSACTIONS, "DescribeTransactions", 0, 0, 0),
     _spec(ApiKey.LIST_TRANSACTIONS, "ListTransactions", 0, 2, 0),
     _spec(ApiKey.CONSUMER_GROUP_HEARTBEAT, "ConsumerGroupHeartbeat", 0, 1, 0),
     _spec(ApiKey.CONSUMER_GROUP_DESCRIBE, "ConsumerGroupDescribe", 0, 1, 0),
+    _spec(ApiKey.LIST_CONFIG_RESOURCES, "ListConfigResources", 0, 1, 0),
     _spec(ApiKey.DESCRIBE_TOPIC_PARTITIONS, "DescribeTopicPartitions", 0, 0, 0),
     _spec(ApiKey.SEALOG_MULTI_PRODUCER, "SealogMultiProducer", 0, 0, _NEVER),
     _spec(ApiKey.SEALOG_LAYOUT, "SealogLayout", 0, 0, _NEVER),

@@ -476,6 +476,17 @@ class DeleteGroupsRequest:
     groups_names: tuple[str, ...]
 
 
+class ElectLeadersRequest:
+    topic_partitions: tuple[ElectLeadersTopicPartitions, ...] | None
+    timeout: timedelta
+    election_type: int  # v1 to v2
+
+
+class ElectLeadersTopicPartitions:
+    topic: str
+    partitions: tuple[int, ...]
+
+
 class IncrementalAlterConfigsRequest:
     resources: tuple[IncrementalAlterConfigsAlterConfigsResource, ...]
     validate_only: bool
@@ -491,6 +502,32 @@ class IncrementalAlterConfigsAlterableConfig:
     name: str
     config_operation: int
     value: str | None
+
+
+class AlterPartitionReassignmentsRequest:
+    timeout: timedelta
+    topics: tuple[AlterPartitionReassignmentsReassignableTopic, ...]
+    allow_replication_factor_change: bool  # v1 to v1
+
+
+class AlterPartitionReassignmentsReassignableTopic:
+    name: str
+    partitions: tuple[AlterPartitionReassignmentsReassignablePartition, ...]
+
+
+class AlterPartitionReassignmentsReassignablePartition:
+    partition_index: int
+    replicas: tuple[int, ...] | None
+
+
+class ListPartitionReassignmentsRequest:
+    timeout: timedelta
+    topics: tuple[ListPartitionReassignmentsTopics, ...] | None
+
+
+class ListPartitionReassignmentsTopics:
+    name: str
+    partition_indexes: tuple[int, ...]
 
 
 class OffsetDeleteRequest:
@@ -565,6 +602,19 @@ class AlterUserScramCredentialsScramCredentialUpsertion:
     salted_password: bytes
 
 
+class DescribeQuorumRequest:
+    topics: tuple[DescribeQuorumTopicData, ...]
+
+
+class DescribeQuorumTopicData:
+    topic_name: str
+    partitions: tuple[DescribeQuorumPartitionData, ...]
+
+
+class DescribeQuorumPartitionData:
+    partition_index: int
+
+
 class DescribeClusterRequest:
     include_cluster_authorized_operations: bool
     endpoint_type: int  # v1 to v2
@@ -612,6 +662,10 @@ class ConsumerGroupHeartbeatTopicPartitions:
 class ConsumerGroupDescribeRequest:
     group_ids: tuple[str, ...]
     include_authorized_operations: bool
+
+
+class ListConfigResourcesRequest:
+    resource_types: tuple[int, ...]
 
 
 class DescribeTopicPartitionsRequest:

@@ -20,6 +20,7 @@ from broker.groups import Groups
 from broker.metadata.assignment import Assignment
 from broker.metadata.cluster_view import ClusterView
 from broker.metadata.layout_policy import Decision
+from broker.metadata.reassignments import Progress, Targets
 from broker.metadata.topic import TopicView
 from broker.monitoring.monitor import Monitor
 from broker.net.read_ahead import Budget
@@ -215,6 +216,29 @@ class LayoutAdvice(Protocol):
         ...
 
 
+class PartitionPlacement(Protocol):
+    """Moves the replicas and leaders of partitions where a client wants them."""
+
+    def eligible_nodes(self) -> set[int]:
+        """The members that are not being drained or removed. Some may be down."""
+        ...
+
+    def reassign(self, topic: Any, targets: Targets, done: Done) -> None:
+        """Record validated targets, all or none. They replace those of pending reassignments.
+
+        `done` gets INVALID_REPLICA_ASSIGNMENT if the topic would need more than `limits.ranges_per_topic` ranges.
+        """
+        ...
+
+    def reassignments(self, topic: Any) -> Sequence[Progress]:
+        """The topic's pending reassignments in partition order."""
+        ...
+
+    def transfer_leadership(self, partition: Partition, node: int) -> None:
+        """Ask the partition's leader to hand its range to `node`. The request may be lost."""
+        ...
+
+
 class AdminContext(CoordinatorContext, Protocol):
     """For handlers that change the cluster metadata. They run on the controller."""
 
@@ -230,7 +254,12 @@ class AdminContext(CoordinatorContext, Protocol):
     @property
     def balancer(self) -> LayoutAdvice: ...
 
+    @property
+    def partition_placement(self) -> PartitionPlacement: ...
+
     def settings_of(self, name: str) -> tuple[Level, str]: ...
+
+    def configure_group(self, group_id: str, values: dict[str, str], done: Done) -> None: ...
 
     def stored_settings(self, record_key: str) -> dict[str, str]: ...
 

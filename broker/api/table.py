@@ -18,10 +18,14 @@ from broker.api.admin import (
     describe_cluster,
     describe_configs,
     describe_log_dirs,
+    describe_quorum,
     describe_topic_partitions,
+    elect_leaders,
     incremental_alter_configs,
     inspection,
     layout,
+    list_config_resources,
+    reassignments,
 )
 from broker.api.data import delete_records, fetch, list_offsets, metadata, offset_for_leader_epoch, produce
 from broker.api.groups import (
@@ -63,6 +67,7 @@ from broker.security.permissions import (
     COMMITTED,
     DELETE,
     DESCRIBE,
+    ELECT_LEADERS_API,
     FETCHED,
     GROUP,
     GROUPS,
@@ -81,6 +86,7 @@ from broker.security.permissions import (
     in_group,
     positional_results,
     refuse_credentials,
+    refuse_reassignments,
     refuse_users,
     requires,
 )
@@ -211,8 +217,15 @@ API_TABLE: Final[Mapping[int, Api]] = {
         delete_groups.handle,
         audited(need_on_each(DELETE, GROUP, named_items("groups_names", "results", "group_id"))),
     ),
+    ApiKey.ELECT_LEADERS: Api(elect_leaders.handle, ELECT_LEADERS_API),
     ApiKey.INCREMENTAL_ALTER_CONFIGS: Api(
         incremental_alter_configs.handle, audited(topic_checks.configs(Operation.ALTER_CONFIGS, "responses"))
+    ),
+    ApiKey.ALTER_PARTITION_REASSIGNMENTS: Api(
+        reassignments.alter, audited(need_on_cluster(ALTER, refuse_reassignments))
+    ),
+    ApiKey.LIST_PARTITION_REASSIGNMENTS: Api(
+        reassignments.list_pending, requires(need_on_cluster(DESCRIBE, error()))
     ),
     ApiKey.OFFSET_DELETE: Api(
         offset_delete.handle,
@@ -230,6 +243,7 @@ API_TABLE: Final[Mapping[int, Api]] = {
     ApiKey.ALTER_USER_SCRAM_CREDENTIALS: Api(
         credentials.alter, audited(need_on_cluster(ALTER, refuse_credentials))
     ),
+    ApiKey.DESCRIBE_QUORUM: Api(describe_quorum.handle, requires(need_on_cluster(DESCRIBE, error()))),
     ApiKey.DESCRIBE_CLUSTER: Api(
         describe_cluster.handle, requires(topic_checks.cluster_operations), on_any_node=True
     ),
@@ -263,6 +277,9 @@ API_TABLE: Final[Mapping[int, Api]] = {
             coordinator_checks.assigned_topics,
             coordinator_checks.group_operations,
         ),
+    ),
+    ApiKey.LIST_CONFIG_RESOURCES: Api(
+        list_config_resources.handle, requires(need_on_cluster(Operation.DESCRIBE_CONFIGS, error()))
     ),
     ApiKey.DESCRIBE_TOPIC_PARTITIONS: Api(
         describe_topic_partitions.handle, requires(topic_checks.describe_topic_partitions)

@@ -30,7 +30,7 @@ from broker.replicas.single.layout_controller import LayoutController
 from broker.replicas.single.layout_load import LayoutBalancer
 from broker.replicas.single.topic_changes import TopicChanges
 from broker.replicas.single.topics import Topics
-from broker.replicas.single.view import SingleBrokerView
+from broker.replicas.single.view import FixedPlacement, SingleBrokerView
 from broker.security.access import AccessControl
 from storage.cleanup.compaction_job import Worker
 from storage.io.clock import Scheduler
@@ -99,6 +99,7 @@ class Node(StoreServices):
         self.cluster_id = ""
         self.term = 0
         self.cluster: ClusterView = SingleBrokerView(self)
+        self.partition_placement = FixedPlacement(config.node_id)
         self.monitor = Monitor(SingleBrokerProbe(self), scheduler, lambda: self.config)
         self.handlers: Mapping[int, Callable[[Any, Call, Any], None]] = HANDLERS
         self.permissions = PERMISSIONS

@@ -28,6 +28,7 @@ class Source(enum.IntEnum):
     ALL_BROKERS = 3
     STATIC = 4
     DEFAULT = 5
+    GROUP = 8
 
 
 class Level(enum.Enum):
@@ -175,6 +176,8 @@ class BrokerSettings:
         self._stored = dict(self._set)
         """The settings including changes that are not yet durable. New changes are validated against these."""
         self.current = static
+        self.groups: dict[str, Mapping[str, str]] = {}
+        """The durable settings of each consumer group that has its own; see `broker.config.group_settings`."""
 
     def check(self, level: Level, values: Mapping[str, str | None]) -> dict[str, str]:
         """Validate the complete new settings of one level, and return them in normalized form.

@@ -17,6 +17,7 @@ from broker.config.listeners import join_address
 from broker.controller.balancing import RangeBalancer
 from broker.controller.merging import Merging
 from broker.controller.range_placement import RangePlacement
+from broker.controller.reassigner import Reassigner
 from broker.controller.services import StoreServices
 from broker.controller.split_merge import SplitMergeController
 from broker.controller.topic_changes import ControllerTopics
@@ -130,7 +131,6 @@ class Controller(StoreServices):
             nodes=self.node_views,
             size_of=lambda group: self.balancer.size_of(group),
         )
-        self.placement.held = merging.groups
         self.layouts = SplitMergeController(
             store,
             topics,
@@ -142,6 +142,16 @@ class Controller(StoreServices):
             merging=merging,
             max_ranges=settings.current.limits.ranges_per_topic,
         )
+        self.partition_placement = Reassigner(
+            store,
+            topics,
+            scheduler,
+            placement=self.placement,
+            layouts=self.layouts,
+            merging=merging,
+            nodes=self.node_views,
+        )
+        self.placement.held = lambda: merging.groups() | self.partition_placement.groups()
         self.balancer = RangeBalancer(
             topics,
             self.layouts,

@@ -44,7 +44,7 @@ class RangePlacement:
         self._view = view
         self._transfer_leadership = transfer_leadership
         self.held: Callable[[], Collection[int]] = tuple
-        """Returns the ranges whose replicas a merge is moving."""
+        """Returns the ranges whose replicas a merge or a reassignment is moving."""
         self.moves = ReplicaMoves(store, topics, scheduler, view.leader_status)
         self._driver = PlacementDriver(self, scheduler, self._policy)
 
@@ -91,6 +91,12 @@ class RangePlacement:
                 self.moves.order(group, move)
             else:
                 self._transfer_leadership(move.source, group, move.target)
+
+    def move_leader(self, group: int, target: int) -> None:
+        """Ask the range's leader, if it has one, to transfer the leadership. The request may be lost."""
+        leader = self._view.leader_of(group)
+        if leader is not None:
+            self._transfer_leadership(leader, group, target)
 
     def emptied(self, node: int) -> None:
         """Do nothing: `MemberChanges` marks the node as removed."""

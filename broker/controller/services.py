@@ -7,22 +7,25 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 from uuid import UUID
 
+from broker.config import group_settings
 from broker.config.broker_config import BrokerConfig
 from broker.config.broker_settings import BrokerSettings, Level, broker_level
 from broker.groups import ConsumerConfig, GroupConfig, Groups, MigrationPolicy, group_views
 from broker.groups.consumer.topics import TopicAccess
 from broker.groups.group_store import GroupStore
 from broker.groups.offset_expiry import OffsetExpiry
+from broker.metadata.followed_settings import follow_group_settings
 from broker.replicas.single.topics import storage_error
 from storage.io.clock import Scheduler, Timer
 from txn import keys
 from txn.coordinator.coordinator import Coordinator
 from txn.core.offsets import GroupOffsets
-from txn.store import MetaStore, Put, StoreFailed
-from wire.errors import KafkaError
+from txn.store import Delete, InvalidOperation, MetaStore, Put, StoreFailed
+from wire.errors import ErrorCode, KafkaError
 
 log = logging.getLogger("sealog")
 
@@ -68,6 +71,23 @@ class StoreServices:
             migration_policy=MigrationPolicy(config.group_consumer_migration_policy),
         )
 
+    def _with_group_settings(self, group_id: str, defaults: ConsumerConfig) -> ConsumerConfig:
+        own = self.settings.groups.get(group_id)
+        if own is None:
+            return defaults
+        session_ms = int(own.get(group_settings.SESSION_TIMEOUT, defaults.session_timeout_ms))
+        heartbeat_ms = int(own.get(group_settings.HEARTBEAT_INTERVAL, defaults.heartbeat_interval_ms))
+        assignment_ms = int(own.get(group_settings.ASSIGNMENT_INTERVAL, defaults.assignment_interval_ms))
+        if heartbeat_ms >= session_ms:
+            # The broker's defaults have changed since the group's settings were validated.
+            heartbeat_ms = max(1, session_ms // 3)
+        return replace(
+            defaults,
+            session_timeout_ms=session_ms,
+            heartbeat_interval_ms=heartbeat_ms,
+            assignment_interval_ms=assignment_ms,
+        )
+
     def _open_groups(self, access: TopicAccess) -> Groups:
         self._group_store = GroupStore(self.store, self.scheduler, self.arm_group_timer)
         groups = Groups(
@@ -77,6 +97,7 @@ class StoreServices:
             access=access,
             new_member_id=lambda client_id: f"{client_id}-{self._new_uuid()}",
             store=self._group_store.change,
+            overrides=self._with_group_settings,
         )
         groups.load(self._group_store.load(), self.scheduler.monotonic_ms())
         return groups
@@ -132,6 +153,7 @@ class StoreServices:
             for reason in self.settings.restore(level, record.value) if record is not None else ():
                 log.warning("ignoring an invalid stored setting: %s", reason)
         self.config = self.settings.current
+        follow_group_settings(self.store, self.settings)
 
     def settings_of(self, name: str) -> tuple[Level, str]:
         """Return the level and the metadata key for a broker config resource. An empty name means all brokers.
@@ -172,6 +194,34 @@ class StoreServices:
             done(None)
 
         self.store.when_durable(lsn, durable)
+
+    def configure_group(
+        self, group_id: str, values: dict[str, str], done: Callable[[KafkaError | None], None]
+    ) -> None:
+        """Replace a consumer group's settings with validated `values`. They apply from each member's next heartbeat.
+
+        Args:
+            done: Called when the settings are durable, or with POLICY_VIOLATION if `limits.groups` other groups have
+                settings, or INVALID_REQUEST if the id is too long.
+        """
+        key, limit = keys.group_config(group_id), self.config.limits.groups
+        if values and self.store.get(key) is None and self.store.count(keys.GROUP_CONFIGS) >= limit:
+            done(
+                KafkaError(
+                    ErrorCode.policy_violation, f"at most {limit} groups (limits.groups) may have settings"
+                )
+            )
+            return
+        try:
+            lsn = self.store.apply([Put(key, values) if values else Delete(key)]).lsn
+        except InvalidOperation:
+            done(KafkaError(ErrorCode.invalid_request, "the group id is too long"))
+        except StoreFailed as failure:
+            done(storage_error("group settings", failure))
+        else:
+            self.store.when_durable(
+                lsn, lambda error: done(storage_error("group settings", error) if error else None)
+            )
 
     def _put_settings_in_force(self) -> None:
         self.topics.reconfigure(self.settings.current)

@@ -285,6 +285,7 @@ class ControllerTopics:
             Delete(keys.topic(topic.name)),
             Delete(keys.log_starts(topic.name)),
             Delete(keys.merge(topic.name)),
+            Delete(keys.reassignment(topic.name)),
             *(Delete(key) for key in ranges),
             *more_ops,
         ]

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from uuid import UUID
 
 from broker.groups.config import GroupConfig
-from broker.groups.consumer.config import ConsumerConfig
+from broker.groups.consumer.config import ConsumerConfig, Overrides
 from broker.groups.consumer.coordinator import ConsumerCoordinator
 from broker.groups.consumer.core import ChangeStore
 from broker.groups.consumer.embedded import PROTOCOL_TYPE
@@ -51,6 +51,7 @@ class Groups:
         access: Limits the topics that a pattern matches.
         new_member_id: Returns a unique member id for a prefix.
         store: Persists changes to a group.
+        overrides: Applies a group's own settings to `consumer_config`.
     """
 
     def __init__(
@@ -62,6 +63,7 @@ class Groups:
         access: TopicAccess,
         new_member_id: Callable[[str], str],
         store: ChangeStore,
+        overrides: Overrides = lambda _group_id, defaults: defaults,
     ) -> None:
         self._classic = GroupCoordinator(
             config,
@@ -70,7 +72,7 @@ class Groups:
         )
         self._shared = self._classic.rebalancer
         self._consumer = ConsumerCoordinator(
-            consumer_config, self._shared, topics, access, store, new_member_id
+            consumer_config, self._shared, topics, access, store, new_member_id, overrides
         )
 
     # -- loading and timers

@@ -29,7 +29,9 @@ def check_assignment(
         KafkaError: INVALID_REPLICA_ASSIGNMENT.
     """
     for replicas in dict.fromkeys(assignment):
-        problem = _problem(replicas, factor, nodes, down)
+        problem = replica_list_problem(replicas, nodes, down)
+        if not problem and len(replicas) != factor:
+            problem = f"the other partitions of the topic have {factor} replicas"
         if problem:
             raise KafkaError(
                 ErrorCode.invalid_replica_assignment,
@@ -44,15 +46,14 @@ def check_assignment(
         )
 
 
-def _problem(replicas: tuple[int, ...], factor: int, nodes: Collection[int], down: Collection[int]) -> str:
+def replica_list_problem(replicas: tuple[int, ...], nodes: Collection[int], down: Collection[int]) -> str:
+    """Return why one partition cannot have these replicas, or an empty string if it can."""
     if not replicas:
         return "a partition needs at least one replica"
     if len(set(replicas)) < len(replicas):
         return "a broker is listed twice"
     if any(node not in nodes for node in replicas):
-        return f"the brokers of this cluster are {sorted(nodes)}"
-    if len(replicas) != factor:
-        return f"the other partitions of the topic have {factor} replicas"
+        return f"the brokers that can take replicas are {sorted(nodes)}"
     if sum(node not in down for node in replicas) <= len(replicas) // 2:
         return f"a majority of them must be up, and brokers {sorted(down)} are down"
     return ""

@@ -107,6 +107,26 @@ class RangeStatus:
         )
 
 
+@dataclass(frozen=True, slots=True)
+class QuorumMember:
+    """A member of the metadata group as its leader sees it. Times are on the leader's wall clock, or -1 if unknown."""
+
+    node_id: int
+    is_voter: bool
+    last_index: int
+    heard_ms: int
+    caught_up_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class Quorum:
+    """The state of the metadata group at its leader."""
+
+    term: int
+    commit_index: int
+    members: Sequence[QuorumMember]
+
+
 class ClusterView(Protocol):
     """This node's current view, which may be stale. No method blocks."""
 
@@ -173,6 +193,10 @@ class ClusterView(Protocol):
 
     def ranges(self) -> Sequence[RangeStatus]:
         """Return the status of all Raft groups, including the metadata group."""
+        ...
+
+    def quorum(self) -> Quorum:
+        """Return the state of the metadata group. Only the controller knows the other members' progress."""
         ...
 
     def down_nodes(self) -> Collection[int]:

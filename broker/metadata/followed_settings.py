@@ -15,7 +15,7 @@ from collections.abc import Callable
 from broker.config.broker_config import BrokerConfig
 from broker.config.broker_settings import BrokerSettings, Level
 from txn import keys
-from txn.store import Event, MetaStore
+from txn.store import Event, MetaStore, Snapshot
 
 log = logging.getLogger("sealog")
 
@@ -23,6 +23,26 @@ log = logging.getLogger("sealog")
 def record_of(level: Level, node_id: int) -> str:
     """Return the metadata key of the cluster-wide settings or of one node's settings."""
     return keys.broker_config(level.value if level is Level.ALL_BROKERS else f"node-{node_id}")
+
+
+def follow_group_settings(store: MetaStore, settings: BrokerSettings) -> None:
+    """Keep `settings.groups` equal to the durable `/group-config/` records."""
+
+    def group_id(key: str) -> str:
+        return key[len(keys.GROUP_CONFIGS) :]
+
+    def on_change(events: list[Event]) -> None:
+        for event in events:
+            if isinstance(event, Snapshot):
+                settings.groups = {group_id(entry.key): entry.record.value for entry in event.entries}
+            elif event.new is None:
+                settings.groups.pop(group_id(event.key), None)
+            else:
+                settings.groups[group_id(event.key)] = event.new.value
+
+    # The first snapshot arrives in a later iteration, after the groups have been loaded and their timers started.
+    settings.groups = {group_id(key): record.value for key, record in store.scan(keys.GROUP_CONFIGS)}
+    store.watch(on_change, prefix=keys.GROUP_CONFIGS)
 
 
 class FollowedSettings:
@@ -37,6 +57,7 @@ class FollowedSettings:
     def watch(self, view: MetaStore) -> None:
         self._view = view
         view.watch(self._on_change, prefix=keys.BROKER_CONFIGS)
+        follow_group_settings(view, self.settings)
 
     def _on_change(self, _: list[Event]) -> None:
         assert self._view is not None

@@ -15,6 +15,8 @@ from broker.metadata.cluster_view import (
     NO_NODE,
     Broker,
     Leadership,
+    Quorum,
+    QuorumMember,
     RangeStatus,
     ReplicaWait,
     range_name,
@@ -405,6 +407,25 @@ class RangesView:
             out_of_sync=frozenset(known.replicas).difference(known.in_sync),
             preferred_leader=record.replicas[0] if record.assigned else None,
         )
+
+    def quorum(self) -> Quorum:
+        group = self._metadata()
+        assert group is not None, "the controller is a member"
+        raft, now_ms = group.raft, self._clock.now_ms()
+        followers = raft.leadership.progress if raft.leadership is not None else {}
+        members = []
+        for node in sorted(raft.membership):
+            last_index = heard_ms = -1
+            if node == self.node_id:
+                last_index, heard_ms = raft.log.last_index, now_ms
+            elif node in followers and followers[node].match:
+                last_index = followers[node].match
+                heard_ms = now_ms - int(raft.now_ms - followers[node].heard_ms)
+            caught_up_ms = heard_ms if last_index >= raft.commit else -1
+            members.append(
+                QuorumMember(node, node in raft.membership.voters, last_index, heard_ms, caught_up_ms)
+            )
+        return Quorum(raft.term, raft.commit, members)
 
     def down_nodes(self) -> Collection[int]:
         group, live_nodes = self._metadata(), self._live_nodes()

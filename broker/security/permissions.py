@@ -16,6 +16,7 @@ from broker.security.screening import (
     error,
     named_items,
     need,
+    need_on_cluster,
     topic_items,
 )
 from wire.acls import CLUSTER_NAME, Operation, ResourceType
@@ -171,3 +172,29 @@ def screen(rule: Rule, screening: Screening) -> Work:
         yield from one.apply(screening) or ()
         if screening.response is not None:
             return
+
+
+_REASSIGNED: Final = topic_items(BY_INDEX, ("responses", "partitions", "partition_index"))
+_ELECTED: Final = topic_items(
+    ("topic_partitions", "partitions", None),
+    ("replica_election_results", "partition_result", "partition_id"),
+    name="topic",
+)
+
+
+def refuse_reassignments(screening: Screening, code: ErrorCode) -> Work:
+    """Refuse AlterPartitionReassignments as a whole and partition by partition, as Kafka does."""
+    yield from _REASSIGNED.refuse_all(screening, code)
+    screening.respond(error_code=code)
+
+
+def _refuse_elections(screening: Screening, code: ErrorCode) -> Work:
+    yield from _ELECTED.refuse_all(screening, code)
+    screening.respond(error_code=code)
+
+
+ELECT_LEADERS_API: Final = Rule(
+    (need_on_cluster(ALTER, _refuse_elections),),
+    # A request without a list of partitions applies to all of them.
+    lambda request: request.topic_partitions != (),
+)

@@ -49,6 +49,7 @@ def _fields(key: ApiKey, version: int, ids: Mapping[str, UUID]) -> dict[str, Any
     producer = {"transactional_id": "own-id", "producer_id": 12345, "producer_epoch": 0}
     resources = [
         *({"resource_type": 2, "resource_name": name} for name in _NAMED),
+        *({"resource_type": 32, "resource_name": name} for name in _GROUPS),
         {"resource_type": 4, "resource_name": ""},
     ]
     selection = {
@@ -163,6 +164,18 @@ def _fields(key: ApiKey, version: int, ids: Mapping[str, UUID]) -> dict[str, Any
             return {"topics": topics(partition_indexes=[0])}
         case ApiKey.DESCRIBE_TRANSACTIONS:
             return {"transactional_ids": ["own-id", "other-id"]}
+        case ApiKey.ELECT_LEADERS:
+            return {"topic_partitions": [{"topic": "own-absent", "partitions": [0]}], "timeout": 5000}
+        case ApiKey.ALTER_PARTITION_REASSIGNMENTS:
+            return {
+                "topics": [{"name": "own-absent", "partitions": [{"partition_index": 0, "replicas": None}]}]
+            }
+        case ApiKey.LIST_PARTITION_REASSIGNMENTS:
+            return {"topics": None}
+        case ApiKey.DESCRIBE_QUORUM:
+            return {"topics": [{"topic_name": "__cluster_metadata", "partitions": first}]}
+        case ApiKey.LIST_CONFIG_RESOURCES:
+            return {}
         case ApiKey.DESCRIBE_TOPIC_PARTITIONS:
             return {"topics": topics()}
     raise AssertionError(f"add a request for {key.name} here, so that its permissions are tested")

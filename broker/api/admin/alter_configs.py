@@ -1,4 +1,4 @@
-"""AlterConfigs (key 33; KIP-133): replace all settings of a topic or broker."""
+"""AlterConfigs (key 33; KIP-133): replace all settings of a topic, broker or consumer group."""
 
 from __future__ import annotations
 

@@ -12,14 +12,16 @@ from functools import partial
 from typing import Any, Final, Protocol
 
 from broker.api.context import AdminContext, NodeContext
-from broker.config import topic_names, topic_settings
+from broker.config import group_settings, topic_names, topic_settings
 from broker.config.value_types import ConfigType
 from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, stepwise
+from txn import keys
 from wire.errors import ErrorCode, KafkaError
 
 TOPIC_RESOURCE: Final = 2
 BROKER_RESOURCE: Final = 4
+GROUP_RESOURCE: Final = 32
 MAX_SETTINGS: Final = 1_000
 """Per resource in one request. No resource has that many settings."""
 _ALTER_COST_US: Final = 500
@@ -28,7 +30,7 @@ Done = Callable[[KafkaError | None], None]
 
 
 class Resource(Protocol):
-    """A topic or broker whose settings can be changed."""
+    """A topic, broker or consumer group whose settings can be changed."""
 
     def stored(self) -> dict[str, str]:
         """Return its explicit settings, including changes that are not yet durable."""
@@ -86,6 +88,31 @@ class _BrokerResource:
         self._node.configure(self._level, self._record, values, done)
 
 
+class _GroupResource:
+    def __init__(self, node: AdminContext, group_id: str) -> None:
+        self._node = node
+        self._group_id = group_id
+
+    def stored(self) -> dict[str, str]:
+        return self._node.stored_settings(keys.group_config(self._group_id))
+
+    def list_default(self, name: str) -> str:
+        raise KafkaError(ErrorCode.invalid_config, f"{name[:100]} is not a list of values")
+
+    def check(self, values: Mapping[str, str | None]) -> dict[str, str]:
+        return group_settings.validate(values, self._node.config)
+
+    def replace(self, values: dict[str, str], done: Done) -> None:
+        self._node.configure_group(self._group_id, values, done)
+
+
+def check_group_id(name: str) -> str:
+    """Return the name of a group resource, whose group need not exist. Raises KafkaError(INVALID_REQUEST) if empty."""
+    if not name:
+        raise KafkaError(ErrorCode.invalid_request, "a group resource needs a name")
+    return name
+
+
 def find_resource(node: AdminContext, kind: int, name: str) -> Resource:
     """Return the resource that a request names.
 
@@ -98,6 +125,8 @@ def find_resource(node: AdminContext, kind: int, name: str) -> Resource:
         return _TopicResource(node, find_topic(node, name))
     if kind == BROKER_RESOURCE:
         return _BrokerResource(node, name)
+    if kind == GROUP_RESOURCE:
+        return _GroupResource(node, check_group_id(name))
     raise KafkaError(ErrorCode.invalid_request, f"resources of type {kind} have no settings here")
 
 

@@ -1,13 +1,19 @@
-"""DescribeConfigs (key 32): the settings of topics and of this broker, with the source of each value (KIP-226)."""
+"""DescribeConfigs (key 32): the settings of topics, groups and this broker, with the source of each value (KIP-226)."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from broker.api.admin.config_resources import BROKER_RESOURCE, TOPIC_RESOURCE, find_topic
+from broker.api.admin.config_resources import (
+    BROKER_RESOURCE,
+    GROUP_RESOURCE,
+    TOPIC_RESOURCE,
+    check_group_id,
+    find_topic,
+)
 from broker.api.context import NodeContext
-from broker.config import topic_settings
+from broker.config import group_settings, topic_settings
 from broker.config.broker_settings import Entry, Level, Source, broker_level
 from broker.config.topic_settings import Setting
 from broker.net.call import Call, once_each
@@ -69,8 +75,19 @@ def _entries(node: NodeContext, kind: int, name: str) -> Iterator[tuple[Entry, _
         entries = node.settings.entries() if level is Level.BROKER else node.settings.set_for_all()
         for entry in entries:
             yield entry, tuple((source, entry.name, value) for source, value in entry.chain)
+    elif kind == GROUP_RESOURCE:
+        yield from _group_entries(node, node.settings.groups.get(check_group_id(name), {}))
     else:
         raise KafkaError(ErrorCode.invalid_request, f"resources of type {kind} have no settings here")
+
+
+def _group_entries(node: NodeContext, own: Mapping[str, str]) -> Iterator[tuple[Entry, _Chain]]:
+    for name, setting in group_settings.SETTINGS.items():
+        default = node.settings.entry(f"group.{name}")
+        chain = [(Source.GROUP, name, own[name])] if name in own else []
+        chain += [(source, default.name, value) for source, value in default.chain]
+        values = tuple((source, value) for source, _, value in chain)
+        yield Entry(name, setting.type.config_type, False, values, setting.documentation), tuple(chain)
 
 
 def topic_entries(node: NodeContext, overrides: Mapping[str, str]) -> Iterator[tuple[Entry, _Chain]]:

@@ -1,10 +1,10 @@
-"""DescribeLogDirs (key 35; KIP-113): the data directory, and the size of each replica on this node."""
+"""DescribeLogDirs (key 35; KIP-113, KIP-827): the data directory, its free space, and this node's replica sizes."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from broker.api.context import NodeContext
+from broker.api.context import MonitoredContext, NodeContext
 from broker.metadata.topic import TopicView
 from broker.net.call import Call
 from txn.participant.partition import Partition
@@ -12,8 +12,9 @@ from wire.errors import ErrorCode
 from wire.request_types import DescribeLogDirsRequest
 
 
-def handle(node: NodeContext, call: Call, request: DescribeLogDirsRequest) -> None:
-    """A size counts only the partition's entries, without preallocated space or indexes. Free space is omitted."""
+def handle(node: MonitoredContext, call: Call, request: DescribeLogDirsRequest) -> None:
+    """A size counts only the partition's entries, without preallocated space or indexes."""
+    space = node.monitor.disk_space()
     topics = (
         call.build(
             "DescribeLogDirsTopic",
@@ -41,8 +42,8 @@ def handle(node: NodeContext, call: Call, request: DescribeLogDirsRequest) -> No
                 error_code=ErrorCode.none,
                 log_dir=node.config.data,
                 topics=topics,
-                total_bytes=-1,
-                usable_bytes=-1,
+                total_bytes=space.total_bytes,
+                usable_bytes=space.free_bytes,
             ),
         ],
     )

@@ -1,4 +1,4 @@
-"""IncrementalAlterConfigs (key 44; KIP-339): change individual settings of a topic or broker."""
+"""IncrementalAlterConfigs (key 44; KIP-339): change individual settings of a topic, broker or consumer group."""
 
 from __future__ import annotations
 

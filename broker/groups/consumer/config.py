@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
 
@@ -60,3 +61,7 @@ class ConsumerConfig:
             raise ValueError(
                 f"assignors must list one or more of {known} without duplicates, got {list(self.assignors)}"
             )
+
+
+Overrides = Callable[[str, ConsumerConfig], ConsumerConfig]
+"""Returns the settings of one group, given its id and the broker's defaults."""

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 from uuid import UUID
 
 from broker.groups.consumer.classic_members import ClassicMembers
-from broker.groups.consumer.config import ConsumerConfig
+from broker.groups.consumer.config import ConsumerConfig, Overrides
 from broker.groups.consumer.core import ChangeStore, Core
 from broker.groups.consumer.group import ConsumerGroup
 from broker.groups.consumer.heartbeat import Heartbeats
@@ -41,8 +41,9 @@ class ConsumerCoordinator:
         access: TopicAccess,
         store: ChangeStore,
         new_member_id: Callable[[str], str],
+        overrides: Overrides,
     ) -> None:
-        self._core = Core(config, rebalancer, topics, access, store)
+        self._core = Core(config, rebalancer, topics, access, store, overrides)
         migration = Migration(self._core, rebalancer)
         self._heartbeats = Heartbeats(self._core, migration, new_member_id)
         self.classic_members = ClassicMembers(self._core, migration, new_member_id)

@@ -19,7 +19,7 @@ from uuid import UUID
 
 from broker.groups.config import GroupConfig
 from broker.groups.consumer.assignors import ASSIGNORS, Subscriber
-from broker.groups.consumer.config import ConsumerConfig
+from broker.groups.consumer.config import ConsumerConfig, Overrides
 from broker.groups.consumer.group import ConsumerGroup, GroupChange, SharedAccounting, Timers, Write
 from broker.groups.consumer.member import Member, MemberState, Partitions, PatternSubscriber, Profile
 from broker.groups.consumer.reconcile import reconcile
@@ -75,6 +75,7 @@ class Core:
         topics: TopicSource,
         access: TopicAccess,
         store: ChangeStore,
+        overrides: Overrides,
     ) -> None:
         self.config = config
         self.shared = shared
@@ -86,8 +87,13 @@ class Core:
         self.when_fenced: Callable[[ConsumerGroup, Collection[Member]], bool] = lambda _group, _members: False
         """Hook called before members are removed. Returns True if it downgraded the group to classic instead."""
         self._store = store
+        self._overrides = overrides
 
     # -- groups
+
+    def config_of(self, group: ConsumerGroup) -> ConsumerConfig:
+        """Return the broker's settings, overridden by the group's own."""
+        return self._overrides(group.group_id, self.config)
 
     def adopt(self, group: ConsumerGroup) -> None:
         """Register a group and start its members' timers."""
@@ -230,7 +236,7 @@ class Core:
                 counts[topic.id] = len(topic.partitions)
         # Wait about ten times as long as an assignment takes, to bound the CPU use of a large group with churn.
         effort_ms = (sum(counts.values()) + len(group.members)) // 10
-        interval_ms = min(self.config.assignment_interval_ms, effort_ms)
+        interval_ms = min(self.config_of(group).assignment_interval_ms, effort_ms)
         if group.assigned_ms is not None and self.shared.now_ms < group.assigned_ms + interval_ms:
             return
         for member_id, partitions in self._assign(group, counts).items():
@@ -302,7 +308,9 @@ class Core:
     def touch(self, group: ConsumerGroup, member: Member) -> None:
         """Restart the member's session timeout."""
         classic = member.profile.classic
-        timeout_ms = self.config.session_timeout_ms if classic is None else classic.session_timeout_ms
+        timeout_ms = (
+            self.config_of(group).session_timeout_ms if classic is None else classic.session_timeout_ms
+        )
         self.shared.deadlines.set(group.timers[member.member_id].session, self.shared.now_ms + timeout_ms)
 
     def start_rebalance_timer(self, group: ConsumerGroup, member: Member) -> None:
@@ -320,7 +328,9 @@ class Core:
         """Return the member's heartbeat interval, which is shorter with fewer members so changes spread quickly."""
         settled = member.is_settled(group.epoch)
         members = self.accounting.members if settled else len(group.members)
-        return min(self.config.heartbeat_interval_ms, max(SHORTEST_INTERVAL_MS, MS_PER_MEMBER * members))
+        return min(
+            self.config_of(group).heartbeat_interval_ms, max(SHORTEST_INTERVAL_MS, MS_PER_MEMBER * members)
+        )
 
     def _time_revocation(self, group: ConsumerGroup, before: Member | None, member: Member) -> None:
         if member.member_id not in group.timers:

@@ -6,10 +6,13 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Protocol
 
 from broker.config.broker_config import BrokerConfig
-from broker.metadata.cluster_view import Broker, Leadership, RangeStatus, range_name
+from broker.metadata.cluster_view import Broker, Leadership, Quorum, QuorumMember, RangeStatus, range_name
 from broker.metadata.read_replica import Replica
+from broker.metadata.reassignments import Progress, Targets
 from broker.metadata.topic import Topic
+from storage.io.clock import Scheduler
 from txn.participant.partition import Partition
+from txn.store import MetaStore
 from wire.errors import ErrorCode, KafkaError
 
 
@@ -17,6 +20,9 @@ class SingleBroker(Protocol):
     """The state that `SingleBrokerView` reports."""
 
     config: BrokerConfig
+    scheduler: Scheduler
+    store: MetaStore
+    term: int
     advertised: tuple[str, int]
     other_listeners: dict[str, tuple[str, int]]
 
@@ -84,6 +90,12 @@ class SingleBrokerView:
             for log in topic.ranges
         ]
 
+    def quorum(self) -> Quorum:
+        store, now_ms = self._node.store, self._node.scheduler.now_ms()
+        return Quorum(
+            self._node.term, store.durable_lsn, [QuorumMember(self.node_id, True, store.lsn, now_ms, now_ms)]
+        )
+
     def down_nodes(self) -> Collection[int]:
         return ()
 
@@ -97,3 +109,22 @@ class SingleBrokerView:
                 f"replication factor {wanted} is refused: there is one broker",
             )
         return 1
+
+
+class FixedPlacement:
+    """The `PartitionPlacement` of a single broker. The only valid assignment is the current one, so nothing moves."""
+
+    def __init__(self, node_id: int) -> None:
+        self._node_id = node_id
+
+    def eligible_nodes(self) -> set[int]:
+        return {self._node_id}
+
+    def reassign(self, topic: Topic, targets: Targets, done: Callable[[KafkaError | None], None]) -> None:
+        done(None)
+
+    def reassignments(self, topic: Topic) -> Sequence[Progress]:
+        return ()
+
+    def transfer_leadership(self, partition: Partition, node: int) -> None:
+        """Do nothing: this broker leads every partition."""

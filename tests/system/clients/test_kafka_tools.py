@@ -6,7 +6,7 @@ import re
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import pytest
 from kio.schema.errors import ErrorCode
@@ -14,6 +14,7 @@ from kio.schema.errors import ErrorCode
 from tests.support.broker_process import BrokerProcess
 from tests.support.kafka_tools import KafkaTools
 from tests.support.raw_kafka import RawKafka
+from tests.system.clients.fixtures import Broker
 from wire.records.batch import TRANSACTIONAL_BIT
 from wire.records.encoding import Record, build_batch
 
@@ -169,6 +170,60 @@ def test_produce_consume_and_delete_records(
     (folder,) = found["brokers"][0]["logDirs"]
     assert {one["partition"] for one in folder["partitions"]} == {f"{topic}-0", f"{topic}-1"}
     assert sum(one["size"] for one in folder["partitions"]) > 300
+
+
+def test_cluster_administration(three_nodes: Broker, unique: Callable[[str], str], tmp_path: Path) -> None:
+    """Reassign two of three partitions, elect their leader, and describe the quorum, the disks and a group."""
+    tools, topic, group = KafkaTools(three_nodes.bootstrap), unique("moved"), unique("tuned")
+    plan = tmp_path / "plan.json"
+    moved = [{"topic": topic, "partition": index, "replicas": [2, 0]} for index in (1, 2)]
+    plan.write_text(json.dumps({"version": 1, "partitions": moved}))
+    assignments = [{"partition_index": index, "broker_ids": [0, 1]} for index in range(3)]
+    new = {"name": topic, "num_partitions": -1, "replication_factor": -1, "assignments": assignments}
+
+    with RawKafka(three_nodes.bootstrap) as raw:
+
+        def wait_for(condition: Callable[[list[Any]], bool]) -> None:
+            deadline = time.monotonic() + 120
+            while not condition(
+                found := raw.call("metadata", 9, topics=[{"name": topic}]).topics[0].partitions
+            ):
+                assert time.monotonic() < deadline, found
+                time.sleep(0.1)
+
+        assert (
+            raw.call("create_topics", 7, topics=[new], timeout=30_000).topics[0].error_code is ErrorCode.none
+        )
+        started = tools.run("reassign-partitions", "--execute", "--reassignment-json-file", str(plan))
+        assert "Successfully started partition reassignments" in started
+        wait_for(
+            lambda partitions: (
+                [one.isr_nodes for one in partitions] == [(0, 1), (2, 0), (2, 0)]
+                and not raw.call("list_partition_reassignments", 0, topics=None).topics
+            )
+        )
+        verified = tools.run("reassign-partitions", "--verify", "--reassignment-json-file", str(plan))
+        assert verified.count("is completed") == 2
+        elected = tools.run(
+            "leader-election", "--election-type", "preferred", "--topic", topic, "--partition", "1"
+        )
+        # On a slow machine, placement has restored the preferred leader by now.
+        assert (
+            "Successfully completed leader election" in elected or "Valid replica already elected" in elected
+        )
+        wait_for(lambda partitions: [one.leader_id for one in partitions] == [0, 2, 2])
+        (directory,) = raw.call("describe_log_dirs", 4, topics=None).results
+        assert 0 < directory.usable_bytes <= directory.total_bytes
+        raw.call("delete_topics", 5, topic_names=[topic], timeout=15_000)
+
+    status = tools.run("metadata-quorum", "describe", "--status")
+    (voters,) = re.findall(r"CurrentVoters:\s+(.*)", status)
+    assert sorted(one["id"] for one in json.loads(voters)) == [0, 1, 2]
+    setting = "consumer.session.timeout.ms=50000"
+    tools.run(
+        "configs", "--alter", "--entity-type", "groups", "--entity-name", group, "--add-config", setting
+    )
+    assert setting in tools.run("configs", "--describe", "--entity-type", "groups")
 
 
 def test_consumer_groups(tools: KafkaTools, unique: Callable[[str], str]) -> None:

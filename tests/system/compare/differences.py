@@ -345,17 +345,6 @@ _BROKER_SETTINGS = (
     ),
 )
 
-_LOG_DIRS = tuple(
-    Difference(
-        reason="sealog does not report the size of the volume.",
-        api="describe_log_dirs",
-        field=field,
-        kafka="<bytes>",
-        sealog=-1,
-    )
-    for field in ("results.total_bytes", "results.usable_bytes")
-)
-
 _PRODUCERS = tuple(
     Difference(
         reason=reason, api="describe_producers", field=f"active_producers.{field}", kafka=kafka, sealog=sealog
@@ -426,7 +415,6 @@ DIFFERENCES: tuple[Difference, ...] = (
     *_TOPICS,
     *_SETTINGS,
     *_BROKER_SETTINGS,
-    *_LOG_DIRS,
     *_PRODUCERS,
 )
 

@@ -144,6 +144,7 @@ class Normaliser:
         of_all = {
             "metadata": "name",
             "describe_log_dirs": "name",
+            "list_config_resources": "resource_name",
             "list_groups": "group_id",
             "list_transactions": "transactional_id",
             "describe_topic_partitions": "name",

@@ -13,7 +13,7 @@ from wire.client import ClientSecurity, Connection
 
 OPERATIONS = {
     "topic own-...": "describe read write create alter describe_configs alter_configs delete",
-    "group own-...": "describe read delete",
+    "group own-...": "describe read delete describe_configs alter_configs",
     "transactional_id own-...": "describe write",
     "cluster": "describe create alter describe_configs alter_configs idempotent_write cluster_action delete",
 }

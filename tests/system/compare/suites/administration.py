@@ -3,6 +3,7 @@
 from typing import Any
 
 from tests.support.raw_batches import batch
+from tests.support.shared_cluster import ENTRY_NODE
 from tests.system.compare.cases import case, served
 from tests.system.compare.side import Side
 from tests.system.compare.suites.data import NO_TOPIC, UNKNOWN_TOPIC
@@ -312,3 +313,70 @@ def log_dirs(side: Side, version: int) -> None:
         None,
     ):
         side.call("describe_log_dirs", version, topics=topics)
+
+
+# -- Reassignments, elections, the quorum, config resources
+
+
+@case(served("alter_partition_reassignments"))
+def placement_reassigned(side: Side, version: int) -> None:
+    topic = side.topic(partitions=6, replicated=False)
+    targets = ([ENTRY_NODE], None, [], [99], [ENTRY_NODE, ENTRY_NODE], [-1], [ENTRY_NODE])
+    partitions = [{"partition_index": index, "replicas": replicas} for index, replicas in enumerate(targets)]
+    topics = [
+        {"name": topic, "partitions": partitions},
+        {"name": side.name("none"), "partitions": partitions[:1]},
+    ]
+    side.call("alter_partition_reassignments", version, topics=topics)
+    side.call(
+        "alter_partition_reassignments", version, topics=topics[1:], allow_replication_factor_change=False
+    )
+    side.call("list_partition_reassignments", 0, topics=None)
+    named = [{"name": name, "partition_indexes": [0, 9]} for name in (topic, side.name("none"))]
+    side.call("list_partition_reassignments", 0, topics=named)
+
+
+@case(served("elect_leaders"))
+def placement_of_leaders(side: Side, version: int) -> None:
+    topic = side.topic(replicated=False)
+    for kind in (0, 1) if version else (0,):
+        for name, index in ((topic, 0), (topic, 9), (side.name("none"), 0)):
+            named = [{"topic": name, "partitions": [index]}]
+            side.call("elect_leaders", version, election_type=kind, topic_partitions=named)
+
+
+@case(served("describe_quorum"))
+def placement_of_metadata(side: Side, version: int) -> None:
+    """Only refusals: the members and offsets of a real quorum are specific to each server."""
+    for name, index in (("__cluster_metadata", 1), (side.name("none"), 0)):
+        side.call(
+            "describe_quorum",
+            version,
+            topics=[{"topic_name": name, "partitions": [{"partition_index": index}]}],
+        )
+
+
+@case(served("list_config_resources"))
+def placement_of_settings(side: Side, version: int) -> None:
+    side.topic()
+    name = "consumer.session.timeout.ms"
+    group = {"resource_type": 32, "resource_name": side.name("group")}
+    for resource, setting, value in (
+        (group, "nonsense", "1"),
+        (group, name, "soon"),
+        (group, name, "1"),
+        (group | {"resource_name": ""}, name, "50000"),
+        (group, name, "50000"),
+    ):
+        configs = [{"name": setting, "config_operation": 0, "value": value}]
+        side.call(
+            "incremental_alter_configs", 1, resources=[resource | {"configs": configs}], validate_only=False
+        )
+    side.until(
+        lambda answer: answer.results[0].configs[0].value == "50000",
+        "describe_configs",
+        4,
+        resources=[group | {"configuration_keys": [name]}],
+    )
+    for types in ([2], [32], [16], [2, 99]):
+        side.call("list_config_resources", version, resource_types=types)

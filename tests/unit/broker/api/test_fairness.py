@@ -181,6 +181,8 @@ def filled(entity: Any, path: tuple[str, ...], step: int, topic_id: UUID, number
             fields |= {} if field.tag is not None else {field.name: None}
         elif field.is_array:
             numbers = [at * step for at in range(ITEMS)] if is_on_path and len(path) == 1 else [0]
+            if field.kafka_type == "int8":
+                numbers = [number % 128 for number in numbers]
             rest = path[1:] if is_on_path else ()
             fields[field.name] = [
                 filled(field.entity, rest, step, topic_id, at)

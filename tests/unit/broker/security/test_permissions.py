@@ -51,7 +51,12 @@ def test_allowed_items_are_served_beside_refused_ones_in_every_version(world):
     for key, version, fields in every_request(ids):
         client = world.client("alice", node=world.leader("own-topic"))
         codes = error_codes(client.ask(key, version, **fields), ids)
-        if key in (ApiKey.ADD_PARTITIONS_TO_TXN, ApiKey.WRITE_TXN_MARKERS):
+        if key in (
+            ApiKey.ADD_PARTITIONS_TO_TXN,
+            ApiKey.WRITE_TXN_MARKERS,
+            ApiKey.ELECT_LEADERS,
+            ApiKey.ALTER_PARTITION_REASSIGNMENTS,
+        ):
             continue  # These are refused as a whole.
         refused = {path for path, code in codes.items() if code.endswith("authorization_failed")}
         assert not [path for path in refused if "/own-" in path and "/other-" not in path], (key, version)

@@ -132,7 +132,7 @@ class TestTopics:
         assert change(client, TOPIC, "t", [("retention.ms", SET, None)])[0] is ErrorCode.invalid_request
         assert change(client, TOPIC, "t", [("retention.ms", 9, "5")])[0] is ErrorCode.invalid_request
         assert replace(client, TOPIC, "t", {"retention.ms": None}) is ErrorCode.invalid_request
-        for kind in (0, 8, 16, 32, 99):
+        for kind in (0, 8, 16, 99):
             assert change(client, kind, "t", [("retention.ms", SET, "5")])[0] is ErrorCode.invalid_request
         resource = {"resource_type": TOPIC, "resource_name": "t", "configs": ()}
         answer = client.ask(

@@ -1,0 +1,74 @@
+"""DescribeQuorum (key 55; KIP-595, KIP-836): the state of the metadata Raft group, under Kafka's name for its log.
+
+Offsets are indexes of the metadata log, and learners are listed as observers. A single broker is a quorum of one.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from broker.api.context import AdminContext
+from broker.metadata.cluster_view import QuorumMember, on_listener
+from broker.net.call import Call
+from wire.errors import ErrorCode
+from wire.request_types import DescribeQuorumRequest
+
+METADATA_TOPIC: Final = "__cluster_metadata"
+
+
+def handle(node: AdminContext, call: Call, request: DescribeQuorumRequest) -> None:
+    """As in Kafka, a request must name partition 0 of `METADATA_TOPIC` and nothing else."""
+    topics = request.topics
+    if len(topics) != 1 or topics[0].topic_name != METADATA_TOPIC:
+        _refuse(call, request)
+        return
+    if len(topics[0].partitions) != 1 or topics[0].partitions[0].partition_index != 0:
+        _refuse(call, request)
+        return
+    quorum = node.cluster.quorum()
+    partition = call.build(
+        "PartitionData",
+        partition_index=0,
+        error_code=ErrorCode.none,
+        error_message=None,
+        leader_id=node.cluster.node_id,
+        leader_epoch=quorum.term,
+        high_watermark=quorum.commit_index,
+        current_voters=tuple(_replica(call, one) for one in quorum.members if one.is_voter),
+        observers=tuple(_replica(call, one) for one in quorum.members if not one.is_voter),
+    )
+    listener = call.caller.listener
+    nodes = [
+        # Kafka's admin client accepts only upper-case listener names.
+        {"node_id": one.id, "listeners": [{"name": listener.upper(), "host": one.host, "port": one.port}]}
+        for one in on_listener(node.cluster.brokers(), listener)
+    ]
+    call.answer(
+        error_code=ErrorCode.none,
+        error_message=None,
+        topics=(call.build("TopicData", topic_name=METADATA_TOPIC, partitions=(partition,)),),
+        nodes=nodes,
+    )
+
+
+def _replica(call: Call, member: QuorumMember) -> Any:
+    return call.build(
+        "ReplicaState",
+        replica_id=member.node_id,
+        replica_directory_id=None,
+        log_end_offset=member.last_index,
+        last_fetch_timestamp=member.heard_ms,
+        last_caught_up_timestamp=member.caught_up_ms,
+    )
+
+
+def _refuse(call: Call, request: DescribeQuorumRequest) -> None:
+    def unknown(index: int) -> Any:
+        code = ErrorCode.unknown_topic_or_partition
+        return call.build("PartitionData", partition_index=index, error_code=code, error_message=None)
+
+    def topic(one: Any) -> Any:
+        partitions = (unknown(partition.partition_index) for partition in one.partitions)
+        return call.build("TopicData", topic_name=one.topic_name, partitions=partitions)
+
+    call.answer(error_code=ErrorCode.none, error_message=None, topics=(topic(one) for one in request.topics))

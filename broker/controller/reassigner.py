@@ -1,0 +1,244 @@
+"""Carries out the replica and leader placement that clients request: reassignments and preferred leader elections.
+
+Pending reassignments are recorded in the metadata, so they continue under a new controller. See
+docs/operations/cluster.md, "Reassigning partitions".
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from broker.controller.merging import Merging
+from broker.controller.range_placement import REPLICA_MOVES, RangePlacement
+from broker.controller.split_merge import SplitMergeController
+from broker.metadata import reassignments, succession
+from broker.metadata.placement import GIVING_UP, NodeView
+from broker.metadata.reassignments import Progress, Reassignment, Targets
+from broker.metadata.records import RangeRecord
+from broker.replicas.single.layout_controller import Arranged
+from broker.replicas.single.topics import storage_error
+from broker.replicas.topics import RangeTopics, ReplicatedTopic
+from storage.io.clock import Periodic, Scheduler
+from txn import keys
+from txn.participant.partition import Partition
+from txn.store import Delete, MetaStore, MetaStoreError, Op, Put
+from wire.errors import ErrorCode, KafkaError
+
+log = logging.getLogger("sealog")
+
+RECONCILE_MS: Final = 200
+
+
+class Reassigner:
+    """The `PartitionPlacement` of one controller term."""
+
+    def __init__(
+        self,
+        store: MetaStore,
+        topics: RangeTopics,
+        scheduler: Scheduler,
+        *,
+        placement: RangePlacement,
+        layouts: SplitMergeController,
+        merging: Merging,
+        nodes: Callable[[], Sequence[NodeView]],
+    ) -> None:
+        self._store = store
+        self._topics = topics
+        self._placement = placement
+        self._layouts = layouts
+        self._merging = merging
+        self._nodes = nodes
+        self._splitting: set[str] = set()
+        """The topics for which a split request is running."""
+        self._transfers: set[int] = set()
+        """The ranges whose leader was asked to step aside since the last pass."""
+        self._free_moves = 0
+        """How many more replica moves the current pass may start."""
+        self._periodic = Periodic(scheduler, RECONCILE_MS, self.reconcile)
+
+    # Requests.
+
+    def eligible_nodes(self) -> set[int]:
+        """Return the members that are not being drained or removed. Some may be down."""
+        return {node.id for node in self._nodes() if node.state not in GIVING_UP}
+
+    def reassign(
+        self, topic: ReplicatedTopic, targets: Targets, done: Callable[[KafkaError | None], None]
+    ) -> None:
+        """See `PartitionPlacement.reassign`."""
+        record = self._store.get(keys.topic(topic.name))
+        if record is None or record.value["id"] != topic.id.bytes:
+            done(KafkaError(ErrorCode.unknown_topic_or_partition, f"topic {topic.name!r} was deleted"))
+            return
+        ranges, before = self._ranges(topic), self._pending(topic)
+        pending, staying = reassignments.requested(before, ranges, targets)
+        needed = reassignments.range_count(pending, ranges.values())
+        limit = self._topics.config.limits.ranges_per_topic
+        if needed > max(limit, reassignments.range_count(before, ranges.values())):
+            problem = (
+                f"the assignment needs {needed} ranges, and limits.ranges_per_topic is {limit}: "
+                "give consecutive partitions the same replicas"
+            )
+            done(KafkaError(ErrorCode.invalid_replica_assignment, problem))
+            return
+        pins = [
+            Put(keys.replicated_range(group), replace(ranges[group], assigned=True).value())
+            for group in sorted(staying)
+            if not ranges[group].assigned
+        ]
+        what = f"the reassignment of topic {topic.name!r}"
+        try:
+            lsn = self._store.apply([*pins, _write(topic, pending)]).lsn
+        except MetaStoreError as failure:
+            done(storage_error(what, failure))
+            return
+        self._store.when_durable(lsn, lambda error: done(storage_error(what, error) if error else None))
+
+    def reassignments(self, topic: ReplicatedTopic) -> list[Progress]:
+        """Return the topic's pending reassignments in partition order."""
+        pending = self._pending(topic)
+        ranges = self._ranges(topic) if pending else {}
+        return [
+            reassignments.progress(one, record)
+            for one in pending
+            for record in _overlapping(one, ranges).values()
+        ]
+
+    def transfer_leadership(self, partition: Partition, node: int) -> None:
+        """Ask the leader of the partition's range to hand it to `node`. The request may be lost."""
+        group = self._topics.group_of(partition)
+        if group is not None and group not in self._transfers:
+            self._transfers.add(group)
+            self._placement.move_leader(group, node)
+
+    def groups(self) -> set[int]:
+        """Return the ranges of pending reassignments. Placement must not move their replicas."""
+        return {
+            group
+            for topic, pending in self._all_pending()
+            for one in pending
+            for group in _overlapping(one, self._committed_ranges(topic))
+        }
+
+    # Records.
+
+    def _pending(self, topic: ReplicatedTopic) -> list[Reassignment]:
+        found = self._store.get(keys.reassignment(topic.name))
+        if found is None or found.value["topic_id"] != topic.id.bytes:
+            return []
+        return reassignments.decode(found.value)
+
+    def _all_pending(self) -> Iterator[tuple[ReplicatedTopic, list[Reassignment]]]:
+        for key, _ in self._store.scan(keys.REASSIGNMENTS):
+            topic = self._topics.get(key[len(keys.REASSIGNMENTS) :])
+            if topic is not None and (pending := self._pending(topic)):
+                yield topic, pending
+
+    def _committed_ranges(self, topic: ReplicatedTopic) -> dict[int, RangeRecord]:
+        return {group: self._topics.ranges[group] for group, _ in topic.groups}
+
+    def _ranges(self, topic: ReplicatedTopic) -> dict[int, RangeRecord]:
+        """Return the topic's ranges, including uncommitted changes to their records."""
+        return {
+            group: RangeRecord.of(found.value)
+            for group, _ in topic.groups
+            if (found := self._store.get(keys.replicated_range(group))) is not None
+        }
+
+    # Reconciliation.
+
+    def reconcile(self) -> None:
+        """Advance every pending reassignment by one step."""
+        self._transfers.clear()
+        topics = list(self._all_pending())
+        if not topics or not self._store.takes():
+            return
+        states = {node.id: node.state for node in self._nodes()}
+        members = {node for node, state in states.items() if state != "leaving"}
+        up = {node for node, state in states.items() if state in ("up", "draining")}
+        self._free_moves = REPLICA_MOVES - sum(bool(one.target) for one in self._topics.ranges.values())
+        try:
+            for topic, pending in topics:
+                self._reconcile_topic(topic, pending, members, up)
+        except MetaStoreError as error:
+            log.info("cannot advance the partition reassignments now: %s", error)
+
+    def _reconcile_topic(
+        self, topic: ReplicatedTopic, pending: list[Reassignment], members: set[int], up: set[int]
+    ) -> None:
+        ranges, committed = self._ranges(topic), self._committed_ranges(topic)
+        remaining = []
+        split_at: set[int] = set()
+        for one in pending:
+            mine = _overlapping(one, ranges)
+            label = f"{topic.name}: the reassignment of partitions {one.first}-{one.last}"
+            # Placement works from the committed records, so it must not get a range back before they are final.
+            if all(
+                record.lost or (record == committed[group] and reassignments.is_placed(record, one.target))
+                for group, record in mine.items()
+            ):
+                log.info("%s to nodes %s is complete", label, list(one.target.replicas))
+            elif gone := set(one.target.replicas) - members:
+                log.warning("%s is cancelled, because node %d has been removed", label, min(gone))
+                if members.issuperset(one.original.replicas):
+                    remaining.append(one._replace(target=one.original))
+            else:
+                remaining.append(one)
+                self._cancel_merge(topic, one)
+                for group, record in mine.items():
+                    split_at |= self._advance(one, group, record, up)
+        if remaining != pending:
+            self._store.apply([_write(topic, remaining)])
+        if split_at and topic.name not in self._splitting:
+            self._splitting.add(topic.name)
+            self._layouts.split(topic, sorted(split_at), partial(self._split_ended, topic))
+
+    def _advance(self, one: Reassignment, group: int, record: RangeRecord, up: set[int]) -> set[int]:
+        """Take the next step for one range, or return the partitions at which it has to be split first."""
+        if record.becomes or record.lost or reassignments.is_placed(record, one.target):
+            return set()
+        edges = {edge for edge in (one.first, one.last + 1) if record.first < edge <= record.last}
+        if edges and succession.is_at_rest(record):
+            return edges
+        completed = reassignments.completed(record, one.target)
+        if completed is not None:
+            self._store.apply([Put(keys.replicated_range(group), completed.value())])
+            return set()
+        # A move that is running must end, or be cancelled if its node is down, before the range can be split.
+        move = reassignments.next_move(record, record.goal if edges else one.target.replicas, up)
+        if move is not None and (record.target or self._free_moves > 0):
+            self._free_moves -= not record.target
+            log.info("%s", move)
+            self._placement.moves.order(group, move)
+        return set()
+
+    def _cancel_merge(self, topic: ReplicatedTopic, one: Reassignment) -> None:
+        """A merge that gathers the same ranges on other nodes would undo each move of the reassignment."""
+        merge = self._merging.of(topic.name)
+        if merge is not None and not merge.given_up and merge.first <= one.last and one.first <= merge.last:
+            self._merging.give_up(
+                topic.name, merge, f"partitions {one.first}-{one.last} are being reassigned"
+            )
+
+    def _split_ended(self, topic: ReplicatedTopic, result: Arranged | KafkaError) -> None:
+        self._splitting.discard(topic.name)
+        if isinstance(result, KafkaError):
+            log.warning("%s: a reassignment is waiting for a split: %s", topic.name, result.message)
+
+
+def _overlapping(one: Reassignment, ranges: dict[int, RangeRecord]) -> dict[int, RangeRecord]:
+    return {
+        group: record
+        for group, record in ranges.items()
+        if record.first <= one.last and one.first <= record.last
+    }
+
+
+def _write(topic: ReplicatedTopic, pending: Sequence[Reassignment]) -> Op:
+    key = keys.reassignment(topic.name)
+    return Put(key, reassignments.encode(topic.id.bytes, pending)) if pending else Delete(key)
