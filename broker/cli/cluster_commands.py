@@ -3,12 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 import click
 
 from broker.admin.client import AdminClient
 from broker.admin.overview import describe_cluster
-from broker.cli.admin.common import EXIT_REFUSED, admin_command, json_option, print_json, printable
+from broker.cli.admin.common import (
+    EXIT_REFUSED,
+    admin_command,
+    confirm,
+    json_option,
+    print_json,
+    printable,
+    yes_option,
+)
 from broker.cli.client import ClusterClient
 from broker.cli.cluster_progress import Stage, coming_in, follow, going_out
 from broker.cli.cluster_render import draw
@@ -70,8 +79,16 @@ async def status(client: AdminClient, every_range: bool, show_plan: bool, as_jso
 @wait_option
 @timeout_option
 @dry_run_option
+@json_option
 def add(
-    bootstrap_server: str, node: int, peer: str, rack: str, wait: bool, timeout_s: float, dry_run: bool
+    bootstrap_server: str,
+    node: int,
+    peer: str,
+    rack: str,
+    wait: bool,
+    timeout_s: float,
+    dry_run: bool,
+    as_json: bool,
 ) -> None:
     """Add a node with the unused id NODE. It joins when it is started.
 
@@ -81,9 +98,10 @@ def add(
         bootstrap_server,
         lambda client: client.add(node, peer, rack, dry_run=dry_run),
         f"node {node} may start",
+        as_json,
     )
     if wait and not dry_run:
-        _follow(bootstrap_server, coming_in, node, timeout_s)
+        _follow(bootstrap_server, coming_in, node, timeout_s, as_json)
 
 
 @cluster.command()
@@ -91,10 +109,11 @@ def add(
 @node_argument
 @click.option("--undo", is_flag=True, help="Let the node lead and take replicas again.")
 @dry_run_option
-def drain(bootstrap_server: str, node: int, undo: bool, dry_run: bool) -> None:
+@json_option
+def drain(bootstrap_server: str, node: int, undo: bool, dry_run: bool, as_json: bool) -> None:
     """Move leaderships off NODE, and the replicas that another node can take. Use this before a long downtime."""
     said = f"node {node} is no longer drained" if undo else f"node {node} is being drained"
-    _change(bootstrap_server, lambda client: client.drain(node, undo=undo, dry_run=dry_run), said)
+    _change(bootstrap_server, lambda client: client.drain(node, undo=undo, dry_run=dry_run), said, as_json)
 
 
 @cluster.command()
@@ -103,20 +122,27 @@ def drain(bootstrap_server: str, node: int, undo: bool, dry_run: bool) -> None:
 @wait_option
 @timeout_option
 @dry_run_option
-@click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
-def remove(bootstrap_server: str, node: int, wait: bool, timeout_s: float, dry_run: bool, yes: bool) -> None:
+@yes_option
+@json_option
+def remove(
+    bootstrap_server: str, node: int, wait: bool, timeout_s: float, dry_run: bool, yes: bool, as_json: bool
+) -> None:
     """Remove NODE permanently, whether it is up or down. Its leaderships are transferred first.
 
     The node's process exits when it learns of the removal. To reuse the machine, add it under a new node id with an
     empty data directory.
     """
-    if not (yes or dry_run):
-        click.confirm(
-            f"Remove node {node} permanently? Its id and data directory cannot be used again.", abort=True
-        )
-    _change(bootstrap_server, lambda client: client.remove(node, dry_run=dry_run), f"node {node} is leaving")
+    confirm(
+        f"Remove node {node} permanently? Its id and data directory cannot be used again.", yes or dry_run
+    )
+    _change(
+        bootstrap_server,
+        lambda client: client.remove(node, dry_run=dry_run),
+        f"node {node} is leaving",
+        as_json,
+    )
     if wait and not dry_run:
-        _follow(bootstrap_server, going_out, node, timeout_s)
+        _follow(bootstrap_server, going_out, node, timeout_s, as_json)
 
 
 @cluster.command("recover-unsafe")
@@ -131,7 +157,8 @@ def remove(bootstrap_server: str, node: int, wait: bool, timeout_s: float, dry_r
     is_flag=True,
     help="Replace ranges that have no replica on this node with empty ones. Otherwise they stay without a leader.",
 )
-def recover_unsafe(data: str, accept_data_loss: bool, replace_lost_ranges: bool) -> None:
+@json_option
+def recover_unsafe(data: str, accept_data_loss: bool, replace_lost_ranges: bool, as_json: bool) -> None:
     """LOSES DATA. Make a stopped node the only member after a majority of the nodes is permanently lost.
 
     Writes that the other nodes acknowledged without this node are lost. If several nodes survive, recover only the
@@ -140,18 +167,24 @@ def recover_unsafe(data: str, accept_data_loss: bool, replace_lost_ranges: bool)
     # Imported here, so that the other commands start faster.
     from broker.cli.offline.recover_command import recover
 
-    recover(data, click.echo, accept_data_loss=accept_data_loss, replace_lost=replace_lost_ranges)
+    recover(data, as_json=as_json, accept_data_loss=accept_data_loss, replace_lost=replace_lost_ranges)
 
 
-def _follow(server: str, stage: Callable[[int, Response], Stage], node: int, timeout_s: float) -> None:
-    if not follow(server, stage, node, click.echo, timeout_s=timeout_s):
+def _follow(
+    server: str, stage: Callable[[int, Response], Stage], node: int, timeout_s: float, as_json: bool
+) -> None:
+    """With `--json`, progress goes to standard error, so that standard output stays one document."""
+    if not follow(server, stage, node, partial(click.echo, err=as_json), timeout_s=timeout_s):
         raise click.ClickException(
             f"not done after {timeout_s:g} s; the change continues, see `sealog cluster status`"
         )
 
 
-def _change(server: str, call: Callable[[ClusterClient], Response], said: str) -> None:
+def _change(server: str, call: Callable[[ClusterClient], Response], said: str, as_json: bool) -> None:
     response = ask(ClusterClient, server, call, retry_s=RETRY_S)
+    if as_json:
+        print_json({"changed": response.changed, "plan": response.plan})
+        return
     if response.changed:
         click.echo(said)
     for line in response.plan:

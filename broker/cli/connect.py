@@ -21,6 +21,13 @@ Command = TypeVar("Command", bound=Callable[..., object])
 
 DEFAULT_PORT = 9092
 
+
+class Unreachable(click.ClickException):
+    """No node answered. Click exits with 1 for other errors, and with 2 for usage errors."""
+
+    exit_code = 3
+
+
 _bootstrap_option = click.option(
     "-b",
     "--bootstrap-server",
@@ -116,5 +123,5 @@ def ask(
             closed = isinstance(error, ConnectionError) and not isinstance(error, ConnectionRefusedError)
             if not closed or time.monotonic() >= until:
                 hint = connection_hint(split_servers(server), client_security()) if closed else ""
-                raise click.ClickException(f"{server}: {error}{hint}") from error
+                raise Unreachable(f"{server}: {error}{hint}") from error
         time.sleep(PAUSE_S)

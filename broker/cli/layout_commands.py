@@ -7,6 +7,11 @@ from typing import Final
 
 import click
 
+from broker.cli.admin.common import (
+    json_option,
+    print_json,
+    report,
+)
 from broker.cli.client import LayoutClient
 from broker.cli.connect import ask, server_option
 from broker.cli.layout_render import draw, plan
@@ -26,9 +31,14 @@ RETRY_S: Final = 10.0
     is_flag=True,
     help="Show only the splits and merges that the policy recommends, and why.",
 )
-def layout(bootstrap_server: str, topic: str, show_plan: bool) -> None:
+@json_option
+def layout(bootstrap_server: str, topic: str, show_plan: bool, as_json: bool) -> None:
     """Draw the segments of TOPIC: its ranges over time, with states, sizes and open transactions."""
     response = ask(LayoutClient, bootstrap_server, lambda client: client.describe(topic), retry_s=RETRY_S)
+    if as_json:
+        fields = ("ranges", "segments", "advice", "progress")
+        print_json(response.advice if show_plan else {name: getattr(response, name) for name in fields})
+        return
     width = shutil.get_terminal_size((120, 40)).columns
     for line in plan(response) if show_plan else draw(topic, response, width):
         click.echo(line)
@@ -41,7 +51,8 @@ def layout(bootstrap_server: str, topic: str, show_plan: bool) -> None:
 @click.option(
     "--into", metavar="N", type=click.IntRange(min=2), help="Split every range of the topic into N."
 )
-def split(bootstrap_server: str, topic: str, at: str | None, into: int | None) -> None:
+@json_option
+def split(bootstrap_server: str, topic: str, at: str | None, into: int | None, as_json: bool) -> None:
     """Split ranges of TOPIC while it is in use. Clients keep running; their writes may be delayed briefly."""
     if (at is None) == (into is None):
         raise click.UsageError("give either --at or --into")
@@ -56,7 +67,7 @@ def split(bootstrap_server: str, topic: str, at: str | None, into: int | None) -
             starts += [first + part * count // into for part in range(1, into) if part * count // into]
         return client.split(topic, sorted(set(starts)) or [0])
 
-    click.echo(_outcome(ask(LayoutClient, bootstrap_server, call, retry_s=RETRY_S)))
+    _report_ranges(ask(LayoutClient, bootstrap_server, call, retry_s=RETRY_S), as_json)
 
 
 @click.command()
@@ -65,7 +76,8 @@ def split(bootstrap_server: str, topic: str, at: str | None, into: int | None) -
 @click.option(
     "--range", "span", metavar="FIRST-LAST", required=True, help="Partitions of neighbouring ranges."
 )
-def merge(bootstrap_server: str, topic: str, span: str) -> None:
+@json_option
+def merge(bootstrap_server: str, topic: str, span: str, as_json: bool) -> None:
     """Merge neighbouring ranges of TOPIC into one while it is in use.
 
     If the ranges are on different nodes, their replicas are moved first. The merge continues if this command is
@@ -85,7 +97,7 @@ def merge(bootstrap_server: str, topic: str, span: str) -> None:
                     raise
                 click.echo(f"still in progress: {error.message}", err=True)
 
-    click.echo(_outcome(ask(LayoutClient, bootstrap_server, call, retry_s=RETRY_S)))
+    _report_ranges(ask(LayoutClient, bootstrap_server, call, retry_s=RETRY_S), as_json)
 
 
 @click.command()
@@ -94,7 +106,8 @@ def merge(bootstrap_server: str, topic: str, span: str) -> None:
 @click.option(
     "--partition", metavar="P", type=click.IntRange(min=0), help="Only the range of this partition."
 )
-def seal(bootstrap_server: str, topic: str, partition: int | None) -> None:
+@json_option
+def seal(bootstrap_server: str, topic: str, partition: int | None, as_json: bool) -> None:
     """Seal the active segments of TOPIC and start new ones. Open transactions are not affected."""
 
     def call(client: LayoutClient) -> Response:
@@ -105,7 +118,8 @@ def seal(bootstrap_server: str, topic: str, partition: int | None) -> None:
         return next((one for one in responses if one.changed), responses[0])
 
     response = ask(LayoutClient, bootstrap_server, call, retry_s=RETRY_S)
-    click.echo("sealed" if response.changed else "nothing to seal: the active segments are empty")
+    text = "sealed" if response.changed else "nothing to seal: the active segments are empty"
+    report(as_json, {"changed": response.changed}, text)
 
 
 def _numbers(text: str) -> list[int]:
@@ -115,6 +129,7 @@ def _numbers(text: str) -> list[int]:
     return [int(part) for part in parts]
 
 
-def _outcome(response: Response) -> str:
+def _report_ranges(response: Response, as_json: bool) -> None:
     ranges = ", ".join(str(first) if first == last else f"{first}-{last}" for first, last in response.ranges)
-    return f"{'now' if response.changed else 'already'}: {ranges}"
+    text = f"{'now' if response.changed else 'already'}: {ranges}"
+    report(as_json, {"changed": response.changed, "ranges": response.ranges}, text)

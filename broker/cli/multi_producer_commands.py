@@ -6,6 +6,14 @@ from datetime import UTC, datetime
 
 import click
 
+from broker.cli.admin.common import (
+    confirm,
+    json_option,
+    print_json,
+    printable,
+    report,
+    yes_option,
+)
 from broker.cli.client import MultiProducerClient
 from broker.cli.connect import ask, server_option
 from wire.admin.multi_producer import Member, Response
@@ -19,19 +27,30 @@ def multi_producer() -> None:
 @multi_producer.command()
 @server_option
 @click.argument("sink")
-def describe(bootstrap_server: str, sink: str) -> None:
+@json_option
+def describe(bootstrap_server: str, sink: str, as_json: bool) -> None:
     """Show the last committed batch of SINK and its undecided batches."""
     response = ask(MultiProducerClient, bootstrap_server, lambda client: client.describe(sink))
+    if as_json:
+        print_json(
+            {
+                "last_committed": _batch(response) if response.batch >= 0 else None,
+                "undecided": response.undecided,
+            }
+        )
+        return
     if response.batch >= 0:
         click.echo(
-            f"last committed: batch {response.batch}, attempt {response.attempt}, {response.members} members"
+            printable(
+                f"last committed: batch {response.batch}, attempt {response.attempt}, {response.members} members"
+            )
         )
     else:
         click.echo("nothing committed yet")
     for one in response.undecided:
         until = datetime.fromtimestamp(one.deadline_ms / 1000, UTC).isoformat(timespec="seconds")
         click.echo(
-            f"undecided: batch {one.batch}, attempt {one.attempt or '(none)'}, "
+            f"undecided: batch {one.batch}, attempt {printable(one.attempt) or '(none)'}, "
             f"{one.voted} of {one.members} members have voted, aborts at {until}"
         )
 
@@ -48,13 +67,24 @@ def describe(bootstrap_server: str, sink: str) -> None:
     metavar="TXID,PID,EPOCH",
     help="A member to commit, with the producer id and epoch that it wrote with. All others are aborted.",
 )
-def commit(bootstrap_server: str, sink: str, batch: int, attempt: str, members: tuple[str, ...]) -> None:
+@yes_option
+@json_option
+def commit(
+    bootstrap_server: str,
+    sink: str,
+    batch: int,
+    attempt: str,
+    members: tuple[str, ...],
+    yes: bool,
+    as_json: bool,
+) -> None:
     """Commit BATCH of SINK with the given members."""
     winners = [_member(text) for text in members]
+    confirm(f"Commit batch {batch} of sink {sink} with {len(winners)} member(s), and abort all others?", yes)
     response = ask(
         MultiProducerClient, bootstrap_server, lambda client: client.commit(sink, batch, attempt, winners)
     )
-    click.echo(_outcome(response, "committed"))
+    report(as_json, _batch(response) | {"repeated": response.repeated}, _outcome(response, "committed"))
 
 
 @multi_producer.command()
@@ -62,10 +92,17 @@ def commit(bootstrap_server: str, sink: str, batch: int, attempt: str, members: 
 @click.argument("sink")
 @click.argument("batch", type=int)
 @click.argument("attempt")
-def abort(bootstrap_server: str, sink: str, batch: int, attempt: str) -> None:
+@yes_option
+@json_option
+def abort(bootstrap_server: str, sink: str, batch: int, attempt: str, yes: bool, as_json: bool) -> None:
     """Discard ATTEMPT at BATCH of SINK."""
+    confirm(f"Discard the records of attempt {attempt} at batch {batch} of sink {sink}?", yes)
     response = ask(MultiProducerClient, bootstrap_server, lambda client: client.abort(sink, batch, attempt))
-    click.echo(_outcome(response, "discarded"))
+    report(as_json, _batch(response) | {"repeated": response.repeated}, _outcome(response, "discarded"))
+
+
+def _batch(response: Response) -> dict[str, object]:
+    return {"batch": response.batch, "attempt": response.attempt, "members": response.members}
 
 
 def _member(text: str) -> Member:

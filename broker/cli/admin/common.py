@@ -17,22 +17,16 @@ from rich.text import Text
 
 from broker.admin.client import AdminClient, Unavailable
 from broker.admin.tcp import TcpTransport
-from broker.cli.connect import client_security, server_option, split_servers
+from broker.cli.connect import Unreachable, client_security, server_option, split_servers
 from broker.cli.diagnosis import connection_hint
 from wire.client import AuthenticationError
 from wire.errors import KafkaError
 
 EXIT_REFUSED: Final = 1
 """The cluster refused, or the command found what it looks for: a problem, or a blocked partition."""
-EXIT_UNREACHABLE: Final = 3
-"""Click uses 2 for usage errors."""
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
 yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
-
-
-class _Unreachable(click.ClickException):
-    exit_code = EXIT_UNREACHABLE
 
 
 def admin_command(operation: Callable[..., Awaitable[int | None]]) -> Callable[..., None]:
@@ -59,7 +53,7 @@ def admin_command(operation: Callable[..., Awaitable[int | None]]) -> Callable[.
             raise click.ClickException(str(error)) from error
         except Unavailable as error:
             hint = connection_hint(split_servers(bootstrap_server), security)
-            raise _Unreachable(f"cannot reach the cluster: {error}{hint}") from error
+            raise Unreachable(f"cannot reach the cluster: {error}{hint}") from error
         click.get_current_context().exit(exit_code or 0)
 
     return run
@@ -104,6 +98,17 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]], *, emp
     # In a pipe a row must stay on one line, for grep and awk.
     console = Console(width=None if sys.stdout.isatty() else 100_000, highlight=False)
     console.print(table)
+
+
+def print_rows(
+    as_json: bool, columns: Sequence[str], rows: Iterable[Sequence[object]], *, empty: str
+) -> None:
+    """Print a table, or a JSON object for each row whose keys are the column names with `_` for `-`."""
+    if as_json:
+        names = [column.replace("-", "_") for column in columns]
+        print_json([dict(zip(names, row, strict=True)) for row in rows])
+    else:
+        print_table(columns, rows, empty=empty)
 
 
 def duration(milliseconds: int) -> str:

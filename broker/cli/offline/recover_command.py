@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import click
 
+from broker.cli.admin.common import (
+    print_json,
+)
 from broker.cli.offline.unsafe_recovery import CannotRecover, Recovery, name_of
 from broker.metadata.fatal import Fatal
 from broker.replicas.raft.raft_log import CorruptRaftLog
@@ -21,8 +25,12 @@ SHOWN: Final = 10
 """The most items that each list in the report shows."""
 
 
-def recover(data: str, say: Callable[[str], None], *, accept_data_loss: bool, replace_lost: bool) -> None:
-    """Run the command. Raises ClickException if the recovery is impossible or not confirmed."""
+def recover(data: str, *, as_json: bool, accept_data_loss: bool, replace_lost: bool) -> None:
+    """Run the command. With `as_json` it prints a summary, and the report goes to standard error.
+
+    Raises:
+        ClickException: The recovery is impossible or not confirmed.
+    """
     if not Path(data).is_dir():
         raise click.ClickException(f"{data} is not a directory")
     disk = RealDisk(data, lambda callback, *args: None)
@@ -32,11 +40,16 @@ def recover(data: str, say: Callable[[str], None], *, accept_data_loss: bool, re
             now = datetime.now(UTC)
             number = uuid.uuid4().int >> 65
             recovery = Recovery(disk, int(now.timestamp() * 1000), number, replace_lost=replace_lost)
+            say = partial(click.echo, err=as_json)
             for line in warning(recovery, replace_lost=replace_lost):
                 say(line)
+            summary = _summary(recovery)
+            if accept_data_loss:
+                say(recovery.carry_out(now.strftime("%Y-%m-%d %H:%M:%SZ")))
+            if as_json:
+                print_json(summary | {"recovered": accept_data_loss})
             if not accept_data_loss:
                 raise click.ClickException("nothing was changed. To recover, pass --accept-data-loss")
-            say(recovery.carry_out(now.strftime("%Y-%m-%d %H:%M:%SZ")))
             say(
                 "Start the node as before. Then add nodes with new ids and empty data directories: sealog cluster add"
             )
@@ -48,6 +61,20 @@ def recover(data: str, say: Callable[[str], None], *, accept_data_loss: bool, re
         raise click.ClickException(f"{data}: {error}") from error
     finally:
         disk.close()
+
+
+def _summary(recovery: Recovery) -> dict[str, object]:
+    """The figures by which an operator chooses among several surviving nodes."""
+    found = recovery.found
+    return {
+        "node": found.node,
+        "metadata_last_term": found.last_term,
+        "metadata_last_index": found.last_index,
+        "removed_nodes": sorted(recovery.plan.out),
+        "ranges": len(found.ranges),
+        "ranges_on_node": len(recovery.plan.alone),
+        "lost_ranges": recovery.lost_names(),
+    }
 
 
 def warning(recovery: Recovery, *, replace_lost: bool) -> Iterator[str]:

@@ -7,8 +7,14 @@ from typing import Any, Final
 
 import click
 
+from broker.cli.admin.common import (
+    confirm,
+    json_option,
+    print_rows,
+    yes_option,
+)
 from broker.cli.connect import server_option
-from broker.cli.security.requests import check, print_table, request
+from broker.cli.security.requests import check, request
 from wire.acls import CLUSTER_NAME, WILDCARD, Acl, Operation, PatternType, Permission, ResourceType
 from wire.apis import ApiKey
 
@@ -56,7 +62,8 @@ def acl() -> None:
 @server_option
 @click.option("--principal", help="Only the ACLs of this principal.")
 @click.option("--topic", help="Only the ACLs that apply to this topic, prefixes and wildcards included.")
-def list_acls(bootstrap_server: str, principal: str | None, topic: str | None) -> None:
+@json_option
+def list_acls(bootstrap_server: str, principal: str | None, topic: str | None, as_json: bool) -> None:
     """List ACLs."""
     response = request(
         bootstrap_server,
@@ -68,13 +75,14 @@ def list_acls(bootstrap_server: str, principal: str | None, topic: str | None) -
         operation=Operation.ANY,
         permission_type=Permission.ANY,
     )
-    _print(_acl(resource, entry) for resource in response.resources for entry in resource.acls)
+    _print([_acl(resource, entry) for resource in response.resources for entry in resource.acls], as_json)
 
 
 @acl.command()
 @server_option
 @_rule_options
-def add(bootstrap_server: str, **options: Any) -> None:
+@json_option
+def add(bootstrap_server: str, as_json: bool, **options: Any) -> None:
     """Add an ACL for each operation on each resource."""
     acls = _acls(**options)
     creations = [
@@ -90,14 +98,18 @@ def add(bootstrap_server: str, **options: Any) -> None:
         for one in acls
     ]
     check(request(bootstrap_server, ApiKey.CREATE_ACLS, creations=creations).results)
-    _print(acls)
+    _print(acls, as_json)
 
 
 @acl.command()
 @server_option
 @_rule_options
-def remove(bootstrap_server: str, **options: Any) -> None:
+@yes_option
+@json_option
+def remove(bootstrap_server: str, yes: bool, as_json: bool, **options: Any) -> None:
     """Remove exactly the ACLs that `add` creates with the same options."""
+    acls = _acls(**options)
+    confirm(f"Remove {len(acls)} ACL(s) of {acls[0].principal}?", yes)
     filters = [
         {
             "resource_type_filter": one.resource_type,
@@ -108,14 +120,14 @@ def remove(bootstrap_server: str, **options: Any) -> None:
             "operation": one.operation,
             "permission_type": one.permission,
         }
-        for one in _acls(**options)
+        for one in acls
     ]
     results = request(bootstrap_server, ApiKey.DELETE_ACLS, filters=filters).filter_results
     check(results)
     removed = [_acl(one, one) for result in results for one in result.matching_acls]
     if not removed:
         raise click.ClickException("no such ACL; see `sealog acl list`")
-    _print(removed)
+    _print(removed, as_json)
 
 
 def _acls(
@@ -176,19 +188,18 @@ def _acl(resource: Any, entry: Any) -> Acl:
     )
 
 
-def _print(acls: Iterable[Acl]) -> None:
-    print_table(
-        ("PRINCIPAL", "HOST", "PERMISSION", "OPERATION", "RESOURCE", "NAME", "PATTERN"),
+def _print(acls: Iterable[Acl], as_json: bool) -> None:
+    columns = ("principal", "host", "permission", "operation", "resource", "name", "pattern")
+    rows = [
         (
-            (
-                one.principal,
-                one.host,
-                one.permission.name,
-                one.operation.name,
-                one.resource_type.name,
-                one.name,
-                one.pattern.name,
-            )
-            for one in acls
-        ),
-    )
+            one.principal,
+            one.host,
+            one.permission.name,
+            one.operation.name,
+            one.resource_type.name,
+            one.name,
+            one.pattern.name,
+        )
+        for one in acls
+    ]
+    print_rows(as_json, columns, rows, empty="No ACLs.")

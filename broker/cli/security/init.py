@@ -12,6 +12,10 @@ from pathlib import Path
 
 import click
 
+from broker.cli.admin.common import (
+    json_option,
+    print_json,
+)
 from broker.cli.security.users import initial_user_line
 from broker.config.listeners import is_wildcard, join_address, split_address
 from broker.security.certificates import CERTIFICATE_DAYS, CertificateAuthority
@@ -35,7 +39,8 @@ PUBLIC_FILES = ("ca.crt", "server.crt")
     multiple=True,
     help="A name or address by which clients reach this node; the first is advertised. Repeatable.",
 )
-def init(directory: Path, secure: bool, listen: str, hosts: tuple[str, ...]) -> None:
+@json_option
+def init(directory: Path, secure: bool, listen: str, hosts: tuple[str, ...], as_json: bool) -> None:
     """Write DIR/sealog.toml, and with --secure everything that it and an administrator's clients need."""
     try:
         host, port = split_address(listen)
@@ -57,6 +62,9 @@ def init(directory: Path, secure: bool, listen: str, hosts: tuple[str, ...]) -> 
         files["sealog.toml"] += _security_tables(directory, password)
         files |= _certificates(names) | _client_settings(directory, advertised, password)
     _write(directory, files)
+    if as_json:
+        print_json({"directory": str(directory), "files": list(files), "bootstrap_server": advertised})
+        return
     click.echo(f"Wrote to {directory}: {', '.join(files)}")
     click.echo(f"\nStart the broker:\n  sealog serve --config {shlex.quote(str(directory / 'sealog.toml'))}")
     if secure:

@@ -6,8 +6,15 @@ from typing import Any, Final
 
 import click
 
+from broker.cli.admin.common import (
+    confirm,
+    json_option,
+    print_rows,
+    report,
+    yes_option,
+)
 from broker.cli.connect import Command, server_option
-from broker.cli.security.requests import check, print_table, request
+from broker.cli.security.requests import check, request
 from broker.security.quotas import QuotaKind
 from wire.apis import ApiKey
 
@@ -34,16 +41,22 @@ def quota() -> None:
 
 @quota.command("list")
 @server_option
-def list_quotas(bootstrap_server: str) -> None:
+@json_option
+def list_quotas(bootstrap_server: str, as_json: bool) -> None:
     """List all quotas."""
     rows = []
     for entry in request(bootstrap_server, ApiKey.DESCRIBE_CLIENT_QUOTAS).entries:
         names = {part.entity_type: part.entity_name or DEFAULT for part in entry.entity}
         rows += [
-            (names.get("user", "-"), names.get("client-id", "-"), one.key, f"{one.value:.15g}")
+            (
+                names.get("user"),
+                names.get("client-id"),
+                one.key,
+                int(one.value) if one.value.is_integer() else one.value,
+            )
             for one in entry.values
         ]
-    print_table(("USER", "CLIENT-ID", "QUOTA", "LIMIT"), sorted(rows))
+    print_rows(as_json, ("user", "client-id", "quota", "limit"), sorted(rows, key=str), empty="No quotas.")
 
 
 @quota.command("set")
@@ -54,25 +67,31 @@ def list_quotas(bootstrap_server: str) -> None:
 )
 @click.option("--consumer-byte-rate", type=click.IntRange(min=1), help="Bytes per second that it may fetch.")
 @click.option("--request-percentage", type=float, help="Percent of the node's event loop that it may use.")
-def set_quota(bootstrap_server: str, **options: Any) -> None:
+@json_option
+def set_quota(bootstrap_server: str, as_json: bool, **options: Any) -> None:
     """Set quotas for a user, a client id, or a user's client id. Its other quotas stay."""
     ops = [
         {"key": kind.value, "value": float(options[kind])} for kind in QuotaKind if options[kind] is not None
     ]
     if not ops:
         raise click.UsageError("give --producer-byte-rate, --consumer-byte-rate or --request-percentage")
-    _alter(bootstrap_server, options, ops)
+    _alter(bootstrap_server, _entity(options), ops, as_json)
 
 
 @quota.command()
 @server_option
 @_entity_options
-def delete(bootstrap_server: str, **options: Any) -> None:
+@yes_option
+@json_option
+def delete(bootstrap_server: str, yes: bool, as_json: bool, **options: Any) -> None:
     """Delete all quotas of a user, a client id, or a user's client id."""
-    _alter(bootstrap_server, options, [{"key": kind.value, "remove": True} for kind in QuotaKind])
+    entity = _entity(options)
+    owner = " and ".join(f"{part['entity_type']} {part['entity_name'] or DEFAULT}" for part in entity)
+    confirm(f"Delete all quotas of {owner}?", yes)
+    _alter(bootstrap_server, entity, [{"key": kind.value, "remove": True} for kind in QuotaKind], as_json)
 
 
-def _alter(server: str, options: dict[str, Any], ops: list[dict[str, Any]]) -> None:
+def _entity(options: dict[str, Any]) -> list[dict[str, Any]]:
     entity = []
     for entity_type, option in (("user", "user"), ("client-id", "client_id")):
         name, is_default = options[option], options[f"default_{option}"]
@@ -82,5 +101,9 @@ def _alter(server: str, options: dict[str, Any], ops: list[dict[str, Any]]) -> N
             entity.append({"entity_type": entity_type, "entity_name": name})
     if not entity:
         raise click.UsageError("give --user, --default-user, --client-id or --default-client-id")
+    return entity
+
+
+def _alter(server: str, entity: list[dict[str, Any]], ops: list[dict[str, Any]], as_json: bool) -> None:
     check(request(server, ApiKey.ALTER_CLIENT_QUOTAS, entries=[{"entity": entity, "ops": ops}]).entries)
-    click.echo("Updated the quotas.")
+    report(as_json, {"updated": entity}, "Updated the quotas.")

@@ -1,8 +1,8 @@
-"""What the security commands share: sending one Kafka request and printing a table."""
+"""What the security commands share: sending one Kafka request and checking its results."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Any
 
 import click
@@ -32,10 +32,3 @@ def check(results: Iterable[Any]) -> None:
     errors = [str(KafkaError(one.error_code, one.error_message or None)) for one in results if one.error_code]
     if errors:
         raise click.ClickException("; ".join(dict.fromkeys(errors)))
-
-
-def print_table(header: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    lines = [header, *([str(cell) for cell in row] for row in rows)]
-    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    for line in lines:
-        click.echo("  ".join(map(str.ljust, line, widths)).rstrip())

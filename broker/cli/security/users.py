@@ -8,8 +8,16 @@ import sys
 
 import click
 
+from broker.cli.admin.common import (
+    confirm,
+    json_option,
+    print_json,
+    print_rows,
+    report,
+    yes_option,
+)
 from broker.cli.connect import server_option
-from broker.cli.security.requests import check, print_table, request
+from broker.cli.security.requests import check, request
 from broker.security.credentials import SALT_BYTES, Credential
 from wire.apis import ApiKey
 from wire.scram import MAX_ITERATIONS, MIN_ITERATIONS, ScramMechanism
@@ -33,16 +41,19 @@ def user() -> None:
 
 @user.command("list")
 @server_option
-def list_users(bootstrap_server: str) -> None:
+@json_option
+def list_users(bootstrap_server: str, as_json: bool) -> None:
     """List the users and their credentials."""
     results = request(bootstrap_server, ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS, users=None).results
-    print_table(
-        ("USER", "MECHANISM", "ITERATIONS"),
+    print_rows(
+        as_json,
+        ("user", "mechanism", "iterations"),
         (
             (one.user, ScramMechanism(info.mechanism).sasl_name, info.iterations)
             for one in results
             for info in one.credential_infos
         ),
+        empty="No users.",
     )
 
 
@@ -51,7 +62,8 @@ def list_users(bootstrap_server: str) -> None:
 @click.argument("name")
 @password_option
 @iterations_option
-def set_user(bootstrap_server: str, name: str, password_stdin: bool, iterations: int) -> None:
+@json_option
+def set_user(bootstrap_server: str, name: str, password_stdin: bool, iterations: int, as_json: bool) -> None:
     """Create the user NAME, or change its password, for all mechanisms."""
     password = _read_password(password_stdin)
     upsertions = []
@@ -67,39 +79,54 @@ def set_user(bootstrap_server: str, name: str, password_stdin: bool, iterations:
             }
         )
     check(request(bootstrap_server, ApiKey.ALTER_USER_SCRAM_CREDENTIALS, upsertions=upsertions).results)
-    click.echo(
-        f"Set the password of {name}. Grant it permissions with: sealog acl add --principal User:{name} ..."
+    report(
+        as_json,
+        {"updated": name},
+        f"Set the password of {name}. Grant it permissions with: sealog acl add --principal User:{name} ...",
     )
 
 
 @user.command()
 @server_option
 @click.argument("name")
-def delete(bootstrap_server: str, name: str) -> None:
+@yes_option
+@json_option
+def delete(bootstrap_server: str, name: str, yes: bool, as_json: bool) -> None:
     """Delete the user NAME. Its ACLs stay, and its connections last until they have to authenticate again."""
     found = request(bootstrap_server, ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS, users=[{"name": name}]).results
     check(found)
+    confirm(f"Delete user {name} and its password?", yes)
     deletions = [{"name": name, "mechanism": info.mechanism} for info in found[0].credential_infos]
     check(request(bootstrap_server, ApiKey.ALTER_USER_SCRAM_CREDENTIALS, deletions=deletions).results)
-    click.echo(f"Deleted {name}.")
+    report(as_json, {"deleted": name}, f"Deleted {name}.")
 
 
 @user.command("hash")
 @click.argument("name")
 @password_option
 @iterations_option
-def hash_password(name: str, password_stdin: bool, iterations: int) -> None:
+@json_option
+def hash_password(name: str, password_stdin: bool, iterations: int, as_json: bool) -> None:
     """Print a line for the table [security.initial_users]. This needs no broker."""
-    click.echo(initial_user_line(name, _read_password(password_stdin), iterations))
+    password = _read_password(password_stdin)
+    if as_json:
+        print_json({name: _credentials(password, iterations)})
+    else:
+        click.echo(initial_user_line(name, password, iterations))
 
 
 def initial_user_line(name: str, password: str, iterations: int = MIN_ITERATIONS) -> str:
     """The TOML that defines an initial user with this password."""
-    credentials = [
+    return (
+        f"{json.dumps(name, ensure_ascii=False)} = {json.dumps(_credentials(password, iterations), indent=4)}"
+    )
+
+
+def _credentials(password: str, iterations: int) -> list[str]:
+    return [
         Credential.from_password(mechanism, password, secrets.token_bytes(SALT_BYTES), iterations).to_text()
         for mechanism in ScramMechanism
     ]
-    return f"{json.dumps(name, ensure_ascii=False)} = {json.dumps(credentials, indent=4)}"
 
 
 def _read_password(from_stdin: bool) -> str:

@@ -80,18 +80,18 @@ def test_users_acls_and_quotas_from_the_command_line(broker):
     write(broker.librdkafka("carol"), "cli", [b"x"])
     assert read(broker.librdkafka("carol"), "cli", 1)[0].value() == b"x"
     assert broker.cli("acl", "list", "--topic", "cli").count("User:carol") == 2
-    broker.cli("acl", "remove", *rule)
-    assert "no such ACL" in broker.cli("acl", "remove", *rule, fails=True)
+    broker.cli("acl", "remove", *rule, "--yes")
+    assert "no such ACL" in broker.cli("acl", "remove", *rule, "--yes", fails=True)
     with pytest.raises(AssertionError, match="AUTHORIZATION_FAILED"):
         write(broker.librdkafka("carol"), "cli", [b"y"])
 
     broker.cli("quota", "set", "--user", "carol", "--default-client-id", "--producer-byte-rate", 1024)
     assert "carol <default> producer_byte_rate 1024" in " ".join(broker.cli("quota", "list").split())
-    broker.cli("quota", "delete", "--user", "carol", "--default-client-id")
+    broker.cli("quota", "delete", "--user", "carol", "--default-client-id", "--yes")
     dumped = sealog("dump", "--json", broker.data / "metadata")
     assert "/security/user/carol" in dumped
     assert "SCRAM" not in dumped
-    broker.cli("user", "delete", "carol")
+    broker.cli("user", "delete", "carol", "--yes")
     assert "carol" not in broker.cli("quota", "list") + broker.cli("user", "list")
 
 

@@ -305,7 +305,7 @@ def test_command_retries_closed_connection_until_timeout(monkeypatch):
     assert run(server, "drain", "3").output == "node 3 is being drained\n"
     monkeypatch.setattr(cluster_commands, "RETRY_S", 0.5)
     given_up = run(Server(lambda request: None), "drain", "3")
-    assert given_up.exit_code == 1
+    assert given_up.exit_code == 3
     assert "the broker closed the connection" in given_up.output
 
 
