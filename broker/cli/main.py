@@ -104,8 +104,10 @@ def _data_directory_errors() -> tuple[type[Exception], ...]:
 
 @main.command()
 @click.argument("directory", metavar="DIR")
-def check(directory: str) -> None:
+@click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
+def check(directory: str, as_json: bool) -> None:
     """Check a data directory without changing it. Exits with 1 if a file is damaged."""
+    from broker.cli.admin.common import print_json
     from broker.cli.offline.check import check_node
     from broker.metadata.data_directory import ForeignDataDirectory
     from broker.metadata.node_marker import check_readable
@@ -119,12 +121,14 @@ def check(directory: str) -> None:
         check_readable(disk)
     except ForeignDataDirectory as error:
         raise click.ClickException(f"{directory}: {error}") from error
-    damaged = 0
-    for finding in check_directory(disk):
-        damaged += finding.damaged
-        click.echo(str(finding))
-    for more in check_node(disk):
-        damaged += more.damaged
-        click.echo(str(more))
+    findings: list[Any] = []
+    for checker in (check_directory, check_node):
+        for finding in checker(disk):
+            findings.append(finding)
+            if not as_json:
+                click.echo(str(finding))
+    damaged = sum(finding.damaged for finding in findings)
+    if as_json:
+        print_json({"damaged": damaged, "findings": findings})
     if damaged:
         raise click.ClickException(f"{damaged} damaged file(s)")

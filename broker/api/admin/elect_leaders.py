@@ -32,7 +32,10 @@ Results = dict[str, dict[int, KafkaError | None]]
 
 @stepwise
 def handle(node: AdminContext, call: Call, request: ElectLeadersRequest) -> Steps[None]:
-    """Respond when the preferred leaders lead, or with REQUEST_TIMED_OUT for those that do not in time."""
+    """Respond when the preferred leaders lead, or with REQUEST_TIMED_OUT for those that do not in time.
+
+    A request for all partitions covers the topics that the caller may describe.
+    """
     kind = getattr(request, "election_type", PREFERRED)
     wait_ms = min(request.timeout.total_seconds() * 1000, MAX_WAIT_MS)
     deadline_ms = node.scheduler.monotonic_ms() + wait_ms
@@ -46,6 +49,9 @@ def handle(node: AdminContext, call: Call, request: ElectLeadersRequest) -> Step
     results: Results = {}
     transfers: dict[Partition, int] = {}
     for name, indexes in named:
+        if is_for_all and not call.visibility.topic(name):
+            yield _PARTITION_COST_US
+            continue
         of_topic = results.setdefault(name, {})
         yield 5
         for index in indexes:

@@ -29,8 +29,11 @@ def handle(node: NodeContext, call: Call, request: ListConfigResourcesRequest) -
         BROKER_RESOURCE: lambda: [str(broker.id) for broker in node.cluster.brokers()],
         TOPIC_RESOURCE: lambda: [topic.name for topic in node.topics],
     }
+    visible = {GROUP_RESOURCE: call.visibility.group, TOPIC_RESOURCE: call.visibility.topic}
     resources = (
         call.build("ConfigResource", resource_name=name, resource_type=kind)
+        if kind not in visible or visible[kind](name)
+        else None
         for kind, listed in names.items()
         if kind in types
         for name in listed()

@@ -131,7 +131,7 @@ def list_pending(node: AdminContext, call: Call, request: ListPartitionReassignm
     """List the reassignments in progress. Unknown topics and partitions are left out, as in Kafka."""
 
     def describe(name: str, indexes: Collection[int] | None) -> Any:
-        topic = node.topics.get(name)
+        topic = node.topics.get(name) if call.visibility.topic(name) else None
         pending = _by_partition(node.partition_placement.reassignments(topic)) if topic is not None else {}
         call.meter.spent_us += _TOPIC_COST_US if pending else 5
         listed = sorted(pending if indexes is None else pending.keys() & indexes)
