@@ -61,7 +61,7 @@ def test_what_is_wrong_is_said(server: BrokerProcess, words: tuple[str, ...], sa
 
 def test_a_broker_that_is_not_there() -> None:
     result = CliRunner().invoke(main, ["layout", "t", "--bootstrap-server", "127.0.0.1:1"])
-    assert result.exit_code == 1
+    assert result.exit_code == 3
     assert "127.0.0.1:1" in result.output
 
 
