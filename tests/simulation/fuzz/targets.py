@@ -90,7 +90,9 @@ def _check_request(data: bytes) -> None:
         again = codec.encode_request(header.api_key, header.api_version, 0, None, message)
     second = memoryview(again)[4:]
     body = second[parse_request_header(second).size_bytes :]
-    assert codec.decode_request(header.api_key, header.api_version, body) == message
+    decoded = codec.decode_request(header.api_key, header.api_version, body)
+    # A quota value may be NaN, which is not equal to itself.
+    assert decoded == message or repr(decoded) == repr(message)
 
 
 # -- batches
