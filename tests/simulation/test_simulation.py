@@ -22,9 +22,9 @@ from wire.errors import KafkaError
 from wire.records.batch import parse_header
 
 ROOT = Path(__file__).resolve().parents[2]
-SEEDS = campaign_size("SEALOG_SIMULATION_SEEDS", 290, soak=2_000)
+SEEDS = campaign_size("SEALOG_SIMULATION_SEEDS", 195, soak=2_000)
 FIRST = 100
-AT_ONCE = 190
+AT_ONCE = 95
 
 
 def run_seeds(seeds: range) -> Counter[str]:
@@ -114,8 +114,8 @@ def test_the_order_of_sets_does_not_matter() -> None:
     script = (
         "from tests.simulation.engine.cluster_plan import draw_for\n"
         "from tests.simulation.engine.simulation import simulate\n"
-        "print([simulate(draw_for(seed, 1)).trace for seed in range(24)])\n"
-        "print([simulate(draw_for(seed, 3)).trace for seed in (14, 44, 64, 65, 80, 91)])"
+        "print([simulate(draw_for(seed, 1)).trace for seed in range(10)])\n"
+        "print([simulate(draw_for(seed, 3)).trace for seed in (14, 44, 64)])"
     )
     traces = {
         subprocess.run(

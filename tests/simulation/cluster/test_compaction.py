@@ -251,14 +251,10 @@ def test_cluster_keeps_the_same_records_as_a_single_broker():
         assert shown(partition) == kept
 
 
-@pytest.mark.parametrize("seed", SEEDS)
-def test_last_values_survive_random_faults(seed):
-    assert run(seed).records
-
-
-def test_random_runs_exercise_compaction():
+def test_last_values_survive_random_faults():
     """Counts are summed over several seeds, because a single run may lack a quorum for most of its time."""
-    counts = [run(seed) for seed in (0, 1, 2)]
+    counts = [run(seed) for seed in SEEDS]
+    assert all(one.records for one in counts)
     assert sum(one.rewritten for one in counts) > 30
     assert sum(one.gone for one in counts) > 300
     assert sum(one.restores for one in counts) > 3

@@ -37,7 +37,7 @@ from tests.support.campaigns import campaign_size
 from tests.support.fault_points import fault_point
 from wire.errors import ErrorCode
 
-SEEDS = range(campaign_size("SEALOG_COMPACTION_SEEDS", 3, soak=6))
+SEEDS = range(3, 3 + campaign_size("SEALOG_COMPACTION_SEEDS", 5, soak=8))
 
 
 def world(seed, partitions=2, **settings):
@@ -344,13 +344,9 @@ def test_planted_fault_is_detected_by_its_scenario(scene, mutant):
     must_be_found(scene, mutant, 0, 10)
 
 
-@pytest.mark.parametrize("seed", SEEDS)
-def test_last_values_survive_random_faults_during_splits_and_merges(seed):
-    assert run_with_reshapes(seed).records
-
-
-def test_random_runs_exercise_inherited_segments():
-    counts = [run_with_reshapes(seed) for seed in range(3, 8)]
+def test_last_values_survive_random_faults_during_splits_and_merges():
+    counts = [run_with_reshapes(seed) for seed in SEEDS]
+    assert all(one.records for one in counts)
     assert sum(one.reshapes for one in counts) > 40
     assert sum(one.before for one in counts) > 40
     assert sum(one.in_parts for one in counts) > 3

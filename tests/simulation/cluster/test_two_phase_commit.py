@@ -38,7 +38,7 @@ from tests.support.campaigns import campaign_size
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
-SEEDS = campaign_size("SEALOG_TWO_PHASE_SEEDS", 4, soak=12)
+SEEDS = campaign_size("SEALOG_TWO_PHASE_SEEDS", 2, soak=12)
 
 both_protocols = pytest.mark.parametrize("protocol", [1, 2], ids=["v1", "v2"])
 

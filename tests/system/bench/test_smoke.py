@@ -6,7 +6,7 @@ import json
 import math
 import os
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext
 from pathlib import Path
 from types import ModuleType
@@ -32,6 +32,13 @@ BESIDE_KAFKA = ("end-to-end", "bulk") if os.environ.get(SOAK_VARIABLE) == "1" el
 
 IN_TESTS_SPARK = "spark"
 """This workload is tested with the Spark tests, where it can share their session."""
+
+SLOW = {"growth", "latency", "security", "many-topics", "fetch-sealed", "commits", "failover", "profile"}
+"""These take ten seconds or more even at their smallest size, so only `--soak` runs them."""
+
+
+def cases(names: Iterable[str]) -> list[object]:
+    return [pytest.param(name, marks=[pytest.mark.soak] if name in SLOW else []) for name in names]
 
 
 @pytest.fixture(scope="module")
@@ -59,7 +66,7 @@ def check(result: Result) -> None:
     assert page.count("<svg") == len(result.plots)
 
 
-@pytest.mark.parametrize("name", [name for name in WORKLOADS if name != IN_TESTS_SPARK])
+@pytest.mark.parametrize("name", cases(name for name in WORKLOADS if name != IN_TESTS_SPARK))
 def test_a_workload(name: str, tmp_path: Path, share: Callable[[ModuleType], None]) -> None:
     require("slowflush")
     workload = WORKLOADS[name]
@@ -76,7 +83,7 @@ def test_a_workload(name: str, tmp_path: Path, share: Callable[[ModuleType], Non
     assert {"QUICK", "FULL"} <= set(vars(workload))
 
 
-@pytest.mark.parametrize("name", FIGURES)
+@pytest.mark.parametrize("name", cases(FIGURES))
 def test_a_figure(name: str, tmp_path: Path, share: Callable[[ModuleType], None]) -> None:
     require("slowflush")
     figure = FIGURES[name]
@@ -94,6 +101,7 @@ def test_a_figure(name: str, tmp_path: Path, share: Callable[[ModuleType], None]
     assert result.title in once
 
 
+@pytest.mark.soak
 def test_kept_data_is_written_once(tmp_path: Path, share: Callable[[ModuleType], None]) -> None:
     """A second run of `restart` finds what the first one wrote, and adds nothing."""
     restart = FIGURES["restart"]

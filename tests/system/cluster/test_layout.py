@@ -9,6 +9,7 @@ import re
 import threading
 import time
 
+import pytest
 from click.testing import CliRunner
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient
@@ -151,5 +152,6 @@ def changed(brokers, call, ranges):
         return
 
 
+@pytest.mark.soak
 def test_ranges_on_different_nodes_are_merged_over_kills(tmp_path):
     isolated(over_kills, tmp_path)

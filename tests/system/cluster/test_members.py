@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 
+import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
 from broker.metadata.cluster_view import METADATA
@@ -87,6 +88,7 @@ def come_in(brokers, told):
     return node
 
 
+@pytest.mark.soak
 def test_three_nodes_become_five_and_two_of_the_first_go_under_load(tmp_path):
     with Brokers(tmp_path) as brokers:
         brokers.leader()

@@ -14,6 +14,7 @@ from tests.support.shim import require
 from tests.support.toolchains import require_program
 
 
+@pytest.mark.soak
 def test_the_benchmark_reports_rates_and_commit_times(
     spark: SparkSession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

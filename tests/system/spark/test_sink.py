@@ -224,10 +224,10 @@ def test_rows_go_to_their_topics_and_partitions_with_keys_and_headers(
 
 
 def test_the_documented_limits_of_python_data_sources_still_apply(
-    spark: SparkSession, topics: Topics, sealog: Sealog, tmp_path: Path
+    spark: SparkSession, admin: Topics, tmp_path: Path
 ) -> None:
     """If a new Spark version lifts one of them, update docs/guides/spark.md, "Limits"."""
-    options = sealog(topic=topics.create())
+    options = admin.options(topic=admin.create())
     writer = spark.sql("SELECT '1' AS value").write.format("sealog").options(**options)
     with pytest.raises(Exception, match="UNSUPPORTED_DATA_SOURCE_SAVE_MODE"):
         writer.save()

@@ -109,30 +109,28 @@ def test_create_table_is_refused_and_a_temporary_view_works(spark: SparkSession,
     assert numbers(spark.table("accepted")) == [1]
 
 
-def test_each_action_on_a_data_frame_sees_new_records(
-    spark: SparkSession, topics: Topics, sealog: Sealog
-) -> None:
-    topic = topics.create()
-    topics.append_numbers(topic, [1])
-    frame = load(spark, sealog(subscribe=topic))
+def test_each_action_on_a_data_frame_sees_new_records(spark: SparkSession, admin: Topics) -> None:
+    topic = admin.create()
+    admin.append_numbers(topic, [1])
+    frame = load(spark, admin.options(subscribe=topic))
     assert frame.count() == 1
-    topics.append_numbers(topic, [2])
+    admin.append_numbers(topic, [2])
     assert frame.count() == 2
 
 
 def test_a_stream_with_default_options_follows_a_busy_producer(
-    spark: SparkSession, topics: Topics, sealog: Sealog, tmp_path: Path
+    spark: SparkSession, admin: Topics, tmp_path: Path
 ) -> None:
-    topic, stop = topics.create(), threading.Event()
-    topics.append_numbers(topic, [0])
+    topic, stop = admin.create(), threading.Event()
+    admin.append_numbers(topic, [0])
     received: list[int] = []
 
     def produce() -> None:
         number = 0
         while not stop.wait(0.02):
-            topics.append_numbers(topic, [number := number + 1])
+            admin.append_numbers(topic, [number := number + 1])
 
-    frame = spark.readStream.format("sealog").options(**sealog(subscribe=topic)).load()
+    frame = spark.readStream.format("sealog").options(**admin.options(subscribe=topic)).load()
     writer = frame.writeStream.foreachBatch(lambda batch, _: received.extend(numbers(batch)))
 
     def start() -> StreamingQuery:
@@ -150,7 +148,7 @@ def test_a_stream_with_default_options_follows_a_busy_producer(
     query.processAllAvailable()
     query.stop()
     assert received[0] > 0
-    assert received == topics.numbers(topic)[received[0] :]
+    assert received == admin.numbers(topic)[received[0] :]
 
 
 def progress(query: Any) -> list[Any]:
