@@ -54,7 +54,8 @@ _EMPTY_COMPACT: Final = 1
 """The compact length of an empty array."""
 
 
-class FetchPartitionResult(Struct):
+# It is never part of a cycle, and a full collection would stall the event loop to visit thousands of them.
+class FetchPartitionResult(Struct, gc=False):
     """One partition's part of the response. Offsets are -1 after an error."""
 
     partition: int

@@ -42,6 +42,8 @@ _PARTITION_COST_US = 10
 _READ_COST_US = 30
 _SKIP_COST_US = 1_000
 """Charged for a read that may have passed over aborted batches, which its result does not show."""
+_NOT_READ = FetchPartitionResult(-1)
+"""Holds a partition's place in the response, because partitions are not read in request order."""
 
 
 @stepwise
@@ -137,13 +139,14 @@ class _Fetch:
     def start(self) -> Steps[None]:
         by_id = self._call.version >= TOPIC_ID_VERSION
         find_topic = self._node.topics.get_by_id if by_id else self._node.topics.get
-        seen: set[tuple[Any, int]] = set()
+        seen_by_topic: dict[Any, set[int]] = {}
         for at, wanted in enumerate(self._request.topics):
             key: Any = wanted.topic_id if by_id else wanted.topic
             entries: list[Any] = []
+            seen = seen_by_topic.setdefault(key, set())
             for one in wanted.partitions:
-                if (key, one.partition) not in seen:
-                    seen.add((key, one.partition))
+                if one.partition not in seen:
+                    seen.add(one.partition)
                     self._order.append((at, len(entries)))
                     entries.append(one)
                 yield 2
@@ -168,7 +171,7 @@ class _Fetch:
             self._node.scheduler.call_later(UNSURE_MS, self._call.run, self._read_or_wait())
             return
         if final or size >= self._min_bytes or self._wait_ms <= 0:
-            self._answer(results)
+            yield from self._answer(results)
             return
         for topic, _, entries in self._topics:
             for one in entries:
@@ -205,7 +208,7 @@ class _Fetch:
         results, size, final = yield from self._read()
         if self._is_expired or (not self._is_unsure and (final or size >= self._min_bytes)):
             self._stop()
-            self._answer(results)
+            yield from self._answer(results)
         elif self._is_unsure:
             self._woken = True
             self._node.scheduler.call_later(UNSURE_MS, self._recheck)
@@ -227,7 +230,15 @@ class _Fetch:
         final = self._is_unsure = self._is_stale = False
         self._is_reading = True
         meter = self._call.meter
-        found: dict[tuple[int, int], FetchPartitionResult] = {}
+        by_id = self._call.version >= TOPIC_ID_VERSION
+        topics: list[FetchTopicResult] = []
+        slots: list[list[FetchPartitionResult]] = []
+        for at, (_, key, entries) in enumerate(self._topics):
+            slots.append([_NOT_READ] * len(entries))
+            topics.append(FetchTopicResult("" if by_id else key, key if by_id else None, slots[-1]))
+            if at % 256 == 255:
+                self._is_stale = self._is_stale or not self._watched
+                yield 512
         unread: list[Wanted] = []
         read: list[Wanted] = []
         self._sent = []
@@ -238,7 +249,7 @@ class _Fetch:
                 yield 0
             topic, _, entries = self._topics[at]
             one = self._read_one(topic, entries[number], left, first=size == 0)
-            result = found[at, number] = one.result
+            result = slots[at][number] = one.result
             redirected = result.preferred_read_replica != NO_NODE
             final = final or redirected or result.error is not ErrorCode.none
             size += one.size_bytes
@@ -247,14 +258,6 @@ class _Fetch:
             if one.next is not None:
                 (read if one.size_bytes else unread).append(one.next)
         self._next = unread + read
-        by_id = self._call.version >= TOPIC_ID_VERSION
-        topics: list[FetchTopicResult] = []
-        for at, (_, key, entries) in enumerate(self._topics):
-            partitions = [found[at, number] for number in range(len(entries))]
-            topics.append(FetchTopicResult("" if by_id else key, key if by_id else None, partitions))
-            if at % 256 == 255:
-                self._is_stale = self._is_stale or not self._watched
-                yield 512
         self._is_reading = False
         return topics, size, final or not topics
 
@@ -367,8 +370,9 @@ class _Fetch:
             raise KafkaError(error)
         return NO_NODE
 
-    def _answer(self, results: list[FetchTopicResult]) -> None:
+    def _answer(self, results: list[FetchTopicResult]) -> Steps[None]:
         call = self._call
+        self._is_finished = True
         for partition, size in self._sent:
             partition.bytes_out += size
         failed = [one for topic in results for one in topic.partitions if one.error]
@@ -377,12 +381,12 @@ class _Fetch:
             call.stats.errors[one.error] += 1
             if one.leader_id != NO_NODE:
                 hinted.append(one)
+            yield 1
         endpoints = (
             leader_hints.endpoints(on_listener(self._view.brokers(), call.caller.listener), hinted)
             if hinted
             else ()
         )
-        self._is_finished = True
         encode = partial(
             encode_fetch_response, call.version, call.correlation_id, results, node_endpoints=endpoints
         )
