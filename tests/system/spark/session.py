@@ -36,16 +36,17 @@ def make_session(master: str, folder: Path, **conf: str) -> SparkSession:
 
 
 def retry_slow_start(run: Callable[[], T]) -> T:
-    """Call `run` again if its streaming query fails because a Python process took too long to start.
+    """Call `run` up to four times while its query fails because a Python process took too long to start.
 
     Spark gives the process ten seconds to connect, which a busy machine can exceed.
     """
-    while True:
+    for _ in range(3):
         try:
             return run()
         except StreamingQueryException as error:
             if "failed to connect back" not in str(error):
                 raise
+    return run()
 
 
 def run_to_end(start: Callable[[], StreamingQuery]) -> StreamingQuery:
