@@ -3,14 +3,14 @@
 import os
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
 from tests.support.campaigns import SOAK_VARIABLE
 from tests.support.left_out import SECTIONS
 from tests.system.clients.feature_run import FeatureRun
 
-# A Hypothesis deadline would measure the load of the machine, not the correctness of the code.
-settings.register_profile("sealog", deadline=None)
+# A deadline or the too_slow health check would measure the load of the machine, not the correctness of the code.
+settings.register_profile("sealog", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("sealog")
 
 
