@@ -5,6 +5,7 @@ import json
 import random
 import socket
 import ssl
+import statistics
 import sys
 import time
 from dataclasses import replace
@@ -123,13 +124,17 @@ def test_a_noisy_producer_is_held_to_its_quota(broker):
     broker.cli("quota", "set", "--user", "noisy", "--producer-byte-rate", rate)
     throttles, delivered = [], []
     producer = Producer(broker.librdkafka("noisy", batch_size=50_000) | {"throttle_cb": throttles.append})
+    began = time.monotonic()
     for _ in range(350):
         producer.produce(
             "noisy", bytes(10_000), on_delivery=lambda error, _: delivered.append(time.monotonic())
         )
     assert producer.flush(DEADLINE_S) == 0
-    # The first second's worth is a burst.
-    assert 250 * 10_000 / (delivered[-1] - delivered[99]) == pytest.approx(rate, rel=0.1)
+    # The first second's worth is a burst, and the last batch may overdraw the quota.
+    assert delivered[-1] - began >= (350 * 10_000 - rate - 50_000) / rate
+    # A stall lengthens the windows that contain it, and the burst after it shortens others. The median ignores both.
+    windows_s = [end - start for start, end in zip(delivered[60:], delivered[100:], strict=False)]
+    assert 40 * 10_000 / statistics.median(windows_s) == pytest.approx(rate, rel=0.1)
     assert any(event.throttle_time > 0 for event in throttles)
 
 
