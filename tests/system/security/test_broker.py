@@ -152,7 +152,8 @@ def test_tokens_are_checked_and_never_logged(broker, provider, tmp_path):
     good = provider.token("service")
     path.write_text(good)
     broker.connect(security).close()
-    assert audited(broker, "login")[-1]["principal"] == "User:service"
+    # Clients of earlier tests may still be connected, and they authenticate again every two seconds.
+    assert "User:service" in [event["principal"] for event in audited(broker, "login")]
     header, _, signature = good.split(".")
     tampered = f"{header}.{provider.token('admin').split('.')[1]}.{signature}"
     for token in (tampered, provider.token("service", exp=1), provider.token("*")):
