@@ -96,6 +96,11 @@ def expected(table):
     return {key: value for key, value in table.items() if value is not None}
 
 
+def wait_for_table(brokers, table):
+    """A leader learns the outcome of a transaction shortly after the commit, or after its own election."""
+    wait_until(lambda: read(brokers)[1] == expected(table), "the topic does not have the latest values")
+
+
 def generations(brokers, node):
     return sum(path.name.count(".") == 2 for path in brokers.range_files(node))
 
@@ -126,7 +131,7 @@ def through_compaction(folder):
         for node in others[:1]:
             brokers.kill(node)
         write(brokers, table, 2, transactional=True)
-        assert read(brokers)[1] == expected(table)
+        wait_for_table(brokers, table)
         brokers.launch(others[0])
         brokers.leader()
     are_well(brokers, folder)
@@ -229,7 +234,7 @@ def through_reshapes(folder):
         )
         brokers.kill(others[0])
         write(brokers, table, 2, transactional=True)
-        assert read(brokers)[1] == expected(table)
+        wait_for_table(brokers, table)
         brokers.launch(others[0])
         brokers.leader()
         assert len(asked(brokers, lambda client: client.merge("table", 0, 1)).ranges) == 1
@@ -244,7 +249,7 @@ def through_reshapes(folder):
         for node in brokers.nodes:
             brokers.launch(node)
         brokers.leader()
-        assert read(brokers)[1] == expected(table)
+        wait_for_table(brokers, table)
     are_well(brokers, folder)
 
 
