@@ -37,7 +37,7 @@ def brought_together(folder):
     with Brokers(folder) as brokers:
         admin = AdminClient({"bootstrap.servers": brokers.bootstrap})
         until(lambda: is_created(admin, 2), f"no topic\n{brokers.logs()}")
-        assert len(set(nodes_of(brokers))) == 3
+        until(lambda: len(set(nodes_of(brokers) or ())) == 3, "the ranges are not on different nodes")
         load = Plain(brokers)
         until(lambda: len(load.acked) > 200 or load.errors, brokers.logs())
         wrong = run(brokers, 1, "merge", "t", "--range", "1-3")

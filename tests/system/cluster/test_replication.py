@@ -20,6 +20,14 @@ def leaders(admin):
     return {number: partition.leader for number, partition in topic.partitions.items()}
 
 
+def wait_for_leaders(admin, condition):
+    """The node that answers may learn about a new leader later than the producer does."""
+    deadline = time.monotonic() + PATIENCE_S
+    while not condition(found := set(leaders(admin).values())):
+        assert time.monotonic() < deadline, found
+        time.sleep(0.1)
+
+
 def write(producer, acked, values):
     def told(error, message):
         assert error is None, error
@@ -85,7 +93,7 @@ def through_kills(folder):
     with Brokers(folder) as brokers:
         admin = AdminClient({"bootstrap.servers": brokers.bootstrap})
         admin.create_topics([NewTopic("t", PARTITIONS, 3)])["t"].result(PATIENCE_S)
-        assert set(leaders(admin).values()) == {0, 1, 2}
+        wait_for_leaders(admin, lambda found: found == {0, 1, 2})
         producer = Producer(
             {"bootstrap.servers": brokers.bootstrap, "enable.idempotence": True, "socket.timeout.ms": 3000}
         )
@@ -98,7 +106,7 @@ def through_kills(folder):
             write(producer, acked, range(first, first + 100))
             brokers.kill(victim)
             write(producer, acked, range(first + 100, first + 300))
-            assert victim not in leaders(admin).values()
+            wait_for_leaders(admin, lambda found, victim=victim: victim not in found)
             brokers.launch(victim)
             brokers.leader()
         assert len(acked) == 900
