@@ -105,14 +105,19 @@ def through_retention(folder):
         had = segments(brokers, away)
         brokers.kill(away)
         write(brokers, acked, 900)
-        wait_until(lambda: not had & segments(brokers, here[0]), "the node's segments have not been deleted")
+        # Either node may lead a range.
+        wait_until(
+            lambda: not any(had & segments(brokers, node) for node in here),
+            "the node's segments have not been deleted",
+        )
         brokers.launch(away)
         brokers.leader()
+        # A range installs segments twice if retention passes it again, or if its leader changes.
         wait_until(
-            lambda: brokers.log(away).count("installed the leader's segments") == PARTITIONS,
+            lambda: brokers.log(away).count("installed the leader's segments") >= PARTITIONS,
             "no log was replaced",
         )
-        assert not had & segments(brokers, away)
+        wait_until(lambda: not had & segments(brokers, away), "the replaced segments are still there")
         # The node has caught up. With another node down, it is part of every majority.
         gone = here[0]
         brokers.kill(gone)
