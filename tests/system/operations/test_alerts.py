@@ -55,6 +55,8 @@ def test_dashboard_and_alerts_follow_a_cluster_through_faults(tmp_path: Path) ->
         survivor = brokers.leader()
         first, second = (node for node in brokers.nodes if node != survivor)
         site.url = site.urls[survivor]
+        # A slow start or a stall may already have made the node unreachable once.
+        logged_before = len(brokers.log(survivor))
         brokers.kill(first)
         until(
             lambda: {"NodeDown", "NodeUnreachable", "RangeUnderReplicated"} <= server.firing(),
@@ -71,7 +73,7 @@ def test_dashboard_and_alerts_follow_a_cluster_through_faults(tmp_path: Path) ->
         assert "1,001" not in status.output
         assert http(f"{site.url}/health/ready")[0] == 200
         line = f"WARNING problem node_unreachable: node {first} is unreachable"
-        until(lambda: line in brokers.log(survivor), "the log line")
+        until(lambda: line in brokers.log(survivor)[logged_before:], "the log line")
 
         brokers.kill(second)
         until(
@@ -85,7 +87,7 @@ def test_dashboard_and_alerts_follow_a_cluster_through_faults(tmp_path: Path) ->
         assert http(f"{site.url}/health/live")[0] == 200
         assert http(f"{site.url}/api/v1/transactions")[0] == 503
         assert site.api("cluster")["health"] == "critical"
-        assert brokers.log(survivor).count(line) == 1
+        assert brokers.log(survivor)[logged_before:].count(line) == 1
 
 
 def test_storage_errors_fire_alerts_and_are_logged_as_json(tmp_path: Path) -> None:
