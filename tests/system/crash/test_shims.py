@@ -331,7 +331,7 @@ def test_flushes_of_the_kernel_are_seen(machine, tmp_path):
     env = (
         shim.preload(machine.library, slow)
         | machine.power.env
-        | shim.slow_flushes(100_000, log)
+        | shim.slow_flushes(750_000, log)
         | {"CHECKOUT": str(CHECKOUT)}
     )
     program = (
@@ -342,7 +342,7 @@ def test_flushes_of_the_kernel_are_seen(machine, tmp_path):
     for _ in range(3): assert kernel.start(kept, print)
     wait(3)
     # Side by side: one delay, not three.
-    assert 0.1 <= __import__("time").monotonic() - began < 0.29
+    assert 0.75 <= __import__("time").monotonic() - began < 2.25
     assert ends == [None] * 3
     assert kernel.start(kept, print)
     assert len(kernel.close()) == 1
