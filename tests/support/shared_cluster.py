@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.system.cluster.harness.brokers import Brokers
+from tests.system.cluster.harness.brokers import STABLE_LEADERS, Brokers
 
 ENTRY_NODE = 1
 """The node that clients contact first. It has the id of a single broker, so that tests can name it in both modes."""
@@ -18,8 +18,7 @@ class SharedCluster(Brokers):
     def __init__(self, folder: Path, config: str = "") -> None:
         folder.mkdir(parents=True, exist_ok=True)
         super().__init__(folder)
-        # A busy test machine must not cause an election, which would move leaders in the middle of a test.
-        self.config = f"election_timeout_ms = 3000\n{config}"
+        self.config = STABLE_LEADERS + config
 
     @property
     def address(self) -> str:

@@ -15,7 +15,7 @@ from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient
 
 from broker.cli.main import main
-from tests.system.cluster.harness.brokers import Brokers
+from tests.system.cluster.harness.brokers import STABLE_LEADERS, Brokers
 from tests.system.cluster.test_membership_changes import is_created
 from tests.system.cluster.test_operating import status, until
 from tests.system.cluster.test_replication import PATIENCE_S, read_by_kafka_python, write
@@ -60,7 +60,7 @@ def test_ranges_on_different_nodes_are_merged_while_they_are_used(tmp_path):
 
 
 class Watching(Brokers):
-    config = "layout_check_interval_ms = 300"
+    config = STABLE_LEADERS + "layout_check_interval_ms = 300"
 
 
 def run(brokers, node, *words):

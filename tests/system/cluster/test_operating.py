@@ -15,15 +15,16 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from broker.cli.client import ClusterClient
 from broker.cli.main import main
 from tests.support.raw_kafka import RawKafka
+from tests.support.shared_cluster import SharedCluster
 from tests.system.cluster.harness import evidence
-from tests.system.cluster.harness.brokers import TIMEOUT_S, Brokers
+from tests.system.cluster.harness.brokers import TIMEOUT_S
 from tests.system.crash.clients import RDKAFKA
 from wire.errors import ErrorCode, KafkaError
 
 
 @pytest.fixture
 def brokers(tmp_path):
-    with Brokers(tmp_path) as made:
+    with SharedCluster(tmp_path) as made:
         yield made
 
 

@@ -17,6 +17,7 @@ from broker.cli.connect import split_servers
 from broker.http.catalog import METRICS
 from broker.http.server import MAX_CONNECTIONS
 from tests.support.broker_process import free_port
+from tests.system.cluster.harness.brokers import STABLE_LEADERS
 from tests.system.operations.site import Site, http, single_broker, three_nodes, until
 from wire.admin.multi_producer import Member
 
@@ -24,7 +25,8 @@ from wire.admin.multi_producer import Member
 @pytest.fixture(scope="module", params=["single broker", "three nodes"])
 def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     start = single_broker if request.param == "single broker" else three_nodes
-    with start(tmp_path_factory.mktemp("site"), 'admin_allowed_hosts = ["Console.example"]') as (running, _):
+    config = STABLE_LEADERS + 'admin_allowed_hosts = ["Console.example"]'
+    with start(tmp_path_factory.mktemp("site"), config) as (running, _):
         yield running
 
 

@@ -12,6 +12,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from broker.security.certificates import CertificateAuthority
 from tests.support.broker_process import ServerProcess, free_port
 from tests.support.secure import acl, creations, sealog, upsertions
+from tests.system.cluster.harness.brokers import STABLE_LEADERS
 from wire.apis import APIS, ApiKey
 from wire.client import ClientSecurity, Connection, read_properties
 
@@ -54,7 +55,7 @@ class SecureBroker(ServerProcess):
             text = text.replace('"PLAIN"]', '"PLAIN", "OAUTHBEARER"]')
         config = directory / f"{name}.toml"
         config.write_text(
-            f'{text}\n[listeners.open]\nlisten = "{self.address}"\nprotocol = "PLAINTEXT"\n{tables}'
+            f'{STABLE_LEADERS}{text}\n[listeners.open]\nlisten = "{self.address}"\nprotocol = "PLAINTEXT"\n{tables}'
         )
         self.args = ["--config", str(config), "--data", str(self.data), "--listen", self.bootstrap, *args]
 

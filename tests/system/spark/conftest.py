@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.broker_process import CHECKOUT, BrokerProcess
+from tests.support.shared_cluster import SharedCluster
 from tests.support.spark_packages import missing_spark_packages
 from tests.support.toolchains import require_program
-from tests.system.cluster.harness.brokers import Brokers
 
 if missing_spark_packages():
     collect_ignore = [
@@ -60,7 +60,7 @@ def spark_bootstrap(
     if request.param == "one node":
         yield request.getfixturevalue("broker").address
     else:
-        with Brokers(tmp_path_factory.mktemp("spark-cluster")) as cluster:
+        with SharedCluster(tmp_path_factory.mktemp("spark-cluster")) as cluster:
             yield cluster.bootstrap
 
 

@@ -18,6 +18,8 @@ from tests.support.broker_process import CHECKOUT, answers_api_versions, free_po
 from wire.errors import KafkaError
 
 TIMEOUT_S = 60.0
+STABLE_LEADERS = "election_timeout_ms = 3000\n"
+"""A setting for tests that expect no election. With the default, a stall of one second can cause one."""
 
 
 class Brokers:
