@@ -14,9 +14,8 @@ import click
 import msgspec
 
 from broker.config.broker_config import BrokerConfig, ConfigError, read_settings, validated
+from broker.config.security_config import HIDDEN, without_credentials
 from broker.config.sources import DEFAULT, PREFIX, Name, Settings, variables
-
-HIDDEN: Final = "(hidden)"
 
 OTHER_VARIABLES: Final = frozenset(
     {"SEALOG_CONFIG", "SEALOG_CLUSTER_SECRET", "SEALOG_BOOTSTRAP_SERVER", "SEALOG_COMMAND_CONFIG"}
@@ -27,7 +26,6 @@ SERVICE_LINK: Final = re.compile(r".*_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT|POR
 """Kubernetes sets such variables in every pod, for each Service whose name starts with "sealog"."""
 
 _SECRET_NAME: Final = re.compile(r"initial_users|secret|password|token|.*_(secret|password|token|key)")
-_URL_CREDENTIALS: Final = re.compile(r"(?<=://)[^/@]*(?=@)|(?<=\?).+")
 
 _SHORTHANDS: Final = {
     "--data": ("data", "DIR", "The data directory; created if missing.  [default: sealog-data]"),
@@ -142,7 +140,7 @@ def _visible_values(value: object, name: Name = ()) -> Iterator[tuple[Name, obje
     elif value and any(_SECRET_NAME.fullmatch(key) for key in name):
         yield name, HIDDEN
     elif isinstance(value, str) and name[-1].endswith("_url"):
-        yield name, _URL_CREDENTIALS.sub(HIDDEN, value)
+        yield name, without_credentials(value)
     else:
         yield name, value
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+import re
+from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta, Struct
@@ -14,6 +15,14 @@ ClientAuth = Literal["none", "requested", "required"]
 _Positive = Annotated[int, Meta(ge=1)]
 _NotNegative = Annotated[int, Meta(ge=0)]
 _Text = Annotated[str, Meta(min_length=1)]
+
+HIDDEN: Final = "(hidden)"
+_URL_CREDENTIALS: Final = re.compile(r"(?<=://)[^/]*(?=@)|(?<=\?).+")
+
+
+def without_credentials(url: str) -> str:
+    """Return a URL for display, with its user, password and query replaced by `HIDDEN`."""
+    return _URL_CREDENTIALS.sub(HIDDEN, url)
 
 
 class TlsConfig(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):

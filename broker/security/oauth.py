@@ -6,7 +6,7 @@ import logging
 import math
 import ssl
 import time
-from http.client import HTTPException
+from http.client import HTTPException, InvalidURL
 from typing import Final
 from urllib.parse import urlsplit
 from urllib.request import HTTPSHandler, build_opener
@@ -14,7 +14,7 @@ from urllib.request import HTTPSHandler, build_opener
 import jwt
 
 from broker.config.listeners import is_loopback
-from broker.config.security_config import OAuthConfig
+from broker.config.security_config import OAuthConfig, without_credentials
 from broker.security.mechanisms import Identity, LoginFailed, LoginUnavailable
 from wire.client.oauth import NoRedirects
 
@@ -116,5 +116,8 @@ class TokenVerifier:
             KeyError,
             jwt.PyJWTError,
         ) as error:
-            log.error("cannot fetch the OAuth key set %s: %s", self._config.jwks_url, error)
+            # InvalidURL quotes the part of the URL that it rejects, such as a password.
+            reason = "the URL is invalid" if isinstance(error, InvalidURL) else str(error)
+            url = without_credentials(self._config.jwks_url)
+            log.error("cannot fetch the OAuth key set %s: %s", url, reason)
         self._fetched_at = time.monotonic()

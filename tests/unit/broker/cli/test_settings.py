@@ -137,7 +137,7 @@ def test_an_error_names_the_source_and_the_setting(arguments: str, environment: 
 
 def test_credentials_are_not_shown() -> None:
     credential = tomllib.loads(initial_user_line("admin", "a password"))["admin"][0]
-    oauth = '{jwks_url = "https://me:hunter2@idp/keys?key=hunter2", issuer = "i", audience = "a"}'
+    oauth = '{jwks_url = "https://me:p@hunter2@idp/keys?key=hunter2", issuer = "i", audience = "a"}'
     for output in ((), ("--json",)):
         result = check(
             *("--all", *output, "--peers", "1@127.0.0.1:1", "--set", f"security.oauth={oauth}"),

@@ -125,6 +125,16 @@ def test_no_key_is_taken_from_a_flawed_provider(server, flaw, caplog):
 
 
 @pytest.mark.parametrize(
+    "url", ["{}/500/?key=hunter2", "{}/keys?key=hunter2 x", "https://me:hunter2@127.0.0.1/"]
+)
+def test_a_failed_fetch_does_not_log_the_credentials_in_the_url(server, url, caplog):
+    with pytest.raises(LoginUnavailable):
+        verifier_of(url.format(server.url), server.ca_file).verify(server.provider.token("alice"))
+    assert "127.0.0.1" in caplog.text
+    assert "hunter2" not in caplog.text
+
+
+@pytest.mark.parametrize(
     ("path", "changes", "error", "text"),
     [
         ("/token", {"oauth_client_secret": SECRET + "!"}, AuthenticationError, "401"),
