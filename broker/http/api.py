@@ -79,6 +79,13 @@ def _query(request: web.Request, kind: type[T]) -> T:
     return msgspec.convert(dict(request.query), kind, strict=False)
 
 
+async def _body(request: web.Request, kind: type[T]) -> T:
+    try:
+        return msgspec.json.decode(await request.read(), type=kind)
+    except RecursionError:
+        raise web.HTTPBadRequest(text="the JSON body is nested too deeply") from None
+
+
 def _topic(request: web.Request) -> str:
     return msgspec.convert(request.match_info["topic"], layouts.Name)
 
@@ -99,13 +106,13 @@ async def _messages(client: AdminClient, request: web.Request) -> object:
 
 
 async def _abort(client: AdminClient, request: web.Request) -> object:
-    body = msgspec.json.decode(await request.read(), type=_Abort)
+    body = await _body(request, _Abort)
     return await transactions.abort_transaction(client, body.transactional_id, body.sequence)
 
 
 def _change_layout(kind: type[layouts.Split | layouts.Merge | layouts.Seal]) -> Operation:
     async def change(client: AdminClient, request: web.Request) -> object:
-        fields = msgspec.json.decode(await request.read(), type=dict[str, object])
+        fields = await _body(request, dict[str, object])
         change: layouts.Request = msgspec.convert({**fields, "topic": _topic(request)}, kind)
         return await topics.layout(client, change)
 

@@ -12,6 +12,7 @@ from typing import Final
 
 import msgspec
 from aiohttp import web
+from aiohttp.http import HttpProcessingError
 from aiohttp.typedefs import Handler
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4
 
@@ -29,6 +30,8 @@ from raftish.net.strangers import TlsServer
 from wire.errors import ErrorCode, KafkaError
 
 log = logging.getLogger("sealog")
+_server_log = logging.getLogger("sealog.http")
+"""Where aiohttp reports failed requests."""
 
 MAX_CONNECTIONS: Final = 128
 """The broker needs its file descriptors for Kafka clients and segments."""
@@ -65,6 +68,21 @@ def _json(body: object, status: int = 200) -> web.Response:
 
 def _error(status: int, name: str, message: str) -> web.Response:
     return _json({"error": name, "message": message}, status)
+
+
+def _is_server_fault(record: logging.LogRecord) -> bool:
+    """Filter aiohttp's log, and replace its report of a malformed request with one line at debug level.
+
+    The report quotes the request, which may hold a password or a token, and a client needs no login to cause it.
+    """
+    error = record.exc_info[1] if record.exc_info else None
+    if isinstance(error, HttpProcessingError | web.RequestPayloadError | UnicodeError):
+        log.debug("the admin listener refused a malformed request: %s", type(error).__name__)
+        return False
+    return True
+
+
+_server_log.addFilter(_is_server_fault)
 
 
 class AdminApplication:
@@ -180,7 +198,8 @@ class AdminApplication:
         # A node does not audit the requests that it gets from its peers, so the change is recorded here.
         audit = self._context.security.authenticator.access.audit
         caller, name = request[_CALLER], f"{request.method} {request.path}"
-        change_id = audit.change(caller, name, loggable((await request.read()).decode()))
+        # The body is recorded in full. If it were cut, leading whitespace would hide what the request changes.
+        change_id = audit.change(caller, name, (await request.read()).decode())
         try:
             result = await operation(client, request)
         except Exception as error:
@@ -201,7 +220,9 @@ class AdminApplication:
 async def serve(listening: socket.socket, context: HttpContext) -> Callable[[], Awaitable[None]]:
     """Serve HTTP on a listening socket. Returns the function that stops it."""
     application = AdminApplication(context)
-    runner = web.AppRunner(application.app, access_log=None, shutdown_timeout=0.5, keepalive_timeout=75)
+    runner = web.AppRunner(
+        application.app, logger=_server_log, access_log=None, shutdown_timeout=0.5, keepalive_timeout=75
+    )
     await runner.setup()
     http = runner.server
     assert http is not None
