@@ -13,6 +13,7 @@ import pytest
 from broker.config.broker_config import ConfigError
 from broker.http import listener, metrics
 from broker.http.api import PREVIEW_BYTES, Payload, payload
+from broker.security.visibility import UNRESTRICTED
 from tests.support.sim_node import SimNode
 from wire.apis import ApiKey
 
@@ -65,8 +66,8 @@ def test_topics_beyond_the_label_limit_are_summed_and_keep_their_label(
         exporter = metrics.Exporter(SimpleNamespace(monitor=world.node.monitor))
         exporter.close()
         create("x", "y")
-        list(exporter._topics())
+        list(exporter._topics(UNRESTRICTED))
         create("a", "b")
-        return dict(exporter._topics())["topic_received_bytes_total"]
+        return dict(exporter._topics(UNRESTRICTED))["topic_received_bytes_total"]
 
     assert asyncio.run(scrape_twice()) == {("x",): 5, ("y",): 5, ("(other)",): 10}
