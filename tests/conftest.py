@@ -10,8 +10,9 @@ from tests.support.left_out import SECTIONS
 from tests.system.clients.feature_run import FeatureRun
 
 # A deadline or the too_slow health check would measure the load of the machine, not the correctness of the code.
-settings.register_profile("sealog", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("sealog")
+settings.register_profile("soak", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+# The default run is reproducible, so that it fails only because of a change. The soak run looks for new inputs.
+settings.register_profile("default-run", settings.get_profile("soak"), derandomize=True, database=None)
 
 
 class FromWorkers:
@@ -26,6 +27,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "feature(name, client): the client feature that a scenario covers")
     if config.getoption("--soak"):
         os.environ[SOAK_VARIABLE] = "1"
+    settings.load_profile("soak" if config.getoption("--soak") else "default-run")
     config.pluginmanager.register(FeatureRun())
     if config.pluginmanager.hasplugin("dsession"):
         config.pluginmanager.register(FromWorkers())

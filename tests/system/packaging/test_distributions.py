@@ -23,7 +23,7 @@ from tests.system.operations.site import Site, http
 pytestmark = pytest.mark.xdist_group("distributions")
 
 PROJECT = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())
-ISOLATED = {"PYTHONPATH": ""}
+ISOLATED = {"PYTHONPATH": "", "PYTEST_ADDOPTS": ""}
 
 
 def run(*command: object, cwd: Path, **environment: str) -> str:
