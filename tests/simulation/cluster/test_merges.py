@@ -233,7 +233,7 @@ def test_merge_makes_the_fewest_moves_and_keeps_the_replication_factor():
 
 
 def test_planted_rebalancing_during_a_merge_is_detected():
-    with mock.patch.object(Merging, "groups", return_value=()):
+    with mock.patch.object(Merging, "groups", return_value=set()):
         made, needed, _ = fewest_moves(82)
     assert made > needed
 

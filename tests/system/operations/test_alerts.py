@@ -79,9 +79,10 @@ def test_dashboard_and_alerts_follow_a_cluster_through_faults(tmp_path: Path) ->
         until(
             lambda: {"NoController", "RangeLeaderless"} <= server.firing(), "the alerts for a lost majority"
         )
-        status = site.cli("cluster", "status")
-        assert status.exit_code == 1
-        assert f"critical: range {topic} 0 has no leader" in status.output
+        # Another range may have fired the alert. If the survivor leads this one, it steps down a little later.
+        leaderless = f"critical: range {topic} 0 has no leader"
+        until(lambda: leaderless in site.cli("cluster", "status").output, "the range to lose its leader")
+        assert site.cli("cluster", "status").exit_code == 1
         code, readiness = http(f"{site.url}/health/ready")
         assert (code, "no_controller" in readiness["problems"]) == (503, True)
         assert http(f"{site.url}/health/live")[0] == 200

@@ -27,6 +27,7 @@ def test_the_examples_of_the_guide_pass_beside_modules_with_the_same_names_as_ou
         env=os.environ
         | {
             "PYTHONPATH": str(CHECKOUT),
+            "PYTEST_ADDOPTS": "",
             "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
             "SEALOG_PEERS": "1@production:9192",
         },
