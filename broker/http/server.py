@@ -26,7 +26,7 @@ from broker.http.transport import THIS_NODE, BrokerTransport
 from broker.security.audit import AuditBudgetExceeded, loggable
 from broker.security.caller import Caller
 from broker.security.visibility import Visibility
-from raftish.net.strangers import TlsServer
+from raftish.net.pending_connections import TlsServer
 from wire.errors import ErrorCode, KafkaError
 
 log = logging.getLogger("sealog")

@@ -171,6 +171,19 @@ class ClientProtocol(asyncio.Protocol):
             self._authenticated()
         if plaintext:
             self.session.received(plaintext)
+        if tls.has_ended and not self.session.closed:
+            self._rests = True
+            self._transport.pause_reading()
+            self._end_tls(tls)
+
+    def _end_tls(self, tls: TlsStream) -> None:
+        """Answer close_notify, for which clients such as aiokafka wait, once the requests before it have run."""
+        if self.session.is_busy:
+            self.session.when_idle(lambda: self._end_tls(tls))
+        elif not self.session.closed:
+            self._transport.write(tls.shut_down())
+            self._transport.close()
+            self.session.lost()
 
     def disconnect(self, reason: str) -> None:
         self.session.close(reason)

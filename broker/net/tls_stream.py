@@ -20,6 +20,8 @@ class TlsStream:
 
     def __init__(self, context: ssl.SSLContext) -> None:
         self.is_established = False
+        self.has_ended = False
+        """The client has sent its close_notify alert."""
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
@@ -36,19 +38,24 @@ class TlsStream:
             if not self.is_established:
                 self._tls.do_handshake()
                 self.is_established = True
-            # An empty read means that the client has said goodbye. It closes the socket next.
             while record := self._tls.read(_RECORD_BYTES):
                 records.append(record)
         except ssl.SSLWantReadError:
             return b"".join(records)
         if self._incoming.pending:
             raise ssl.SSLError("data after the end of the TLS session")
+        self.has_ended = True
         return b"".join(records)
 
     def encrypt(self, buffers: Sequence[Buffer]) -> bytes:
         """The ciphertext to send."""
         # Joined first, since each write would make at least one TLS record of its own.
         self._tls.write(b"".join(buffers))
+        return self._outgoing.read()
+
+    def shut_down(self) -> bytes:
+        """Return the close_notify alert that answers the client's. Call this once, after `has_ended` is set."""
+        self._tls.unwrap()
         return self._outgoing.read()
 
     def take_output(self) -> bytes:

@@ -33,7 +33,7 @@ from raftish.net.handshake import (
     HandshakeFailed,
     Initiator,
 )
-from raftish.net.strangers import Strangers, TlsServer
+from raftish.net.pending_connections import PendingConnections, TlsServer
 
 Address = tuple[str, int]
 """Host and port, of both TCP and UDP."""
@@ -65,7 +65,7 @@ class TransportLimits:
     max_queued_bytes: int = 64 << 20
     """The limit, per peer, of bytes that are written but not yet accepted by the kernel."""
     max_queued_datagrams: int = 256
-    max_strangers: int = 128
+    max_pending_connections: int = 128
     """The limit of incoming streams in the TLS handshake, and again of those in the handshake that follows it."""
     handshake_ms: float = 5000
     first_backoff_ms: float = 50
@@ -106,7 +106,7 @@ class Transport:
         self.report = report
         self.dropped = 0
         """The number of messages and datagrams that were dropped instead of sent."""
-        self.strangers = Strangers(self.limits.max_strangers)
+        self.pending_connections = PendingConnections(self.limits.max_pending_connections)
         self.accept_tunnel: Callable[[], asyncio.Protocol | None] = lambda: None
         self._warn = warn
         self._tls = tls
@@ -137,7 +137,7 @@ class Transport:
                 socket.create_server(address, family=family),
                 lambda: _Incoming(self),
                 self._tls.server,
-                max_handshakes=self.limits.max_strangers,
+                max_handshakes=self.limits.max_pending_connections,
                 handshake_s=self.limits.handshake_ms / 1000,
             )
         self._udp = await asyncio_dgram.bind(listen)
@@ -269,7 +269,7 @@ class Transport:
 
     def admit(self, stream: _Incoming, host: str) -> None:
         self._incoming.add(stream)
-        self.strangers.add(stream, host, stream.abort)
+        self.pending_connections.add(stream, host, stream.abort)
 
     def authenticated(self, peer: int, session_key: bytes) -> None:
         """A peer has opened its stream of messages. Its datagrams are signed with this key from now on."""
@@ -475,7 +475,7 @@ class _Incoming(_Stream):
         if self._deadline is not None:
             self._deadline.cancel()
             self._deadline = None
-            self.owner.strangers.discard(self)
+            self.owner.pending_connections.discard(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._no_stranger_any_more()

@@ -16,6 +16,7 @@ STATE_MACHINES_AVOID = {"time", "random", "socket", "threading", "asyncio", "os"
 """Clock, disk, network and randomness are handed in; only the edge modules below may reach for them."""
 
 EDGE = {
+    "raftish/net/pending_connections.py",
     "raftish/net/transport.py",
     "storage/cleanup/compaction_worker.py",
     "storage/io/histogram.py",

@@ -63,6 +63,16 @@ def test_the_generated_files_serve_as_they_are(tmp_path):
         assert password not in path.read_text()
 
 
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+def test_close_notify_is_answered(broker, version):
+    context = ssl.create_default_context(cafile=broker.ca_file)
+    context.maximum_version = version
+    host, _, port = broker.bootstrap.rpartition(":")
+    with context.wrap_socket(socket.create_connection((host, port), DEADLINE_S), server_hostname=host) as tls:
+        # This waits for the broker's alert, and raises if the connection ends without one.
+        assert tls.unwrap().recv(1) == b""
+
+
 def test_users_acls_and_quotas_from_the_command_line(broker):
     broker.create_topics("cli")
     broker.cli("user", "set", "carol", "--password-stdin", stdin="a-password\n")

@@ -19,7 +19,7 @@ from raftish.core.messages import AppendRequest, Heartbeat, TimeoutNow
 from raftish.net.codec import encode
 from raftish.net.datagram import Sender
 from raftish.net.handshake import CHALLENGE_BYTES, HELLO_BYTES, Acceptor, Initiator
-from raftish.net.strangers import Strangers
+from raftish.net.pending_connections import PendingConnections
 from raftish.net.transport import PeerTls, Transport, TransportLimits
 from tests.support.broker_process import free_port
 from tests.support.certificates import write_certificate
@@ -187,15 +187,15 @@ async def test_peer_that_sends_invalid_data_is_disconnected(data):
 
 def test_unauthenticated_connections_are_limited_and_time_out(run):
     async def go():
-        one = Node(1, limits=TransportLimits(max_strangers=2, handshake_ms=200))
+        one = Node(1, limits=TransportLimits(max_pending_connections=2, handshake_ms=200))
         async with nodes(one) as addresses:
             streams = [await asyncio.open_connection(*addresses[1]) for _ in range(4)]
-            await until(lambda: len(one.transport.strangers) == 2)
+            await until(lambda: len(one.transport.pending_connections) == 2)
             for reader, writer in streams:
                 with contextlib.suppress(ConnectionError):
                     assert await reader.read() == b""
                 writer.close()
-            await until(lambda: len(one.transport.strangers) == 0)
+            await until(lambda: len(one.transport.pending_connections) == 0)
             _, writer = await shake_hands(addresses[1], 2, 1)
             writer.write(encode(1, TimeoutNow(2, 1, 1)))
             await until(lambda: one.heard.messages)
@@ -340,10 +340,10 @@ def test_heartbeats_without_a_receiver_are_harmless(run):
 
 
 @pytest.mark.parametrize("with_tls", [False, True])
-def test_idle_strangers_are_bounded_and_cannot_keep_a_peer_out(run, tmp_path, with_tls):
+def test_idle_handshakes_are_bounded_and_cannot_keep_a_peer_out(run, tmp_path, with_tls):
     authority = CertificateAuthority.create()
     # No deadline ends a connection during this test, so only the limit can.
-    limits = TransportLimits(max_strangers=3, handshake_ms=600_000)
+    limits = TransportLimits(max_pending_connections=3, handshake_ms=600_000)
 
     async def go():
         one, two = (
@@ -369,7 +369,7 @@ def test_idle_strangers_are_bounded_and_cannot_keep_a_peer_out(run, tmp_path, wi
 
 
 def test_a_flood_from_one_address_displaces_only_its_own_handshakes():
-    strangers, closed = Strangers(3), []
+    pending, closed = PendingConnections(3), []
     for name in ("peer-1", "flood-1", "flood-2", "flood-3", "flood-4"):
-        strangers.add(name, name.partition("-")[0], lambda name=name: closed.append(name))
+        pending.add(name, name.partition("-")[0], lambda name=name: closed.append(name))
     assert closed == ["flood-1", "flood-2"]

@@ -1,4 +1,4 @@
-"""Bounds the connections whose other side has not proved who it is, without letting them lock anybody out."""
+"""Bounds the connections that have not authenticated yet, in a way that idle ones cannot block new ones."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ log = logging.getLogger("sealog")
 ACCEPT_RETRY_S: Final = 0.1
 
 
-class Strangers:
+class PendingConnections:
     """The connections that are still in a handshake.
 
     At the limit, the oldest connection of the address that has the most is closed. Refusing the newest instead would
-    let anybody keep a port to themselves by holding idle connections.
+    let any client block the port by holding idle connections.
     """
 
     def __init__(self, limit: int) -> None:
@@ -74,7 +74,7 @@ class TlsServer:
         self._new_protocol = new_protocol
         self._context = context
         self._handshake_s = handshake_s
-        self._handshakes = Strangers(max_handshakes)
+        self._handshakes = PendingConnections(max_handshakes)
         self._tasks: set[asyncio.Task[None]] = set()
         listening.setblocking(False)
         self._watch()
