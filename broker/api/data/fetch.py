@@ -22,6 +22,7 @@ from broker.net.pacing import BUDGET_US
 from broker.net.read_ahead import Wanted
 from storage.io.clock import Timer
 from txn.participant.partition import Partition, Slice
+from wire.apis import MAX_ITEMS
 from wire.codec.building import to_ms
 from wire.codec.fetch_codec import (
     FIRST_WITH_ENDPOINTS,
@@ -127,7 +128,8 @@ class _Fetch:
         self._is_expired = self._is_finished = False
         self._topics: list[tuple[TopicView | None, Any, list[Any]]] = []
         """Each topic, its name or id as in the request, and its partitions' entries. A partition appears once."""
-        self._order: list[tuple[int, int]] = []
+        self._order: list[int] = []
+        """The read order, as topic index * MAX_ITEMS + entry index. Tuples would trigger garbage collections."""
         self._sent: list[tuple[Partition, int]] = []
         """The bytes of the last read by partition. They are counted if that read becomes the response."""
         self._next: list[Wanted] = []
@@ -147,7 +149,7 @@ class _Fetch:
             for one in wanted.partitions:
                 if one.partition not in seen:
                     seen.add(one.partition)
-                    self._order.append((at, len(entries)))
+                    self._order.append(at * MAX_ITEMS + len(entries))
                     entries.append(one)
                 yield 2
             self._topics.append((find_topic(key), key, entries))
@@ -242,7 +244,8 @@ class _Fetch:
         unread: list[Wanted] = []
         read: list[Wanted] = []
         self._sent = []
-        for at, number in self._read_first():
+        for place in self._read_first():
+            at, number = divmod(place, MAX_ITEMS)
             meter.spent_us += _PARTITION_COST_US
             if meter.spent_us >= BUDGET_US:
                 self._is_stale = self._is_stale or not self._watched
@@ -261,15 +264,16 @@ class _Fetch:
         self._is_reading = False
         return topics, size, final or not topics
 
-    def _read_first(self) -> Sequence[tuple[int, int]]:
+    def _read_first(self) -> Sequence[int]:
         """Return the read order, with the partitions that were read ahead first."""
         ahead = self._call.read_ahead
         if ahead is None or ahead.is_empty or not self._rotates:
             return self._order
 
-        def is_kept(place: tuple[int, int]) -> bool:
-            topic, _, entries = self._topics[place[0]]
-            index = entries[place[1]].partition
+        def is_kept(place: int) -> bool:
+            at, number = divmod(place, MAX_ITEMS)
+            topic, _, entries = self._topics[at]
+            index = entries[number].partition
             return (
                 topic is not None and 0 <= index < len(topic.partitions) and topic.partitions[index] in ahead
             )
