@@ -42,7 +42,7 @@ class Probe:
         self._session = Session(
             client.session._node, self, "probe", on_fault=self._fault, offload=self._offload
         )
-        self._calls = 0
+        self._calls = self._import_depth = 0
         self.response = bytearray()
         self.largest_iteration = self.total_calls = self.offloaded = 0
         self.closed = False
@@ -68,8 +68,12 @@ class Probe:
         sys.setprofile(self._count)
         self._scheduler.call_soon(done, lambda: result)
 
-    def _count(self, _frame: Any, event: str, _argument: Any) -> None:
-        self._calls += event in ("call", "c_call")
+    def _count(self, frame: Any, event: str, _argument: Any) -> None:
+        """Imports are not counted: they happen once per process, in whichever test first uses a schema."""
+        if frame.f_code.co_name == "_find_and_load":
+            self._import_depth += (event == "call") - (event == "return")
+        elif not self._import_depth:
+            self._calls += event in ("call", "c_call")
 
     def _measure(self, iteration: Callable[[], Any]) -> Any:
         self._calls = 0
