@@ -6,7 +6,6 @@ so large batches can be handled in a worker thread. Every client can read what `
 
 from __future__ import annotations
 
-import mmap
 import struct
 from typing import Any, Final
 
@@ -14,6 +13,7 @@ import cramjam
 import lz4.frame
 
 from wire.errors import ErrorCode, KafkaError
+from wire.framing import anonymous_memory
 from wire.records.batch import (
     COMPRESSION_GZIP,
     COMPRESSION_LZ4,
@@ -88,17 +88,13 @@ def decompress_view(compression: int, data: bytes | memoryview, max_bytes: int) 
                 raise
         finally:
             _scratch_buffers.append(scratch)
-    output = _large_buffer(max_bytes)
+    # The kernel provides only the pages that are written to.
+    output = anonymous_memory(max_bytes)
     return output[: _decompress_into(compression, data, output)]
 
 
-def _large_buffer(size_bytes: int) -> memoryview:
-    # The kernel provides only the pages that are written to.
-    return memoryview(mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS))
-
-
 def _decompress_lz4(data: memoryview, max_bytes: int) -> bytes | memoryview:
-    """cramjam is not used here, because its two extra copies take longer than lz4 itself."""
+    """Decompress one lz4 frame. The `lz4` package is used because cramjam copies the data twice more."""
     context = lz4.frame.create_decompression_context()
     output: memoryview | None = None
     written = 0
@@ -116,7 +112,7 @@ def _decompress_lz4(data: memoryview, max_bytes: int) -> bytes | memoryview:
         if output is None:
             if is_complete:
                 return bytes(piece)
-            output = _large_buffer(max(1, max_bytes))
+            output = anonymous_memory(max(1, max_bytes))
         output[written : written + len(piece)] = piece
         written += len(piece)
         if is_complete:
