@@ -41,7 +41,7 @@ def run_seed(seed: int, nodes: int) -> Counter[str]:
 
 
 @pytest.mark.parametrize("nodes", SEEDS)
-def test_no_seed_finds_anything(nodes: int) -> None:
+def test_no_seed_finds_a_violation(nodes: int) -> None:
     total: Counter[str] = Counter()
     for seed in SEEDS[nodes]:
         total.update(run_seed(seed, nodes))
@@ -60,6 +60,6 @@ def test_a_planted_fault_is_found(mutant) -> None:
     must_be_found(lambda seed: run_seed(seed, 3), mutant, 0, 150)
 
 
-def test_one_seed_is_one_run_also_from_its_file() -> None:
+def test_a_saved_plan_reproduces_the_run() -> None:
     plan = draw_for(9, 5)
     assert simulate(plan).trace == simulate(Plan.from_json(plan.to_json())).trace

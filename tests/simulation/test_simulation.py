@@ -38,7 +38,7 @@ def run_seeds(seeds: range) -> Counter[str]:
 
 
 @pytest.mark.parametrize("first", range(FIRST, SEEDS, AT_ONCE))
-def test_no_seed_finds_anything(first: int) -> None:
+def test_no_seed_finds_a_violation(first: int) -> None:
     """Runs in a subprocess to avoid the overhead of coverage measurement."""
     run = subprocess.run(
         [
@@ -58,13 +58,13 @@ def test_no_seed_finds_anything(first: int) -> None:
 
 
 @pytest.mark.parametrize("seed", [109456, 113113, 117525, 117528, 119827, 121455, 144276])
-def test_seeds_of_the_long_run_that_found_something(seed: int) -> None:
+def test_regression_seeds_pass(seed: int) -> None:
     """Regression seeds from a soak run."""
     result = simulate(draw_plan(seed))
     assert not result.failed, result.violations[:10]
 
 
-def test_a_simulated_reader_checks_a_batch_before_it_leaves_it_out() -> None:
+def test_a_simulated_reader_checks_a_batch_before_it_skips_it() -> None:
     """A flipped bit can make a data batch look like a control batch, so the CRC is checked first."""
     good = batch(b"value", producer_id=1, epoch=0, sequence=0, transactional=True)
     assert decode(good, 0) == ([(0, "value")], 1)
@@ -75,7 +75,7 @@ def test_a_simulated_reader_checks_a_batch_before_it_leaves_it_out() -> None:
         decode(flipped, 0)
 
 
-def test_the_seeds_do_what_they_are_for() -> None:
+def test_the_seeds_cover_every_fault_and_client_behaviour() -> None:
     """The first hundred seeds pass, and exercise every kind of fault and client activity."""
     total = run_seeds(range(FIRST))
     wanted = [f"fault: {kind}" for kind in (*sorted(set(FAULT_KINDS)), "damage")]
@@ -103,14 +103,14 @@ def test_a_planted_fault_is_found(name: str) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_one_seed_is_one_run(seed: int) -> None:
+def test_a_seed_is_reproducible(seed: int) -> None:
     first, second = simulate(draw_plan(seed)), simulate(draw_plan(seed))
     assert first.trace == second.trace
     assert first.stats == second.stats
     assert first.trace != simulate(draw_plan(seed + 1)).trace
 
 
-def test_the_order_of_sets_does_not_matter() -> None:
+def test_runs_do_not_depend_on_the_hash_seed() -> None:
     script = (
         "from tests.simulation.engine.cluster_plan import draw_for\n"
         "from tests.simulation.engine.simulation import simulate\n"
@@ -132,12 +132,12 @@ def test_the_order_of_sets_does_not_matter() -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_a_plan_survives_its_file(seed: int) -> None:
+def test_a_plan_round_trips_through_json(seed: int) -> None:
     plan = draw_plan(seed)
     assert Plan.from_json(plan.to_json()) == plan
 
 
-def test_a_failure_is_made_small() -> None:
+def test_a_failing_plan_is_shrunk() -> None:
     with planted("acknowledge-before-flush"):
         seed = next(seed for seed in range(20) if simulate(draw_plan(seed)).failed)
         plan = draw_plan(seed)

@@ -13,7 +13,7 @@ ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("broker", "raftish", "storage", "txn", "wire")
 
 STATE_MACHINES_AVOID = {"time", "random", "socket", "threading", "asyncio", "os", "secrets", "subprocess"}
-"""Clock, disk, network and randomness are handed in; only the edge modules below may reach for them."""
+"""Clock, disk, network and randomness are passed in. Only the edge modules below may use them directly."""
 
 EDGE = {
     "raftish/net/pending_connections.py",
@@ -73,7 +73,7 @@ def calls_open(path: Path) -> bool:
 
 
 @pytest.mark.parametrize("package", PACKAGES)
-def test_only_the_edge_touches_the_world(package: str) -> None:
+def test_only_edge_modules_use_clock_disk_network_or_randomness(package: str) -> None:
     for path in modules(package):
         name = str(path.relative_to(ROOT))
         if name in EDGE or name.startswith(EDGE_PACKAGES):
@@ -84,7 +84,7 @@ def test_only_the_edge_touches_the_world(package: str) -> None:
 
 
 def test_the_metadata_store_is_a_library_of_its_own() -> None:
-    """No word of Kafka in it: it could serve anything that needs an ordered, durable, watchable map."""
+    """The store knows nothing about Kafka. It is a general ordered, durable, watchable map."""
     for path in (ROOT / "txn" / "store").rglob("*.py"):
         text = path.read_text(encoding="utf-8").lower()
         for word in ("kafka", "topic", "producer", "consumer", "coordinator"):

@@ -63,7 +63,7 @@ class Nemesis:
             if machine.disk.heal():
                 machine.die("power")
             elif self.world.is_cluster and machine.disk.has_failed:
-                machine.die("kill")  # a replica that found its disk full is out until the next start
+                machine.die("kill")  # a replica whose disk was full stays offline until the next start
         self.world.network.blocked_until.clear()
         self.world.peers.heal()
 

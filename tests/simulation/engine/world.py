@@ -117,7 +117,7 @@ class World:
 
 
 class _LastError(logging.Handler):
-    """Keeps what the broker logged last as an error, to be shown with the fault."""
+    """Keeps the broker's last logged error, so that a failure report can include it."""
 
     def __init__(self) -> None:
         super().__init__(logging.ERROR)

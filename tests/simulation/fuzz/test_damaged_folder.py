@@ -28,7 +28,7 @@ def images() -> dict[str, Image]:
     return {image.name: image for image in build_images()}
 
 
-def test_damage_is_refused_or_does_no_harm(images: dict[str, Image]) -> None:
+def test_damaged_data_directory_is_refused_or_reads_correctly(images: dict[str, Image]) -> None:
     found: Counter[str] = Counter()
     for seed in range(SEEDS):
         chance = random.Random(seed)
@@ -86,7 +86,7 @@ def test_topics_are_not_removed_because_the_metadata_store_is_gone(images: dict[
             FolderNode(files)
 
 
-def test_a_damaged_or_absent_note_says_nothing(images: dict[str, Image]) -> None:
+def test_a_damaged_or_missing_durable_watermark_is_ignored(images: dict[str, Image]) -> None:
     image = images["clean"]
     note = image.files["durable"]
     others = {path: data for path, data in image.files.items() if path != "durable"}

@@ -40,18 +40,18 @@ def quiet() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("name", [name for name in TARGETS if SEEDS[name]])
-def test_nothing_is_found(name: str) -> None:
+def test_fuzzing_finds_no_failure(name: str) -> None:
     for seed in range(SEEDS[name]):
         TARGETS[name].run(seed)
 
 
 @pytest.mark.parametrize("name", [name for name, target in TARGETS.items() if not isinstance(target, Seeded)])
-def test_the_corpus_itself(name: str) -> None:
+def test_every_saved_input_passes(name: str) -> None:
     inputs = TARGETS[name].inputs()
     assert inputs
     for data in inputs:
         TARGETS[name].check(data)
 
 
-def test_all_that_is_kept_belongs_to_a_target() -> None:
+def test_every_saved_input_belongs_to_a_target() -> None:
     assert {path.name for path in KEPT.iterdir()} <= TARGETS.keys()

@@ -23,7 +23,7 @@ def kinds(lists: dict[str, list[str]], *transactions: ListTransaction, **aborted
     return [violation.kind for violation in check_lists(lists, transactions, gone)]
 
 
-def test_one_after_another_is_right() -> None:
+def test_a_serial_history_passes() -> None:
     first = t(1, {"x": ()}, {"x": ["a"], "y": ["b"]})
     second = t(2, {"x": ("a",), "y": ("b",)}, {"x": ["c", "d"]})
     third = t(3, {"x": ("a", "c", "d")})

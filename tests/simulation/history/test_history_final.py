@@ -81,13 +81,13 @@ def test_a_correct_history_passes():
     assert check(CORRECT, markerless=True) == []
 
 
-def test_an_open_end_is_either_all_or_nothing():
+def test_an_unknown_outcome_must_be_atomic():
     events = txn(1, "commit?", "a0", "b1", offset=5)
     assert check([*events, *final(0, "a0"), *final(1, "b1"), FinalOffset("g", "in", 0, 5)]) == []
     assert check([*events, *final(0, None), *final(1, None), FinalOffset("g", "in", 0, None)]) == []
 
 
-def test_a_commit_without_any_answer_may_be_either():
+def test_an_unanswered_commit_may_commit_or_abort():
     events = [*txn(1, None, "a0"), EndCalled("p", 1, True)]
     assert check([*events, *final(0, "a0")]) == []
     assert check([*events, *final(0, None)]) == []
@@ -154,20 +154,20 @@ def test_each_violation_is_found(kind, events):
     assert set(found) <= {kind, violations.DISORDER} or kind == violations.CONTRADICTION
 
 
-def test_offsets_of_an_open_end_without_records_may_be_either():
+def test_offsets_of_an_unanswered_commit_without_records_may_commit_or_abort():
     events = [*txn(1, "commit", offset=5), *txn(2, "commit?", offset=6)]
     assert check([*events, FinalOffset("g", "in", 0, 5)]) == []
     assert check([*events, FinalOffset("g", "in", 0, 6)]) == []
     assert kinds([*events, FinalOffset("g", "in", 0, 7)]) == [violations.WRONG_OFFSET]
 
 
-def test_markers_are_found_only_where_they_are_not_to_be():
+def test_markers_are_reported_only_if_they_are_forbidden():
     events = [*txn(1, "commit", "a0"), *final(0, "a0", None)]
     assert kinds(events) == []
     assert kinds(events, markerless=True) == [violations.MARKERS]
 
 
-def test_violations_say_where():
+def test_violations_name_their_location():
     violations = check([*txn(1, "commit", "a0", "b1"), *final(0, "a0"), *final(1)])
     assert str(violations[0]) == (
         "an acknowledged commit is incomplete: transaction 1 of p: b1 (t-1) of 2 missing"

@@ -79,21 +79,21 @@ def final(
 TWO = [*plain("a", 0), *plain("b", 1)]
 
 
-def test_a_record_that_stays_where_it_was_told_to_be() -> None:
+def test_a_record_must_stay_at_its_acknowledged_offset() -> None:
     assert kinds([*TWO, *final(0, "a", "b")]) == []
     moved = [*plain("a", 1), *plain("b", 0), *final(0, "b", "a")]
     assert violations.MOVED not in kinds(moved)
     assert violations.MOVED in kinds([*plain("a", 1), *plain("b", 2), *final(0, "a", "b")])
 
 
-def test_a_reader_that_is_led_past_a_record() -> None:
+def test_a_skipped_record_is_reported() -> None:
     good = [*TWO, read(0, 2, (0, "a"), (1, "b"), end=2, begun=4), *final(0, "a", "b")]
     assert kinds(good) == []
     bad = [*TWO, read(0, 2, (1, "b"), end=2, begun=4), *final(0, "a", "b")]
     assert kinds(bad) == [violations.SKIPPED]
 
 
-def test_a_reader_that_gets_what_is_not_there() -> None:
+def test_a_read_of_a_record_that_does_not_exist_is_reported() -> None:
     aborted = txn(1, (0, 0, "x"), end="abort")
     good = [
         *aborted,
@@ -112,7 +112,7 @@ def test_a_reader_that_gets_what_is_not_there() -> None:
 
 
 @pytest.mark.parametrize("name", ["high_watermark", "last_stable", "log_start"])
-def test_offsets_that_only_grow(name: str) -> None:
+def test_reported_offsets_must_not_decrease(name: str) -> None:
     sent: list[Event] = [Sent("plain", None, "t", 0, value) for value in "ab"]
     earlier = replace(read(2, 2, end=2, begun=2), **{name: 2})
     later = replace(read(2, 2, end=2, begun=3), **{name: 1})
@@ -128,7 +128,7 @@ def test_a_watermark_below_what_was_acknowledged() -> None:
     assert kinds([*TWO, read(0, 1, (0, "a"), end=1, begun=4), *final(0, "a", "b")]) == [violations.BEHIND]
 
 
-def test_an_undecided_record_that_a_reader_gets_past() -> None:
+def test_reading_past_an_undecided_record_is_reported() -> None:
     open_ = txn(1, (0, 0, "x"), end="")
     end: list[Event] = [EndCalled("p", 1, True), Ended("p", 1, True, "acked")]
     seen = read(0, 1, (0, "x"), end=1, begun=3)
@@ -142,7 +142,7 @@ def test_an_undecided_record_that_a_reader_gets_past() -> None:
 
 
 @pytest.mark.parametrize("end", ["commit", "abort"])
-def test_a_stable_offset_that_stays_at_what_is_over(end: str) -> None:
+def test_lso_stuck_at_a_finished_transaction(end: str) -> None:
     over = txn(1, (0, 0, "x"), end=end)
     held = read(0, 0, end=1, stable=0, begun=len(over))
     last = final(0, "x") if end == "commit" else final(0, None, hidden={0: "x"})
@@ -150,7 +150,7 @@ def test_a_stable_offset_that_stays_at_what_is_over(end: str) -> None:
     assert kinds([*over, held, *last]) == [violations.HELD_BACK]
 
 
-def test_a_stable_offset_that_stays_at_a_plain_record() -> None:
+def test_lso_stuck_at_a_non_transactional_record() -> None:
     held = read(1, 1, end=2, stable=1, begun=4)
     assert kinds([*TWO, replace(held, last_stable=2), *final(0, "a", "b")]) == []
     assert kinds([*TWO, held, *final(0, "a", "b")]) == [violations.HELD_BACK]
@@ -158,7 +158,7 @@ def test_a_stable_offset_that_stays_at_a_plain_record() -> None:
     assert kinds([*TWO, replace(held, log_start=1), *final(0, None, "b", start=1)]) == []
 
 
-def test_a_stable_offset_that_stays_at_a_fenced_transaction() -> None:
+def test_lso_stuck_at_a_fenced_transaction() -> None:
     open_ = [*plain("a", 0), *txn(1, (0, 1, "x"), end="", instance=1)]
     held = read(1, 1, end=2, stable=1, begun=6)
     last = [EndCalled("p", 1, True), Ended("p", 1, True, "failed"), *final(0, "a", None, hidden={1: "x"})]
@@ -241,7 +241,7 @@ def test_an_offset_that_is_older_than_one_committed_before() -> None:
     assert kinds([*events, OffsetSeen("g", "in", 0, 1, number), *last]) == [violations.STALE_OFFSET]
 
 
-def test_what_may_be_gone() -> None:
+def test_records_that_may_have_been_deleted_are_not_reported() -> None:
     assert kinds([*TWO, *final(0, None, "b", start=1)]) == [], "below the log start"
     assert kinds([*TWO, *final(0, "a", None, start=0)]) == [violations.LOST_PLAIN]
     assert kinds([*TWO, Deleted("t")]) == []

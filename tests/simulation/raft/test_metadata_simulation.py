@@ -43,17 +43,17 @@ def run_chunk(first, voters):
 
 
 @pytest.mark.parametrize("first", chunks(0, 60, soak=200))
-def test_three_nodes_and_a_spare_live_through_faults(first):
+def test_three_nodes_and_a_spare_survive_faults(first):
     run_chunk(first, 3)
 
 
 @pytest.mark.parametrize("first", chunks(100_000, 20, soak=60))
-def test_five_nodes_and_a_spare_live_through_faults(first):
+def test_five_nodes_and_a_spare_survive_faults(first):
     run_chunk(first, 5)
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)
-def test_a_wrong_group_is_found(mutant):
+def test_a_planted_fault_is_found(mutant):
     def run(seed):
         live_through_faults(seed, 3 if seed % 2 else 5)
 
@@ -61,7 +61,7 @@ def test_a_wrong_group_is_found(mutant):
     run(seed)  # The same seed passes without the fault.
 
 
-def test_the_same_seed_is_the_same_run():
+def test_a_seed_is_reproducible():
     def told(seed):
         world = World(seed, 3)
         world.live_through(300)

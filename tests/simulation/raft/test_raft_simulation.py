@@ -60,12 +60,12 @@ def run_chunk(first, live, *args):
 
 
 @pytest.mark.parametrize("first", chunks(400, soak=1400))
-def test_three_nodes_and_a_spare_live_through_faults(first):
+def test_three_nodes_and_a_spare_survive_faults(first):
     run_chunk(first, live_through_faults, 3)
 
 
 @pytest.mark.parametrize("first", chunks(100, soak=400))
-def test_five_nodes_and_a_spare_live_through_faults(first):
+def test_five_nodes_and_a_spare_survive_faults(first):
     run_chunk(first, live_through_faults, 5)
 
 
@@ -98,7 +98,7 @@ def test_power_cut_of_one_node_at_a_time_is_no_loss(voters):
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)
-def test_a_wrong_core_is_found(mutant):
+def test_a_planted_fault_is_found(mutant):
     kind, seeds = MUTANTS[mutant]
     runs = {
         FAULTS: lambda seed: live_through_faults(seed, 3 if seed % 2 else 5),
@@ -108,7 +108,7 @@ def test_a_wrong_core_is_found(mutant):
     must_be_found(runs[kind], mutant, 0, seeds)
 
 
-def test_the_same_seed_is_the_same_run():
+def test_a_seed_is_reproducible():
     def said(seed):
         world = World(seed, 3)
         messages = []

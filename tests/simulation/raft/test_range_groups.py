@@ -18,7 +18,7 @@ from wire.errors import ErrorCode, KafkaError
 SEEDS = campaign_size("SEALOG_RANGE_SEEDS", 40, soak=80)
 
 
-def test_nothing_acknowledged_is_lost_and_all_replicas_are_one() -> None:
+def test_nothing_acknowledged_is_lost_and_all_replicas_agree() -> None:
     counts: dict[str, int] = {}
     acknowledged = segments = 0
     for seed in range(SEEDS):
@@ -39,7 +39,7 @@ def test_nothing_acknowledged_is_lost_and_all_replicas_are_one() -> None:
     assert counts["rolls undone"] > SEEDS // 40
 
 
-def test_replicas_that_drop_their_begin_and_were_away_are_one_with_the_others() -> None:
+def test_replicas_agree_after_retention_and_downtime() -> None:
     counts: dict[str, int] = {}
     acknowledged = 0
     for seed in range(SEEDS):
@@ -59,11 +59,11 @@ def test_replicas_that_drop_their_begin_and_were_away_are_one_with_the_others() 
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_a_replica_that_is_wrong_is_found(mutant) -> None:
+def test_a_planted_fault_is_found(mutant) -> None:
     search(mutant, mutant.first_seed, WITHIN)
 
 
-def test_the_same_seeds_are_whole_without_a_mutant() -> None:
+def test_the_same_seeds_pass_without_a_planted_fault() -> None:
     for mutant in MUTANTS:
         if mutant.on_a_disk:
             run(mutant.first_seed, on_a_disk=True)
@@ -114,7 +114,7 @@ def test_a_follower_can_be_read_and_not_written() -> None:
             node.range.group.propose([b""], lambda error: None)
 
 
-def test_who_waits_at_a_leader_that_is_cut_off_hears_of_it() -> None:
+def test_waiters_at_an_isolated_leader_get_an_error() -> None:
     world = quiet()
     leader = world.leaders()[0]
     others = [node for node in world.nodes.values() if node is not leader]
@@ -133,7 +133,7 @@ def test_who_waits_at_a_leader_that_is_cut_off_hears_of_it() -> None:
     assert leader.replica.partition(0).epochs == []
 
 
-def test_the_checker_sees_a_log_that_never_was() -> None:
+def test_the_checker_detects_a_log_that_no_leader_wrote() -> None:
     world = quiet()
     node = world.nodes[1]
     world.power_cut(node, "all")

@@ -21,7 +21,7 @@ def hold_to_the_record(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_an_operation_costs_what_is_on_record(name: str) -> None:
+def test_instruction_counts_match_the_recorded_ones(name: str) -> None:
     hold_to_the_record(name)
 
 

@@ -12,7 +12,7 @@ from txn.coordinator.resolution import PASS_DELAY_MS, PASS_TRANSACTIONS
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-def test_what_has_finished_behind_an_open_transaction_costs_nothing_until_that_ends(nodes: int) -> None:
+def test_finished_transactions_behind_an_open_one_cause_no_work(nodes: int) -> None:
     client = Client(1, nodes)
     world = client.world
     store = world.node.store if nodes == 1 else world.controller().node.controller.store
@@ -34,14 +34,14 @@ def test_what_has_finished_behind_an_open_transaction_costs_nothing_until_that_e
     assert store.count(keys.TXNS) == store.count(keys.TXN_OPS) == 0
 
 
-def test_passes_of_settlement_stay_short_under_load() -> None:
+def test_resolution_passes_stay_short_under_load() -> None:
     client = Client(4)
     for _ in range(300):
         client.transact()
         assert client.world.node.store.count(keys.TXNS) < 2 * PASS_TRANSACTIONS
 
 
-def test_commits_that_follow_each_other_are_the_only_flushes_of_the_metadata() -> None:
+def test_consecutive_commits_cause_no_extra_metadata_flush() -> None:
     client = Client(1)
     store = client.world.node.store
     before = store.stats().flushes

@@ -21,7 +21,7 @@ def test_no_outgoing_connection_can_take_a_servers_port() -> None:
 
 
 @pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM])
-def test_a_port_that_is_taken_is_not_given(monkeypatch: pytest.MonkeyPatch, kind: socket.SocketKind) -> None:
+def test_a_port_in_use_is_skipped(monkeypatch: pytest.MonkeyPatch, kind: socket.SocketKind) -> None:
     taken = ports.free_port()
     monkeypatch.setattr(ports, "_left", [])
     monkeypatch.setattr(ports, "_try_a_block", lambda: ports._left.append(taken))
@@ -32,7 +32,7 @@ def test_a_port_that_is_taken_is_not_given(monkeypatch: pytest.MonkeyPatch, kind
     assert ports.free_port() == taken
 
 
-def test_another_process_gets_none_of_them_though_nobody_listens():
+def test_reserved_ports_are_not_given_to_another_process():
     """Otherwise another process could take the port of a stopped node, and two test clusters would connect."""
     mine = {ports.free_port() for _ in range(300)}
     script = "from broker.testing.ports import free_port; print(*(free_port() for _ in range(300)))"

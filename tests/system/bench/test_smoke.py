@@ -67,7 +67,9 @@ def check(result: Result) -> None:
 
 
 @pytest.mark.parametrize("name", cases(name for name in WORKLOADS if name != IN_TESTS_SPARK))
-def test_a_workload(name: str, tmp_path: Path, share: Callable[[ModuleType], None]) -> None:
+def test_workload_runs_at_its_smallest_size(
+    name: str, tmp_path: Path, share: Callable[[ModuleType], None]
+) -> None:
     require("slowflush")
     workload = WORKLOADS[name]
     share(workload)
@@ -84,7 +86,9 @@ def test_a_workload(name: str, tmp_path: Path, share: Callable[[ModuleType], Non
 
 
 @pytest.mark.parametrize("name", cases(FIGURES))
-def test_a_figure(name: str, tmp_path: Path, share: Callable[[ModuleType], None]) -> None:
+def test_figure_runs_at_its_smallest_size(
+    name: str, tmp_path: Path, share: Callable[[ModuleType], None]
+) -> None:
     require("slowflush")
     figure = FIGURES[name]
     if hasattr(figure, "JavaLoad"):
@@ -102,7 +106,7 @@ def test_a_figure(name: str, tmp_path: Path, share: Callable[[ModuleType], None]
 
 
 @pytest.mark.soak
-def test_kept_data_is_written_once(tmp_path: Path, share: Callable[[ModuleType], None]) -> None:
+def test_cached_benchmark_data_is_written_once(tmp_path: Path, share: Callable[[ModuleType], None]) -> None:
     """A second run of `restart` finds what the first one wrote, and adds nothing."""
     restart = FIGURES["restart"]
     share(restart)
@@ -128,7 +132,7 @@ def test_the_parts_of_a_profile_name_existing_paths() -> None:
     assert [path for path in paths if not (CHECKOUT / path).exists()] == []
 
 
-def test_a_sample_counts_for_the_innermost_part_that_it_is_in() -> None:
+def test_a_profile_sample_counts_for_its_innermost_component() -> None:
     loop, commit = "run (asyncio/runners.py)", "commit (txn/core/commit_protocol.py)"
     stacks = {
         (loop,): 100,

@@ -314,7 +314,7 @@ def test_batches_that_will_be_refused_take_no_memory(broker: BrokerProcess) -> N
         raw.close()
 
 
-def test_100_batches_of_a_megabyte_are_taken(broker: BrokerProcess) -> None:
+def test_100_batches_of_a_megabyte_are_accepted(broker: BrokerProcess) -> None:
     with RawKafka(broker.address, timeout_s=60) as raw:
         raw.create_topic("many", 100)
         sent = batch([bytes(1_000_000)])

@@ -28,7 +28,7 @@ print(kept, faults() - before)
 @pytest.mark.skipif(
     platform.libc_ver()[0] != "glibc", reason="other C libraries have allocators of their own"
 )
-def test_large_blocks_are_used_again_without_page_faults() -> None:
+def test_large_blocks_are_reused_without_page_faults() -> None:
     out = subprocess.run(
         [sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True
     ).stdout.split()

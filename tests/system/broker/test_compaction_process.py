@@ -74,7 +74,7 @@ def read_with_kafka_python(address: str) -> list[tuple[bytes | None, bytes | Non
 
 
 @pytest.mark.parametrize("compression", ["none", "zstd"])
-def test_a_table_of_the_last_values(server: BrokerProcess, compression: str) -> None:
+def test_compaction_keeps_the_last_value_of_each_key(server: BrokerProcess, compression: str) -> None:
     admin = AdminClient({"bootstrap.servers": server.address})
     config = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0.01"}
     for future in admin.create_topics([NewTopic("table", 1, config=config)]).values():

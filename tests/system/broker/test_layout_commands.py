@@ -28,7 +28,7 @@ def run(server: BrokerProcess, *words: str) -> Result:
     return CliRunner().invoke(main, [*words, "--bootstrap-server", server.address])
 
 
-def test_the_whole_way(server: BrokerProcess) -> None:
+def test_split_seal_merge_and_describe_work_end_to_end(server: BrokerProcess) -> None:
     assert run(server, "split", "t", "--into", "3").output == "now: 0-3, 4-7, 8-11\n"
     assert run(server, "split", "t", "--at", "4,8").output == "already: 0-3, 4-7, 8-11\n"
     assert run(server, "split", "t", "--at", "2").output == "now: 0-1, 2-3, 4-7, 8-11\n"
@@ -53,13 +53,13 @@ def test_the_whole_way(server: BrokerProcess) -> None:
         (("seal", "t", "--partition", "12"), "unknown_topic_or_partition"),
     ],
 )
-def test_what_is_wrong_is_said(server: BrokerProcess, words: tuple[str, ...], said: str) -> None:
+def test_invalid_commands_get_a_clear_error(server: BrokerProcess, words: tuple[str, ...], said: str) -> None:
     result = run(server, *words)
     assert result.exit_code != 0
     assert said in result.output
 
 
-def test_a_broker_that_is_not_there() -> None:
+def test_an_unreachable_broker_gets_a_clear_error() -> None:
     result = CliRunner().invoke(main, ["layout", "t", "--bootstrap-server", "127.0.0.1:1"])
     assert result.exit_code == 3
     assert "127.0.0.1:1" in result.output
@@ -70,7 +70,7 @@ def segment(number: int, first: int, last: int, *parents: int, **more: object) -
     return Segment(id=number, first=first, last=last, parents=parents, **(defaults | more))  # type: ignore[arg-type]
 
 
-def test_the_picture() -> None:
+def test_the_layout_is_drawn() -> None:
     response = Response(
         ranges=((0, 1), (2, 3)),
         epoch=5,
@@ -95,12 +95,12 @@ def test_the_picture() -> None:
     ]
 
 
-def test_the_picture_says_what_is_under_way() -> None:
+def test_the_drawing_shows_changes_in_progress() -> None:
     response = Response(ranges=((0, 1),), segments=(segment(1, 0, 1),), progress=("merge of 0-1: so far",))
     assert draw("t", response)[-2:] == ["", "merge of 0-1: so far"]
 
 
-def test_a_merge_is_asked_for_until_it_is_done(
+def test_a_merge_request_is_repeated_until_it_completes(
     server: BrokerProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """On a cluster, replicas may have to move before a merge, so the command reports progress while it waits."""

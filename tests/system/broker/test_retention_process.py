@@ -34,7 +34,7 @@ def until(condition: Callable[[], bool], what: str) -> None:
         time.sleep(0.05)
 
 
-def test_a_reader_behind_retention_is_told_where_the_log_starts(tmp_path: Path) -> None:
+def test_a_reader_behind_retention_gets_the_log_start_offset(tmp_path: Path) -> None:
     config = tmp_path / "sealog.toml"
     config.write_text("retention_check_interval_ms = 50\n")
     with BrokerProcess(tmp_path / "data", args=["--config", str(config)]) as server:

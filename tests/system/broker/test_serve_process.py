@@ -36,13 +36,13 @@ def produce(address: str, values: list[bytes]) -> None:
     assert producer.flush(20) == 0
 
 
-def test_it_says_where_it_listens_and_where_its_data_is(broker: BrokerProcess) -> None:
+def test_startup_prints_the_address_and_the_data_directory(broker: BrokerProcess) -> None:
     said = broker.log_tail()
     assert f"listens on 127.0.0.1:{broker.port}" in said
     assert str(broker.data) in said
 
 
-def test_a_free_port_is_found_and_told(tmp_path: Path) -> None:
+def test_a_free_port_is_chosen_and_printed(tmp_path: Path) -> None:
     process = subprocess.Popen(
         [*SEALOG, "serve", "--data", str(tmp_path / "d"), "--listen", "127.0.0.1:0"],
         stderr=subprocess.PIPE,
@@ -60,7 +60,7 @@ def test_a_free_port_is_found_and_told(tmp_path: Path) -> None:
         assert process.wait(20) == 0
 
 
-def test_a_second_server_on_the_same_folder_is_refused(broker: BrokerProcess) -> None:
+def test_a_second_server_on_the_same_data_directory_is_refused(broker: BrokerProcess) -> None:
     second = run("serve", "--data", str(broker.data), "--listen", f"127.0.0.1:{free_port()}")
     assert second.returncode != 0
     assert "another sealog process uses this data directory" in second.stderr
@@ -76,7 +76,7 @@ def test_a_port_that_is_taken_is_refused_in_one_line(broker: BrokerProcess, tmp_
     assert "Traceback" not in second.stderr
 
 
-def test_a_folder_of_an_unknown_format_is_refused_and_left_alone(tmp_path: Path) -> None:
+def test_a_data_directory_of_an_unknown_format_is_refused_and_unchanged(tmp_path: Path) -> None:
     (tmp_path / "SEALOG").write_text("sealog format 99\n")
     refused = run("serve", "--data", str(tmp_path), "--listen", "127.0.0.1:0")
     assert refused.returncode != 0
@@ -85,7 +85,7 @@ def test_a_folder_of_an_unknown_format_is_refused_and_left_alone(tmp_path: Path)
     assert (tmp_path / "SEALOG").read_text() == "sealog format 99\n"
 
 
-def test_a_folder_of_somebody_else_is_refused(tmp_path: Path) -> None:
+def test_a_directory_with_foreign_files_is_refused(tmp_path: Path) -> None:
     (tmp_path / "thesis.txt").write_text("x")
     refused = run("serve", "--data", str(tmp_path), "--listen", "127.0.0.1:0")
     assert refused.returncode != 0
@@ -137,7 +137,7 @@ def test_clean_stop_and_start_keep_everything(broker: BrokerProcess) -> None:
     consumer.close()
 
 
-def test_check_finds_a_good_folder_good_and_names_what_is_damaged(broker: BrokerProcess) -> None:
+def test_check_accepts_an_intact_directory_and_names_damaged_files(broker: BrokerProcess) -> None:
     for _ in range(2):  # later writes record that the earlier ones were flushed
         produce(broker.address, [b"v" * 1000 for _ in range(10)])
     broker.sigterm()
@@ -153,20 +153,20 @@ def test_check_finds_a_good_folder_good_and_names_what_is_damaged(broker: Broker
     assert segment.read_bytes() == bytes(content), "check changes nothing"
 
 
-def test_check_of_a_folder_that_is_not_there(tmp_path: Path) -> None:
+def test_check_reports_a_missing_directory(tmp_path: Path) -> None:
     missing = run("check", str(tmp_path / "nothing"))
     assert missing.returncode != 0
     assert "Traceback" not in missing.stderr
 
 
-def test_help_speaks_of_every_command() -> None:
+def test_help_lists_every_command() -> None:
     text = run("--help").stdout
     assert "serve" in text
     assert "check" in text
     assert "HOST:PORT" in run("serve", "--help").stdout
 
 
-def test_the_command_line_loads_no_messages_before_it_knows_what_to_do() -> None:
+def test_the_command_line_imports_message_schemas_lazily() -> None:
     """The message schemas dominate startup time, and import a testing library unless `serve` blocks it first."""
     check = (
         "import sys, broker.cli.main; print(sorted({'kio', 'hypothesis', 'asyncio'} & sys.modules.keys()))"
@@ -177,7 +177,7 @@ def test_the_command_line_loads_no_messages_before_it_knows_what_to_do() -> None
     assert found.stdout.strip() == "[]"
 
 
-def test_a_broker_alone_imports_nothing_of_a_cluster() -> None:
+def test_a_single_broker_imports_no_cluster_code() -> None:
     """Importing unused cluster modules would slow down every start."""
     program = (
         "import sys; import broker.cli.main, broker.app.serve\n"

@@ -1,7 +1,4 @@
-"""The run's part in the table of clients and features: gather, print, and hold docs/reference/compatibility.md to it.
-
-A plugin of its own, since the process that sums a run up need not be one that runs tests (pytest-xdist).
-"""
+"""A pytest plugin that collects the client feature table, prints it, and compares it with the documentation."""
 
 from __future__ import annotations
 

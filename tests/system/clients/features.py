@@ -1,6 +1,8 @@
-"""Which client showed which feature: gathered while the scenarios run, printed at their end, kept in the documents.
+"""The table of the features that each client was tested with, as published in docs/reference/compatibility.md.
 
-A scenario says what it shows by `@shows(feature)`; whose feature it is tells the client that it opened, or `client=`.
+A scenario declares its feature with `@shows(feature)`. The result counts for the client that the scenario opened,
+or
+for the one named by `client=`.
 """
 
 from __future__ import annotations
@@ -39,13 +41,13 @@ FEATURES = (
 )
 PASSED, LACKS, FAILED, ABSENT = "passed", "lacks", "failed", "absent"
 CANNOT = "left out: a client cannot do this"
-"""The heading under which scenarios are left out for what their client lacks."""
+"""The report heading for scenarios that are skipped because the client lacks a feature."""
 
 _YES, _PART, _NO, _FAILED, _NOTHING = "yes", "in part", "lacks it", "FAILED", ""
 
 
 def shows(feature: str, *, client: str | None = None) -> pytest.MarkDecorator:
-    """`client`: for a scenario of one client that opens it in a way of its own."""
+    """Mark a scenario as a test of `feature`. Pass `client` if the scenario does not use the `clients` fixture."""
     assert feature in FEATURES, feature
     return pytest.mark.feature(feature, client=client)
 
@@ -68,7 +70,7 @@ class Table:
         return _NO if LACKS in found else _NOTHING
 
     def ran(self, client: str) -> bool:
-        """Whether any scenario of it did, and its programs were there."""
+        """Whether any scenario of this client ran, which requires its toolchain."""
         found = [outcomes for (one, _), outcomes in self.outcomes.items() if one == client]
         return any(PASSED in each for each in found) and not any(ABSENT in each for each in found)
 
@@ -78,12 +80,12 @@ class Table:
 
 
 def note(table: Table, item: pytest.Item, report: pytest.TestReport) -> None:
-    """Take down what the end of a test says of a client."""
+    """Record the result of a finished test for its client and feature."""
     if not (report.when == "call" or (report.when == "setup" and not report.passed)):
         return
     reason = str(report.longrepr[2]) if isinstance(report.longrepr, tuple) else ""
     if report.skipped and CANNOT not in reason and "program is missing" not in reason:
-        return  # a deliberate difference: it says nothing of the client
+        return  # a deliberate difference from Kafka says nothing about the client
     client = _client_of(item)
     for mark in item.iter_markers("feature"):
         name = mark.kwargs["client"] or (client and base_name(client))
@@ -114,7 +116,7 @@ def _client_of(item: pytest.Item) -> Any:
 
 
 def base_name(client: Any) -> str:
-    """The name of the client itself, of which there are variants for some scenarios."""
+    """The client's name without the suffix of a variant."""
     from tests.system.clients.adapters.client_adapters import CLIENTS
 
     kind = client if isinstance(client, type) else type(client)
@@ -128,7 +130,7 @@ def client_names() -> list[str]:
 
 
 def declared(table: Table) -> None:
-    """What a client lacks so much that no scenario of it is there."""
+    """Features that a client lacks entirely, so that no scenario exists for them."""
     from tests.system.clients.adapters.client_adapters import CLIENTS
 
     for client in CLIENTS:
@@ -137,7 +139,7 @@ def declared(table: Table) -> None:
 
 
 def versions() -> dict[str, str]:
-    """The version of each client that is tested, from where it is pinned."""
+    """The tested version of each client, read from the file that pins it."""
     go = dict(re.findall(r"^\s(\S+) v(\S+)$", (HERE / "drivers/go/go.mod").read_text(), re.MULTILINE))
     node = json.loads((HERE / "drivers/node/package.json").read_text())["dependencies"]
     java = re.findall(r"<version>(\d+\.\d+\.\d+)</version>", KAFKA_POM.read_text())[0]
@@ -176,7 +178,7 @@ def documented(text: str) -> dict[tuple[str, str], str]:
 
 
 def disagreements(table: Table, text: str) -> Iterator[str]:
-    """Where a document says otherwise of clients than what ran."""
+    """Return the cells in which the document disagrees with the test results."""
     said = documented(text)
     for name in filter(table.ran, client_names()):
         for feature in FEATURES:

@@ -1,4 +1,4 @@
-"""The types behind the fixtures of the behaviour tests."""
+"""The types that the client fixtures return."""
 
 from contextlib import ExitStack
 from pathlib import Path

@@ -40,7 +40,9 @@ def opened(request: pytest.FixtureRequest, server: BrokerProcess) -> Iterator[Op
         yield Opened(request.param(server.address), stack)
 
 
-def test_an_expired_id(opened: Opened, server: BrokerProcess, unique: Unique) -> None:
+def test_an_expired_id_fails_promptly_and_can_be_reused(
+    opened: Opened, server: BrokerProcess, unique: Unique
+) -> None:
     name, transactional_id = unique("topic"), unique("tx")
     partition = (name, 0)
     with RawKafka(server.address) as raw:

@@ -49,7 +49,7 @@ def next_offsets(records: Sequence[Record]) -> dict[Partition, int]:
 
 
 @shows("consumer groups")
-def test_members_share_and_the_one_left_takes_all(
+def test_members_share_partitions_and_the_remaining_one_gets_all(
     clients: Opened, topic: TopicFactory, unique: Unique
 ) -> None:
     name, group = topic(partitions=PARTITIONS), unique("group")

@@ -37,7 +37,7 @@ def java(broker: Broker) -> Iterator[Opened]:
 
 
 @shows("transactions v2 (KIP-890)", client=Java.name)
-def test_it_uses_transactions_v2(tmp_path: Path) -> None:
+def test_the_client_uses_transactions_v2(tmp_path: Path) -> None:
     """The client sends no AddPartitionsToTxn, and every EndTxn bumps the epoch."""
     port = free_port()
     with ExitStack() as stack:
@@ -92,7 +92,9 @@ def refusal(call: Callable[[], object]) -> str:
     return refused.value.class_name
 
 
-def test_a_fenced_producer_hears_so_when_it_aborts(java: Opened, topic: TopicFactory, unique: Unique) -> None:
+def test_a_fenced_producer_gets_an_error_when_it_aborts(
+    java: Opened, topic: TopicFactory, unique: Unique
+) -> None:
     """A fenced write gets the same error as a timed-out one, so only the abort reveals the fencing."""
     name, transactional_id = topic(), unique("tx")
     first = java.producer(transactional_id=transactional_id)
@@ -104,7 +106,7 @@ def test_a_fenced_producer_hears_so_when_it_aborts(java: Opened, topic: TopicFac
 
 
 @pytest.mark.parametrize("first_call", ["abort", "send", "commit"])
-def test_work_goes_on_after_a_timeout(
+def test_the_producer_continues_after_a_timeout(
     broker: Broker, java: Opened, topic: TopicFactory, unique: Unique, first_call: str
 ) -> None:
     name, transactional_id = topic(), unique("tx")
@@ -194,7 +196,7 @@ def told(consumer: Any) -> list[tuple[str, int]]:
 @pytest.mark.parametrize(
     ("kind", "revoked"), [("classic", PARTITIONS), ("cooperative", 2), ("new", 2)], ids=list(GROUPS)
 )
-def test_what_a_member_gives_away_when_another_comes(
+def test_partitions_revoked_when_another_member_joins(
     java: Opened, topic: TopicFactory, unique: Unique, kind: str, revoked: int
 ) -> None:
     """Eager rebalancing revokes all partitions. Cooperative rebalancing revokes only those that move (KIP-429)."""

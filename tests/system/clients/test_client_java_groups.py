@@ -21,7 +21,7 @@ from tests.system.clients.test_client_groups import (
     test_a_static_member_comes_back_to_its_partitions,
     test_committed_offsets_resume,
     test_exactly_once_loop_with_redo,
-    test_members_share_and_the_one_left_takes_all,
+    test_members_share_partitions_and_the_remaining_one_gets_all,
     test_offsets_of_an_aborted_transaction_are_not_committed,
 )
 from tests.system.clients.test_client_java import GROUPS, java
@@ -32,7 +32,7 @@ __all__ = (
     "test_a_static_member_comes_back_to_its_partitions",
     "test_committed_offsets_resume",
     "test_exactly_once_loop_with_redo",
-    "test_members_share_and_the_one_left_takes_all",
+    "test_members_share_partitions_and_the_remaining_one_gets_all",
     "test_offsets_of_an_aborted_transaction_are_not_committed",
 )
 
@@ -76,7 +76,7 @@ def clients(request: pytest.FixtureRequest, broker: Broker) -> Iterator[Opened]:
 
 
 @pytest.mark.parametrize("old", ["classic", "cooperative"])
-def test_one_after_the_other_changes_its_protocol(
+def test_members_change_their_protocol_in_a_rolling_upgrade(
     java: Opened, topic: Callable[..., str], unique: Callable[[str], str], old: str
 ) -> None:
     """A rolling upgrade to the KIP-848 protocol and back, under load. Every record is consumed."""

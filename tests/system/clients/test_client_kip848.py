@@ -32,7 +32,7 @@ from tests.system.clients.test_client_groups import (
     test_a_static_member_comes_back_to_its_partitions,
     test_committed_offsets_resume,
     test_exactly_once_loop_with_redo,
-    test_members_share_and_the_one_left_takes_all,
+    test_members_share_partitions_and_the_remaining_one_gets_all,
     test_offsets_of_an_aborted_transaction_are_not_committed,
 )
 from tests.system.clients.test_client_restart import kill_and_start, server
@@ -43,7 +43,7 @@ __all__ = (
     "test_a_static_member_comes_back_to_its_partitions",
     "test_committed_offsets_resume",
     "test_exactly_once_loop_with_redo",
-    "test_members_share_and_the_one_left_takes_all",
+    "test_members_share_partitions_and_the_remaining_one_gets_all",
     "test_offsets_of_an_aborted_transaction_are_not_committed",
 )
 
@@ -106,7 +106,9 @@ def described(raw: RawKafka, group: str) -> Any:
 
 
 @shows("groups of KIP-848")
-def test_it_is_the_new_protocol(clients: Opened, raw: RawKafka, topic: TopicFactory, unique: Unique) -> None:
+def test_the_group_uses_the_consumer_protocol(
+    clients: Opened, raw: RawKafka, topic: TopicFactory, unique: Unique
+) -> None:
     name, group = topic(partitions=2), unique("group")
     member = clients.consumer(group=group, assignor="range")
     member.subscribe(name)
@@ -116,7 +118,7 @@ def test_it_is_the_new_protocol(clients: Opened, raw: RawKafka, topic: TopicFact
 
 
 @shows("groups of KIP-848")
-def test_a_pattern_takes_topics_as_they_come(clients: Opened, raw: RawKafka, unique: Unique) -> None:
+def test_a_pattern_matches_topics_created_later(clients: Opened, raw: RawKafka, unique: Unique) -> None:
     prefix, group = unique("prefix"), unique("group")
     for number in range(2):
         raw.create_topic(f"{prefix}.{number}", 2)
@@ -144,20 +146,20 @@ def refusal(consumer: Consumer) -> str:
     return str(refused.value)
 
 
-def test_a_pattern_that_is_none_is_an_error(clients: Opened, unique: Unique) -> None:
+def test_an_invalid_pattern_is_an_error(clients: Opened, unique: Unique) -> None:
     consumer = clients.consumer(group=unique("group"))
     consumer.subscribe(r"^(a)\1.*")  # librdkafka itself accepts this pattern
     assert "The regular expression is not valid" in refusal(consumer)
 
 
-def test_an_assignor_nobody_has_is_an_error(clients: Opened, topic: TopicFactory, unique: Unique) -> None:
+def test_an_unknown_assignor_is_an_error(clients: Opened, topic: TopicFactory, unique: Unique) -> None:
     consumer = clients.consumer(group=unique("group"), assignor="sticky")
     consumer.subscribe(topic())
     assert "The assignor or its version range is not supported" in refusal(consumer)
 
 
 @shows("groups of KIP-848")
-def test_one_after_the_other_changes_its_protocol(
+def test_members_change_their_protocol_in_a_rolling_upgrade(
     clients: Opened, broker: Broker, raw: RawKafka, topic: TopicFactory, unique: Unique
 ) -> None:
     """A rolling upgrade and downgrade under load. Every record is consumed."""
@@ -200,7 +202,7 @@ def test_one_after_the_other_changes_its_protocol(
 
 
 @shows("groups of KIP-848")
-def test_members_go_on_after_a_kill(opened: Opened, server: ServerProcess, unique: Unique) -> None:
+def test_members_continue_after_a_broker_kill(opened: Opened, server: ServerProcess, unique: Unique) -> None:
     name, group = unique("topic"), unique("group")
     with RawKafka(server.address) as raw:
         raw.create_topic(name, PARTITIONS)
@@ -224,7 +226,7 @@ def test_members_go_on_after_a_kill(opened: Opened, server: ServerProcess, uniqu
 
 
 @shows("groups of KIP-848")
-def test_a_transaction_with_offsets_over_a_kill(
+def test_a_transaction_with_offsets_survives_a_broker_kill(
     opened: Opened, server: ServerProcess, unique: Unique
 ) -> None:
     """The broker is killed between sending the offsets and committing, and the commit still succeeds.

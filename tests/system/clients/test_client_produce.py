@@ -78,7 +78,7 @@ def test_every_offset_can_be_sought(clients: Opened, topic: Callable[..., str]) 
 
 
 @shows("plain produce and fetch")
-def test_reader_waits_at_the_end_and_gets_what_comes(clients: Opened, topic: Callable[..., str]) -> None:
+def test_a_reader_at_the_log_end_receives_new_records(clients: Opened, topic: Callable[..., str]) -> None:
     name = topic()
     consumer = clients.consumer(max_wait_ms=1_000)
     consumer.assign([(name, 0)])

@@ -65,7 +65,9 @@ def kill_and_start(server: ServerProcess, group: str) -> None:
 
 
 @shows("survives a broker kill")
-def test_readers_and_writers_ride_over_a_kill(opened: Opened, server: ServerProcess, unique: Unique) -> None:
+def test_readers_and_writers_survive_a_broker_kill(
+    opened: Opened, server: ServerProcess, unique: Unique
+) -> None:
     """The consumer sees a new leader epoch and must be able to validate its position against it (KIP-320)."""
     name = create(server, unique("topic"), 2)
     producer = opened.producer(idempotent=opened.can("idempotent"))

@@ -1,11 +1,11 @@
-"""The table of clients and features: what a cell says, and that the document is held to it."""
+"""The text of the client feature table's cells, and its comparison with the documentation."""
 
 from __future__ import annotations
 
 from tests.system.clients.features import FEATURES, Table, client_names, disagreements, markdown
 
 
-def test_what_a_cell_says() -> None:
+def test_cell_text_reflects_the_results() -> None:
     table = Table()
     assert table.cell("a", "fencing") == ""
     table.note("a", "fencing", "lacks")
@@ -19,7 +19,7 @@ def test_what_a_cell_says() -> None:
     assert not table.ran("a")
 
 
-def test_a_document_that_says_otherwise_is_told() -> None:
+def test_a_document_that_disagrees_is_reported() -> None:
     table = Table()
     for name in client_names():
         for feature in FEATURES:

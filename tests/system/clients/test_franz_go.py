@@ -214,7 +214,7 @@ def test_two_sessions_share_and_lose_nothing_when_one_leaves(
 
 
 @shows("survives a broker kill")
-def test_a_session_rides_over_kills(
+def test_a_session_survives_broker_kills(
     opened: Opened, stack: ExitStack, server: ServerProcess, unique: Unique
 ) -> None:
     """The broker is killed during a transaction, which continues and commits with its offsets."""

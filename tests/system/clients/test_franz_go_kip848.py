@@ -20,12 +20,12 @@ from tests.system.clients.fixtures import Broker, Opened
 from tests.system.clients.test_client_groups import (
     settle,
     test_committed_offsets_resume,
-    test_members_share_and_the_one_left_takes_all,
+    test_members_share_partitions_and_the_remaining_one_gets_all,
 )
 
 __all__ = (
     "test_committed_offsets_resume",
-    "test_members_share_and_the_one_left_takes_all",
+    "test_members_share_partitions_and_the_remaining_one_gets_all",
 )
 
 
@@ -62,7 +62,7 @@ def clients(broker: Broker) -> Iterator[Opened]:
 
 
 @shows("groups of KIP-848")
-def test_it_is_the_new_protocol(
+def test_the_group_uses_the_consumer_protocol(
     clients: Opened, raw: RawKafka, topic: Callable[..., str], unique: Callable[[str], str]
 ) -> None:
     name, group = topic(partitions=2), unique("group")

@@ -27,7 +27,7 @@ def opened(broker: Broker) -> Iterator[tuple[Opened, Opened]]:
 
 
 @shows("read_committed", client="kafka-go")
-def test_it_reads_committed_records_alone_and_gets_past_an_aborted_tail(
+def test_kafka_go_reads_only_committed_records_and_passes_an_aborted_tail(
     opened: tuple[Opened, Opened],
     topic: Callable[..., str],
     unique: Callable[[str], str],
@@ -53,7 +53,7 @@ def test_it_reads_committed_records_alone_and_gets_past_an_aborted_tail(
 
 
 @shows("read_committed", client="kafka-go")
-def test_it_sees_no_undecided_record(
+def test_kafka_go_sees_no_undecided_record(
     opened: tuple[Opened, Opened],
     topic: Callable[..., str],
     unique: Callable[[str], str],

@@ -156,7 +156,7 @@ def configs(raw: RawKafka, topic: str) -> dict[str, str]:
 
 
 @shows("exactly-once loop", client=STREAMS)
-def test_counts_are_exact_over_kills_of_the_application_and_the_broker(
+def test_counts_are_exact_across_kills_of_the_application_and_the_broker(
     server: ServerProcess, stream: Stream, app: Callable[[str], CountWords]
 ) -> None:
     with app("one") as one:
@@ -201,7 +201,7 @@ def members(server: ServerProcess, group: str) -> tuple[str, set[str]]:
 
 
 @shows("exactly-once loop", client=STREAMS)
-def test_an_instance_that_wakes_up_after_its_tasks_were_given_away_adds_nothing(
+def test_a_zombie_instance_adds_nothing_after_its_tasks_were_reassigned(
     server: ServerProcess, stream: Stream, app: Callable[[str], CountWords]
 ) -> None:
     """An instance pauses in mid-transaction for longer than its session, and another takes over its tasks.

@@ -58,7 +58,7 @@ def offsets(tools: KafkaTools, topic: str, *args: str) -> list[int]:
     return [int(line.split(":")[2]) for line in sorted(lines)]
 
 
-def test_topics_and_configs_are_kept_over_a_restart(
+def test_topics_and_configs_survive_a_restart(
     served: Served, tools: KafkaTools, unique: Callable[[str], str]
 ) -> None:
     topic = unique("orders")
@@ -342,7 +342,7 @@ def test_transactions(served: Served, tools: KafkaTools, unique: Callable[[str],
             assert raw.list_offset(topic, 0, -1) == 2, "no markers"
 
 
-def test_what_the_broker_is(tools: KafkaTools) -> None:
+def test_tools_describe_the_broker(tools: KafkaTools) -> None:
     versions = tools.run("broker-api-versions")
     assert "Produce(0): 0 to 13 [usable: 13]" in versions
     assert "Fetch(1): 4 to 18 [usable: 18]" in versions

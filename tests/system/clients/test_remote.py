@@ -58,7 +58,7 @@ def client() -> Iterator[Scripted]:
         driver.end()
 
 
-def test_what_is_sent_and_what_comes_back(client: Scripted) -> None:
+def test_calls_and_results_round_trip(client: Scripted) -> None:
     consumer = client.consumer(group="g")
     assert consumer.poll(0.1) == [Record("t", 1, 7, None, b"\x00\xff", (("h", b""),))]
     consumer.close()
@@ -81,7 +81,7 @@ def test_a_refusal_is_an_error_of_the_client(client: Scripted) -> None:
         ("late", "an answer to 1 for request 2"),
     ],
 )
-def test_a_driver_that_fails_is_ended_and_the_next_user_gets_another(
+def test_a_failed_driver_is_stopped_and_replaced(
     client: Scripted, monkeypatch: pytest.MonkeyPatch, topic: str, said: str
 ) -> None:
     monkeypatch.setattr(remote, "CALL_TIMEOUT_S", 2.0)
@@ -104,7 +104,7 @@ def test_a_driver_that_fails_is_ended_and_the_next_user_gets_another(
         lambda client: client.consumer().seek(("t", 0), 1),
     ],
 )
-def test_what_a_client_lacks_is_left_out_and_listed(
+def test_unsupported_features_are_skipped_and_listed(
     client: Scripted, use: Callable[[Scripted], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     listed: dict[str, list[str]] = {}
@@ -112,11 +112,11 @@ def test_what_a_client_lacks_is_left_out_and_listed(
     with pytest.raises(pytest.skip.Exception, match=r"never learned|nor"):
         use(client)
     ((line,),) = listed.values()
-    assert "test_what_a_client_lacks" in line
-    assert not any("test_what_a_client_lacks" in line for lines in SECTIONS.values() for line in lines)
+    assert "test_unsupported_features" in line
+    assert not any("test_unsupported_features" in line for lines in SECTIONS.values() for line in lines)
 
 
-def test_what_it_does_not_lack_goes_through(client: Scripted) -> None:
+def test_supported_features_are_not_skipped(client: Scripted) -> None:
     producer = client.producer(compression="gzip", idempotent=True)
     assert isinstance(producer, RemoteProducer)
     consumer = client.consumer()

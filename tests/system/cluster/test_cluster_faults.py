@@ -27,7 +27,7 @@ def chosen_seed():
     return int(os.environ.get("SEALOG_CLUSTER_SEED", "0")) or random.randrange(1, 1 << 31)
 
 
-def test_a_plan_has_every_kind_and_is_repeated_by_its_seed():
+def test_a_plan_has_every_fault_kind_and_is_reproducible():
     plan = list(troubles(4, 2 * len(KINDS), NODES))
     assert plan == list(troubles(4, 2 * len(KINDS), NODES))
     assert plan != list(troubles(5, 2 * len(KINDS), NODES))
@@ -48,7 +48,7 @@ def test_logs_lose_nothing_under_every_kind_of_fault(tmp_path):
     assert sum(map(len, campaign.times.after.values())) == len(KINDS)
 
 
-def test_a_log_that_acknowledges_too_early_is_found_out(tmp_path):
+def test_a_log_that_acknowledges_too_early_is_detected(tmp_path):
     """Isolate each node in turn. An isolated leader keeps acknowledging writes that are then lost."""
     plan = [Trouble((Fault("isolate", node),), 1.5, False) for node in NODES]
     with RaftishCluster(tmp_path, groups=1, hasty=True) as cluster:

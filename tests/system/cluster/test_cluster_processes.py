@@ -111,11 +111,11 @@ def through_a_clean_stop(folder):
         assert read(brokers, "a", 2) == ["before", "after"]
 
 
-def test_an_open_transaction_goes_on_under_the_next_leader_when_one_stops_cleanly(tmp_path):
+def test_an_open_transaction_continues_after_its_leader_stops_cleanly(tmp_path):
     isolated(through_a_clean_stop, tmp_path)
 
 
-def test_a_node_with_another_secret_takes_no_part(tmp_path):
+def test_a_node_with_another_secret_cannot_join(tmp_path):
     brokers = Brokers(tmp_path)
     try:
         for node in (0, 2):

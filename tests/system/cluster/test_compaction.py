@@ -151,7 +151,7 @@ def are_well(brokers, folder):
             assert {"segment", "batch", "entry"} <= kinds
 
 
-def test_a_table_on_three_nodes(tmp_path):
+def test_compaction_keeps_the_last_values_on_three_nodes(tmp_path):
     isolated(through_compaction, tmp_path)
 
 
@@ -253,5 +253,5 @@ def through_reshapes(folder):
     are_well(brokers, folder)
 
 
-def test_a_table_whose_ranges_are_split_and_merged(tmp_path):
+def test_compaction_keeps_the_last_values_across_splits_and_merges(tmp_path):
     isolated(through_reshapes, tmp_path)

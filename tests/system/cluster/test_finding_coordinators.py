@@ -24,7 +24,7 @@ def commit_to(producer, partitions):
     producer.commit_transaction(TIMEOUT_S)
 
 
-def test_offsets_are_sent_though_the_node_that_is_asked_knows_no_controller(tmp_path):
+def test_offsets_are_sent_when_the_queried_node_knows_no_controller(tmp_path):
     """librdkafka 2.16 tries three times, then waits for a connection state change, ignoring all of its timeouts."""
     with BrokerCluster(tmp_path) as cluster:
         common = {"bootstrap.servers": cluster.bootstrap, "log_level": 0}

@@ -105,7 +105,7 @@ def sealed_and_planned(folder):
         assert read_by_kafka_python(brokers) == acked
 
 
-def test_a_topic_is_sealed_and_the_policy_is_heard_from_any_node(tmp_path):
+def test_any_node_can_seal_a_topic_and_report_the_policy(tmp_path):
     isolated(sealed_and_planned, tmp_path)
 
 
@@ -153,5 +153,5 @@ def changed(brokers, call, ranges):
 
 
 @pytest.mark.soak
-def test_ranges_on_different_nodes_are_merged_over_kills(tmp_path):
+def test_ranges_on_different_nodes_are_merged_despite_kills(tmp_path):
     isolated(over_kills, tmp_path)

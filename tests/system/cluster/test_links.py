@@ -51,7 +51,7 @@ def silent(receiver):
         receiver.settimeout(10)
 
 
-def test_one_way_is_cut_and_goes_on_where_it_was(pair):
+def test_a_stream_resumes_after_a_one_way_partition(pair):
     one, two = pair.dial()
     one.sendall(b"a")
     assert two.recv(10) == b"a"
@@ -64,7 +64,7 @@ def test_one_way_is_cut_and_goes_on_where_it_was(pair):
     assert two.recv(10) == b"b"
 
 
-def test_streams_in_trouble_are_broken_off_at_the_end(pair):
+def test_affected_streams_are_reset_when_the_fault_ends(pair):
     one, two = pair.dial()
     pair.links.set((2, 1), cut=True)
     pair.links.heal(reset=True)
@@ -73,7 +73,7 @@ def test_streams_in_trouble_are_broken_off_at_the_end(pair):
             assert end.recv(10) == b""
 
 
-def test_no_stream_is_made_where_a_way_is_cut(pair):
+def test_no_connection_is_made_across_a_partition(pair):
     pair.links.set((2, 1), cut=True)
     one = socket.create_connection(pair.links.addresses[1, 2], 10)
     pair.server.settimeout(QUIET_S)

@@ -13,7 +13,7 @@ from tests.support.broker_process import CHECKOUT
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-def test_it_shows_itself_and_ends_by_ctrl_c(nodes, tmp_path):
+def test_the_cluster_prints_its_status_and_stops_on_ctrl_c(nodes, tmp_path):
     process = subprocess.Popen(
         [
             *(sys.executable, "-m", "examples.demo.local_cluster"),

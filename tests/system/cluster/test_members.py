@@ -89,7 +89,7 @@ def come_in(brokers, told):
 
 
 @pytest.mark.soak
-def test_three_nodes_become_five_and_two_of_the_first_go_under_load(tmp_path):
+def test_two_nodes_are_added_and_two_removed_under_load(tmp_path):
     with Brokers(tmp_path) as brokers:
         brokers.leader()
         make_topic(brokers, "work")

@@ -119,5 +119,5 @@ def through_changes(folder):
         assert address(brokers, 1) in brokers.bootstrap
 
 
-def test_a_node_comes_and_takes_replicas_and_one_goes_under_load(tmp_path):
+def test_replicas_move_when_a_node_is_added_and_one_is_removed_under_load(tmp_path):
     isolated(through_changes, tmp_path)

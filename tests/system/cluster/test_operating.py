@@ -107,7 +107,7 @@ def work(brokers):
     assert not made.errors, made.errors[:5]
 
 
-def test_it_is_seen_from_any_node_and_drained_under_load(brokers, work):
+def test_any_node_reports_status_and_a_node_is_drained_under_load(brokers, work):
     leader = (
         until(lambda: (found := led(brokers, 0, "work")) >= 0 and found + 1, "the range has no leader") - 1
     )
@@ -151,7 +151,7 @@ def test_it_is_seen_from_any_node_and_drained_under_load(brokers, work):
     assert "is no longer drained" in command(brokers, leader, "drain", str(leader), "--undo").output
 
 
-def test_who_does_not_lead_names_the_leader(brokers):
+def test_a_follower_names_the_leader(brokers):
     make_topic(brokers, "t")
     leader = until(lambda: (found := led(brokers, 0, "t")) >= 0 and found + 1, "the range has no leader") - 1
     other = next(node for node in brokers.nodes if node != leader)
@@ -169,7 +169,7 @@ def test_who_does_not_lead_names_the_leader(brokers):
     assert (endpoint.host, int(endpoint.port)) == ("127.0.0.1", brokers.ports[leader])
 
 
-def test_a_rolling_restart_fails_no_record_and_makes_no_producer_begin_anew(brokers, work):
+def test_a_rolling_restart_fails_no_record_and_resets_no_producer(brokers, work):
     for node in brokers.nodes:
         before = work.delivered
         assert brokers.terminate(node) == 0

@@ -202,5 +202,5 @@ def through_recovery(folder):
         judge(brokers, kept)
 
 
-def test_one_goes_on_alone_and_new_nodes_take_everything_over(tmp_path):
+def test_one_node_recovers_alone_and_new_nodes_take_over_its_data(tmp_path):
     isolated(through_recovery, tmp_path)

@@ -144,5 +144,5 @@ def through_retention(folder):
                 assert bad not in brokers.log(node), brokers.log(node)[-3000:]
 
 
-def test_a_node_that_comes_back_too_late_fetches_segments_and_records_are_deleted(tmp_path):
+def test_a_node_behind_the_log_start_installs_a_snapshot_and_records_are_deleted(tmp_path):
     isolated(through_retention, tmp_path)

@@ -202,7 +202,7 @@ def while_it_is_used(folder):
         assert transactional.retries <= 1
 
 
-def test_clients_notice_nothing_of_splits_and_merges(tmp_path):
+def test_splits_and_merges_do_not_affect_clients(tmp_path):
     isolated(while_it_is_used, tmp_path)
 
 
@@ -222,5 +222,5 @@ def while_nodes_are_killed(folder):
         judged(brokers, plain, transactional, reader)
 
 
-def test_nothing_is_lost_where_nodes_are_killed_beside(tmp_path):
+def test_nothing_is_lost_when_nodes_are_killed_during_splits_and_merges(tmp_path):
     isolated(while_nodes_are_killed, tmp_path)

@@ -18,7 +18,7 @@ from wire.apis import APIS
 
 @pytest.mark.xdist_group("compare")
 @pytest.mark.timeout(1_800)
-def test_answers_are_alike_or_different_on_purpose(servers: Servers) -> None:
+def test_responses_match_kafka_except_for_listed_differences(servers: Servers) -> None:
     report = Report()
     for case in CASES:
         try:

@@ -93,7 +93,7 @@ def committed(address: str) -> list[bytes]:
 
 
 @pytest.mark.parametrize("first_call", ["commit", "produce"])
-def test_librdkafka_goes_on(machine: PoweredMachine, first_call: str) -> None:
+def test_librdkafka_recovers(machine: PoweredMachine, first_call: str) -> None:
     producer = Producer({"bootstrap.servers": machine.broker.address, "transactional.id": "p"})
     producer.init_transactions(30)
 
@@ -120,7 +120,7 @@ def test_librdkafka_goes_on(machine: PoweredMachine, first_call: str) -> None:
 
 
 @pytest.mark.parametrize("first_call", ["commit", "produce"])
-def test_kafka_python_goes_on_after_a_send_and_never_hears_success(
+def test_kafka_python_recovers_after_a_send_and_reports_no_false_commit(
     machine: PoweredMachine, first_call: str
 ) -> None:
     producer = KafkaProducer(bootstrap_servers=machine.broker.address, transactional_id="p")
@@ -152,7 +152,7 @@ def test_kafka_python_goes_on_after_a_send_and_never_hears_success(
 
 
 @pytest.mark.parametrize("first_call", ["commit", "produce"])
-def test_aiokafka_goes_on_after_a_send_and_never_hears_success(
+def test_aiokafka_recovers_after_a_send_and_reports_no_false_commit(
     machine: PoweredMachine, first_call: str
 ) -> None:
     async def scenario() -> None:
@@ -187,7 +187,7 @@ def test_aiokafka_goes_on_after_a_send_and_never_hears_success(
 
 
 @pytest.mark.parametrize("first_call", ["commit", "produce", "offsets"])
-def test_kafka_clients_goes_on(machine: PoweredMachine, first_call: str) -> None:
+def test_the_java_client_recovers(machine: PoweredMachine, first_call: str) -> None:
     java = Java(machine.broker.address)
     producer, consumer = java.producer(transactional_id="p"), java.consumer(group="g")
     consumer.assign([(TOPIC, 0)])
@@ -222,7 +222,7 @@ def test_kafka_clients_goes_on(machine: PoweredMachine, first_call: str) -> None
 
 
 @whichever_request_hears_first
-def test_librdkafka_goes_on_after_offsets(machine: PoweredMachine) -> None:
+def test_librdkafka_recovers_after_sending_offsets(machine: PoweredMachine) -> None:
     address = machine.broker.address
     producer = Producer({"bootstrap.servers": address, "transactional.id": "p"})
     consumer = Consumer({"bootstrap.servers": address, "group.id": "g"})
@@ -254,7 +254,7 @@ def test_librdkafka_goes_on_after_offsets(machine: PoweredMachine) -> None:
 
 
 @whichever_request_hears_first
-def test_kafka_python_goes_on_after_offsets(machine: PoweredMachine) -> None:
+def test_kafka_python_recovers_after_sending_offsets(machine: PoweredMachine) -> None:
     address = machine.broker.address
     producer = KafkaProducer(bootstrap_servers=address, transactional_id="p")
     consumer = KafkaConsumer(bootstrap_servers=address, group_id="g", enable_auto_commit=False)
@@ -286,7 +286,7 @@ def test_kafka_python_goes_on_after_offsets(machine: PoweredMachine) -> None:
 
 
 @whichever_request_hears_first
-def test_aiokafka_never_hears_success_after_offsets(machine: PoweredMachine) -> None:
+def test_aiokafka_reports_no_false_commit_after_sending_offsets(machine: PoweredMachine) -> None:
     """No error code makes aiokafka send an abort here, so a new producer takes over."""
     address = machine.broker.address
 

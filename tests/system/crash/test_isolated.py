@@ -19,7 +19,7 @@ def aborts_the_first_time(folder):
     return process.pid
 
 
-def test_what_a_child_left_behind_has_ended(tmp_path):
+def test_processes_left_by_a_child_are_stopped(tmp_path):
     assert isolated(aborts_the_first_time, tmp_path) > 0
     running = []
     for process in Path("/proc").glob("[0-9]*"):

@@ -42,7 +42,7 @@ def process():
     process.end()
 
 
-def test_errors_come_back_as_they_are_with_what_the_library_said(process):
+def test_errors_are_returned_with_the_library_log(process):
     producer = process("nowhere:1", "id")
     producer.init()
     with pytest.raises(MustAbort, match="begin refused") as raised:
@@ -51,7 +51,7 @@ def test_errors_come_back_as_they_are_with_what_the_library_said(process):
     assert process.aborts == 0
 
 
-def test_a_loss_comes_with_what_the_library_said_before_unless_it_was_fenced(process):
+def test_a_lost_producer_is_reported_with_the_library_log_unless_fenced(process):
     producer = process("nowhere:1", "some-id")
     with pytest.raises(Lost, match="OUT_OF_ORDER") as lost:
         producer.send("OUT_OF_ORDER", 0, b"")
@@ -71,12 +71,12 @@ def test_an_assertion_loses_one_producer_and_the_next_has_another_process(proces
     process("nowhere:1", "id").init()
 
 
-def test_a_process_that_ends_otherwise_is_a_failure(process):
+def test_any_other_process_exit_is_a_failure(process):
     with pytest.raises(AssertionError, match="ended with -9"):
         process("nowhere:1", "id").abort()
 
 
-def test_a_loads_librdkafka_workers_have_a_process_each_and_its_report_tells_of_their_ends():
+def test_each_librdkafka_worker_has_a_process_and_the_report_lists_their_exits():
     load = Load("nowhere:1", 1, librdkafka=2, kafka_python=1)
     processes = [worker.factory for worker in load.transactional if worker.library == "librdkafka"]
     assert len(set(map(id, processes))) == 2

@@ -100,7 +100,7 @@ def is_refused(code: ErrorCode) -> bool:
     return code is ErrorCode.kafka_storage_error
 
 
-def test_no_room_and_room_again(faulty: tuple[BrokerProcess, shim.Faults]) -> None:
+def test_writes_resume_after_a_full_disk_has_space_again(faulty: tuple[BrokerProcess, shim.Faults]) -> None:
     """While the disk is full, producers get KAFKA_STORAGE_ERROR and reads work. Writes resume once there is space."""
     broker, faults = faulty
     writing = Writing(broker, size=20_000)
@@ -142,7 +142,9 @@ def test_a_real_disk_is_full_and_grows(tmp_path: Path) -> None:
         subprocess.run(["umount", disk], check=True)
 
 
-def test_a_failed_flush_ends_writing_for_good_and_says_so(faulty: tuple[BrokerProcess, shim.Faults]) -> None:
+def test_a_failed_flush_stops_writes_permanently_and_is_logged(
+    faulty: tuple[BrokerProcess, shim.Faults],
+) -> None:
     broker, faults = faulty
     writing = Writing(broker)
     with serving(broker.address) as raw:
@@ -164,7 +166,7 @@ def test_a_failed_flush_ends_writing_for_good_and_says_so(faulty: tuple[BrokerPr
     writing.check()
 
 
-def test_a_failed_flush_of_the_metadata_log_ends_transactions_and_says_so(
+def test_a_failed_metadata_flush_stops_transactions_and_is_logged(
     faulty: tuple[BrokerProcess, shim.Faults],
 ) -> None:
     broker, faults = faulty
@@ -188,7 +190,7 @@ def test_a_failed_flush_of_the_metadata_log_ends_transactions_and_says_so(
         assert seen in ([b"after"], [b"lost?", b"after"])
 
 
-def test_a_process_that_stands_still_goes_on(tmp_path: Path) -> None:
+def test_a_paused_process_resumes(tmp_path: Path) -> None:
     with BrokerProcess(tmp_path / "data") as broker, serving(broker.address) as raw:
         raw.create_topic("t")
         producer = RawTransactions(raw, "tx", timeout_ms=900_000)
@@ -269,7 +271,7 @@ def writing_check_over(raw: RawKafka, writing: Writing) -> None:
 
 
 @pytest.mark.parametrize("hours", [-1, 1])
-def test_the_clock_is_set(tmp_path: Path, hours: int) -> None:
+def test_clock_jumps_lose_nothing(tmp_path: Path, hours: int) -> None:
     """Setting the clock back an hour delays nothing. Setting it ahead acts as if the hour had passed, and loses
     nothing.
     """
@@ -330,7 +332,7 @@ def _splits(broker: BrokerProcess, stop: threading.Event, chance: random.Random)
 
 
 @pytest.mark.parametrize("midst", ["start", "roll", "split", "snapshot", "compaction"])
-def test_kills_in_the_midst(tmp_path: Path, midst: str) -> None:
+def test_kills_at_chosen_system_calls_lose_nothing(tmp_path: Path, midst: str) -> None:
     """Run the usual load with settings that keep one kind of background work running constantly."""
     config = tmp_path / "config.toml"
     config.write_text(

@@ -46,7 +46,9 @@ def begun(producer: Producer, value: bytes) -> None:
 
 
 @pytest.mark.parametrize("first_call", ["commit", "produce"])
-def test_it_hears_of_it_and_goes_on(machine: PoweredMachine, opened: Opened, first_call: str) -> None:
+def test_the_client_reports_the_power_cut_and_recovers(
+    machine: PoweredMachine, opened: Opened, first_call: str
+) -> None:
     with RawKafka(machine.broker.address) as raw:
         raw.create_topic(TOPIC, 1)
     producer = opened.producer(transactional_id="p")

@@ -37,7 +37,7 @@ def run(program: str, data: Path, env: dict[str, str]) -> str:
 
 
 class Machine:
-    """A data directory, programs that use it, and power cuts."""
+    """Runs programs against a data directory under the shim, and simulates power cuts."""
 
     def __init__(self, data: Path) -> None:
         self.library = shim.require("powerloss")
@@ -158,7 +158,7 @@ def test_sizes_are_durable_with_the_next_flush(machine):
     }
 
 
-def test_files_of_before_are_durable_and_changes_to_them_are_not(machine):
+def test_existing_files_are_durable_and_unflushed_changes_are_not(machine):
     machine.run("""
         os.mkdir(at("d")); os.fsync(create("d/old", b"old")); os.fsync(create("big", bytes(70000) + b"end"))
         flush_names(at("d")); flush_names()

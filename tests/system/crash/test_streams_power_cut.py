@@ -32,7 +32,7 @@ def stream(machine: PoweredMachine) -> Iterator[Stream]:
         yield Stream(machine.broker, Opened(Confluent(machine.broker.address), stack), "count-words")
 
 
-def test_counts_are_exact_over_power_cuts(machine: PoweredMachine, stream: Stream, tmp_path: Path) -> None:
+def test_counts_are_exact_across_power_cuts(machine: PoweredMachine, stream: Stream, tmp_path: Path) -> None:
     with CountWords(
         machine.broker.address, stream.application, stream.source, stream.sink, tmp_path / "state"
     ) as app:

@@ -82,7 +82,7 @@ HANGS_UP = {
 
 
 @pytest.mark.parametrize("data", HANGS_UP.values(), ids=HANGS_UP.keys())
-def test_the_broker_hangs_up(broker: Broker, data: bytes) -> None:
+def test_the_broker_closes_the_connection(broker: Broker, data: bytes) -> None:
     with RawKafka(broker.bootstrap, timeout_s=20) as raw:
         raw.send_bytes(data)
         assert raw.is_closed_by_peer()
@@ -226,7 +226,7 @@ CUT = {
 
 
 @pytest.mark.parametrize("data", CUT.values(), ids=CUT.keys())
-def test_a_cut_batch_is_refused(raw: RawKafka, topic: TopicFactory, data: bytes) -> None:
+def test_a_truncated_batch_is_refused(raw: RawKafka, topic: TopicFactory, data: bytes) -> None:
     name = topic()
     response = raw.produce(name, {0: data}, version=9)[0]
     assert response.error_code in (ErrorCode.corrupt_message, ErrorCode.invalid_record)
@@ -286,7 +286,7 @@ def test_writes_with_acks_0_are_not_lost_when_the_producer_closes_at_once(
     eventually(lambda: raw.list_offset(name, 0, -1) == expected, "all writes")
 
 
-def test_a_producer_without_an_id_of_the_broker(raw: RawKafka, topic: TopicFactory) -> None:
+def test_a_producer_id_that_the_broker_never_issued(raw: RawKafka, topic: TopicFactory) -> None:
     """A client invents a producer id and writes to a transaction that was never started."""
     name = topic()
     assert raw.init_producer("somebody").error_code is ErrorCode.none

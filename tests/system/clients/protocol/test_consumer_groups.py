@@ -129,7 +129,9 @@ def test_the_protocol_is_announced(raw: RawKafka) -> None:
     assert ranges[68] == ranges[69] == (0, 1)
 
 
-def test_two_share_and_the_one_left_takes_all(member: MemberFactory, topic: TopicFactory) -> None:
+def test_two_members_share_partitions_and_the_remaining_one_gets_all(
+    member: MemberFactory, topic: TopicFactory
+) -> None:
     name = topic(partitions=4)
     anna, ben = member("anna", name), member("ben", name)
     answer = anna.join()
@@ -165,7 +167,9 @@ def test_range_gives_adjacent_partitions_in_the_order_of_members(
     assert c == {names[0]: {4}, names[1]: {5, 6}}
 
 
-def test_a_pattern_and_a_topic_that_comes_later(raw: RawKafka, member: MemberFactory, unique: Unique) -> None:
+def test_a_pattern_matches_a_topic_created_later(
+    raw: RawKafka, member: MemberFactory, unique: Unique
+) -> None:
     prefix = unique("pattern")
     raw.create_topic(f"{prefix}.a", 2)
     anna = member("anna", f"{prefix}.a", f"{prefix}.b")
@@ -200,7 +204,7 @@ REFUSED: Mapping[str, tuple[dict[str, Any], ErrorCode]] = {
 
 
 @pytest.mark.parametrize("case", REFUSED)
-def test_what_is_refused(member: MemberFactory, topic: TopicFactory, case: str) -> None:
+def test_invalid_requests_are_refused(member: MemberFactory, topic: TopicFactory, case: str) -> None:
     fields, code = REFUSED[case]
     anna = member("anna", topic())
     answer = anna.join(**fields)
@@ -209,7 +213,7 @@ def test_what_is_refused(member: MemberFactory, topic: TopicFactory, case: str) 
     assert anna.join().error_code is ErrorCode.none, "the refused requests had no effect"
 
 
-def test_version_0_may_leave_its_name_to_the_broker(member: MemberFactory, topic: TopicFactory) -> None:
+def test_version_0_lets_the_broker_choose_the_member_id(member: MemberFactory, topic: TopicFactory) -> None:
     anna = member("", topic(partitions=1))
     answer = anna.join(version=0)
     assert answer.error_code is ErrorCode.none
@@ -218,7 +222,7 @@ def test_version_0_may_leave_its_name_to_the_broker(member: MemberFactory, topic
     assert anna.ask(version=0).error_code is ErrorCode.none
 
 
-def test_members_that_are_not(member: MemberFactory, topic: TopicFactory) -> None:
+def test_unknown_members_are_refused(member: MemberFactory, topic: TopicFactory) -> None:
     anna, ben = member("anna", topic()), member("ben", topic(), instance="i")
     anna.join()
     assert member("carl").ask(member_epoch=1).error_code is ErrorCode.unknown_member_id
@@ -254,7 +258,7 @@ def test_static_members(member: MemberFactory, topic: TopicFactory) -> None:
     assert ben.share == {name: {0, 1, 2, 3}}
 
 
-def test_a_static_member_that_lost_track_joins_again(
+def test_a_static_member_that_lost_its_state_rejoins(
     member: MemberFactory, topic: TopicFactory, sealog_only: Callable[[str], None]
 ) -> None:
     sealog_only("Apache Kafka returns UNRELEASED_INSTANCE_ID even to the member that owns the instance id")
@@ -312,7 +316,7 @@ def pair(
     return anna, ben, (name, min(anna.share[name])), (name, min(ben.share[name]))
 
 
-def test_who_may_commit(raw: RawKafka, group: str, pair: Any) -> None:
+def test_offset_commits_are_validated_against_membership(raw: RawKafka, group: str, pair: Any) -> None:
     anna, _, her_partition, his_partition = pair
     for version in (9, 10):
         assert commit(raw, group, "anna", anna.epoch, her_partition, version=version) is ErrorCode.none
@@ -334,7 +338,9 @@ def test_who_may_commit(raw: RawKafka, group: str, pair: Any) -> None:
         assert commit(raw, group, stranger, epoch, her_partition) is ErrorCode.unknown_member_id
 
 
-def test_who_may_commit_without_a_group(raw: RawKafka, group: str, topic: TopicFactory) -> None:
+def test_offset_commits_to_a_group_that_does_not_exist(
+    raw: RawKafka, group: str, topic: TopicFactory
+) -> None:
     partition = (topic(), 0)
     assert commit(raw, group, "anna", 3, partition) is ErrorCode.group_id_not_found
     assert commit(raw, group, "anna", 3, partition, version=8) is ErrorCode.illegal_generation
@@ -343,7 +349,7 @@ def test_who_may_commit_without_a_group(raw: RawKafka, group: str, topic: TopicF
         assert commit(raw, group, "anna", 3, partition, version=version) is ErrorCode.unknown_member_id
 
 
-def test_anybody_may_commit_while_there_are_no_members(raw: RawKafka, group: str, pair: Any) -> None:
+def test_any_client_may_commit_to_an_empty_group(raw: RawKafka, group: str, pair: Any) -> None:
     anna, ben, partition, _ = pair
     anna.leave()
     ben.leave()
@@ -351,7 +357,7 @@ def test_anybody_may_commit_while_there_are_no_members(raw: RawKafka, group: str
     assert commit(raw, group, "anna", 3, partition) is ErrorCode.unknown_member_id
 
 
-def test_who_may_fetch(raw: RawKafka, group: str, pair: Any) -> None:
+def test_offset_fetches_are_validated_against_membership(raw: RawKafka, group: str, pair: Any) -> None:
     anna, _, partition, _ = pair
     commit(raw, group, "anna", anna.epoch, partition)
     found = (ErrorCode.none, 7)
@@ -363,7 +369,9 @@ def test_who_may_fetch(raw: RawKafka, group: str, pair: Any) -> None:
     assert fetch(raw, group + "-none", "anna", 2, partition) == (ErrorCode.none, -1)
 
 
-def test_who_may_commit_in_a_transaction(raw: RawKafka, group: str, pair: Any, unique: Unique) -> None:
+def test_transactional_offset_commits_are_validated_against_membership(
+    raw: RawKafka, group: str, pair: Any, unique: Unique
+) -> None:
     anna, _, her_partition, his_partition = pair
     transactional_id = unique("tx")
     producer = raw.init_producer(transactional_id)
@@ -416,7 +424,7 @@ def test_descriptions(raw: RawKafka, group: str, pair: Any) -> None:
     assert her.target_assignment.topic_partitions == her.assignment.topic_partitions
 
 
-def test_the_group_among_others(raw: RawKafka, group: str, pair: Any) -> None:
+def test_the_group_is_listed_with_other_groups(raw: RawKafka, group: str, pair: Any) -> None:
     (listed,) = (
         each
         for each in raw.call("list_groups", 5, states_filter=["stable"], types_filter=["consumer"]).groups

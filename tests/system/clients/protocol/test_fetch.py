@@ -110,7 +110,7 @@ def test_every_version_carries_the_records(raw: RawKafka, topic: TopicFactory, v
     assert (partition.high_watermark, partition.last_stable_offset) == (2, 2)
 
 
-def test_an_unknown_topic_id_is_named_as_such(raw: RawKafka) -> None:
+def test_an_unknown_topic_id_gets_unknown_topic_id(raw: RawKafka) -> None:
     response = raw.call(
         "fetch",
         13,
@@ -182,7 +182,9 @@ def test_read_uncommitted_gets_the_log_as_it_is(
     assert (got.last_stable_offset, got.high_watermark) == (2, 3)
 
 
-def test_offsets_of_the_ends(raw: RawKafka, topic: TopicFactory, producer: RawTransactions) -> None:
+def test_list_offsets_returns_the_earliest_and_latest_offsets(
+    raw: RawKafka, topic: TopicFactory, producer: RawTransactions
+) -> None:
     name = topic()
     raw.produce(name, {0: batch([b"x"] * 3)})
     assert producer.produce(name, [b"open"]).error_code is ErrorCode.none

@@ -230,7 +230,7 @@ def share_out(name: str, classics: Sequence[Classic], members: Sequence[Member])
     eventually(even, "four partitions shared", step=step)
 
 
-def test_up_and_down_again(
+def test_a_group_is_upgraded_and_downgraded(
     raw: RawKafka, group: str, classic: ClassicFactory, member: MemberFactory, topic: TopicFactory
 ) -> None:
     name = topic(partitions=4)
@@ -284,7 +284,7 @@ def test_a_classic_member_joins_a_group_of_the_new_protocol(
     share_out(name, [], [carl])
 
 
-def test_what_classic_members_are_refused(
+def test_invalid_requests_of_classic_members_are_refused(
     raw: RawKafka, group: str, classic: ClassicFactory, member: MemberFactory, topic: TopicFactory
 ) -> None:
     name = topic(partitions=2)
@@ -356,7 +356,7 @@ def test_groups_of_other_protocol_types_are_left_alone(
     assert carl.leave().error_code is ErrorCode.group_id_not_found
 
 
-def test_members_that_wait_are_told_to_join_again(
+def test_waiting_members_must_rejoin(
     classic: ClassicFactory, member: MemberFactory, topic: TopicFactory
 ) -> None:
     name = topic(partitions=4)

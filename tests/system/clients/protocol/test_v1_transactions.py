@@ -32,7 +32,7 @@ def add(producer: RawTransactions, topic: str) -> None:
     assert codes == {0: ErrorCode.none}
 
 
-def test_epoch_stays_and_sequences_run_on(
+def test_the_epoch_is_kept_and_sequences_continue(
     raw: RawKafka, topic: TopicFactory, producer: RawTransactions
 ) -> None:
     name = topic()
@@ -164,7 +164,7 @@ def test_the_next_transaction_starts_at_once(
     assert read_committed(raw, name, len(kept)) == kept
 
 
-def test_a_new_instance_is_never_told_to_wait(
+def test_a_new_instance_never_gets_concurrent_transactions(
     raw: RawKafka, topic: TopicFactory, producer: RawTransactions, sealog_only: SealogOnly
 ) -> None:
     sealog_only("Apache Kafka answers CONCURRENT_TRANSACTIONS until the fenced transaction is aborted")
@@ -181,7 +181,7 @@ def test_a_new_instance_is_never_told_to_wait(
     assert read_committed(raw, name, 0) == []
 
 
-def test_a_record_behind_the_end_is_refused_at_once(
+def test_a_record_after_end_txn_is_refused_at_once(
     raw: RawKafka, topic: TopicFactory, producer: RawTransactions, sealog_only: SealogOnly
 ) -> None:
     sealog_only("until its markers are written, Apache Kafka lets a late record join the ended transaction")

@@ -110,7 +110,7 @@ def test_a_repeated_end_answers_as_the_first_did(
     producer.commit()
 
 
-def test_ends_with_epochs_of_others(topic: TopicFactory, producer: RawTransactions) -> None:
+def test_end_txn_with_a_wrong_epoch(topic: TopicFactory, producer: RawTransactions) -> None:
     name = topic()
     for _ in range(3):
         assert producer.produce(name, [b"a"]).error_code is ErrorCode.none
@@ -311,7 +311,7 @@ def test_plain_batches_of_a_transactional_producer_stay_plain(
 
 
 @pytest.mark.parametrize("commit", [True, False])
-def test_a_record_behind_the_end_is_refused_at_once(
+def test_a_record_after_end_txn_is_refused_at_once(
     raw: RawKafka,
     topic: TopicFactory,
     producer: RawTransactions,

@@ -501,7 +501,7 @@ def test_duplicate_waits_for_the_original() -> None:
     assert rig.told[-1] == (2, None)
 
 
-def test_a_leader_rolls_when_a_segment_is_full_and_says_where_appends_go() -> None:
+def test_a_leader_rolls_a_full_segment_and_reports_the_active_one() -> None:
     rig = Rig(allocate=lambda: 9)
     rig.lead(1)
     while not rig.replica._roll_is_under_way:

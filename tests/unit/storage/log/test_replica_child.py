@@ -208,7 +208,7 @@ def test_child_inherits_only_the_partitions_of_each_parent() -> None:
 
 
 @pytest.mark.parametrize("keep", ["none", "all", "random"])
-def test_a_power_cut_while_a_child_is_made_leaves_none_or_a_whole_one(keep: str) -> None:
+def test_a_power_cut_during_child_creation_leaves_none_or_a_complete_one(keep: str) -> None:
     whole = retired(2)
     wanted = shape(whole.replica, 0)
     seen = {"none": 0, "whole": 0}
@@ -269,7 +269,7 @@ def test_ancestor_list_that_does_not_match_the_files_is_refused() -> None:
         opened(chain.disk, CHILD, 0, 0)
 
 
-def test_ancestors_go_from_the_oldest_on_and_the_last_of_a_parent_with_the_first_own_seal() -> None:
+def test_ancestors_are_deleted_oldest_first_and_the_last_one_with_the_first_seal() -> None:
     chain = retired()
     child = made(chain.disk, chain.scheduler, [chain.replica], CHILD, 0, 0)
     log = child.partition(0)

@@ -24,7 +24,7 @@ def test_log_survives_many_crashes(block: int) -> None:
     met = Crashes()
     for seed in range(block * 16, block * 16 + 16):
         rng = random.Random(seed)
-        # Slow flushes and slow layouts keep a roll open for long, fast ones let much become durable.
+        # Slow flushes and slow layout writes keep a roll open for long. Fast ones make more data durable.
         owner = Owner(
             seed=seed, max_flush_ms=rng.choice((0.0, 4.0, 40.0)), max_publish_ms=rng.choice((0.0, 6.0, 40.0))
         )
@@ -168,7 +168,7 @@ def seal_beside_appends(owner: Owner) -> None:
 
 
 def test_power_cut_at_every_change_of_a_seal() -> None:
-    """An unfinished footer is never taken for damage, nor for a finished one."""
+    """An unfinished footer is never mistaken for damage or for a finished footer."""
     owner = Owner(seed=3, max_flush_ms=0.0)
     drained_roll(owner)
     first = owner.disk.changes

@@ -424,7 +424,7 @@ def test_checkpoint_excludes_queued_batches() -> None:
     owner = make(30, dataclasses.replace(PLAIN, checkpoint_bytes=1000), each_flushed=False)
     written = owner.log.appended_lsn
     queued = owner.append(0, b"queued", producer_id=77)
-    # A commit waits for what was written before: its flush begins while a batch is queued.
+    # A commit waits for earlier writes, so its flush starts while a batch is queued.
     owner.log.when_durable(written, lambda error: None)
     owner.scheduler.run_ready()
     assert owner.log.durable_lsn < queued.lsn

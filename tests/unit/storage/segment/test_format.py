@@ -65,7 +65,7 @@ def test_cut_off_header_block_is_refused() -> None:
         decode_header_block(block[:100], "x")
 
 
-def test_unknown_version_is_told_from_damage() -> None:
+def test_unknown_version_is_distinguished_from_damage() -> None:
     block = bytearray(encode_header_block(TOPIC, 1, 0, 3, 2, 5, ()))
     block[8:10] = (3).to_bytes(2, "big")
     block[-4:] = crc32c(bytes(block[:-4])).to_bytes(4, "big")

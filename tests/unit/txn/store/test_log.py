@@ -192,7 +192,7 @@ class TestFailure:
         assert record.value == "in doubt"
 
     def test_failed_flush_is_final(self) -> None:
-        """A flush that failed is not tried again: the kernel would call the lost pages clean."""
+        """A failed flush is not retried, because the kernel has already marked the lost pages clean."""
         world = World()
         world.disk.fail("flush")
         world.store.when_durable(world.put(), world.tell("first"))

@@ -128,7 +128,7 @@ def test_null_arrays_stay_null() -> None:
     assert fetched.aborted_transactions is None
 
 
-def test_names_of_fields_do_not_clash_with_those_of_arguments() -> None:
+def test_field_names_do_not_clash_with_argument_names() -> None:
     assert build_request(ApiKey.DELETE_TOPICS, 6, "DeleteTopicState", name="n").name == "n"
     versions = build(ApiKey.API_VERSIONS, 0, "ApiVersion", api_key=3, min_version=0, max_version=9)
     assert (versions.api_key, versions.max_version) == (3, 9)

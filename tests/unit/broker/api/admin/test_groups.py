@@ -244,7 +244,7 @@ class TestOffsetDelete:
             Member(world.client(), name, metadata=metadata).settle()
             assert offset_delete(world.client(), name, "u") == (ErrorCode.none, {"u": self.SUBSCRIBED})
 
-    def test_what_is_refused(self) -> None:
+    def test_invalid_requests_are_refused(self) -> None:
         client = populated()[0].client()
         assert offset_delete(client, "absent", "t") == (ErrorCode.group_id_not_found, {})
         assert offset_delete(client, "workers", "t") == (ErrorCode.non_empty_group, {})

@@ -279,7 +279,7 @@ class TestAborts:
         assert producer.end() is ErrorCode.none
         assert read_all(world.client(), "t", 0)[0] == [b"again"]
 
-    def test_what_is_refused(self) -> None:
+    def test_invalid_requests_are_refused(self) -> None:
         world = world_with_topic()
         producer = open_transaction(world)
         producer.end()

@@ -41,7 +41,7 @@ def world(**config: Any) -> SimNode:
 both_protocols = pytest.mark.parametrize("v2", [False, True], ids=["v1", "v2"])
 
 
-def test_it_is_off_by_default() -> None:
+def test_two_phase_commit_is_off_by_default() -> None:
     made = SimNode()
     producer = TwoPhaseProducer(made.client(), "p")
     assert producer.init() is ErrorCode.transactional_id_authorization_failed
@@ -53,7 +53,7 @@ def test_a_prepared_transaction_is_kept_only_with_two_phase_commit() -> None:
     assert producer.init(two_phase=False, keep=True) is ErrorCode.invalid_request
 
 
-def test_no_deadline_ends_it() -> None:
+def test_a_prepared_transaction_never_times_out() -> None:
     made = world()
     producer = TwoPhaseProducer(made.client(), "p", timeout_ms=1_000)
     producer.init()
@@ -66,7 +66,9 @@ def test_no_deadline_ends_it() -> None:
 @both_protocols
 @pytest.mark.parametrize("commit", [True, False])
 @pytest.mark.parametrize("ending", ["", "kill", "restart", "cut_power"])
-def test_a_new_producer_ends_what_the_former_one_prepared(ending: str, commit: bool, v2: bool) -> None:
+def test_a_new_producer_ends_the_transaction_that_its_predecessor_prepared(
+    ending: str, commit: bool, v2: bool
+) -> None:
     """The first producer crashed after its flush. An external coordinator knows the outcome."""
     made = world(flush_linger_ms=60_000)
     first = TwoPhaseProducer(made.client(), "p", v2=v2)

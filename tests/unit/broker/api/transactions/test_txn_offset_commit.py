@@ -171,7 +171,7 @@ TABLE: dict[str, dict[str, ErrorCode]] = {
 @pytest.mark.parametrize("version", [0, 2, 3, 4, 5])
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("group", GROUPS)
-def test_who_may_commit(group: str, change: str, version: int) -> None:
+def test_offset_commits_are_validated_against_membership(group: str, change: str, version: int) -> None:
     world = SimNode()
     create_topic(world.client(), "t", 2)
     who = GROUPS[group](world)

@@ -241,7 +241,7 @@ def test_transitions_follow_the_table(state: MemberState, wanted: MemberState) -
             member.moved(wanted, epoch=9)
 
 
-def test_nothing_leads_to_joining_and_from_away() -> None:
+def test_no_transition_enters_joining_or_leaves_away() -> None:
     assert all(MemberState.JOINING not in found for found in TRANSITIONS.values())
     assert TRANSITIONS[MemberState.AWAY] == {MemberState.AWAY}
 

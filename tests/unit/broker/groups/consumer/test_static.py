@@ -103,7 +103,7 @@ def test_previous_instance_is_fenced(world: ConsumerWorld, pair: Pair) -> None:
     assert again.beat().answer.error is ErrorCode.none
 
 
-def test_a_static_member_that_lost_track_joins_again(world: ConsumerWorld, pair: Pair) -> None:
+def test_a_static_member_that_lost_its_state_rejoins(world: ConsumerWorld, pair: Pair) -> None:
     anna, _ = pair
     anna.epoch = 99
     assert anna.beat().answer.error is ErrorCode.fenced_member_epoch

@@ -1,4 +1,4 @@
-"""The promises of many groups in one file: what a power cut leaves, what damage is refused."""
+"""The file that holds the hard states of all Raft groups: recovery after a power cut, and detection of damage."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def durable(disk, table):
     assert told == [None]
 
 
-def test_promises_of_all_groups_are_found_again():
+def test_hard_states_of_all_groups_survive_a_restart():
     disk = SimDisk(SimScheduler(), flush_delay_ms=1.0)
     table = opened(disk)
     assert table.is_new
@@ -59,13 +59,13 @@ def test_writes_of_many_groups_share_a_flush():
     for group in range(16, 66):
         table.write(group, HardState(1, 0))
     durable(disk, table)
-    # The first write begins one; the rest goes with the next.
+    # The first write starts a flush, and all the others share the second.
     assert disk.flushes[PATH] <= before + 2
 
 
 @pytest.mark.parametrize("seed", range(40))
 def test_a_power_cut_leaves_what_was_durable_or_something_later(seed):
-    """Each group's state after it is one that was written at or after the last flush."""
+    """After the cut, each group has a state that was written at or after its last flush."""
     rng = random.Random(seed)
     disk = SimDisk(SimScheduler(), flush_delay_ms=1.0)
     table = opened(disk)
@@ -113,8 +113,8 @@ def test_damage_is_refused():
 
 @pytest.mark.parametrize("sector", [0, 1])
 @pytest.mark.parametrize("promises", [1, 2, 3])
-def test_a_sector_that_was_emptied_is_refused_from_the_first_promise_on(promises, sector):
-    """Not taken for a place that was still being made when the power went."""
+def test_a_zeroed_sector_is_refused_after_the_first_write(promises, sector):
+    """A zeroed sector must not be mistaken for a slot that was being created during a power cut."""
     disk = SimDisk(SimScheduler(), flush_delay_ms=1.0)
     table = opened(disk)
     table.add(16, 1)
@@ -127,7 +127,7 @@ def test_a_sector_that_was_emptied_is_refused_from_the_first_promise_on(promises
         opened(disk)
 
 
-def test_power_cuts_while_places_are_made_leave_no_place_that_is_refused():
+def test_power_cuts_during_slot_creation_leave_a_valid_file():
     for seed in range(200):
         rng = random.Random(seed)
         disk = SimDisk(SimScheduler(), flush_delay_ms=1.0)

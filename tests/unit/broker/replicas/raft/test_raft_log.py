@@ -1,4 +1,4 @@
-"""A group's log in files: what is written comes back, what is cut off does not, and damage is told from a torn tail."""
+"""The file-backed Raft log: appends survive, truncated entries never return, and damage differs from a torn tail."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Rig:
         return found
 
 
-def test_entries_come_back_in_parts_and_within_the_bytes_asked_for():
+def test_reads_respect_the_byte_limit():
     rig = Rig()
     wanted = [entry(1 + index // 30, index) for index in range(1, 101)]
     for entry_ in wanted:
@@ -64,7 +64,7 @@ def test_entries_come_back_in_parts_and_within_the_bytes_asked_for():
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_power_cuts_keep_what_was_flushed_and_nothing_that_was_cut_off(seed):
+def test_power_cuts_keep_flushed_entries_and_no_truncated_ones(seed):
     rng = random.Random(seed)
     rig = Rig()
     expected: list[Entry] = []
@@ -127,7 +127,7 @@ def test_damage_that_is_no_torn_tail_is_refused():
         rig.open()
 
 
-def test_changes_of_members_are_known_after_a_start():
+def test_membership_changes_survive_a_restart():
     rig = Rig()
     members = [Membership(frozenset({1, 2})), Membership(frozenset({1, 2}), frozenset({3}))]
     rig.log.write(None, [Entry(1, 1, Kind.MEMBERSHIP, membership.encode(members[0]))])
@@ -157,7 +157,7 @@ def files(rig):
 
 
 @pytest.mark.parametrize("count", [5, 100])
-def test_a_file_whose_head_was_damaged_is_not_taken_for_one_that_was_being_made(count):
+def test_a_damaged_header_is_not_mistaken_for_an_unfinished_file(count):
     rig = Rig()
     for index in range(1, count + 1):
         rig.log.write(None, [entry(1, index)])
@@ -174,7 +174,7 @@ def test_a_file_under_another_name_is_refused():
         rig.open()
 
 
-def test_damage_in_the_last_file_is_no_torn_tail_where_it_was_noted_as_durable():
+def test_damage_below_the_durable_watermark_is_not_a_torn_tail():
     rig = Rig(part_bytes=1 << 20)
     for index in range(1, 10):
         rig.log.write(None, [entry(1, index)])
@@ -190,8 +190,8 @@ def test_damage_in_the_last_file_is_no_torn_tail_where_it_was_noted_as_durable()
     damaged(rig, files(rig)[0], 20 + 5 * 125 + 30, b"x")
 
 
-def test_what_is_cut_off_was_never_noted():
-    """Whatever of the notes a power cut keeps, a log that was cut off is whole."""
+def test_the_durable_watermark_never_covers_truncated_entries():
+    """A truncated log opens, whichever version of the durable watermark survives the power cut."""
     for seed in range(12):
         rig = Rig(part_bytes=1 << 20)
         for index in range(1, 10):
@@ -209,7 +209,7 @@ def test_what_is_cut_off_was_never_noted():
         assert rig.log.last_index == 2
 
 
-def test_a_flush_ends_though_the_note_of_it_cannot_be_written():
+def test_a_flush_completes_when_the_watermark_cannot_be_written():
     rig = Rig()
     rig.disk.fail("write", MARK)
     rig.log.write(None, [entry(1, 1)])

@@ -1,4 +1,4 @@
-"""cleanup.policy=compact: the last value of each key stays, offsets stay, no crash takes or brings back anything."""
+"""cleanup.policy=compact keeps each key's last value at its offset, and no crash loses or restores a record."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def write(
 def read(
     client: SimClient, partition: int = 0, start: int = 0
 ) -> dict[int, tuple[bytes | None, bytes | None]]:
-    """offset -> (key, value) of a reader that goes on until the end that it was told."""
+    """Read to the reported end offset, and return {offset: (key, value)}."""
     found: dict[int, tuple[bytes | None, bytes | None]] = {}
     position, end = start, list_offset(client, "t", partition)
     while position < end:
@@ -125,7 +125,7 @@ def test_the_last_value_of_each_key_stays_at_its_offset(ending: str) -> None:
     for start in range(7):
         assert read(world.client(), 0, start) == {o: kv for o, kv in expected.items() if o >= start}
     assert len(files_on_disk(world)) == 3
-    # The second compaction: only what is new is learned from, the old is written anew once more.
+    # The second compaction builds its key map from new records only, and rewrites the old segments again.
     seal(world)
     compacted(world)
     assert read(world.client()) == {o: kv for o, kv in expected.items() if o != 2}
@@ -159,7 +159,7 @@ def test_tombstones_are_removed_after_delete_retention_ms() -> None:
     assert read(world.client()) == {2: (b"b", b"1")}
 
 
-def test_aborted_records_go_and_never_hide_an_older_value() -> None:
+def test_aborted_records_are_removed_and_never_hide_an_older_value() -> None:
     world = world_with_topic()
     producer = Producer(world.client(), "p")
     producer.init()
@@ -178,7 +178,7 @@ def test_aborted_records_go_and_never_hide_an_older_value() -> None:
         assert list_offset(world.client(), "t") == 3
 
 
-def test_nothing_goes_while_its_outcome_is_open() -> None:
+def test_undecided_records_are_not_removed() -> None:
     world = world_with_topic()
     producer = Producer(world.client(), "p", timeout_ms=600_000)
     producer.init()
@@ -193,7 +193,7 @@ def test_nothing_goes_while_its_outcome_is_open() -> None:
     world.scheduler.advance(2_000)
     compacted(world)
     assert read(world.client()) == {2: (b"a", b"3")}
-    # The header of a transaction that also wrote elsewhere may stand yet: its positions are settled, not lost.
+    # The header of a transaction that also wrote elsewhere may still exist. Its offsets are resolved, not lost.
     world.kill()
     assert read(world.client()) == {2: (b"a", b"3")}
 
@@ -209,7 +209,7 @@ def test_a_transaction_over_a_compacted_and_an_active_segment_survives_a_kill() 
     seal(world)
     write(world, (b"a", b"3"))
     seal(world)
-    # Its header stays, as long as another's record before its own in a partition has no outcome.
+    # Its header is kept while an earlier record of another transaction in that partition is undecided.
     write(world, (b"z", b"open"), producer=blocker, partition=1)
     write(world, (b"a", b"2"), producer=producer, partition=1)
     assert producer.end() is ErrorCode.none
@@ -250,7 +250,7 @@ def test_the_producers_of_a_compacted_segment_are_remembered() -> None:
     assert producer.producer_id in {state[0] for state in topic.partitions[0].producers.snapshot()}
 
 
-def test_no_more_keys_at_once_than_allowed() -> None:
+def test_the_key_map_respects_its_limit() -> None:
     world = world_with_topic(limits=Limits(compaction_keys=3))
     for number in range(4):
         write(world, *[(b"%d" % key, b"%d" % number) for key in range(4)])
@@ -271,7 +271,7 @@ def world_that_compacts() -> SimNode:
     return world
 
 
-def test_a_compaction_is_over_within_the_turns_that_are_cut() -> None:
+def test_the_power_cut_test_covers_the_whole_compaction() -> None:
     world = world_that_compacts()
     turns = 0
     while 1 not in generations(world) or len(files_on_disk(world)) > 4:
@@ -282,7 +282,7 @@ def test_a_compaction_is_over_within_the_turns_that_are_cut() -> None:
 
 @pytest.mark.parametrize("keep", ["none", "prefix", "sectors", "all"])
 @pytest.mark.parametrize("turn", range(TURNS))
-def test_a_power_cut_at_every_turn_of_a_compaction(turn: int, keep: str) -> None:
+def test_a_power_cut_at_every_loop_iteration_of_a_compaction(turn: int, keep: str) -> None:
     world = world_that_compacts()
     expected = {6 + key: (b"%d" % key, b"2") for key in range(3)}
     run_turns(world, turn)
@@ -298,10 +298,10 @@ def test_a_power_cut_at_every_turn_of_a_compaction(turn: int, keep: str) -> None
 
 
 @pytest.mark.parametrize("after", [1, 2, 3])
-def test_a_new_file_that_cannot_be_read_is_taken_over_later_and_never_written_anew(
+def test_an_unreadable_output_file_is_adopted_later_and_never_rewritten(
     after: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Out of file descriptors, say: the layout names the file, and the next job would give its own the same name."""
+    """For example with EMFILE. The layout already names the file, and the next job would reuse that name."""
     world = world_with_topic()
     for number in range(3):
         write(world, *[(b"%d" % key, b"%d" % number) for key in range(3)])
@@ -319,7 +319,7 @@ def test_a_new_file_that_cannot_be_read_is_taken_over_later_and_never_written_an
 
 @pytest.mark.parametrize("seed", range(10))
 def test_random_writes_transactions_layout_changes_and_crashes(seed: int) -> None:
-    """After any of it a reader sees the last committed value of every key, as if nothing had been compacted."""
+    """After every step, a reader sees the last committed value of every key."""
     rng = random.Random(seed)
     world = world_with_topic(4, {**COMPACT, "delete.retention.ms": "5000"}, seed=seed)
     producer = Producer(world.client(), "p")

@@ -1,4 +1,4 @@
-"""Small segments that were compacted and follow each other become one; no crash loses or brings back anything."""
+"""Adjacent small compacted segments are joined into one, and no crash loses or restores a record."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PARTITIONS = 2
 
 
 def world_with_topic(**configs: str) -> SimNode:
-    """Compaction runs when a test asks for it."""
+    """Compaction runs only when a test starts it."""
     world = SimNode(compaction_interval_ms=1 << 40, retention_check_interval_ms=1_000)
     defaults = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0.01"}
     create_topic(world.client(), "t", PARTITIONS, **(defaults | configs))
@@ -47,7 +47,7 @@ def write(world: SimNode, producer: Producer, partition: int, key: bytes, value:
 
 
 def write_segments(world: SimNode, count: int = JOIN_AT_LEAST + 1) -> None:
-    """Each with a key of its own, the same key as all, and something aborted."""
+    """Each segment gets a unique key, a key shared by all segments, and an aborted record."""
     producer = Producer(world.client(), "p")
     producer.init()
     for number in range(count):
@@ -64,7 +64,7 @@ def write_segments(world: SimNode, count: int = JOIN_AT_LEAST + 1) -> None:
 def read(
     world: SimNode, partition: int = 0, start: int | None = None
 ) -> dict[int, tuple[bytes | None, bytes | None]]:
-    """offset -> (key, value), to the end that a reader is told."""
+    """Read to the reported end offset, and return {offset: (key, value)}."""
     client = world.client()
     found: dict[int, tuple[bytes | None, bytes | None]] = {}
     position = list_offset(client, "t", partition, at=-2) if start is None else start
@@ -88,7 +88,7 @@ def expected(count: int = JOIN_AT_LEAST + 1, partition: int = 0) -> dict[int, tu
 
 
 def compact(world: SimNode, ms: int = 3_000) -> None:
-    """As many jobs, one after another, as there are to do."""
+    """Run compaction jobs until none is left."""
     world.node.cleanup.cleaner.run()
     world.scheduler.advance(ms)
 
@@ -131,7 +131,7 @@ def test_small_neighbours_become_one() -> None:
         getattr(world, ending)()
         assert_whole(world, from_offsets=True)
         assert world.node.store.count(keys.TXNS) == 0, "no resolved transaction is treated as unknown"
-    # More come, and are joined among themselves; the producer goes on where it was.
+    # New segments are joined with each other, and the producer's sequence continues.
     producer = Producer(world.client(), "p")
     producer.init()
     for number in range(JOIN_AT_LEAST):
@@ -148,18 +148,18 @@ def test_small_neighbours_become_one() -> None:
 
 
 def world_generation(world: SimNode, segment_id: int) -> int:
-    """That of the last segment before it was joined."""
+    """The name of the last segment before the join."""
     return next(generation for found, _, generation in layout(world) if found == segment_id) - 1
 
 
-def test_a_power_cut_at_every_change_of_the_disk() -> None:
+def test_a_power_cut_at_every_disk_operation() -> None:
     cuts = 0
     for change in range(1, 400):
         world = world_with_topic()
         write_segments(world)
         world.scheduler.advance(4_000)
         world.node.cleanup.cleaner.run()
-        # The compaction first, until its layout is durable: the joining alone is cut here.
+        # Finish the compaction first, so that the power cuts hit only the join.
         topic = world.node.topics.get("t")
         assert topic is not None
         while not any(segment.header.generation for segment in topic.segments().values()):
@@ -184,7 +184,7 @@ def test_a_power_cut_at_every_change_of_the_disk() -> None:
     assert cuts >= 20
 
 
-def test_a_parent_of_several_ranges_is_joined_with_what_is_before_it() -> None:
+def test_a_shared_parent_is_joined_with_its_predecessor() -> None:
     world = world_with_topic()
     write_segments(world)
     topic = world.node.topics.get("t")
@@ -206,7 +206,7 @@ def test_a_parent_of_several_ranges_is_joined_with_what_is_before_it() -> None:
         assert_whole(world)
 
 
-def test_log_start_and_deletion_go_on_as_before() -> None:
+def test_log_start_and_deletion_still_work_after_a_join() -> None:
     world = world_with_topic(**{"cleanup.policy": "compact,delete"})
     write_segments(world)
     delete_records(world.client(), "t", {0: 4})

@@ -31,7 +31,7 @@ def world_with_topic(**config: object) -> SimNode:
 
 
 def split(world: SimNode, *at: int, topic: str = "t") -> list[Arranged | KafkaError]:
-    """Ask for it; the answer stands in the list when it is there."""
+    """Request a layout change. The returned list receives the response."""
     answers: list[Arranged | KafkaError] = []
     found = world.node.topics.get(topic)
     assert found is not None
@@ -155,7 +155,7 @@ def test_an_open_transaction_passes_through_changes_and_kills(v2: bool, commit: 
     expected = written if commit else [[]] * PARTITIONS
     assert contents(world) == expected
     for _ in range(2):
-        # Nobody waits for the flush of aborted records; the end is shown when they are durable.
+        # No request waits for the flush of aborted records, and the end offset advances once they are durable.
         world.scheduler.advance(5_000)
         assert contents(world) == expected
         for partition in range(PARTITIONS):
@@ -165,7 +165,7 @@ def test_an_open_transaction_passes_through_changes_and_kills(v2: bool, commit: 
 
 
 def test_a_commit_over_parents_and_children_costs_one_flush_delay() -> None:
-    """Written to a range that is no more, and to the two it became: all are flushed at the same time (S1)."""
+    """The transaction wrote to a parent range and to both children. All three are flushed in parallel (S1)."""
     world = world_with_topic(flush_linger_ms=60_000)
     producer = Producer(world.client(), "p")
     producer.init()
@@ -207,7 +207,7 @@ TURNS = 36
 
 
 @pytest.mark.parametrize("change", ["split", "merge"])
-def test_a_change_is_over_within_the_turns_that_are_cut(change: str) -> None:
+def test_the_power_cut_test_covers_the_whole_change(change: str) -> None:
     world = world_with_topic()
     if change == "merge":
         done(world, split(world, 2, 3))
@@ -227,7 +227,7 @@ def test_a_change_is_over_within_the_turns_that_are_cut(change: str) -> None:
 @pytest.mark.parametrize("keep", ["none", "prefix", "sectors", "all"])
 @pytest.mark.parametrize("change", ["split", "merge"])
 @pytest.mark.parametrize("turn", range(TURNS))
-def test_a_power_cut_at_every_turn_leaves_the_old_layout_or_the_new(
+def test_a_power_cut_at_any_loop_iteration_leaves_the_old_layout_or_the_new(
     turn: int, change: str, keep: str
 ) -> None:
     world = world_with_topic()
@@ -278,7 +278,7 @@ def producer_goes_on(world: SimNode, producer: Producer) -> bool:
     return set(sent.values()) == {ErrorCode.none} and producer.end() is ErrorCode.none
 
 
-def test_of_two_who_ask_for_the_same_one_changes_and_the_other_sees_it() -> None:
+def test_two_identical_requests_make_one_change() -> None:
     world = world_with_topic()
     first, second, third = split(world, 3), split(world, 3), split(world, 1, 3)
     assert done(world, first) == Arranged(((0, 2), (3, 5)), True)
@@ -325,7 +325,7 @@ def test_a_lost_conditional_write_is_tried_again_and_leaves_nothing_behind(
 
 
 def test_a_layout_that_another_changed_first_refuses_the_write() -> None:
-    """The condition of the write: the parents are still the ends of their ranges, with the same partitions."""
+    """The write requires that the parents are still the last segments of their ranges, with the same partitions."""
     before = layouts.new_layout(SegmentInfo(1, 0, 5, "ACTIVE"))
     after = layouts.with_children(before, [1], [(2, 0, 2), (3, 3, 5)])
     assert after["epoch"] == before["epoch"] + 1
@@ -368,7 +368,7 @@ def test_deleting_the_topic_ends_a_change_of_its_ranges(turn: int) -> None:
     assert len(world.node.topics) == 1
 
 
-def test_what_cannot_be_is_refused() -> None:
+def test_impossible_changes_are_refused() -> None:
     world = world_with_topic(limits=Limits(ranges_per_topic=3))
 
     def refusal(answers: list[Arranged | KafkaError]) -> ErrorCode:
@@ -398,8 +398,8 @@ def test_a_full_disk_leaves_the_ranges_as_they_were() -> None:
     assert done(world, split(world, 3)).changed
 
 
-def test_a_failed_flush_of_a_parent_is_the_end_of_its_children() -> None:
-    """What was written to the children follows what may be lost in the parent (T4)."""
+def test_a_failed_flush_of_a_parent_fails_its_children() -> None:
+    """The children's entries come after entries of the parent that may be lost (T4)."""
     world = world_with_topic(flush_linger_ms=60_000)
     client = world.client()
     topic = world.node.topics.get("t")
@@ -426,8 +426,10 @@ def test_a_failed_flush_of_a_parent_is_the_end_of_its_children() -> None:
     assert producer_goes_on(world, producer)
 
 
-def test_a_file_is_flushed_by_one_log_also_two_changes_on() -> None:
-    """The simulated disk refuses two flushes of a file at once: of a failed one the device tells one of them alone."""
+def test_a_file_is_flushed_by_only_one_log_after_two_changes() -> None:
+    """The simulated disk refuses concurrent flushes of one file, because Linux reports a failure to only one of
+    them.
+    """
     world = world_with_topic(flush_linger_ms=60_000)
     client = world.client()
     topic = world.node.topics.get("t")

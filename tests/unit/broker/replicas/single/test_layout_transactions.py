@@ -1,9 +1,10 @@
-"""Transactions that live through several splits and merges, with a crash at every change of the disk on the way.
+"""Transactions that span several splits and merges, with a crash at every disk operation.
 
-Two of them overlap, one commits and one aborts: begun before the first change and between two, written to before,
-during and after each, ended after. A plain producer writes beside them. Where the process is killed, everybody repeats
-what was not answered and goes on; where the power goes, what was acknowledged is there, and each transaction wholly or
-not at all.
+Two transactions overlap: one commits and one aborts. They write before, during and after each layout change, beside
+a
+non-transactional producer. After a kill, each client retries its unanswered request and continues. After a power
+cut,
+all acknowledged data is present and each transaction is atomic.
 """
 
 from __future__ import annotations
@@ -25,13 +26,13 @@ from wire.errors import ErrorCode, KafkaError
 PARTITIONS = 4
 PLAIN_ID = 7
 T0 = 1_700_000_000_000
-"""The timestamp of what transactions write; plain records have later ones, each its own."""
+"""The timestamp of transactional records. Each non-transactional record has its own, later one."""
 
 CHANGES: tuple[tuple[str, tuple[int, ...], list[tuple[int, int]]], ...] = (
     ("split", (2,), [(0, 1), (2, 3)]),
-    ("split", (1,), [(0, 0), (1, 1), (2, 3)]),  # of what was split
-    ("merge", (1, 3), [(0, 0), (1, 3)]),  # of what was split at different times
-    ("split", (2,), [(0, 0), (1, 1), (2, 3)]),  # again, where it was before
+    ("split", (1,), [(0, 0), (1, 1), (2, 3)]),  # merges the halves of one split
+    ("merge", (1, 3), [(0, 0), (1, 3)]),  # merges ranges from different splits
+    ("split", (2,), [(0, 0), (1, 1), (2, 3)]),  # splits at an earlier boundary again
     ("merge", (0, 3), [(0, 3)]),
 )
 
@@ -39,7 +40,7 @@ Step = Callable[[], None]
 
 
 class Story:
-    """The steps, and what is known to be written. A step that is cut short may be taken again."""
+    """The steps of the scenario and the writes acknowledged so far. An interrupted step can be repeated."""
 
     def __init__(self, *, v2: bool, first_commits: bool) -> None:
         self.world = SimNode(flush_delay_ms=0.5)
@@ -50,9 +51,9 @@ class Story:
             producer.init()
         self.outcome = {self.first: first_commits, self.second: not first_commits}
         self.log: list[list[tuple[bytes, Producer | None]]] = [[] for _ in range(PARTITIONS)]
-        """Per partition what was acknowledged, in order: the value, and whose transaction it is in."""
+        """The acknowledged records of each partition, in order, as the value and its transaction."""
         self.pending: tuple[int, bytes, Producer | None] | None = None
-        """What was sent and not answered."""
+        """The request that is in flight."""
         self.ended: set[Producer] = set()
         self.ending: Producer | None = None
         self._plain_sequences = [0] * PARTITIONS
@@ -64,7 +65,7 @@ class Story:
             if number == 1:
                 found += self._writes("begin", [3, 0, 2], self.second)
             found.append(lambda kind=kind, arguments=arguments: self._ask(kind, arguments))
-            # Appends while files are made and layouts written: no write waits for the change.
+            # Append while files are created and layouts are written. No write waits for the change.
             if number <= 3:
                 found += self._writes(f"during {number}", [(number * 2) % 4, 1], self.first)
             if number >= 1:
@@ -106,7 +107,7 @@ class Story:
             try:
                 code = producer.send("t", {partition: [value]})[partition]
             except PowerCut:
-                producer.sequences = before  # it is sent again, as it was
+                producer.sequences = before  # the same request is retried
                 raise
         assert code is ErrorCode.none, (value, code)
         self.pending = None
@@ -148,7 +149,7 @@ class Story:
         return [value for value, owner in self.log[partition] if owner is None or owner in committed]
 
     def check_readers(self, committed: set[Producer]) -> None:
-        """From the beginning, from old offsets on, and by time."""
+        """Read from the log start, from older offsets, and by timestamp."""
         for partition in range(PARTITIONS):
             client = self.world.client()
             wanted = self.expected(partition, committed)
@@ -169,7 +170,7 @@ class Story:
         assert files_on_disk(self.world) == files_named(self.world)
 
     def check_settled(self, committed: set[Producer]) -> None:
-        """When all is settled the sealed segments' own files say the same."""
+        """Once everything is resolved, the sealed segments' files give the same result."""
         self.world.scheduler.advance(5_000)
         assert self.world.node.store.count(keys.TXNS) == 0
         assert all_settled(self.world)
@@ -180,7 +181,7 @@ class Story:
 
 
 def played(story: Story, cut_at: int) -> bool:
-    """Play until the power goes at that change of the disk, counted from the first step; whether it went."""
+    """Run until a power cut at that disk operation, counted from the first step. Return whether the cut happened."""
     story.world.disk.stop_after(cut_at)
     for step in story.steps():
         try:
@@ -198,24 +199,24 @@ def changes_of_the_disk() -> int:
 
 
 CUTS = 280
-"""More than there are changes of the disk in the story."""
+"""An upper bound for the scenario's disk operations."""
 PARTS = 4
-"""Of each of the two tests; every eighth change is enough for the kill, which loses less."""
+"""The number of slices per test. A kill loses less than a power cut, so it tries every eighth operation."""
 
 
-def test_the_story_is_over_within_the_changes_that_are_cut() -> None:
+def test_the_crash_tests_cover_the_whole_scenario() -> None:
     total = changes_of_the_disk()
     assert CUTS - 60 < total < CUTS, total
 
 
 @pytest.mark.parametrize("part", range(PARTS))
-def test_a_kill_at_every_eighth_change_of_the_disk(part: int) -> None:
+def test_a_kill_at_every_eighth_disk_operation(part: int) -> None:
     for cut_at in range(1 + 8 * part, CUTS, 8 * PARTS):
         tell_of_a_kill(cut_at, v2=cut_at % 16 == 1, first_commits=cut_at % 64 < 32)
 
 
 @pytest.mark.parametrize("part", range(PARTS))
-def test_a_power_cut_at_every_change_of_the_disk(part: int) -> None:
+def test_a_power_cut_at_every_disk_operation(part: int) -> None:
     for cut_at in range(1 + part, CUTS, PARTS):
         keep = ("none", "sectors", "prefix", "all")[cut_at // PARTS % 4]
         tell_of_a_power_cut(cut_at, keep, v2=cut_at % 2 == 1, first_commits=cut_at % 4 < 2)

@@ -1,4 +1,4 @@
-"""Deleting by age and size: whole sealed segments, log starts first, no crash loses or brings back anything."""
+"""Retention by age and size deletes whole sealed segments, after moving the log start. It is safe at any crash."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def write(world: SimNode, value: bytes, partition: int = 0) -> int:
     return offset
 
 
-def test_what_is_old_goes_and_readers_are_told_where_the_log_starts() -> None:
+def test_old_segments_are_deleted_and_readers_get_the_new_log_start() -> None:
     world = world_with_topic(**{"retention.ms": str(HOUR_MS)})
     write(world, b"old", 0)
     write(world, b"old", 1)
@@ -81,7 +81,7 @@ def test_what_is_old_goes_and_readers_are_told_where_the_log_starts() -> None:
         assert write(world, b"next", 1) == 1 + number
 
 
-def test_a_topic_that_nobody_writes_to_is_emptied_too() -> None:
+def test_an_idle_topic_is_emptied_too() -> None:
     """An active segment whose records are all too old is sealed, so that it can go."""
     world = world_with_topic(**{"retention.ms": str(HOUR_MS)})
     for number in range(5):
@@ -132,7 +132,7 @@ def test_an_open_transaction_holds_its_segment_until_its_timeout() -> None:
     assert world.node.store.count(keys.ABORTED) == 0, "outcomes are deleted with their segment"
 
 
-def test_outcomes_go_with_their_segment() -> None:
+def test_outcomes_are_deleted_with_their_segment() -> None:
     world = world_with_topic(**{"retention.ms": "60000"})
     producer = Producer(world.client(), "p")
     producer.init()
@@ -148,8 +148,8 @@ def test_outcomes_go_with_their_segment() -> None:
     assert len(files_on_disk(world)) == 1
 
 
-def test_producers_are_remembered_over_the_end_of_their_records() -> None:
-    """The last sealed segment stays on the disk, hidden, as long as it tells a start who the producers are."""
+def test_producer_state_outlives_deleted_records() -> None:
+    """The last sealed segment stays on disk, hidden from readers, while recovery needs its producer state."""
     world = world_with_topic(**{"retention.ms": "60000"})
     data = {0: batch(b"a", producer_id=7, epoch=0, sequence=0, timestamp=world.scheduler.now_ms())}
     world.client().ask(ApiKey.PRODUCE, 9, **produce_fields("t", data))
@@ -185,7 +185,7 @@ def test_delete_records_gives_the_space_back() -> None:
     assert read_all(world.client(), "t")[0] == [b"4"]
 
 
-def test_a_parent_of_several_ranges_goes_when_all_of_it_may() -> None:
+def test_a_shared_parent_is_deleted_when_all_its_ranges_allow_it() -> None:
     world = world_with_topic(**{"retention.ms": str(HOUR_MS)})
     for partition in range(PARTITIONS):
         write(world, b"parent", partition)
@@ -223,7 +223,7 @@ def world_that_begins_to_delete() -> SimNode:
     return world
 
 
-def test_a_deletion_is_over_within_the_turns_that_are_cut() -> None:
+def test_the_crash_tests_cover_the_whole_deletion() -> None:
     world = world_that_begins_to_delete()
     before = len(files_on_disk(world))
     turns = 0
@@ -235,7 +235,7 @@ def test_a_deletion_is_over_within_the_turns_that_are_cut() -> None:
 
 @pytest.mark.parametrize("keep", ["none", "prefix", "sectors", "all"])
 @pytest.mark.parametrize("turn", range(TURNS))
-def test_a_power_cut_at_every_turn(turn: int, keep: str) -> None:
+def test_a_power_cut_at_every_loop_iteration(turn: int, keep: str) -> None:
     world = world_that_begins_to_delete()
     run_turns(world, turn)
     shown = list_offset(world.client(), "t", at=-2) if turn % 5 == 0 else 0
@@ -252,8 +252,8 @@ def test_a_power_cut_at_every_turn(turn: int, keep: str) -> None:
 
 
 @pytest.mark.parametrize("turn", range(0, TURNS, 2))
-def test_a_kill_at_every_turn(turn: int) -> None:
-    """What was written stays: the process alone is gone, in the middle of a sweep, and once more in the next one."""
+def test_a_kill_at_every_loop_iteration(turn: int) -> None:
+    """The process is killed during one sweep and again during the next. Written data survives."""
     world = world_that_begins_to_delete()
     run_turns(world, turn)
     for _ in range(2):
@@ -343,7 +343,7 @@ def test_a_changed_setting_is_in_force_at_the_next_sweep() -> None:
     assert files_on_disk(world) == files_named(world)
 
 
-def test_the_brokers_settings_are_those_of_topics_that_set_nothing() -> None:
+def test_broker_settings_are_the_defaults_of_topics() -> None:
     world = world_with_topic()
     create_topic(world.client(), "own", 1, **{"retention.ms": "-1"})
     client = world.client()
@@ -371,7 +371,7 @@ def test_the_brokers_settings_are_those_of_topics_that_set_nothing() -> None:
     )
 
 
-def test_kafkas_names_of_what_retention_and_compaction_go_by() -> None:
+def test_retention_and_compaction_settings_have_kafkas_names() -> None:
     world = SimNode(
         retention_check_interval_ms=7_000, compaction_interval_ms=8_000, min_cleanable_dirty_ratio=0.25
     )

@@ -1,4 +1,4 @@
-"""Every settled segment has its outcomes beside it, whatever happened on the way, and they are what consumers see."""
+"""Every resolved segment gets a sidecar file with its outcomes, which agrees with what consumers see."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ PARTITIONS = 3
 
 
 def world_with_topic(**configs: str) -> SimNode:
-    """No sweep of retention and no compaction but those that a test begins."""
+    """Retention and compaction run only when a test starts them."""
     world = SimNode(retention_check_interval_ms=1 << 40, compaction_interval_ms=1 << 40)
     create_topic(world.client(), "t", PARTITIONS, **configs)
     return world
@@ -57,7 +57,7 @@ def assert_files_say_what_consumers_see(world: SimNode) -> None:
     assert not [finding for finding in check_directory(world.disk) if finding.damaged]
 
 
-def test_a_settled_segment_says_what_consumers_see() -> None:
+def test_a_sidecar_matches_what_consumers_see() -> None:
     world = world_with_topic()
     write_rounds(world)
     assert sidecars(world) == []
@@ -108,7 +108,7 @@ def test_no_sidecar_before_the_outcome_is_known() -> None:
     assert committed_on_disk(world, 1) == []
 
 
-def test_an_aborted_transaction_over_several_segments_is_told_in_each() -> None:
+def test_an_aborted_transaction_is_listed_in_each_of_its_segments() -> None:
     world = world_with_topic()
     producer = Producer(world.client(), "p")
     producer.init()
@@ -156,7 +156,7 @@ def test_deleted_records_are_not_called_committed() -> None:
 
 
 def cut_at(world: SimNode, change: int) -> bool:
-    """Cut the power at that change of the disk, within the next seconds; whether it came so far."""
+    """Cut the power at that disk operation within the next seconds. Return whether the cut happened."""
     world.disk.stop_after(change)
     came = False
     with suppress(PowerCut):
@@ -166,8 +166,8 @@ def cut_at(world: SimNode, change: int) -> bool:
     return not came
 
 
-def test_a_power_cut_at_every_change_of_the_disk() -> None:
-    """From the sealing of a segment until its sidecar is there, and then while retention takes both away."""
+def test_a_power_cut_at_every_disk_operation() -> None:
+    """Covers the time from the seal until the sidecar exists, and the deletion of both by retention."""
     cuts = 0
     for change in range(1, 200):
         world = world_with_topic()
@@ -260,7 +260,7 @@ def keyed_send(world: SimNode, producer: Producer, value: bytes) -> None:
     assert answer.responses[0].partition_responses[0].error_code is ErrorCode.none
 
 
-def test_a_start_writes_what_is_missing_and_removes_what_is_left_over() -> None:
+def test_startup_writes_missing_sidecars_and_removes_orphaned_ones() -> None:
     world = world_with_topic()
     write_rounds(world)
     world.scheduler.advance(3_000)
@@ -291,7 +291,7 @@ def test_a_failed_step_is_tried_again(kind: str) -> None:
     assert_files_say_what_consumers_see(world)
 
 
-def test_a_deleted_topic_takes_its_sidecars_along_at_any_turn() -> None:
+def test_deleting_a_topic_removes_its_sidecars_at_any_moment() -> None:
     for turn in range(0, 24, 2):
         world = world_with_topic()
         write_rounds(world, 2)
