@@ -42,7 +42,7 @@ def answers_api_versions(port: int, timeout_s: float = 1.0) -> bool:
 
 
 class ServerProcess(ABC):
-    """Base class for sealog and Apache Kafka processes. Subclasses implement `command`."""
+    """Base class for sealog, Apache Kafka and MinIO processes. Subclasses implement `command`."""
 
     start_timeout_s = 20.0
     stop_timeout_s = 20.0
@@ -88,7 +88,7 @@ class ServerProcess(ABC):
             )
 
     def start(self) -> Self:
-        """Start the process and wait until it responds to ApiVersions."""
+        """Start the process and wait until it is ready."""
         self.launch()
         try:
             self.wait_until_ready()
@@ -97,9 +97,13 @@ class ServerProcess(ABC):
             raise
         return self
 
+    def is_ready(self) -> bool:
+        """Return whether the server accepts requests."""
+        return answers_api_versions(self.port)
+
     def wait_until_ready(self) -> None:
         deadline = time.monotonic() + self.start_timeout_s
-        while not answers_api_versions(self.port):
+        while not self.is_ready():
             self.check_alive()
             if time.monotonic() > deadline:
                 raise BrokerDied(f"not ready after {self.start_timeout_s} s; its log:\n{self.log_tail()}")

@@ -9,6 +9,7 @@ from typing import NoReturn
 
 import pytest
 
+from bench.systems import minio
 from tests.support.left_out import leave_out
 
 HEADING = "left out: a program is missing here"
@@ -20,6 +21,14 @@ def require_program(name: str, purpose: str) -> str:
     if found is None:
         missing_toolchain(name, purpose)
     return found
+
+
+def require_minio() -> None:
+    """Install MinIO unless it is cached. Skips or fails the current test if that is not possible."""
+    try:
+        minio.install()
+    except minio.MinioUnavailable as error:
+        missing_toolchain("MinIO", f"tiered storage cannot be tested against an S3 server: {error}")
 
 
 def missing_toolchain(name: str, purpose: str) -> NoReturn:
