@@ -104,6 +104,7 @@ class RangeBalancer:
         told = self.loads.of(group, leader) if leader != NO_NODE else None
         return told[0].log_bytes if told is not None else None
 
+    # fault point: balancer.evaluate-topic
     def _decisions(self, topic: ReplicatedTopic) -> list[Decision]:
         carried = self._range_load(topic)
         if carried is None:
@@ -172,6 +173,7 @@ class RangeBalancer:
                 )
         self._advised[topic.name] = advised
 
+    # fault point: balancer.start-change
     def _act(self, topic: ReplicatedTopic, change: Decision) -> None:
         log.warning(
             "%s: %s of %d-%d: %s", topic.name, change.action, change.first, change.last, change.reason

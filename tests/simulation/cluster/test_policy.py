@@ -12,7 +12,6 @@ from unittest import mock
 import pytest
 
 from broker.controller import balancing
-from broker.controller.balancing import RangeBalancer
 from broker.metadata import succession
 from broker.metadata.layout_policy import Policy
 from broker.peers.ranges import Load, LoadReport
@@ -23,6 +22,7 @@ from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer
 from tests.simulation.cluster.harness.sim_reshapes import check_epochs, layout, spans
 from tests.simulation.cluster.harness.sim_transactors import add_up, live_through_faults
 from tests.support.campaigns import campaign_size
+from tests.support.fault_points import fault_point
 from tests.support.peer_messages import peer_message
 
 SEEDS = campaign_size("SEALOG_POLICY_SEEDS", 6, soak=12)
@@ -204,11 +204,7 @@ def test_policy_makes_one_change_at_a_time():
 
 
 def test_planted_concurrent_changes_are_detected():
-    never = mock.PropertyMock(return_value=False)
-    with (
-        mock.patch.object(balancing, "held_back", return_value=""),
-        mock.patch.object(RangeBalancer, "_is_changing", never, create=True),
-    ):
+    with mock.patch.object(balancing, "held_back", return_value=""):
         # Whether the topics become busy within the same check interval depends on the seed.
         assert any(one_at_a_time(seed)[0] > 1 for seed in range(75, 85))
 
@@ -219,7 +215,7 @@ def test_idle_topics_are_not_evaluated():
         cluster.create_topic(f"idle-{number}", 3)
     cluster.advance(5000)
     looked = Counter()
-    decisions = RangeBalancer._decisions
+    decisions = fault_point("balancer.evaluate-topic").function
 
     def counts(self, topic):
         looked[topic.name] += 1
@@ -235,7 +231,7 @@ def test_idle_topics_are_not_evaluated():
         return False
 
     cluster.lost = count_reports
-    with mock.patch.object(RangeBalancer, "_decisions", counts):
+    with mock.patch.object(*fault_point("balancer.evaluate-topic"), counts):
         cluster.advance(10 * INTERVAL_MS)
     assert not looked
     assert 0 < said["reports"] <= 22, "one for each interval, from two nodes"
@@ -245,7 +241,7 @@ def test_idle_topics_are_not_evaluated():
 def policy_through_faults(seed):
     """Run an aggressive policy under faults. It must start no change while its node knows of another in progress."""
     changes = Counter()
-    act = RangeBalancer._act
+    act = fault_point("balancer.start-change").function
 
     def watched(self, topic, change):
         records = list(self._topics.ranges.values())
@@ -270,7 +266,7 @@ def policy_through_faults(seed):
         mock.patch.object(loads, "POLICY", restless),
         mock.patch.object(loads, "IDLE_BYTES_PER_S", 50),
         mock.patch.object(loads, "CHANGE_BYTES_PER_S", 100),
-        mock.patch.object(RangeBalancer, "_act", watched),
+        mock.patch.object(*fault_point("balancer.start-change"), watched),
         mock.patch.object(SimRanges, "__init__", with_settings),
     ):
         if seed % 3 == 2:
