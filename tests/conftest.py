@@ -1,5 +1,6 @@
 """Suite-wide pytest setup: the --soak option and the final report of skipped tests."""
 
+import gc
 import os
 
 import pytest
@@ -31,6 +32,12 @@ def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(FeatureRun())
     if config.pluginmanager.hasplugin("dsession"):
         config.pluginmanager.register(FromWorkers())
+
+
+def pytest_collection_finish() -> None:
+    # The modules and thousands of test items live until the end. Each full garbage collection would walk them again.
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:

@@ -7,6 +7,7 @@ import json
 import os
 
 import msgpack
+import pytest
 from click.testing import CliRunner
 from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
@@ -253,5 +254,6 @@ def through_reshapes(folder):
     are_well(brokers, folder)
 
 
+@pytest.mark.soak
 def test_compaction_keeps_the_last_values_across_splits_and_merges(tmp_path):
     isolated(through_reshapes, tmp_path)

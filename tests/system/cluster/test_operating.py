@@ -169,6 +169,7 @@ def test_a_follower_names_the_leader(brokers):
     assert (endpoint.host, int(endpoint.port)) == ("127.0.0.1", brokers.ports[leader])
 
 
+@pytest.mark.soak
 def test_a_rolling_restart_fails_no_record_and_resets_no_producer(brokers, work):
     for node in brokers.nodes:
         before = work.delivered

@@ -8,6 +8,7 @@ from __future__ import annotations
 import threading
 import time
 
+import pytest
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
@@ -202,6 +203,7 @@ def while_it_is_used(folder):
         assert transactional.retries <= 1
 
 
+@pytest.mark.soak
 def test_splits_and_merges_do_not_affect_clients(tmp_path):
     isolated(while_it_is_used, tmp_path)
 
