@@ -98,6 +98,10 @@ class RangeBalancer:
             return f"ranges of {topic} are being moved for a merge"
         return held_back(self._topics.ranges.values(), self._down_nodes())
 
+    # fault point: balancer.can-start-change
+    def _can_start_change(self) -> bool:
+        return not self._is_changing and not self._held_back()
+
     def size_of(self, group: int) -> int | None:
         """Return the approximate size of a range's log in bytes, or None if its leader has not reported it."""
         leader = self._leader_of(group)
@@ -138,7 +142,7 @@ class RangeBalancer:
     def reconcile(self) -> None:
         topics = self._candidates()
         self._advised = {name: said for name, said in self._advised.items() if name in topics}
-        may_act = bool(topics) and self._automatic and not self._is_changing and not self._held_back()
+        may_act = bool(topics) and self._automatic and self._can_start_change()
         now_ms = self._scheduler.monotonic_ms()
         self._not_before_ms = {name: at_ms for name, at_ms in self._not_before_ms.items() if at_ms > now_ms}
         for name, topic in topics.items():

@@ -11,7 +11,6 @@ from unittest import mock
 
 import pytest
 
-from broker.controller import balancing
 from broker.metadata import succession
 from broker.metadata.layout_policy import Policy
 from broker.peers.ranges import Load, LoadReport
@@ -125,7 +124,7 @@ def test_layout_does_not_change_while_a_node_is_down():
 
 
 def test_planted_policy_that_ignores_a_down_node_is_detected():
-    with mock.patch.object(balancing, "held_back", return_value=""):
+    with mock.patch.object(*fault_point("balancer.can-start-change"), return_value=True):
         cluster, _ = while_a_node_is_away()
         assert len(spans(cluster, "t")) > 3
 
@@ -204,7 +203,7 @@ def test_policy_makes_one_change_at_a_time():
 
 
 def test_planted_concurrent_changes_are_detected():
-    with mock.patch.object(balancing, "held_back", return_value=""):
+    with mock.patch.object(*fault_point("balancer.can-start-change"), return_value=True):
         # Whether the topics become busy within the same check interval depends on the seed.
         assert any(one_at_a_time(seed)[0] > 1 for seed in range(75, 85))
 
