@@ -68,6 +68,7 @@ nav:
       - raft.md
       - internals/peer-protocol.md
       - internals/request-fairness.md
+      - internals/tiered-storage.md
       - internals/testing.md
       - internals/performance.md
       - Benchmark report: comparison/report.md

@@ -1,0 +1,166 @@
+"""Writes new versions of a topic's manifest, and deletes the objects that no version needs any more.
+
+A new version takes three steps. `stage` writes it under a unique name. The caller then commits that name in the
+cluster's metadata store, on condition that no other writer has committed the version. `publish` finally tells readers
+of the bucket. See docs/internals/tiered-storage.md, "Committing a manifest" and "Deleting objects".
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from storage.tiered import manifest as layout
+from storage.tiered.manifest import Entry, Extent, Manifest, Page, PartitionState
+from storage.tiered.reader import RemoteLog, latest_commit
+from storage.tiered.store import ObjectStore, StoreError
+from storage.tiered.upload import put_verified
+
+PAGE_ENTRIES: Final = 32
+"""This many entries of one level are moved into a page, so a manifest grows with the logarithm of the history."""
+_NAME: Final = re.compile(
+    r"(commits|manifests|pages|segments)/([0-9]{20})-(?:([0-9]+)-([0-9]+)-)?[0-9a-f]+\b"
+)
+
+
+class Fenced(StoreError):
+    """Another cluster has restored the topic from this bucket, and now owns its objects."""
+
+
+def can_append(manifest: Manifest, segment: Entry) -> bool:
+    """Whether a segment continues the remote log. Once this is False for a segment, it stays False.
+
+    A segment may leave a gap only below the log start offset, so the caller raises the starts first.
+    """
+    return layout.version_of(segment.name) >= manifest.min_segment_version and all(
+        extent.start >= manifest.partitions[extent.partition].end for extent in segment.extents
+    )
+
+
+def with_starts(manifest: Manifest, starts: Iterable[tuple[int, int]]) -> Manifest:
+    """Raise the log start offsets of the given (partition, offset) pairs, and drop the entries below them."""
+    partitions = list(manifest.partitions)
+    for partition, offset in starts:
+        state = partitions[partition]
+        partitions[partition] = replace(state, start=max(state.start, offset), end=max(state.end, offset))
+    manifest = replace(manifest, partitions=tuple(partitions))
+    return replace(manifest, entries=tuple(filter(manifest.is_live, manifest.entries)))
+
+
+def with_segment(manifest: Manifest, segment: Entry) -> Manifest:
+    """Append a segment for which `can_append` holds. If it leaves a gap, the log starts after the gap."""
+    gaps = [
+        (extent.partition, extent.start)
+        for extent in segment.extents
+        if extent.start > manifest.partitions[extent.partition].end
+    ]
+    manifest = with_starts(manifest, gaps)
+    partitions = list(manifest.partitions)
+    for extent in segment.extents:
+        partitions[extent.partition] = replace(partitions[extent.partition], end=extent.end)
+    return replace(manifest, partitions=tuple(partitions), entries=(*manifest.entries, segment))
+
+
+def emptied(manifest: Manifest) -> Manifest:
+    """Drop the whole remote log. Uploads that are under way can no longer be added."""
+    return replace(
+        manifest,
+        entries=(),
+        partitions=(PartitionState(),) * len(manifest.partitions),
+        min_segment_version=manifest.version,
+    )
+
+
+def stage(store: ObjectStore, manifest: Manifest, nonce: str) -> str:
+    """Write a manifest, and any new pages, under names that no other writer uses. Returns the manifest's name."""
+    name = layout.manifest_name(manifest.version, nonce)
+    entries = list(manifest.entries)
+    while len(tail := entries[-PAGE_ENTRIES:]) == PAGE_ENTRIES and tail[0].level == tail[-1].level:
+        level = tail[0].level + 1
+        page = Entry(f"{name}-{level}", level, _summarize(tail))
+        put_verified(store, layout.entry_key(manifest.directory, page), layout.encode(Page(tuple(tail))))
+        entries[-PAGE_ENTRIES:] = [page]
+    document = layout.encode(replace(manifest, entries=tuple(entries)))
+    put_verified(store, layout.manifest_key(manifest.directory, name), document)
+    return name
+
+
+def _summarize(entries: Sequence[Entry]) -> tuple[Extent, ...]:
+    merged: dict[int, Extent] = {}
+    for extent in (extent for entry in entries for extent in entry.extents):
+        known = merged.get(extent.partition)
+        merged[extent.partition] = (
+            extent
+            if known is None
+            else replace(
+                known,
+                end=extent.end,
+                size_bytes=known.size_bytes + extent.size_bytes,
+                max_timestamp=max(known.max_timestamp, extent.max_timestamp),
+                newest_ms=max(known.newest_ms, extent.newest_ms),
+            )
+        )
+    return tuple(extent for _, extent in sorted(merged.items()))
+
+
+def check_owner(store: ObjectStore, directory: str, version: int) -> None:
+    """Raise `Fenced` if another cluster has restored the topic since this cluster's manifest `version`."""
+    latest = latest_commit(store, directory)
+    if latest is not None and layout.version_of(latest) >> layout.OWNER_SHIFT > version >> layout.OWNER_SHIFT:
+        raise Fenced(f"{directory} was restored by another cluster, so this cluster no longer writes to it")
+
+
+def publish(store: ObjectStore, directory: str, name: str) -> None:
+    """Make a committed manifest visible to readers of the bucket. Repeating this, however late, is harmless."""
+    store.put(layout.commit_key(directory, name), [])
+
+
+def sweep(log: RemoteLog, name: str) -> int:
+    """Delete the objects that neither the committed manifest `name` nor any later one can need. Returns their number.
+
+    This is safe with any committed manifest, however old, so a deposed leader may run it.
+    """
+    store, directory, manifest = log.store, log.directory, log.manifest
+    publish(store, directory, name)
+    candidates = [key for key in store.keys(directory) if _is_decided(manifest, key.removeprefix(directory))]
+    # After the listing, so that it cannot contain objects of a cluster that restored the topic meanwhile.
+    check_owner(store, directory, manifest.version)
+    needed = {layout.commit_key(directory, name), layout.manifest_key(directory, name)}
+    for entry in log.walk(lambda _: True):
+        needed.update((layout.entry_key(directory, entry), layout.data_key(directory, entry.name)))
+    garbage = sorted(key for key in candidates if key not in needed)  # commits sort before their manifests
+    store.delete(garbage)
+    return len(garbage)
+
+
+def _is_decided(manifest: Manifest, key: str) -> bool:
+    """Whether no later manifest can refer to the object, unless `manifest` does."""
+    parsed = _NAME.match(key)
+    if parsed is None or int(parsed[2]) > manifest.version:
+        return False
+    if parsed[1] != "segments" or int(parsed[2]) < manifest.min_segment_version:
+        return True
+    if parsed[3] is None or int(parsed[3]) >= len(manifest.partitions):
+        return False
+    return int(parsed[4]) < manifest.partitions[int(parsed[3])].end
+
+
+def purge(store: ObjectStore, directory: str, version: int) -> None:
+    """Mark a topic as deleted, and delete its objects, unless another cluster has restored it."""
+    try:
+        check_owner(store, directory, version)
+    except Fenced:
+        return
+    store.put(layout.deleted_key(directory), [])
+    store.delete(sorted(store.keys(directory)))
+
+
+def purge_leftovers(store: ObjectStore) -> None:
+    """Delete what deposed leaders uploaded to topics after those were purged."""
+    deleted = set(store.keys(layout.DELETED))
+    for name in store.directories(layout.TOPICS) if deleted else ():
+        if layout.DELETED + name in deleted:
+            store.delete(sorted(store.keys(f"{layout.TOPICS}{name}/")))
