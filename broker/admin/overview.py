@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from broker.admin.client import AdminClient, survey
 from broker.monitoring.monitor import CHECK_INTERVAL_MS, is_leaderless
-from broker.monitoring.problems import Kind
+from broker.monitoring.problems import Kind, worst_first
 from wire.admin.cluster import Node, Range
 from wire.admin.inspection import DescribeNode, NodeStatus, Problem, Throughput
 from wire.apis import ApiKey
@@ -81,7 +81,11 @@ def merge(reports: Mapping[int, NodeStatus]) -> Overview:
         cluster_id=best.cluster_id,
         controller=best.controller,
         now_ms=first.now_ms,
-        health="critical" if "critical" in severities else "degraded" if severities else "healthy",
+        health="critical"
+        if "critical" in severities
+        else "degraded"
+        if "warning" in severities
+        else "healthy",
         topics=best.topics,
         partitions=best.partitions,
         open_transactions=sum(one.open_transactions for one in reports.values()),
@@ -148,7 +152,7 @@ def _merge_problems(
             since_ms=asked.now_ms,
         )
         found.setdefault((problem.kind, problem.subject), problem)
-    return sorted(found.values(), key=lambda one: (one.severity, one.kind, one.subject))
+    return worst_first(found.values())
 
 
 def _merge_throughput(reports: Collection[NodeStatus]) -> list[Throughput]:

@@ -9,9 +9,11 @@ from typing import Final, Protocol
 from broker.app.fenced_nodes import FencedNodes
 from broker.controller.node_join import NodeJoin
 from broker.metadata.cluster_view import Broker
+from broker.metadata.fatal import Fatal
 from broker.metadata.node_marker import METADATA_DIRECTORY, make_dir_durable
 from broker.peers.membership import KnownRecoveries, NodeHeartbeat, NodeStopping, PeerAddresses
 from broker.peers.ranges import AllLeaders
+from broker.replicas.raft.generations import Generations
 from broker.replicas.raft.metadata_group import MetadataGroup
 from broker.replicas.raft.peer_directory import ADVERTISE_MS, Address, Links, PeerDirectory
 from broker.replicas.view import RangesView
@@ -49,6 +51,8 @@ class ClusterMembership:
 
     Args:
         peers: The peer addresses in `--peers`.
+        process_id: A random number that identifies this process.
+        on_lost_state: Called with the reason if the data directory is wiped or stale. See `LostState.mark`.
         on_tick: Called once per heartbeat interval after the node has joined.
         fatal: Called when the node has to stop.
 
@@ -70,6 +74,8 @@ class ClusterMembership:
         network: Links,
         *,
         new_directory_id: Callable[[], int],
+        process_id: int,
+        on_lost_state: Callable[[str], None],
         on_tick: Callable[[], None],
         fatal: Callable[[Exception], None],
     ) -> None:
@@ -80,6 +86,7 @@ class ClusterMembership:
         self._scheduler = scheduler
         self._configured_peers = dict(peers)
         self._on_tick = on_tick
+        self._fatal = fatal
         self._ticks = 0
         self._use_recorded_brokers_until_ms = scheduler.monotonic_ms() + ADVERTISE_MS
         self._fenced_nodes = FencedNodes(disk)
@@ -90,7 +97,11 @@ class ClusterMembership:
             disk,
             new_directory_id,
             has_nothing=lambda: not node.metadata.replicated.applied_lsn,
+            on_wiped=on_lost_state,
             fatal=fatal,
+        )
+        self.generations = Generations(
+            self._node_id, disk, scheduler, process_id, is_new=not self.join.is_done, on_stale=on_lost_state
         )
         self.directory = PeerDirectory(
             node.rpc,
@@ -103,6 +114,7 @@ class ClusterMembership:
         )
         self.join.peer_directory = self.directory
         self.directory.hints = self.join.addresses
+        node.rpc.on(NodeHeartbeat, self._on_heartbeat)
 
     def watch(self, view: MetaStore) -> None:
         """Keep the stored peer addresses up to date with the metadata."""
@@ -161,6 +173,24 @@ class ClusterMembership:
         """Return False for a node that an unsafe recovery has excluded."""
         return self._fenced_nodes.accepts(peer, self.members)
 
+    def accepts_raft(self, peer: int) -> bool:
+        """Like `accepts`, but also False until the peer has had the chance to show that this node is stale.
+
+        A peer that is joining sends no heartbeats, and knows nothing about this node.
+        """
+        is_checked = self.generations.is_checked_by(peer) or self.directory.is_empty(peer)
+        return is_checked and self.accepts(peer)
+
+    def _on_heartbeat(self, peer: int, heartbeat: NodeHeartbeat) -> None:
+        self.directory.on_heartbeat(peer, heartbeat)
+        try:
+            has_restarted = self.generations.on_report(peer, heartbeat.generations)
+        except (OSError, Fatal) as error:
+            self._fatal(error)
+            return
+        if has_restarted and (answer := self._heartbeat()) is not None:
+            self._node.rpc.send(peer, answer)
+
     def receive(self, peer: int, payload: bytes) -> None:
         """Dispatch a typed message, unless its sender is excluded."""
         self._node.rpc.receive(peer, payload, None if self.accepts(peer) else partial(self._screen, peer))
@@ -184,20 +214,9 @@ class ClusterMembership:
         recoveries = node.metadata.view.get(keys.RECOVERIES)
         if recoveries is not None:
             messages.append(KnownRecoveries(tuple(recoveries.value)))
-        broker = node.broker
-        if broker.port and not self.join.is_joining:
-            serving = node.has_started and not self.is_stopping
-            messages.append(
-                NodeHeartbeat(
-                    broker.host,
-                    broker.port,
-                    broker.rack,
-                    self._leads_metadata(),
-                    serving,
-                    dict(broker.other_listeners),
-                    node.is_disk_full,
-                )
-            )
+        self.generations.tick()
+        if (heartbeat := self._heartbeat()) is not None:
+            messages.append(heartbeat)
         if self.is_stopping:
             messages.append(NodeStopping())
         if self._ticks % FULL_ANNOUNCEMENT_TICKS == 0:
@@ -207,6 +226,21 @@ class ClusterMembership:
         if self.group is not None:
             self._on_tick()
         return messages
+
+    def _heartbeat(self) -> NodeHeartbeat | None:
+        node, broker = self._node, self._node.broker
+        if not broker.port or self.join.is_joining:
+            return None
+        return NodeHeartbeat(
+            broker.host,
+            broker.port,
+            broker.rack,
+            self._leads_metadata(),
+            node.has_started and not self.is_stopping,
+            dict(broker.other_listeners),
+            node.is_disk_full,
+            generations=self.generations.report(),
+        )
 
     def _leads_metadata(self) -> bool:
         return self.group is not None and self.group.raft.is_leader

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Final
 from uuid import UUID
 
@@ -16,6 +17,7 @@ from broker.api.forwarding import Relay
 from broker.app.catch_up import catch_up, serve_commit_index
 from broker.app.cluster_membership import ClusterMembership
 from broker.app.leaderships import Leaderships
+from broker.app.lost_state import LostState
 from broker.app.metadata_leader import MetadataLeader
 from broker.app.probes import ClusterProbe
 from broker.app.request_router import RequestRouter
@@ -44,6 +46,7 @@ from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
 from broker.replicas.raft.peer_directory import Address, Links, peer_endpoint
 from broker.replicas.raft.term_tasks import TermTasks
 from broker.replicas.reassignment import ReplicaReassigner
+from broker.replicas.rebuild import RebuildDriver
 from broker.replicas.record_watch import RecordWatch
 from broker.replicas.repair import ReplicaRepair
 from broker.replicas.scrubber import Scrubber
@@ -57,7 +60,7 @@ from raftish.core.messages import Message, PeerPayload, PreVoteRequest, VoteRequ
 from raftish.host.host import Host
 from raftish.net.datagram import Beat
 from raftish.net.envelope import PeerMessage
-from raftish.tasks import TaskScope, completion
+from raftish.tasks import TaskScope, completion, next_iteration
 from storage.cleanup.compaction_job import Worker
 from storage.io.clock import Paced, Scheduler
 from storage.io.disk import Disk
@@ -121,7 +124,8 @@ class ClusterNode:
         self._on_controller = on_controller
         self._fatal = fatal
         self._tasks = TaskScope()
-        self.rpc = peer_endpoint(node_id, network, scheduler, first_call_id=new_uuid().int >> 76)
+        process_id = new_uuid().int >> 76
+        self.rpc = peer_endpoint(node_id, network, scheduler, first_call_id=process_id)
         self.membership = ClusterMembership(
             self,
             peers,
@@ -129,6 +133,8 @@ class ClusterNode:
             scheduler,
             network,
             new_directory_id=lambda: new_uuid().int >> 72,
+            process_id=process_id,
+            on_lost_state=lambda reason: self._lost_state.mark(reason),
             on_tick=self._on_tick,
             fatal=fatal,
         )
@@ -137,28 +143,35 @@ class ClusterNode:
         mark_suspect_after_reboot(disk, self._hard_states, boot_id)
         self.host = Host(
             node_id,
-            raft_config,
+            replace(raft_config, detects_lost_entries=config.repair_damaged_replicas),
             scheduler,
             self._hard_states,
             network,
             jitter,
             tick_ms=raft_config.heartbeat_ms / 4,
         )
-        self.metadata: MetadataGroup = MetadataGroup(
-            node_id,
-            disk,
-            scheduler,
-            METADATA_DIRECTORY,
-            keys.SCHEMA,
-            rpc=self.rpc,
-            on_lead=self._lead,
-            on_follow=lambda: self._metadata_leader.follow(),
-            fatal=fatal,
-            options=Options(snapshot_log_bytes=config.snapshot_log_bytes, written_is_durable=True),
+        self._lost_state: LostState = LostState(
+            disk, self._hard_states, self.host, may_rebuild=config.repair_damaged_replicas
+        )
+        self.metadata: MetadataGroup = self._lost_state.open_metadata(
+            lambda: MetadataGroup(
+                node_id,
+                disk,
+                scheduler,
+                METADATA_DIRECTORY,
+                keys.SCHEMA,
+                rpc=self.rpc,
+                on_lead=self._lead,
+                on_follow=lambda: self._metadata_leader.follow(),
+                fatal=fatal,
+                options=Options(snapshot_log_bytes=config.snapshot_log_bytes, written_is_durable=True),
+            ),
+            has_peers=len({*peers, *self.membership.join.addresses}) > 1,
         )
         if self._hard_states.is_new and (self.metadata.log.last_index or disk.list("ranges")):
             raise Fatal(
-                "the Raft hard state is missing although this node has logs; replace it with a node that has a new id"
+                "the Raft hard state is missing although this node has logs. "
+                "Start it with an empty data directory to rebuild it from its peers"
             )
         self.leaders = Leaders()
         self.topics = RangeTopics(config, self._replica_of)
@@ -231,12 +244,22 @@ class ClusterNode:
             full_nodes=self.membership.directory.disk_full,
             on_change=self._reconciles.wake,
         )
+        self.rebuilds = RebuildDriver(
+            disk,
+            self.rpc,
+            self.host,
+            self._hard_states,
+            self.replica_manager,
+            self.membership.directory,
+            self._catch_up_again,
+        )
         self._repair = ReplicaRepair(
             disk,
             scheduler,
             self.rpc,
             self.replica_manager,
             self.view,
+            self.rebuilds,
             lambda group, done: self.leaderships.transfer_leadership(group, None, done),
         )
         scrubber = Scrubber(
@@ -305,6 +328,7 @@ class ClusterNode:
     def start(self) -> None:
         """Open the local replicas and begin to join the cluster. Raises OSError or `Fatal`."""
         self.replica_manager.start()
+        self.rebuilds.start()
         self._tasks.spawn(self._join())
         self.membership.directory.tick()
 
@@ -330,7 +354,16 @@ class ClusterNode:
         self.node.on_caught_up()
         self.access.caught_up()
         # Deferred, so that the watches first deliver the records that were just applied.
-        self._scheduler.call_soon(self.replica_manager.on_caught_up)
+        await next_iteration(self._scheduler)
+        self.replica_manager.on_caught_up()
+        try:
+            await self._lost_state.on_replicas_known()
+        except OSError as error:
+            self._fatal(error)
+
+    async def _catch_up_again(self) -> None:
+        await catch_up(self._scheduler, self.rpc, self.metadata)
+        await next_iteration(self._scheduler)  # as in `_join`
 
     def _join_metadata_group(self) -> None:
         state = self._hard_states.state(METADATA_GROUP)
@@ -470,10 +503,11 @@ class ClusterNode:
         if isinstance(message, PeerPayload):
             self.membership.receive(message.source, message.payload)
         elif (
-            self.membership.accepts(message.source)
+            self.membership.accepts_raft(message.source)
             and not self._is_removed_candidate(number, message)
             and self.replica_manager.has_room_for(number, message)
         ):
+            self.membership.generations.is_active = True
             self.host.received(number, message)
 
     def _is_removed_candidate(self, number: int, message: Message) -> bool:
@@ -485,7 +519,7 @@ class ClusterNode:
         )
 
     def received_beats(self, peer: int, beats: Sequence[Beat]) -> None:
-        if self.membership.accepts(peer):
+        if self.membership.accepts_raft(peer):
             self.host.received_beats(peer, beats)
 
     # The node's state.
@@ -547,6 +581,7 @@ class ClusterNode:
 
     def _close(self, done: Callable[[], None]) -> None:
         self._repair.close()
+        self.rebuilds.close()
         self.cleanup.close()
         self._load_reports.close()
         self.log_starts.close()

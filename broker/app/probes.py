@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Protocol
 from broker.api.admin.cluster import describe_nodes, describe_range
 from broker.api.context import CoordinatorContext, NodeContext
 from broker.config.listeners import join_address
-from broker.metadata.cluster_view import range_name
+from broker.metadata.cluster_view import METADATA, range_name
 from broker.metadata.node_registry import NodeRegistry
 from broker.monitoring.problems import Finding, Kind
 from txn import keys
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from broker.replicas.cleanup import ReplicaCleanup
     from broker.replicas.manager import ReplicaManager
     from broker.replicas.raft.metadata_group import MetadataGroup
+    from broker.replicas.rebuild import RebuildDriver
     from broker.replicas.single.cleanup import TopicCleanup
     from broker.replicas.single.topics import Topics
 
@@ -52,6 +53,7 @@ class ProbedClusterNode(Protocol):
     metadata: MetadataGroup
     replica_manager: ReplicaManager
     cleanup: ReplicaCleanup
+    rebuilds: RebuildDriver
 
     @property
     def has_started(self) -> bool: ...
@@ -183,11 +185,16 @@ class ClusterProbe(_Probe):
         if self._member.replica_manager.disk_guard.is_full:
             yield _disk_full(node)
         yield from _cleanup_failures(node, self._member.cleanup.cleaner.problems)
+        yield from self._rebuilds(node)
         for hosted in self._member.replica_manager.hosted.values():
             if hosted.damage is not None:
                 subject = (
                     f"{range_name(hosted.record.topic, hosted.record.first, hosted.record.last)} on {node}"
                 )
+                if len(hosted.record.holders) == 1:
+                    message = f"the only replica of range {subject} is damaged: {hosted.damage}"
+                    yield Finding(Kind.REPLICA_LOST, subject, message)
+                    continue
                 yield Finding(
                     Kind.REPLICA_DAMAGED,
                     subject,
@@ -200,6 +207,27 @@ class ClusterProbe(_Probe):
                 )
                 reason = failure.message if failure is not None else "its files cannot be opened"
                 yield _failed_replica(node, record.topic, record.first, record.last, reason)
+
+    def _rebuilds(self, node: str) -> Iterator[Finding]:
+        rebuilds = self._member.rebuilds
+        lost = rebuilds.without_source
+        for group in sorted(lost):
+            record = self._member.replica_manager.record(group)
+            name = f"range {range_name(record.topic, record.first, record.last)}" if record else METADATA
+            yield Finding(
+                Kind.REPLICA_LOST,
+                f"{name.removeprefix('range ')} on {node}",
+                f"{node} lost its replica of {name}, and too few intact replicas are left to rebuild it from",
+            )
+        if count := len(rebuilds.groups) - len(lost):
+            silent = "".join(f"; node {other} does not answer" for other in rebuilds.silent_nodes)
+            yield Finding(
+                Kind.REPLICA_REBUILDING,
+                node,
+                f"{node} is rebuilding {count} replica(s) from its peers{silent}",
+            )
+        if (repair := rebuilds.recent_repair) is not None:
+            yield Finding(Kind.DATA_REPAIRED, node, f"{node} has repaired its data from its peers: {repair}")
 
 
 def _failed_replica(node: str, topic: str, first: int, last: int, reason: str | None) -> Finding:

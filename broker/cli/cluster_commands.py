@@ -50,7 +50,7 @@ def cluster() -> None:
 @json_option
 @admin_command
 async def status(client: AdminClient, every_range: bool, show_plan: bool, as_json: bool) -> int:
-    """Show the nodes, the replicas of each range, and all problems. Exits with 1 if there is a problem.
+    """Show the cluster's nodes, replicas and problems. Exits with 1 unless it is healthy.
 
     Every node is asked for its own view, so this also works while the cluster has no controller.
     """
@@ -68,7 +68,7 @@ async def status(client: AdminClient, every_range: bool, show_plan: bool, as_jso
         print_json(overview)
     else:
         click.echo("\n".join(map(printable, draw(overview, every_range=every_range))))
-    return EXIT_REFUSED if overview.problems else 0
+    return 0 if overview.health == "healthy" else EXIT_REFUSED
 
 
 @cluster.command()

@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from datetime import UTC, datetime
 from itertools import groupby
 
-from broker.admin.overview import Overview
+from broker.admin.overview import NodeOverview, Overview
 from wire.admin.cluster import Range
 
 LEADER, FOLLOWER, OUT_OF_SYNC, LEARNER, NO_REPLICA = "●", "○", "◐", "◌", " "
@@ -35,14 +35,21 @@ def _nodes(cluster: Overview) -> list[str]:
                 str(node.id),
                 node.address or "-",
                 node.rack or "-",
-                node.state if node.status == "ready" else f"{node.state}, {node.status}",
-                since if node.state_since_ms else "-",
+                _state(node),
+                since if node.state_since_ms and node.status != "unreachable" else "-",
                 str(node.leads),
                 str(node.replicas),
                 f"{sum(one.lag.get(node.id, 0) for one in cluster.ranges):,}",
             )
         )
     return _table(rows, right=(0, 5, 6, 7))
+
+
+def _state(node: NodeOverview) -> str:
+    """The membership state "up" only means an ordinary member, so it is left out if the node is not ready."""
+    if node.status == "ready":
+        return node.state
+    return node.status if node.state == "up" else f"{node.state}, {node.status}"
 
 
 def _ranges(cluster: Overview, every_range: bool) -> list[str]:

@@ -190,8 +190,8 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     """Produce requests are refused rather than leave less free disk space than this, or than a tenth of the disk if
     that is smaller. Metadata, deletion and compaction use the reserve."""
     repair_damaged_replicas: bool = True
-    """A cluster node rebuilds a damaged replica from its peers. If false, damage found at startup stops the node, and
-    the files are left for inspection."""
+    """A cluster node rebuilds damaged, missing or outdated data from its peers. If false, finding such data at startup
+    stops the node, and the files are left for inspection."""
     scrub_bytes_per_second: NotNegative = 4 * MIB
     """How fast a cluster node verifies the checksums of its sealed segments in the background. 0 turns this off."""
     scrub_interval_ms: Positive = 86_400_000

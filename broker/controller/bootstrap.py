@@ -5,7 +5,7 @@ acknowledged may be gone. So every data directory gets a random id before its no
 
 The founders exchange and store all their directory ids before any of them takes part in Raft. For a node that is added
 later, the controller records the id before it makes the node a member. A node that learns that the cluster knows it
-under another directory id must stop.
+under another directory id takes that id over and is rebuilt, if it has no data of its own. Otherwise it must stop.
 """
 
 from __future__ import annotations
@@ -19,12 +19,6 @@ from broker.peers.membership import BootstrapState
 
 class DataDirectoryLost(Exception):
     """The cluster knows this node under another directory id."""
-
-
-LOST = (
-    "a node that lost its data directory cannot rejoin. Remove it with `sealog cluster remove` and add a node with "
-    "a new id"
-)
 
 
 class ClusterBootstrap:
@@ -60,9 +54,7 @@ class ClusterBootstrap:
         """
         own = directory_ids.get(self.node_id)
         if own is not None and own != self.directory_ids[self.node_id]:
-            raise DataDirectoryLost(
-                f"node {source} knows node {self.node_id} with another data directory: {LOST}"
-            )
+            raise DataDirectoryLost(f"node {source} knows node {self.node_id} with another data directory")
         if (
             tuple(sorted(founders)) != self.founders
             or source not in directory_ids
@@ -85,14 +77,18 @@ class ClusterBootstrap:
             DataDirectoryLost: `directory_id` is not the id of this node's data directory.
         """
         if directory_id != self.directory_ids[self.node_id]:
-            raise DataDirectoryLost(
-                f"node {source} knows node {self.node_id} with another data directory: {LOST}"
-            )
+            raise DataDirectoryLost(f"node {source} knows node {self.node_id} with another data directory")
         if self.is_done or self.node_id in founders:
             return False
         self.founders = tuple(sorted(founders))
         self.directory_ids = {**directory_ids, self.node_id: directory_id}
         return True
+
+    def take_over(self, founders: Collection[int], directory_ids: Mapping[int, int]) -> None:
+        """Replace the state with the cluster's. `directory_ids` includes this node's lost data directory."""
+        assert self.node_id in directory_ids
+        self.founders = tuple(sorted(founders))
+        self.directory_ids = dict(directory_ids)
 
     def packed(self) -> bytes:
         packed: bytes = msgpack.packb([list(self.founders), self.directory_ids])

@@ -158,7 +158,7 @@ class MemberChanges:
             if not record.folder and record.node_state is NodeState.JOINING:
                 self._registry.change(node, "arrive", folder=str(directory_id))
             elif record.folder:
-                # This also tells a member with a replaced data directory that its id no longer matches.
+                # This also tells a member with a replaced data directory that it has lost its data.
                 self._offer_join(node, record, self._group.raft.membership)
 
     def _change_membership(self) -> None:

@@ -39,6 +39,8 @@ class NodeJoin:
         new_directory_id: Returns a random id for a new data directory.
         has_nothing: Returns True while this node has applied no committed metadata. The entries in its log, including
             the one that records its directory id, may then still be lost.
+        on_wiped: Called with the reason if the cluster knows this empty node under another directory id. It must
+            mark the node's state as lost, durably, or raise.
         fatal: Called when the node has to stop.
     """
 
@@ -50,6 +52,7 @@ class NodeJoin:
         new_directory_id: Callable[[], int],
         *,
         has_nothing: Callable[[], bool],
+        on_wiped: Callable[[str], None],
         fatal: Callable[[Exception], None],
     ) -> None:
         self.peer_directory: PeerDirectory
@@ -58,6 +61,7 @@ class NodeJoin:
         """The directory id in each node's latest `JoinIntent`."""
         self._disk = disk
         self._has_nothing = has_nothing
+        self._on_wiped = on_wiped
         self._fatal = fatal
         self.bootstrap = self._read_bootstrap(rpc.node_id, configured, new_directory_id)
         addresses = self._read(ADDRESSES_FILE)
@@ -137,7 +141,7 @@ class NodeJoin:
         return messages
 
     def _on_bootstrap_state(self, peer: int, state: BootstrapState) -> None:
-        self._update(lambda: self.bootstrap.apply_state(peer, state.founders, state.directory_ids))
+        self._update(lambda: self.bootstrap.apply_state(peer, state.founders, state.directory_ids), state)
 
     def _on_join_intent(self, peer: int, intent: JoinIntent) -> None:
         self.announced_ids[peer] = intent.directory_id
@@ -150,7 +154,8 @@ class NodeJoin:
         recorded = offer.recorded_directory_id
         if recorded is not None:
             self._update(
-                lambda: self.bootstrap.apply_offer(peer, offer.founders, offer.directory_ids, recorded)
+                lambda: self.bootstrap.apply_offer(peer, offer.founders, offer.directory_ids, recorded),
+                BootstrapState(offer.founders, {**offer.directory_ids, self.bootstrap.node_id: recorded}),
             )
 
     def _on_peer_addresses(self, peer: int, message: PeerAddresses) -> None:
@@ -167,13 +172,20 @@ class NodeJoin:
             log.warning("cannot mark the data directory as removed: %s", error)
         self._fatal(Fatal(REMOVED_LINE))
 
-    def _update(self, apply: Callable[[], bool]) -> None:
+    def _update(self, apply: Callable[[], bool], known: BootstrapState) -> None:
+        """Apply a message and store the result. `known` is what its sender knows."""
         try:
-            if apply():
+            try:
+                has_changed = apply()
+            except DataDirectoryLost as mismatch:
+                if self.is_done:
+                    raise Fatal(f"{mismatch}; this one may belong to another cluster") from mismatch
+                self._on_wiped(str(mismatch))
+                self.bootstrap.take_over(known.founders, known.directory_ids)
+                has_changed = True
+            if has_changed:
                 self._write(BOOTSTRAP_FILE, self.bootstrap.packed())
                 if self.is_done:
                     self.accepted.set_result(None)
-        except OSError as error:
+        except (OSError, Fatal) as error:
             self._fatal(error)
-        except DataDirectoryLost as error:
-            self._fatal(Fatal(str(error)))

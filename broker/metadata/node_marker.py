@@ -12,6 +12,7 @@ REMOVED = "REMOVED"
 METADATA_DIRECTORY = "raft/metadata"
 HARD_STATES = "raft/hard-states"
 BOOT_ID = "raft/boot-id"
+STATE_LOST = "raft/state-lost"
 FORMAT_VERSION = 2
 """The format of a cluster node's directory. Raise it when an older release would misread what this one writes."""
 REMOVED_LINE = "this node was removed from its cluster: its data directory cannot be used again"

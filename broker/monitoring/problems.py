@@ -12,7 +12,7 @@ import logging
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from wire.admin.inspection import Problem, Severity
+from wire.admin.inspection import SEVERITIES, Problem, Severity
 
 log = logging.getLogger("sealog")
 
@@ -40,6 +40,9 @@ class Kind(enum.Enum):
     METADATA_STORE_FAILED = _Traits("metadata_store_failed", "critical", blocks_readiness=True)
     REPLICA_FAILED = _Traits("replica_failed", "critical", blocks_readiness=True)
     REPLICA_DAMAGED = _Traits("replica_damaged", "critical")
+    REPLICA_REBUILDING = _Traits("replica_rebuilding", "warning", blocks_readiness=True)
+    REPLICA_LOST = _Traits("replica_lost", "critical", blocks_readiness=True, transient=True)
+    DATA_REPAIRED = _Traits("data_repaired", "info")
     DISK_FULL = _Traits("disk_full", "critical", blocks_readiness=True)
     DISK_LOW = _Traits("disk_low", "warning")
     CLEANUP_FAILED = _Traits("cleanup_failed", "warning")
@@ -108,14 +111,17 @@ class Problems:
     @property
     def active(self) -> list[Problem]:
         """The problems of the last check, critical ones first."""
-        return sorted(
-            self._active.values(), key=lambda problem: (problem.severity, problem.kind, problem.subject)
-        )
+        return worst_first(self._active.values())
 
     @property
     def blocks_readiness(self) -> bool:
         """Whether clients should avoid this node."""
         return any(kind.value.blocks_readiness for kind, _ in self._active)
+
+
+def worst_first(problems: Iterable[Problem]) -> list[Problem]:
+    """Sort by severity, and then by kind and subject."""
+    return sorted(problems, key=lambda one: (SEVERITIES.index(one.severity), one.kind, one.subject))
 
 
 def _log_some(level: int, event: str, kind: Kind, entries: list[tuple[str, str]]) -> None:

@@ -12,6 +12,17 @@ from broker.peers.fields import NonNegative, Port
 from raftish.net.envelope import PeerMessage, Request
 
 
+class GenerationReport(msgspec.Struct, frozen=True, array_like=True):
+    """The generations of data directories that the sender knows. See `broker.replicas.raft.generations`."""
+
+    process_id: int
+    found: NonNegative
+    """The generation that the sender's process found on its disk."""
+    current: NonNegative
+    peers: dict[int, tuple[int, NonNegative]]
+    """(process id, generation) of the other nodes."""
+
+
 class NodeHeartbeat(PeerMessage, frozen=True, tag=1):
     """Every node to all others, periodically: the sender is alive, and clients reach it at this address."""
 
@@ -25,6 +36,7 @@ class NodeHeartbeat(PeerMessage, frozen=True, tag=1):
     """Advertised addresses by listener name. `host` and `port` are those of the default listener."""
     disk_full: bool = False
     """The sender cannot store more records, so it should not lead ranges."""
+    generations: GenerationReport | None = None
 
 
 class NodeStopping(PeerMessage, frozen=True, tag=2):

@@ -33,6 +33,7 @@ CODEC: Final = MessageCodec(
         transfer.ListSegmentsRequest,
         transfer.SegmentChunkRequest,
         transfer.RollRequest,
+        transfer.ReplicaStatesRequest,
         transactions.VerifyWriteRequest,
         transactions.AbortRequest,
         transactions.CloseRequest,

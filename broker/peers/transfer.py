@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from msgspec import Struct
+
 from broker.peers.fields import NonNegative
 from raftish.net.envelope import PeerMessage, Request
 from raftish.net.rpc import Retry
@@ -81,3 +83,29 @@ class RollRequest(Request[RollResponse], frozen=True, tag=47):
     """A damaged replica to its leader: seal everything that you have now, even if it holds no records."""
 
     group: int
+
+
+class ReplicaState(Struct, frozen=True, array_like=True):
+    """One node's replica of a Raft group. The first three fields are those of `raftish.core.rebuild.PeerState`."""
+
+    term: NonNegative
+    loss_term: NonNegative
+    last_entry: tuple[NonNegative, NonNegative] | None
+    is_damaged: bool = False
+    configurations: tuple[tuple[int, ...], ...] = ()
+    """For the metadata group, the voters of the committed and of the latest configuration."""
+
+
+class ReplicaStatesResponse(PeerMessage, frozen=True, tag=50):
+    states: tuple[ReplicaState, ...]
+    """In the order of the request."""
+    addresses: dict[int, str]
+    """HOST:PORT of the peer listener of each node in `configurations`."""
+
+
+class ReplicaStatesRequest(Request[ReplicaStatesResponse], frozen=True, tag=49):
+    """A node that lost data, to the other members of these Raft groups: report your terms and where your logs end."""
+
+    groups: tuple[int, ...]
+    is_rebuilding: bool
+    """The sender's logs are lost, so a leader must forget what the sender has acknowledged."""

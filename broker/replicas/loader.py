@@ -9,6 +9,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from broker.metadata.fatal import Fatal
+from broker.metadata.node_marker import make_dir_durable
 from broker.metadata.records import RangeRecord, directory, first_segment
 from broker.replicas.child_bootstrap import ChildBootstrap
 from broker.replicas.hosted import HostedReplica, Stage
@@ -118,6 +119,10 @@ class ReplicaLoader:
         if self._child_bootstrap.is_waiting(hosted):
             self._give_up(hosted)
 
+    def on_replica_deleted(self) -> None:
+        """A child that waited for the deleted replica as its parent must now copy its data from a peer."""
+        self._child_bootstrap.check_soon()
+
     def _is_recorded(self, hosted: HostedReplica) -> bool:
         return self._owner.record(hosted.number) is not None
 
@@ -126,7 +131,7 @@ class ReplicaLoader:
 
         Raises:
             OSError, CorruptLog: The files are unreadable or damaged.
-            Fatal: The files are missing although the replica has voted or acknowledged entries.
+            Fatal: The files are missing although the replica has voted or acknowledged entries, and repair is off.
         """
         group, record = hosted.number, hosted.record
         folder = directory(group)
@@ -141,11 +146,10 @@ class ReplicaLoader:
                 hosted.move(Stage.FAILED)
                 self._owner.remove(hosted)
                 return
-            if not is_there:
-                raise Fatal(
-                    f"the files of {record.topic} {record.first}-{record.last} are gone from {folder}"
-                )
-            self._join_existing(hosted)
+            if is_there:
+                self._join_existing(hosted)
+            else:
+                self._on_files_missing(hosted)
             return
         # The replica is new, or returns to this node. An earlier attempt to create it may have left partial files.
         delete_files(self._disk, folder)
@@ -175,7 +179,16 @@ class ReplicaLoader:
         elif self._is_new(hosted) or is_coming:
             self._child_bootstrap.begin(hosted)
         else:
-            raise Fatal(f"the files of range group {hosted.number} are gone from {directory(hosted.number)}")
+            self._on_files_missing(hosted)
+
+    def _on_files_missing(self, hosted: HostedReplica) -> None:
+        record, folder = hosted.record, directory(hosted.number)
+        missing = Fatal(f"the files of {record.topic} {record.first}-{record.last} are gone from {folder}")
+        if not self._owner.repairs_damage:
+            raise missing
+        make_dir_durable(self._disk, folder)
+        hosted.mark_damaged(missing)
+        self._on_created(hosted, None, None)
 
     def _join_existing(self, hosted: HostedReplica) -> None:
         try:
@@ -234,6 +247,7 @@ class ReplicaLoader:
             config=self._log_config(record),
             cache=self._owner.cache,
             durable_ends=hosted.durable_ends,
+            has_all_writes=self._owner.repairs_damage and not self._hard_states.state(hosted.number).suspect,
         )
         hosted.durable_ends = {}
         for tail in report.cuts:

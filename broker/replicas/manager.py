@@ -19,6 +19,7 @@ from broker.metadata.fatal import Fatal
 from broker.metadata.records import FIRST_GROUP, RangeRecord, directory
 from broker.replicas.hosted import HostedReplica, Stage
 from broker.replicas.loader import ReplicaEvents, ReplicaLoader
+from broker.replicas.raft.damaged_files import set_aside
 from broker.replicas.raft.hard_states import HardStateTable
 from raftish.core.messages import AppendRequest, Message, SnapshotRequest
 from raftish.host.host import Host
@@ -85,6 +86,7 @@ class ReplicaManager:
         """Groups that have a slot but no record yet, each with the metadata index by which the record must appear."""
         self._has_caught_up = not hard_states.groups
         """Whether the applied metadata is at least as new as any that this node acted on before its restart."""
+        self._has_passed_barrier = False
         self._deferred: dict[int, int] = {}
         """Groups that list this node but have no slot, each with its record's index. They wait for `on_caught_up`."""
         self._is_closed = False
@@ -128,7 +130,7 @@ class ReplicaManager:
         is_named = self._node_id in record.holders
         if not is_named and (since is None or has_left):
             return
-        if since is None and not self._has_caught_up:
+        if since is None and (not self._has_caught_up or self._may_have_lost_slots):
             self._deferred[group] = (
                 lsn  # the replica may have been removed since, along with its term and vote
             )
@@ -142,9 +144,14 @@ class ReplicaManager:
         self._queue.append(group)
         self._wake()
 
+    @property
+    def _may_have_lost_slots(self) -> bool:
+        """A wiped node looks like a new one, but has acted on metadata that it has yet to apply again."""
+        return self._hard_states.marks_new_slots and not self._has_passed_barrier
+
     def on_caught_up(self) -> None:
         """Create the deferred replicas, now that all metadata from before this node's start has been applied."""
-        self._has_caught_up = True
+        self._has_caught_up = self._has_passed_barrier = True
         for group, lsn in list(self._deferred.items()):
             self.on_record(group, self._records[group], lsn)
 
@@ -251,6 +258,21 @@ class ReplicaManager:
         self._hard_states.write(group, state._replace(loss_term=max(state.loss_term, loss_term)))
         await completion(self._hard_states.when_all_durable)
 
+    async def start_over(self, hosted: HostedReplica) -> None:
+        """Set the files of an offline replica aside, and create an empty one that is to be rebuilt.
+
+        Raises:
+            OSError: The replica stays offline. A restart deletes the files that have not been set aside.
+        """
+        group = hosted.number
+        self._hard_states.start_over(group)
+        await completion(self._hard_states.when_all_durable)
+        set_aside(self._disk, directory(group))
+        hosted.damage, hosted.durable_ends = None, {}
+        hosted.move(Stage.MAKING)
+        self._queue.append(group)
+        self._wake()
+
     async def reopen(self, hosted: HostedReplica) -> None:
         """Undo `take_offline`. Raises OSError or CorruptLog."""
         await completion(self._hard_states.when_all_durable)
@@ -312,6 +334,7 @@ class ReplicaManager:
                 self._fatal(error)
                 return
             self.hosted.pop(group, None)
+            self._loader.on_replica_deleted()
             try:
                 delete_files(self._disk, directory(group))
             except OSError as failure:

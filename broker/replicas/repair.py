@@ -10,7 +10,10 @@ It is rebuilt outside its Raft group:
 
 A majority committed the roll after step 1, so the leader was still current then. Every entry that the replica ever
 acknowledged therefore either precedes the roll or can never be committed. A crash before the end of step 3 leaves the
-old files. See docs/operations/disk-full-and-repair.md.
+old files.
+
+In a range with two replicas the other one cannot commit a roll alone. There the damaged replica starts over with an
+empty log, and `RebuildDriver` brings it back. See docs/operations/disk-full-and-repair.md.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ from broker.peers.transfer import FetchFailed, RollRequest, RollResponse
 from broker.replicas.hosted import HostedReplica, Stage
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.range_fetch import SegmentFetch
+from broker.replicas.rebuild import RebuildDriver
 from broker.replicas.view import RangesView
 from raftish.net.rpc import Respond, Retry, RpcEndpoint, RpcFailed
 from raftish.tasks import TaskScope, completion, sleep
@@ -60,6 +64,7 @@ class ReplicaRepair:
         rpc: RpcEndpoint,
         replica_manager: ReplicaManager,
         view: RangesView,
+        rebuilds: RebuildDriver,
         transfer_leadership: Callable[[int, Callable[[], None]], None],
     ) -> None:
         self._disk = disk
@@ -67,6 +72,7 @@ class ReplicaRepair:
         self._rpc = rpc
         self._manager = replica_manager
         self._view = view
+        self._rebuilds = rebuilds
         self._transfer_leadership = transfer_leadership
         self._rebuilding = 0
         self._tasks = TaskScope()
@@ -129,6 +135,9 @@ class ReplicaRepair:
         backoff_ms = FIRST_BACKOFF_MS
         while True:
             while not self._may_rebuild(hosted):
+                if len(hosted.record.replicas) == 2 and await self._try_to_start_over(hosted):
+                    hosted.repair = None
+                    return
                 await sleep(self._scheduler, CHECK_INTERVAL_MS)
             self._rebuilding += 1
             try:
@@ -140,6 +149,19 @@ class ReplicaRepair:
             await sleep(self._scheduler, backoff_ms * (1 + self._rpc.node_id % 7))
             backoff_ms = min(2 * backoff_ms, MAX_BACKOFF_MS)
         hosted.repair = None
+
+    async def _try_to_start_over(self, hosted: HostedReplica) -> bool:
+        if hosted.record.becomes or self._manager.disk_guard.is_full:
+            return False
+        if not await self._rebuilds.has_undamaged_peers(hosted.number, hosted.record):
+            return False
+        await self._take_offline(hosted)
+        try:
+            await self._manager.start_over(hosted)
+        except OSError as error:
+            log.warning("Cannot rebuild the replica in %s yet: %s", directory(hosted.number), error)
+            return False
+        return True
 
     def _may_rebuild(self, hosted: HostedReplica) -> bool:
         """A replica that still works leaves its group only if the others keep a majority without it."""
@@ -161,6 +183,7 @@ class ReplicaRepair:
             if was_serving:
                 await self._reopen(hosted)
             return False
+        self._rebuilds.note_repair(str(hosted.damage))
         hosted.damage, hosted.durable_ends = None, {}
         if not await self._reopen(hosted):
             return False

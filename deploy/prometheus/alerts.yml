@@ -48,7 +48,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} replica(s) on {{ $labels.instance }} stopped after a storage error, or are damaged."
+          summary: "{{ $value }} replica(s) on {{ $labels.instance }} stopped after a storage error."
           runbook: replica_failed
 
       - alert: SealogReplicaDamaged
@@ -58,6 +58,30 @@ groups:
         annotations:
           summary: "{{ $value }} replica(s) on {{ $labels.instance }} have a damaged file and are not rebuilt yet."
           runbook: replica_damaged
+
+      - alert: SealogReplicaRebuilding
+        expr: sealog_problems{kind="replica_rebuilding"} > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} lost data and has not finished rebuilding it from its peers."
+          runbook: replica_rebuilding
+
+      - alert: SealogReplicaLost
+        expr: sealog_problems{kind="replica_lost"} > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} replica(s) on {{ $labels.instance }} lost data, and too few intact copies are left."
+          runbook: replica_lost
+
+      - alert: SealogDataRepaired
+        expr: sealog_problems{kind="data_repaired"} > 0
+        for: 0s
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} found damaged or missing data and repaired it from its peers. Check its disk."
+          runbook: data_repaired
 
       - alert: SealogMetadataStoreFailed
         expr: sealog_problems{kind="metadata_store_failed"} > 0

@@ -26,6 +26,8 @@ class Config:
     max_pending_barriers: int = 100_000
     promote_lag: int = 1000
     """The maximum number of entries that a learner may lag when it is promoted."""
+    detects_lost_entries: bool = False
+    """Mark a replica as `rebuilding` if it lacks entries that it has acknowledged. The driver must then rebuild it."""
 
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_ms < self.election_timeout_ms:

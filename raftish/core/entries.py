@@ -41,6 +41,8 @@ class HardState(NamedTuple):
     """This replica may have lost entries that it had written but not flushed."""
     incarnation: int = 0
     """Counts the events that made this replica suspect."""
+    rebuilding: bool = False
+    """This replica may have lost durable state, including terms and votes. See `raftish.core.rebuild`."""
 
     def is_initial(self, base_term: int) -> bool:
         """Whether the replica has never voted or followed a leader in a Raft group that began in `base_term`."""
@@ -49,3 +51,7 @@ class HardState(NamedTuple):
     def marked_suspect(self) -> HardState:
         """The state to store after a power cut or a failed write or flush."""
         return self._replace(suspect=True, incarnation=self.incarnation + 1)
+
+    def marked_rebuilding(self) -> HardState:
+        """The state to store when the replica's files were lost, or replaced by an older copy."""
+        return self.marked_suspect()._replace(rebuilding=True)

@@ -91,9 +91,17 @@ class Following:
         # The leader sends a commit index no higher than this node acknowledged in this term, possibly before a
         # restart, so those entries match and are durable. In an idle group, this is how a restarted node learns the
         # commit index.
-        raft.commit_to(min(message.commit, self._durable_index()))
+        limit = self._durable_index()
+        if raft.outbox.hard_state.rebuilding:
+            # The acknowledgement may have been for the log that was lost.
+            limit = min(limit, self._verified_index)
+        raft.commit_to(min(message.commit, limit))
         if message.round != NO_ROUND:
             raft.send_when_durable(HeartbeatResponse(raft.node_id, message.source, raft.term, message.round))
+
+    def lacks_acknowledged_entries(self, message: Heartbeat) -> bool:
+        """Whether the heartbeat proves that this log has lost durable entries, unless that is already known."""
+        return message.commit > self._log.last_index and not self._raft.outbox.hard_state.rebuilding
 
     def on_barrier_request(self, message: BarrierRequest) -> None:
         if self._barrier is None or message.round >= self._barrier.round:

@@ -141,6 +141,13 @@ class Leadership:
                 self.transfer_target = None
 
     # fault point: raft.leader-match-index
+    def forget_progress(self, node: int) -> None:
+        """Stop counting what `node` has acknowledged, because it has lost its log."""
+        if node in self.progress:
+            heard_ms = self.progress[node].heard_ms
+            self.progress[node] = Progress(self._config, self._log.last_index + 1, self._raft.now_ms)
+            self.progress[node].heard_ms = heard_ms
+
     def _own_match(self) -> int:
         return self._log.durable_index
 
@@ -174,6 +181,9 @@ class Leadership:
             if progress.acknowledged(message.index, now_ms):
                 self.advance_commit()
                 self._transfer_if_ready()
+        elif progress.stage is Stage.PROBE and message.index == progress.match == progress.next - 1:
+            # The follower lacks an entry that it had acknowledged. If this response is merely late, a probe is wasted.
+            self.forget_progress(message.source)
         else:
             common = self._log.last_index_within(message.hint_index, message.hint_term)
             progress.refused(message.index, common + 1, now_ms)

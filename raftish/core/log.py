@@ -70,6 +70,11 @@ class RaftLog:
             found.append(entry)
         return tuple(found)
 
+    @property
+    def last_durable_entry(self) -> tuple[int, int]:
+        """(term, index), which orders logs by how up to date they are."""
+        return self.term_at(self.durable_index) or 0, self.durable_index
+
     def is_up_to_date(self, last_index: int, last_term: int) -> bool:
         """Whether a log with this last entry is at least as up to date as this one (Raft paper, 5.4.1)."""
         return (last_term, last_index) >= (self.last_term, self.last_index)

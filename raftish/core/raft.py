@@ -34,6 +34,7 @@ from raftish.core.messages import (
     VoteResponse,
 )
 from raftish.core.outbox import Outbox, Output
+from raftish.core.rebuild import Bounds, Rebuild
 from raftish.core.suspicion import Suspicion
 
 __all__ = ["NotLeader", "NotNow", "Output", "Proposed", "Raft", "Role"]
@@ -127,6 +128,7 @@ class Raft:
         self.outbox = Outbox(hard_state)
         self.following = Following(self)
         self.suspicion = Suspicion(self)
+        self.rebuild = Rebuild(self)
         self._votes: dict[int, VoteResponse] = {}
         """The votes that other nodes granted in the current election."""
         self._known_suspects: set[int] = set()
@@ -184,6 +186,8 @@ class Raft:
     def step(self, message: Message, now_ms: float) -> None:
         """Process a message. Duplicated, delayed and reordered messages are safe."""
         self._advance_clock(now_ms)
+        if self.rebuild.awaits_bounds:
+            return
         if isinstance(message, PreVoteRequest):
             self._on_pre_vote_request(message)
             return
@@ -276,11 +280,28 @@ class Raft:
         self._advance_clock(now_ms)
         self.following.restoring = None
 
+    def begin_rebuild(self) -> None:
+        """Stop taking part, because this replica has lost durable state. See `raftish.core.rebuild`."""
+        self.outbox.set_hard_state(self.outbox.hard_state.marked_rebuilding())
+        self.rebuild.bounds = None
+        self._become_follower(self.term, None)
+        self.suspicion.term_began()
+
+    def resume_rebuild(self, bounds: Bounds) -> None:
+        """Follow leaders again. `bounds` must come from states that were requested after the rebuild began."""
+        # The replica may have voted in that term. A vote for itself keeps it from granting a second one.
+        self._begin_term(max(self.term, bounds.term), self.node_id)
+        self.outbox.set_hard_state(
+            self.outbox.hard_state._replace(loss_term=max(self.loss_term, bounds.loss_term))
+        )
+        self.rebuild.bounds = bounds
+
     def take_output(self) -> Output:
         """Return the work that has accumulated since the last call."""
         if self.leadership is not None:
             self.leadership.send_all()
         else:
+            self.rebuild.finish_if_caught_up()
             self.following.acknowledge()
             self.following.answer_barrier()
         output = self.outbox.take(self.log)
@@ -350,6 +371,8 @@ class Raft:
 
     def _is_electable(self) -> bool:
         """Whether this node may be elected."""
+        if self.outbox.hard_state.rebuilding:
+            return False
         is_voter = self.may_campaign and self.node_id in self.membership.voters
         return is_voter and self.following.restoring is None and not self._abstains()
 
@@ -443,6 +466,7 @@ class Raft:
         granted = (
             message.term > self.term
             and self.log.is_up_to_date(message.last_index, message.last_term)
+            and self.rebuild.allows_vote(message.last_term, message.last_index)
             and not self._leader_is_fresh()
             and not self._abstains()
         )
@@ -467,6 +491,7 @@ class Raft:
         granted = (
             state.vote in (None, message.source)
             and self.log.is_up_to_date(message.last_index, message.last_term)
+            and self.rebuild.allows_vote(message.last_term, message.last_index)
             and not self._abstains()
         )
         if granted:
@@ -513,6 +538,9 @@ class Raft:
 
     def _on_heartbeat(self, message: Heartbeat) -> None:
         self._follow(message.source)
+        if self.config.detects_lost_entries and self.following.lacks_acknowledged_entries(message):
+            self.begin_rebuild()
+            return
         self.following.on_heartbeat(message)
         self.suspicion.heard_leader(message.source)
 

@@ -18,6 +18,7 @@ from raftish.core.membership import Change, Membership
 from raftish.core.messages import Message
 from raftish.core.outbox import Output
 from raftish.core.raft import NotLeader, NotNow, Proposed, Raft
+from raftish.core.rebuild import Bounds
 from raftish.host.interfaces import Done, GroupLog, HardStates, LogMachine, Machine, Scheduler
 
 LINGER_MS = 100
@@ -203,6 +204,23 @@ class Group:
         """Start a pre-vote now, unless a leader is known."""
         self._check()
         self.raft.campaign(self._host.now_ms())
+        self._host.wake(self)
+
+    def begin_rebuild(self) -> None:
+        """See `Raft.begin_rebuild`."""
+        self.raft.begin_rebuild()
+        self._host.wake(self)
+
+    def resume_rebuild(self, bounds: Bounds) -> None:
+        """See `Raft.resume_rebuild`."""
+        self.raft.resume_rebuild(bounds)
+        self._host.wake(self)
+
+    def forget_progress(self, node: int) -> None:
+        """Replicate to `node` from scratch, because it has lost its log, and flush this leader's own log."""
+        assert self.raft.leadership is not None
+        self.raft.leadership.forget_progress(node)
+        self.hurry()
         self._host.wake(self)
 
     def _check(self) -> None:

@@ -341,6 +341,7 @@ def open_replica(
     start_offsets: Mapping[int, int] | None = None,
     log_start_offsets: Mapping[int, int] | None = None,
     durable_ends: Mapping[int, int] | None = None,
+    has_all_writes: bool = False,
 ) -> tuple[RangeReplica, RecoveryReport]:
     """Recover and open the replica of partitions `first` to `last`. Blocks on disk I/O.
 
@@ -350,6 +351,8 @@ def open_replica(
         start_offsets: The initial offsets of a range that did not start at 0.
         log_start_offsets: See `open_ranges`.
         durable_ends: See `open_ranges`.
+        has_all_writes: No power cut or I/O error can have lost a write to these files. An invalid tail is then
+            damage, unless a killed process can have left it.
 
     Raises:
         CorruptLog: A file is damaged, missing or has an unknown format (`UnknownFormat`).
@@ -362,6 +365,7 @@ def open_replica(
     opening = ReplicaRecovery(disk, identity, config, cache, scheduler.now_ms())
     try:
         opening.durable_ends = durable_ends or {}
+        opening.has_all_writes = has_all_writes
         opening.scan_chain(start_offsets)
         check_durable_ends(opening)
         opening.repair()

@@ -312,6 +312,11 @@ class SimDisk:
             boots=self.boots + 1,
         )
 
+    def backup(self) -> SimDisk:
+        """Return an independent copy with everything written so far, like a snapshot of a running volume."""
+        root = self._folder_after_crash(self._root, "", random.Random(0), "all", {})
+        return SimDisk(None, flush_delay_ms=self.flush_delay_ms, root=root, boots=self.boots)
+
     def kill(self, scheduler: Any = None) -> SimDisk:
         """Kill the process, and return the disk for the next one. Unflushed writes stay in the page cache."""
         self._alive = False

@@ -14,7 +14,9 @@ from wire.admin.cluster import Node, Range
 from wire.admin.private_answer import Answer
 
 Offset = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
-Severity = Literal["warning", "critical"]
+Severity = Literal["info", "warning", "critical"]
+SEVERITIES: tuple[Severity, ...] = ("critical", "warning", "info")
+"""The worst comes first. "info" needs an operator's attention, but does not make the cluster unhealthy."""
 Phase = Literal["starting", "serving", "stopping"]
 
 

@@ -23,6 +23,7 @@ _ABOUT_NODES: Final = frozenset(
     for kind in (
         Kind.NO_CONTROLLER,
         Kind.METADATA_STORE_FAILED,
+        Kind.REPLICA_REBUILDING,
         Kind.DISK_FULL,
         Kind.DISK_LOW,
         Kind.NODE_UNREACHABLE,
@@ -33,6 +34,7 @@ _ABOUT_RANGES: Final = frozenset(
     for kind in (
         Kind.REPLICA_FAILED,
         Kind.REPLICA_DAMAGED,
+        Kind.REPLICA_LOST,
         Kind.RANGE_LEADERLESS,
         Kind.RANGE_UNDER_REPLICATED,
     )
@@ -43,7 +45,7 @@ _ABOUT_RANGES: Final = frozenset(
 def shown_range(name: str, visibility: Visibility, topics: TopicLookup) -> str:
     """Return a range's name, with a hidden topic replaced by its id, which is the same on every node."""
     topic_name, _, partitions = name.partition(" ")
-    if name == METADATA or visibility.topic(topic_name):
+    if name == METADATA or name.startswith(f"{METADATA} on node ") or visibility.topic(topic_name):
         return name
     topic = topics.get(topic_name)
     return f"{HIDDEN}{topic.id.hex if topic is not None else ''} {partitions}"

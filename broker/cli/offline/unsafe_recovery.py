@@ -39,7 +39,7 @@ from broker.cli.offline.stopped_node import (
     open_hard_states,
 )
 from broker.controller.bootstrap import ClusterBootstrap
-from broker.metadata.node_marker import HARD_STATES, METADATA_DIRECTORY, REMOVED
+from broker.metadata.node_marker import HARD_STATES, METADATA_DIRECTORY, REMOVED, STATE_LOST
 from broker.metadata.records import RangeRecord, directory
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP
@@ -229,6 +229,10 @@ class Recovery:
         before = self.found
         fenced_nodes.begin(disk)
         fenced_nodes.record_fenced_nodes(disk, self.plan.out, self._number)
+        if disk.exists(STATE_LOST):
+            # No peer is left to rebuild this node from, so what it has is accepted as it is.
+            disk.remove(STATE_LOST)
+            disk.flush_dir(STATE_LOST.rpartition("/")[0])
         self._write_hard_states(self.plan)
         for group in (*before.replicas, *before.replaced):
             self._make_sole_voter(group, before.ranges[group])

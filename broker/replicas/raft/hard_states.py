@@ -1,8 +1,9 @@
 """The Raft hard state of all groups of a node, in one file, so that they share a flush.
 
     slot       two sectors of 4096 bytes, written alternately; the one with the higher number is current
-    sector     number u64 | group u64 | since u64 | term u64 | vote i64 | loss term u64 | suspect u8 |
+    sector     number u64 | group u64 | since u64 | term u64 | vote i64 | loss term u64 | flags u8 |
                incarnation u64 | crc32c; group 0 marks a free slot
+    flags      1: suspect, 2: rebuilding
     since      a metadata index; its top bits are LEFT (the replica has moved away) and COMING (it is returning)
 
 A device writes a sector atomically, so a power cut leaves either the new state or the previous one. A slot that is
@@ -30,15 +31,17 @@ from storage.io.flusher import GroupFlusher, notify_all_callbacks
 
 SECTOR_BYTES: Final = 4096
 SLOT_BYTES: Final = 2 * SECTOR_BYTES
-_SECTOR: Final = Struct(">QQQQqQ?QI")
+_SECTOR: Final = Struct(">QQQQqQBQI")
 _NO_VOTE: Final = -1
+_SUSPECT: Final = 1
+_REBUILDING: Final = 2
 _FREE: Final = 0
 _MADE: Final = 2
 """A slot is complete once both sectors have been written, that is, from this sector number on."""
 _LEFT: Final = 1 << 63
 _COMING: Final = 1 << 62
 _SINCE: Final = _COMING - 1
-_ADVICE: Final = "the Raft hard state is lost. Replace this node with one that has a new id"
+_ADVICE: Final = "the Raft hard state is lost. Start this node with an empty data directory to rebuild it"
 
 
 @dataclass(slots=True)
@@ -51,9 +54,11 @@ class _Slot:
 
 
 def _packed(slot: _Slot) -> bytes:
-    vote = _NO_VOTE if slot.hard_state.vote is None else slot.hard_state.vote
+    state = slot.hard_state
+    vote = _NO_VOTE if state.vote is None else state.vote
+    flags = _SUSPECT * state.suspect | _REBUILDING * state.rebuilding
     head = _SECTOR.pack(
-        slot.number, slot.group, slot.since, slot.hard_state.term, vote, *slot.hard_state[2:], 0
+        slot.number, slot.group, slot.since, state.term, vote, state.loss_term, flags, state.incarnation, 0
     )[:-4]
     return head + crc32c(head).to_bytes(4, "big")
 
@@ -63,6 +68,9 @@ class HardStateTable:
 
     Attributes:
         is_new: The file did not exist.
+        rebuilding: The groups whose replica is on this node and has `HardState.rebuilding` set.
+        on_rebuilding: Called when a group is added to `rebuilding`.
+        marks_new_slots: New replicas start as `rebuilding`, because this node may have had them before.
     """
 
     def __init__(
@@ -81,6 +89,9 @@ class HardStateTable:
             on_failed: Called once if a write or flush fails. Changes do not raise; `when_all_durable` reports the
                 error.
         """
+        self.rebuilding: set[int] = set()
+        self.on_rebuilding: Callable[[], None] = lambda: None
+        self.marks_new_slots = False
         self._on_failed = on_failed
         self._failure: OSError | None = None
         self._disk = disk
@@ -110,10 +121,17 @@ class HardStateTable:
             if not any(data):
                 empty += 1
                 continue
-            number, group, since, term, vote, *continuity, crc = _SECTOR.unpack(data)
+            number, group, since, term, vote, loss_term, flags, incarnation, crc = _SECTOR.unpack(data)
             if crc32c(data[:-4]) != crc or number % 2 != turn:
                 raise Fatal(f"{path} is damaged at byte {position}: {_ADVICE}")
-            state = HardState(term, None if vote == _NO_VOTE else vote, *continuity)
+            state = HardState(
+                term,
+                None if vote == _NO_VOTE else vote,
+                loss_term,
+                bool(flags & _SUSPECT),
+                incarnation,
+                bool(flags & _REBUILDING),
+            )
             sectors.append(_Slot(position, number, group, since, state))
         slot = max(sectors, key=lambda one: one.number, default=_Slot(position, 0, 0, 0, HardState(0, None)))
         if empty:
@@ -130,6 +148,14 @@ class HardStateTable:
             raise Fatal(f"{path} names group {slot.group} twice: {_ADVICE}")
         else:
             self._slots[slot.group] = slot
+            self._track_rebuilding(slot)
+
+    def _track_rebuilding(self, slot: _Slot) -> None:
+        if not slot.hard_state.rebuilding or slot.since & _LEFT:
+            self.rebuilding.discard(slot.group)
+        elif slot.group not in self.rebuilding:
+            self.rebuilding.add(slot.group)
+            self.on_rebuilding()
 
     @property
     def groups(self) -> dict[int, int]:
@@ -156,6 +182,12 @@ class HardStateTable:
         assert self.has_left(group)
         self._mark(group, since | _COMING)
 
+    def start_over(self, group: int) -> None:
+        """Mark a replica as `rebuilding`, and its files as invalid."""
+        slot = self._slots[group]
+        slot.hard_state = slot.hard_state.marked_rebuilding()
+        self._mark(group, slot.since | _COMING)
+
     def came_back(self, group: int) -> None:
         """Mark a returning replica's new files as valid."""
         self._mark(group, self._slots[group].since & _SINCE)
@@ -181,6 +213,8 @@ class HardStateTable:
             slot = _Slot(self._end, 0, 0, 0, HardState(0, None))
             self._end += SLOT_BYTES
         slot.group, slot.since, slot.hard_state = group, since, HardState(term, None)
+        if self.marks_new_slots:
+            slot.hard_state = slot.hard_state.marked_rebuilding()
         self._slots[group] = slot
         self._put(slot)
         self._put(slot)
@@ -205,6 +239,7 @@ class HardStateTable:
     def remove(self, group: int) -> None:
         """Free the slot of a replica whose term and vote are no longer needed."""
         slot = self._slots.pop(group)
+        self.rebuilding.discard(group)
         slot.group, slot.since, slot.hard_state = _FREE, 0, HardState(0, None)
         self._put(slot)
         self._put(slot)
@@ -215,6 +250,7 @@ class HardStateTable:
         if slot.number == _MADE + 1:
             # Write the first change to both sectors. Otherwise a slot that lost it would look merely incomplete.
             self._write(slot)
+        self._track_rebuilding(slot)
 
     def _write(self, slot: _Slot) -> None:
         slot.number += 1

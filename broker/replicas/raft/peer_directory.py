@@ -96,7 +96,6 @@ class PeerDirectory:
         self._empty: dict[int, int] = {}
         """The time of each node's last `JoinIntent`."""
         self._periodic = Periodic(scheduler, HEARTBEAT_MS, self.tick)
-        rpc.on(NodeHeartbeat, self.on_heartbeat)
         rpc.on(NodeStopping, lambda peer, _: self.stopped.add(peer))
 
     def close(self) -> None:

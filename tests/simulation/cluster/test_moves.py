@@ -76,7 +76,7 @@ def test_new_node_joins_with_an_empty_data_directory_and_is_advertised():
     assert any(3 in record.replicas for record in cluster.members[3].topics.ranges.values())
 
 
-def test_joined_node_that_lost_its_data_directory_is_refused():
+def test_joined_node_that_lost_its_data_directory_is_refused_if_repair_is_off():
     cluster = SimRanges(2)
     operator = Operator(cluster)
     operator.wants("add", 3)
@@ -87,7 +87,7 @@ def test_joined_node_that_lost_its_data_directory_is_refused():
     cluster.start(3)
     cluster.scheduler.run_until(lambda: bool(cluster.fatal))
     assert isinstance(cluster.fatal[0], Fatal)
-    assert "add a node with a new id" in str(cluster.fatal[0])
+    assert "set repair_damaged_replicas = true" in str(cluster.fatal[0])
     assert cluster.members[3].membership.group is None
 
 

@@ -241,7 +241,7 @@ def test_consumer_is_redirected_to_a_replica_in_its_rack():
     assert cluster.preferred(leader, "t", 0, rack) == -1, "it is away"
 
 
-def test_node_that_lost_its_data_directory_is_refused():
+def test_node_that_lost_its_data_directory_is_refused_if_repair_is_off():
     cluster = SimRanges(5)
     cluster.create_topic("t", 1)
     cluster.cut_power(2)

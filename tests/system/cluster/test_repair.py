@@ -1,6 +1,8 @@
-"""Three real processes: a node with a flipped byte starts, and rebuilds that replica from its peers."""
+"""Three real processes: a node with a flipped byte, an older copy or an empty disk is rebuilt from its peers."""
 
 from __future__ import annotations
+
+import shutil
 
 from confluent_kafka.admin import AdminClient, NewTopic
 
@@ -9,7 +11,7 @@ from tests.system.cluster.test_retention import PARTITIONS, PATIENCE_S, check_al
 from tests.system.crash.isolated import isolated
 
 
-def flip_a_byte_and_restart(folder):
+def damage_restore_and_wipe_a_node(folder):
     with Brokers(folder) as brokers:
         admin = AdminClient({"bootstrap.servers": brokers.bootstrap})
         admin.create_topics([NewTopic("t", PARTITIONS, 3)])["t"].result(PATIENCE_S)
@@ -26,6 +28,8 @@ def flip_a_byte_and_restart(folder):
             "the node has not caught up",
         )
         assert brokers.terminate(victim) == 0
+        data, backup = folder / str(victim), folder / "backup"
+        shutil.copytree(data, backup)
         path = brokers.range_files(victim)[0]
         with path.open("r+b") as file:
             file.seek(file.read().index(b"xxxx"))
@@ -33,6 +37,21 @@ def flip_a_byte_and_restart(folder):
         brokers.launch(victim)
         wait_until(lambda: "has been rebuilt from its peers" in brokers.log(victim), "nothing was rebuilt")
         assert brokers.log(victim).count("on this node is damaged") == 1
+
+        for cause in ("is an older copy", "with another data directory"):
+            write(brokers, acked, 5)
+            brokers.kill(victim)
+            shutil.rmtree(data)
+            if backup.exists():
+                backup.rename(data)
+            brokers.launch(victim)
+            wait_until(
+                lambda cause=cause: (
+                    "waiting for a rebuild any more" in brokers.log(victim).partition(cause)[2]
+                ),
+                f"no rebuild followed {cause!r}",
+            )
+
         # Every majority now includes the rebuilt replica.
         brokers.kill((victim + 1) % 3)
         write(brokers, acked, 5)
@@ -40,5 +59,5 @@ def flip_a_byte_and_restart(folder):
         assert "Traceback" not in brokers.log(victim)
 
 
-def test_a_replica_with_a_flipped_byte_is_rebuilt(tmp_path):
-    isolated(flip_a_byte_and_restart, tmp_path)
+def test_a_node_is_rebuilt_after_damage_a_restore_and_a_wipe(tmp_path):
+    isolated(damage_restore_and_wipe_a_node, tmp_path)

@@ -70,6 +70,7 @@ def test_dashboard_and_alerts_follow_a_cluster_through_faults(tmp_path: Path) ->
         assert re.search(rf"^{topic} 0 .* node {first} is \d+ behind$", status.output, re.MULTILINE), (
             status.output
         )
+        assert re.search(rf"^ +{first}  \S+ +- +unreachable ", status.output, re.MULTILINE), status.output
         assert "1,001" not in status.output
         assert http(f"{site.url}/health/ready")[0] == 200
         line = f"WARNING problem node_unreachable: node {first} is unreachable"
@@ -120,12 +121,17 @@ def test_the_remaining_rules_fire_on_recorded_series_after_their_delay(tmp_path:
         'sealog_problems{kind="disk_full"}': "1x30",
         'sealog_problems{kind="cleanup_failed"}': "1x30",
         'sealog_problems{kind="replica_damaged"}': "1x30",
+        'sealog_problems{kind="replica_rebuilding"}': "1x30",
+        'sealog_problems{kind="replica_lost"}': "1x30",
+        'sealog_problems{kind="data_repaired"}': "1x30",
         "sealog_internal_errors_total": "0+1x30",
         **{f"sealog_flush_duration_seconds_bucket{{{bucket}}}": values for bucket, values in slow.items()},
         **{f"sealog_event_loop_lag_seconds_bucket{{{bucket}}}": values for bucket, values in slow.items()},
     }
     early = ["SealogDiskFull", "SealogReplicaDamaged", "SealogInternalErrors"]
+    early += ["SealogReplicaLost", "SealogDataRepaired"]
     late = [*early, "SealogDiskLow", "SealogCleanupFailed", "SealogSlowFlushes", "SealogEventLoopSaturated"]
+    late += ["SealogReplicaRebuilding"]
     checks = [
         {
             "expr": 'count by (alertname) (ALERTS{alertstate="firing"})',

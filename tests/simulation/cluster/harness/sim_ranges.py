@@ -103,11 +103,13 @@ class SimRanges:
         for node in self.names:
             self.start(node)
 
-    def start(self, node):
+    def start(self, node, *, reboot=True):
+        """Start a node after a power cut. Without `reboot` only its process has died, and no write is lost."""
         life = self.lives[node] = TermTasks(self.scheduler)
         life.release()
         # Flushes that were pending at the power cut never complete.
-        self.disks[node] = self.disks[node].crash(self.rng.random(), scheduler=life)
+        disk = self.disks[node]
+        self.disks[node] = disk.crash(self.rng.random(), scheduler=life) if reboot else disk.kill(life)
         claim(self.disks[node], node)
         member = self.members[node] = ClusterNode(
             node,
@@ -147,6 +149,13 @@ class SimRanges:
     def cut_power(self, node):
         self.lives[node].end()
         del self.members[node]
+
+    def replace_disk(self, node, backup=None):
+        """Restart a node on an empty disk, or on the result of `SimDisk.backup`."""
+        if node in self.members:
+            self.cut_power(node)
+        self.disks[node] = backup or SimDisk(self.scheduler, flush_delay_ms=1.0)
+        self.start(node)
 
     def stop(self, node):
         """Shut a node down cleanly. It disappears once it has transferred its leaderships and flushed."""

@@ -44,7 +44,7 @@ def test_each_range_is_shown_as_its_leader_sees_it_and_a_silent_node_is_a_proble
         "node address rack state since leads holds behind",
         "1 a:1 r up - 1 2 0",
         "2 b:1 - draining - 1 2 0",
-        "3 c:1 - up, unreachable - 0 2 1,241",
+        "3 c:1 - unreachable - 0 2 1,241",
         "range epoch 1 2 3",
         "metadata 4 ● ○ ◐ node 3 is 1,234 behind",
         "t 0-3 9 ○ ● ◌ node 3 is 7 behind",

@@ -1,0 +1,99 @@
+"""Marks a node's replicas for a rebuild when its data directory is wiped or stale, or its metadata is damaged.
+
+`RebuildDriver` does the rest. A node that lost its data directory does not know which replicas it had. The file
+`STATE_LOST` therefore stays until the node has caught up with the metadata, and every replica that is created before
+then is marked too. See docs/raft.md, "Rebuilding lost state".
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from broker.metadata.fatal import Fatal
+from broker.metadata.node_marker import METADATA_DIRECTORY, STATE_LOST, make_dir_durable
+from broker.replicas.raft.damaged_files import set_aside
+from broker.replicas.raft.hard_states import HardStateTable
+from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
+from broker.replicas.raft.raft_log import CorruptRaftLog
+from raftish.host.host import Host
+from raftish.tasks import completion
+from storage.io.disk import Disk
+from txn.store import CorruptStore
+
+log = logging.getLogger("sealog")
+
+
+class LostState:
+    """The constructor continues an interrupted `mark`. All methods block and raise OSError.
+
+    Args:
+        may_rebuild: The setting `repair_damaged_replicas`.
+    """
+
+    def __init__(self, disk: Disk, hard_states: HardStateTable, host: Host, *, may_rebuild: bool) -> None:
+        self._disk = disk
+        self._hard_states = hard_states
+        self._host = host
+        self._may_rebuild = may_rebuild
+        self._knows_its_replicas = False
+        if disk.exists(STATE_LOST):
+            self._mark_replicas()
+
+    def mark(self, reason: str) -> None:
+        """Durably take all replicas out of their Raft groups until they are rebuilt.
+
+        Raises:
+            Fatal: Rebuilding is turned off.
+        """
+        if not self._may_rebuild:
+            raise Fatal(
+                f"{reason}. Use the right data directory, or set repair_damaged_replicas = true "
+                "to rebuild this node from its peers"
+            )
+        log.error("This node has lost data and rebuilds its replicas from its peers: %s", reason)
+        if not self._knows_its_replicas and not self._disk.exists(STATE_LOST):
+            self._disk.open(STATE_LOST, create=True).close()
+            self._disk.flush_dir(STATE_LOST.rpartition("/")[0])
+        self._mark_replicas()
+
+    def _mark_replicas(self) -> None:
+        table = self._hard_states
+        table.marks_new_slots = not self._knows_its_replicas
+        for group in self._host.groups.values():
+            group.begin_rebuild()
+        for number in table.groups:
+            table.write(number, table.state(number).marked_rebuilding())
+        table.flush()
+
+    async def on_replicas_known(self) -> None:
+        """Stop marking new replicas, because all that this node had before its start now have a slot."""
+        self._knows_its_replicas = True
+        if self._hard_states.marks_new_slots:
+            self._hard_states.marks_new_slots = False
+            await completion(self._hard_states.when_all_durable)
+            self._disk.remove(STATE_LOST)
+            self._disk.flush_dir(STATE_LOST.rpartition("/")[0])
+
+    def open_metadata(self, load: Callable[[], MetadataGroup], *, has_peers: bool) -> MetadataGroup:
+        """Load the metadata replica. If its files are damaged or missing, set them aside and start an empty one.
+
+        Raises:
+            CorruptRaftLog, CorruptStore: The files are damaged, and the replica cannot be rebuilt.
+        """
+        table = self._hard_states
+        if not (self._may_rebuild and has_peers and METADATA_GROUP in table):
+            return load()
+        reason = f"{METADATA_DIRECTORY} is empty"
+        if self._disk.list(METADATA_DIRECTORY):
+            try:
+                return load()
+            except (CorruptRaftLog, CorruptStore) as damage:
+                reason = str(damage)
+        log.error("The cluster metadata on this node is damaged and is rebuilt from its peers: %s", reason)
+        table.write(METADATA_GROUP, table.state(METADATA_GROUP).marked_rebuilding())
+        table.flush()
+        set_aside(self._disk, f"{METADATA_DIRECTORY}/log")
+        set_aside(self._disk, METADATA_DIRECTORY)
+        make_dir_durable(self._disk, METADATA_DIRECTORY)
+        return load()

@@ -1,0 +1,173 @@
+"""Detects a data directory that was restored from an older copy. See docs/raft.md, "Rebuilding lost state".
+
+A data directory has a generation, which rises at every start and every `INTERVAL_MS` while the node takes part in
+replication. Heartbeats announce it once it is durable, and every node stores the highest generation that it has heard
+of for each peer. A node is stale if a peer has heard a higher generation, from an earlier process, than the one that
+this process found on its disk.
+
+    file    two slots of 4096 bytes, written alternately; the valid one with the higher number is current
+    slot    crc32c u32 of the rest | size u32 | msgpack [number, generation, {node: [process id, generation]}]
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from struct import Struct
+from typing import Final
+
+import msgpack
+from crc32c import crc32c
+
+from broker.peers.membership import GenerationReport
+from storage.io.clock import Scheduler
+from storage.io.disk import Disk
+
+log = logging.getLogger("sealog")
+
+PATH: Final = "raft/generations"
+INTERVAL_MS: Final = 5_000
+_SLOT_BYTES: Final = 4096
+_HEAD: Final = Struct(">II")
+
+
+class Generations:
+    """This node's generation, and those of its peers. The constructor blocks for a flush and raises OSError.
+
+    Args:
+        process_id: A random number that identifies this process.
+        is_new: The node has never joined a cluster with this data directory, so the directory cannot be stale.
+        on_stale: Called with the reason. It must mark the node's state as lost, durably, or raise.
+
+    Attributes:
+        is_active: Set by the owner when the node's Raft state may have changed. An idle node writes nothing.
+    """
+
+    def __init__(
+        self,
+        node_id: int,
+        disk: Disk,
+        scheduler: Scheduler,
+        process_id: int,
+        *,
+        is_new: bool,
+        on_stale: Callable[[str], None],
+    ) -> None:
+        self.is_active = False
+        self._node_id = node_id
+        self._disk = disk
+        self._scheduler = scheduler
+        self._process_id = process_id
+        self._is_new = is_new
+        self._on_stale = on_stale
+        self._checked_by: set[int] = set()
+        self._processes: dict[int, int] = {}
+        """The process id in each peer's latest report."""
+        self._number = self._generation = 0
+        self._peers: dict[int, tuple[int, int]] = {}
+        self._peers_changed = self._is_flushing = False
+        self._due_ms = scheduler.monotonic_ms() + INTERVAL_MS
+        self._retry_ms = 0
+        is_missing = not disk.exists(PATH)
+        self._file = disk.open(PATH, create=is_missing)
+        if is_missing:
+            self._file.pwritev([bytes(2 * _SLOT_BYTES)], 0)
+        self._load()
+        self._found = self._generation
+        self._advance_now(self._found + 1)
+        disk.flush_dir(PATH.rpartition("/")[0])
+
+    def _load(self) -> None:
+        for position in (0, _SLOT_BYTES):
+            data = self._file.pread(_SLOT_BYTES, position).ljust(_SLOT_BYTES, b"\0")
+            crc, size = _HEAD.unpack_from(data)
+            if crc32c(data[4 : _HEAD.size + size]) == crc:
+                body = data[_HEAD.size : _HEAD.size + size]
+                number, generation, peers = msgpack.unpackb(body, strict_map_key=False, use_list=False)
+                if number > self._number:
+                    self._number, self._generation, self._peers = number, generation, peers
+
+    def _write(self, generation: int) -> int:
+        """Write the slot that is not current, and return its number."""
+        number = self._number + 1
+        body = msgpack.packb([number, generation, self._peers])
+        checked = len(body).to_bytes(4, "big") + body
+        self._file.pwritev([crc32c(checked).to_bytes(4, "big") + checked], number % 2 * _SLOT_BYTES)
+        return number
+
+    def _advance_now(self, generation: int) -> None:
+        number = self._write(generation)
+        self._file.flush()
+        self._number, self._generation = number, generation
+
+    def tick(self) -> None:
+        """Store this node's next generation if it is due, and those of its peers at once, in the background."""
+        now_ms = self._scheduler.monotonic_ms()
+        advances = self.is_active and now_ms >= self._due_ms
+        if self._is_flushing or now_ms < self._retry_ms or not (advances or self._peers_changed):
+            return
+        generation = self._generation + advances
+        self._peers_changed = False
+        if advances:
+            self.is_active, self._due_ms = False, now_ms + INTERVAL_MS
+        try:
+            number = self._write(generation)
+        except OSError as error:
+            self._flushed(self._number, self._generation, error)
+        else:
+            self._is_flushing = True
+            self._disk.start_flush(self._file, partial(self._flushed, number, generation))
+
+    def _flushed(self, number: int, generation: int, error: OSError | None) -> None:
+        self._is_flushing = False
+        if error is not None:
+            # The announced generation stays valid, so only the detection of stale copies is delayed.
+            log.warning("Cannot write %s: %s", PATH, error)
+            self._peers_changed = True
+            self._retry_ms = self._scheduler.monotonic_ms() + INTERVAL_MS
+        elif number > self._number:
+            self._number, self._generation = number, generation
+
+    def report(self) -> GenerationReport:
+        """Return the part of this node's heartbeat that its peers pass to `on_report`."""
+        return GenerationReport(self._process_id, self._found, self._generation, self._peers)
+
+    def on_report(self, peer: int, report: GenerationReport | None) -> bool:
+        """Check this node against a peer's report, and record the peer's generation.
+
+        Returns:
+            Whether the peer has restarted, and so waits for a report from this node.
+
+        Raises:
+            OSError: This node is stale, and its new generation cannot be stored.
+        """
+        if report is None:
+            self._checked_by.add(peer)
+            return False
+        process_id, generation = report.peers.get(self._node_id, (self._process_id, 0))
+        if process_id != self._process_id and generation > self._found:
+            if not self._is_new:
+                self._on_stale(
+                    f"the data directory is an older copy: it is of generation {self._found}, "
+                    f"and node {peer} has seen generation {generation}"
+                )
+            self._advance_now(max(generation, self._generation) + 1)
+            self._found = generation
+        self._checked_by.add(peer)
+        self._record(peer, report)
+        is_new_process = self._processes.get(peer) != report.process_id
+        self._processes[peer] = report.process_id
+        return is_new_process and report.found > 0
+
+    def _record(self, peer: int, report: GenerationReport) -> None:
+        process_id, generation = self._peers.get(peer, (report.process_id, 0))
+        is_same_process = process_id == report.process_id
+        # A stale peer changes nothing here until it has marked its state as lost and raised `found`.
+        if report.current > generation and (is_same_process or report.found >= generation):
+            self._peers[peer] = (report.process_id, report.current)
+            self._peers_changed = True
+
+    def is_checked_by(self, peer: int) -> bool:
+        """Whether this node may accept Raft messages from `peer`, which might otherwise know it to be stale."""
+        return self._is_new or peer in self._checked_by

@@ -1,0 +1,267 @@
+"""Drives the replicas that lost durable state back into their Raft groups, and answers other nodes that do so.
+
+`raftish.core.rebuild` has the rules. This module finds out who the other members of a group are and collects their
+states. Raft then copies the log as it does for any follower. See docs/raft.md, "Rebuilding lost state".
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from typing import Final
+
+from broker.metadata.records import RangeRecord
+from broker.peers.transfer import ReplicaState, ReplicaStatesRequest, ReplicaStatesResponse
+from broker.replicas.manager import ReplicaManager
+from broker.replicas.raft.damaged_files import delete_damaged_files
+from broker.replicas.raft.hard_states import HardStateTable
+from broker.replicas.raft.metadata_group import METADATA_GROUP
+from broker.replicas.raft.peer_directory import PeerDirectory
+from raftish.core.entries import HardState
+from raftish.core.rebuild import PeerState, bounds_from
+from raftish.host.group import Group
+from raftish.host.host import Host
+from raftish.net.rpc import Respond, Retry, RpcEndpoint, RpcFailed
+from raftish.tasks import Signal, TaskScope, gather, sleep
+from storage.io.disk import Disk
+
+log = logging.getLogger("sealog")
+
+PASS_INTERVAL_MS: Final = 200
+FLUSH_POLL_MS: Final = 5
+GROUPS_PER_REQUEST: Final = 500
+REPORT_REPAIR_MS: Final = 24 * 3_600_000
+"""A repair can be over between two scrapes, so it is reported for this long afterwards."""
+_RETRY: Final = Retry(first_ms=200, max_ms=800, max_attempts=3)
+
+_States = dict[int, dict[int, ReplicaState]]
+"""By Raft group and then by node."""
+
+
+class RebuildDriver:
+    """Works on the groups in `HardStateTable.rebuilding`, and costs nothing while there are none.
+
+    Args:
+        catch_up: Returns once this node has applied all metadata that was committed before the call.
+    """
+
+    def __init__(
+        self,
+        disk: Disk,
+        rpc: RpcEndpoint,
+        host: Host,
+        hard_states: HardStateTable,
+        manager: ReplicaManager,
+        peers: PeerDirectory,
+        catch_up: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._disk = disk
+        self._rpc = rpc
+        self._host = host
+        self._hard_states = hard_states
+        self._manager = manager
+        self._peers = peers
+        self._catch_up = catch_up
+        self._without_source: set[int] = set()
+        self._silent: set[int] = set()
+        self._last_repair: tuple[int, str] | None = None
+        self._has_resumed = False
+        """Tells a rebuild that succeeded from one that ended because its topic was deleted."""
+        self._marked = Signal()
+        self._tasks = TaskScope()
+        hard_states.on_rebuilding = self._marked.notify
+        rpc.serve(ReplicaStatesRequest, lambda *arguments: self._tasks.spawn(self._answer(*arguments)))
+
+    def start(self) -> None:
+        self._tasks.spawn(self._rebuild_metadata())
+        self._tasks.spawn(self._rebuild_ranges())
+
+    def close(self) -> None:
+        self._tasks.close()
+
+    @property
+    def groups(self) -> Collection[int]:
+        """The Raft groups whose replica on this node is being rebuilt."""
+        return self._hard_states.rebuilding
+
+    @property
+    def without_source(self) -> set[int]:
+        """Those of `groups` in which a majority of the replicas has no intact log."""
+        return self._without_source.intersection(self.groups)
+
+    @property
+    def silent_nodes(self) -> list[int]:
+        """The nodes that did not answer when they were last asked."""
+        return sorted(self._silent)
+
+    @property
+    def recent_repair(self) -> str | None:
+        """The cause of this process's latest repair, if that ended less than `REPORT_REPAIR_MS` ago."""
+        if self._last_repair is None:
+            return None
+        ended_ms, cause = self._last_repair
+        return cause if self._host.scheduler.monotonic_ms() - ended_ms < REPORT_REPAIR_MS else None
+
+    def note_repair(self, cause: str) -> None:
+        """Record that a repair has ended, for `recent_repair`."""
+        self._last_repair = self._host.scheduler.monotonic_ms(), cause
+
+    def _awaiting_bounds(self, number: int) -> Group | None:
+        group = self._host.groups.get(number)
+        return group if group and group.failure is None and group.raft.rebuild.awaits_bounds else None
+
+    # The metadata group.
+
+    async def _rebuild_metadata(self) -> None:
+        """This node's own log may name outdated members, so it takes them from the most up-to-date peer."""
+        while True:
+            while METADATA_GROUP not in self.groups:
+                await self._marked.wait()
+            await sleep(self._host.scheduler, PASS_INTERVAL_MS)
+            if self._awaiting_bounds(METADATA_GROUP) is None:
+                continue
+            self._peers.extra_addresses = {**self._peers.hints, **self._peers.extra_addresses}
+            nodes = {*self._peers.configured, *self._peers.extra_addresses} - {self._rpc.node_id}
+            states = (await self._collect({METADATA_GROUP: nodes}))[METADATA_GROUP]
+            intact = [state for state in states.values() if state.last_entry is not None]
+            if intact:
+                configurations = max(intact, key=lambda state: state.last_entry or (0, 0)).configurations
+                self._resume(METADATA_GROUP, states, set().union(*configurations), configurations)
+
+    # Ranges.
+
+    async def _rebuild_ranges(self) -> None:
+        while True:
+            if not self.groups:
+                self._delete_damaged_files()
+                await self._marked.wait()
+            while self.groups:
+                await sleep(self._host.scheduler, PASS_INTERVAL_MS)
+                waiting = [number for number in sorted(self.groups) if number in self._manager.hosted]
+                await self._resume_ranges([number for number in waiting if self._needs_peers(number)])
+            self._silent.clear()
+            self._without_source.clear()
+            log.warning("No replica on this node is waiting for a rebuild any more")
+            if self._has_resumed:
+                self._has_resumed = False
+                self.note_repair("files were missing, outdated or damaged; the node's log has the details")
+
+    def _needs_peers(self, number: int) -> bool:
+        # A replica that is not open cannot resume, but the answers show whether it has a source at all.
+        return number not in self._host.groups or self._awaiting_bounds(number) is not None
+
+    async def _resume_ranges(self, numbers: Sequence[int]) -> None:
+        if not numbers:
+            return
+        # An outdated record could omit a member that knows more than the others.
+        await self._catch_up()
+        records = {
+            number: record
+            for number in numbers
+            if (record := self._manager.record(number)) is not None and self._rpc.node_id in record.holders
+        }
+        states = await self._collect({number: self._others(record) for number, record in records.items()})
+        for number, record in records.items():
+            self._resume(number, states[number], self._others(record), (record.replicas, record.goal))
+
+    def _others(self, record: RangeRecord) -> set[int]:
+        """The other nodes that are members of the range's Raft group, or may still act as members."""
+        return {*record.holders, *set(record.left).difference(record.dropped)} - {self._rpc.node_id}
+
+    def _resume(
+        self,
+        number: int,
+        states: Mapping[int, ReplicaState],
+        members: set[int],
+        configurations: Iterable[Collection[int]],
+    ) -> None:
+        if members - states.keys() - {self._rpc.node_id}:
+            return
+        peers = {node: PeerState(one.term, one.loss_term, one.last_entry) for node, one in states.items()}
+        bounds = bounds_from(peers, configurations)
+        if bounds is None:
+            self._without_source.add(number)
+            return
+        self._without_source.discard(number)
+        group = self._awaiting_bounds(number)
+        if group is not None:
+            group.resume_rebuild(bounds)
+            self._has_resumed = True
+
+    def _delete_damaged_files(self) -> None:
+        try:
+            delete_damaged_files(self._disk)
+        except OSError as error:
+            log.warning("Cannot delete the files of replicas that have been rebuilt: %s", error)
+
+    async def has_undamaged_peers(self, number: int, record: RangeRecord) -> bool:
+        """Return whether all other replicas of a range are up, complete, and not known to be damaged."""
+        others = self._others(record)
+        states = (await self._collect({number: others}, is_rebuilding=False))[number]
+        return others == {node for node, one in states.items() if one.last_entry and not one.is_damaged}
+
+    # Asking.
+
+    async def _collect(
+        self, members: Mapping[int, Collection[int]], *, is_rebuilding: bool = True
+    ) -> _States:
+        """Ask the given nodes about each group. Nodes that do not answer are left out of the result."""
+        groups_of: dict[int, list[int]] = defaultdict(list)
+        for number, nodes in members.items():
+            for node in sorted(nodes):
+                groups_of[node].append(number)
+        states: _States = {number: {} for number in members}
+
+        async def ask(node: int, numbers: list[int]) -> None:
+            for start in range(0, len(numbers), GROUPS_PER_REQUEST):
+                asked = tuple(numbers[start : start + GROUPS_PER_REQUEST])
+                try:
+                    response = await self._rpc.call(node, ReplicaStatesRequest(asked, is_rebuilding), _RETRY)
+                except RpcFailed:
+                    self._silent.add(node)
+                    return
+                self._silent.discard(node)
+                self._peers.extra_addresses = {**response.addresses, **self._peers.extra_addresses}
+                for number, state in zip(asked, response.states, strict=False):
+                    states[number][node] = state
+
+        await gather(ask(node, numbers) for node, numbers in groups_of.items())
+        return states
+
+    # Answering.
+
+    async def _answer(
+        self, peer: int, request: ReplicaStatesRequest, respond: Respond[ReplicaStatesResponse]
+    ) -> None:
+        led = []
+        for number in request.groups if request.is_rebuilding else ():
+            group = self._host.groups.get(number)
+            if group is not None and group.failure is None and group.raft.is_leader:
+                group.forget_progress(peer)
+                led.append((group, group.raft.log.last_index))
+        # The answer must cover all that the peer may have acknowledged, yet name no entry that a power cut can undo.
+        for group, index in led:
+            while group.failure is None and group.raft.is_leader and group.raft.log.durable_index < index:
+                await sleep(self._host.scheduler, FLUSH_POLL_MS)
+        states = tuple(self._state_of(number) for number in request.groups)
+        nodes = {node for state in states for voters in state.configurations for node in voters}
+        respond(ReplicaStatesResponse(states, self._peers.addresses_of(nodes)))
+
+    def _state_of(self, number: int) -> ReplicaState:
+        group = self._host.groups.get(number)
+        if group is None or group.failure is not None:
+            state = self._hard_states.state(number) if number in self._hard_states else HardState(0, None)
+            return ReplicaState(state.term, state.loss_term, None)
+        raft = group.raft
+        if raft.outbox.hard_state.rebuilding:
+            return ReplicaState(raft.term, raft.loss_term, None)
+        hosted = self._manager.hosted.get(number)
+        memberships = (raft.memberships.committed(raft.commit), raft.membership)
+        return ReplicaState(
+            raft.term,
+            raft.loss_term,
+            raft.log.last_durable_entry,
+            is_damaged=hosted is not None and hosted.damage is not None,
+            configurations=() if hosted else tuple(tuple(sorted(one.voters)) for one in memberships),
+        )

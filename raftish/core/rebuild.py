@@ -1,0 +1,86 @@
+"""A replica that lost durable state rejoins its group. See docs/raft.md, "Rebuilding lost state".
+
+Such a replica may have forgotten terms, votes and entries that it had acknowledged. While `HardState.rebuilding` is
+set, it goes through two stages:
+
+1. It ignores all messages. Its driver collects a `PeerState` from every other member, and passes the result of
+   `bounds_from` to `Raft.resume_rebuild`.
+2. It follows leaders, but does not campaign or vote until its durable log is as up to date as `Bounds.last_entry`.
+
+Only the mark is durable, so a restart returns to the first stage.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import NamedTuple
+
+from raftish.core.replica import ReplicaState
+
+
+class PeerState(NamedTuple):
+    """What another member knew at some time after the loss."""
+
+    term: int
+    loss_term: int
+    last_entry: tuple[int, int] | None
+    """(term, index) of its last durable entry. None if it has no log, or is being rebuilt too."""
+
+
+class Bounds(NamedTuple):
+    """Upper bounds for everything that a replica can have forgotten."""
+
+    term: int
+    loss_term: int
+    last_entry: tuple[int, int]
+    is_vote_needed: bool
+    """The intact voters are no majority, as in a group of two, so they cannot elect a leader alone."""
+
+
+def bounds_from(peers: Mapping[int, PeerState], configurations: Iterable[Collection[int]]) -> Bounds | None:
+    """Combine the states of all other members. Return None if committed entries may have no copy left.
+
+    A majority of answers is not enough: the one node that is missing may be a candidate that holds a forgotten vote,
+    or a leader that has counted a forgotten acknowledgement.
+
+    Args:
+        configurations: The voters of each configuration that may be in effect.
+    """
+    logs = {node: state.last_entry for node, state in peers.items() if state.last_entry is not None}
+    is_vote_needed = False
+    for voters in configurations:
+        intact = len(logs.keys() & set(voters))
+        if 2 * intact < len(voters):
+            return None
+        is_vote_needed |= 2 * intact == len(voters)
+    return Bounds(
+        max(state.term for state in peers.values()),
+        max(state.loss_term for state in peers.values()),
+        max(logs.values()),
+        is_vote_needed,
+    )
+
+
+class Rebuild:
+    """The progress of one replica through the two stages."""
+
+    def __init__(self, raft: ReplicaState) -> None:
+        self._raft = raft
+        self.bounds: Bounds | None = None
+
+    @property
+    def awaits_bounds(self) -> bool:
+        return self._raft.outbox.hard_state.rebuilding and self.bounds is None
+
+    def allows_vote(self, last_term: int, last_index: int) -> bool:
+        """Whether a candidate with this last entry may get the vote, as far as forgotten entries are concerned."""
+        if not self._raft.outbox.hard_state.rebuilding:
+            return True
+        bounds = self.bounds
+        return bounds is not None and bounds.is_vote_needed and (last_term, last_index) >= bounds.last_entry
+
+    def finish_if_caught_up(self) -> None:
+        log, outbox = self._raft.log, self._raft.outbox
+        if self.bounds is not None and log.last_durable_entry >= self.bounds.last_entry:
+            self.bounds = None
+            outbox.set_hard_state(outbox.hard_state._replace(rebuilding=False))
