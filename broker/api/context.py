@@ -10,7 +10,7 @@ The two engines have different topic classes. A parameter `topic: Any` takes a t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 from uuid import UUID
 
@@ -28,6 +28,7 @@ from broker.replicas.single.layout_controller import Arranged
 from storage.io.clock import Scheduler
 from txn.coordinator.coordinator import Coordinator
 from txn.core.offsets import GroupOffsets
+from txn.keys import TxnKey
 from txn.participant.partition import Partition
 from txn.store import MetaStore, Op
 from txn.transaction import TopicPartition
@@ -35,6 +36,8 @@ from wire.errors import KafkaError
 
 Done = Callable[[KafkaError | None], None]
 """Called once: with None when the change is durable, or with the error."""
+ReadBarrierDone = Callable[[Collection[TxnKey], bool], None]
+"""Gets the transactions that are still in doubt, and whether the log starts are."""
 
 
 class TopicLookup(Protocol):
@@ -125,6 +128,19 @@ class LogStartChanges(Protocol):
         ...
 
 
+class ReadBarrier(Protocol):
+    """Lets a read wait for outcomes and log starts that have not reached this node yet.
+
+    See `broker.replicas.transactions.read_barrier.ReadBarrier`.
+    """
+
+    def closed_transactions(self, partition: Partition) -> list[TxnKey]: ...
+
+    def before_fetch(self, transactions: Iterable[TxnKey], done: ReadBarrierDone) -> None: ...
+
+    def before_list_offsets(self, transactions: Iterable[TxnKey], done: ReadBarrierDone) -> None: ...
+
+
 class DataContext(NodeContext, Protocol):
     """For handlers that read and write the ranges on this node."""
 
@@ -136,6 +152,11 @@ class DataContext(NodeContext, Protocol):
 
     @property
     def read_ahead_budget(self) -> Budget: ...
+
+    @property
+    def read_barrier(self) -> ReadBarrier | None:
+        """None on a single broker, which knows every outcome before its clients do."""
+        ...
 
 
 class CoordinatorContext(NodeContext, Protocol):

@@ -215,6 +215,7 @@ class ClusterNode:
             default_replication_factor=config.default_replication_factor,
         )
         self.transactions = RangeTransactions(
+            scheduler,
             self.rpc,
             self.topics,
             self.view,
@@ -310,6 +311,7 @@ class ClusterNode:
             self._cluster_id,
             self.log_starts,
             self.transactions.admissions,
+            self.transactions.read_barrier,
             access=self.access,
             has_caught_up=lambda: self._has_caught_up,
             monitor=self.monitor,
@@ -585,6 +587,7 @@ class ClusterNode:
         self.cleanup.close()
         self._load_reports.close()
         self.log_starts.close()
+        self.transactions.read_barrier.close()
         self.membership.directory.close()
         self.reassigner.close()
         self._reconciles.close()

@@ -87,6 +87,7 @@ class Node(StoreServices):
         """The advertised addresses of the additional listeners, by name."""
         self.access = AccessControl(config.security, scheduler)
         self.read_ahead_budget = Budget(config.limits.read_ahead_bytes)
+        self.read_barrier = None
         self._disk = disk
         self._boot_id = boot_id
         self._compaction_worker = compaction_worker

@@ -35,6 +35,7 @@ from broker.net.call import Call, Steps
 from broker.net.read_ahead import Budget
 from broker.replicas.log_starts import LogStarts
 from broker.replicas.topics import RangeTopics
+from broker.replicas.transactions.read_barrier import ReadBarrier
 from broker.replicas.transactions.verification import Unverified, WriteVerifier
 from broker.replicas.view import RangesView
 from broker.security.access import AccessControl
@@ -70,6 +71,7 @@ class RequestRouter:
         cluster_id: Callable[[], str],
         log_starts: LogStarts,
         admissions: WriteVerifier,
+        read_barrier: ReadBarrier,
         access: AccessControl,
         has_caught_up: Callable[[], bool],
         monitor: Monitor,
@@ -83,6 +85,7 @@ class RequestRouter:
         self.changes = log_starts
         self.coordinator = admissions
         """Verifies transactional writes. Produce uses it like the coordinator of a single broker."""
+        self.read_barrier = read_barrier
         self.read_ahead_budget = Budget(self.config.limits.read_ahead_bytes)
         self.controller: Controller | None = None
         self._begin_confirmation: BeginConfirmation | None = None

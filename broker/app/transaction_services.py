@@ -1,8 +1,9 @@
 """Builds and connects the transaction components of a cluster node. See docs/design.md, "Transactions on a
 cluster".
 
-Every replica tracks outcomes (`Outcomes`). A range leader verifies writes (`WriteVerifier`) and reports outcomes
-(`Reports`). The controller is the coordinator, and reaches the range leaders through `Participants`.
+Every replica tracks outcomes (`Outcomes`). A range leader verifies writes (`WriteVerifier`), catches up before reads
+(`ReadBarrier`) and reports outcomes (`Reports`). The controller is the coordinator, and reaches the range leaders
+through `Participants`.
 """
 
 from __future__ import annotations
@@ -12,11 +13,12 @@ from typing import Any, TypeVar
 
 from broker.controller.controller import Controller
 from broker.metadata.cluster_view import NO_NODE
-from broker.peers.transactions import AbortRequest, TransactionDecided, VerifyWriteRequest
+from broker.peers.transactions import AbortRequest, ReadBarrierRequest, TransactionDecided, VerifyWriteRequest
 from broker.replicas.leader_client import LeaderClient
 from broker.replicas.topics import RangeTopics
 from broker.replicas.transactions.outcomes import Outcomes
 from broker.replicas.transactions.participants import Participants
+from broker.replicas.transactions.read_barrier import ReadBarrier
 from broker.replicas.transactions.resolution import ClusterResolution, Reports
 from broker.replicas.transactions.verification import WriteVerifier
 from broker.replicas.view import RangesView
@@ -35,6 +37,7 @@ class RangeTransactions:
 
     def __init__(
         self,
+        scheduler: Scheduler,
         rpc: RpcEndpoint,
         topics: RangeTopics,
         view: RangesView,
@@ -47,11 +50,17 @@ class RangeTransactions:
         self._view = view
         self._nodes = nodes
         self.controller: Controller | None = None
-        self.outcomes = Outcomes(metadata, lambda key: self.admissions.resolved(key))
+        self.outcomes = Outcomes(
+            metadata, lambda key: self.admissions.resolved(key), lambda key: self.read_barrier.decided(key)
+        )
         self.admissions = WriteVerifier(topics, view, rpc, self.outcomes, self._coordinator)
+        self.read_barrier: ReadBarrier = ReadBarrier(
+            scheduler, rpc, self.outcomes, self.admissions, self._coordinator, metadata
+        )
         self._reports = Reports(topics, view, self.outcomes, rpc)
         rpc.serve(VerifyWriteRequest, self._by_the_controller(Controller.admit))
         rpc.serve(AbortRequest, self._by_the_controller(Controller.abort_by_administrator))
+        rpc.serve(ReadBarrierRequest, self._by_the_controller(Controller.read_barrier))
         rpc.on(
             TransactionDecided,
             lambda peer, message: self.outcomes.decide(message.key, aborted=message.aborted),

@@ -33,6 +33,8 @@ from broker.peers.transactions import (
     Ack,
     LedPartition,
     RangeRetired,
+    ReadBarrierRequest,
+    ReadBarrierResponse,
     Refused,
     VerifyWriteRequest,
     WriteVerified,
@@ -116,6 +118,8 @@ class Controller(StoreServices):
         self.offsets = GroupOffsets(store)
         self._ending = CommitProtocol(store, scheduler, self.offsets, settlement, participants, stats)
         self._load_transactions(loss_term)
+        self._log_starts_lsn = self.taken_over_lsn
+        """No log start was recorded after this position in the metadata."""
         self.groups = self._open_groups(topic_access)
         self.arm_group_timer()
         self.offset_expiry = self._open_offset_expiry()
@@ -402,9 +406,23 @@ class Controller(StoreServices):
 
         self.coordinator.open.abort_by_administrator(request.producer_id, ended)
 
+    def read_barrier(self, request: ReadBarrierRequest, respond: Respond[ReadBarrierResponse]) -> None:
+        """Serve `ReadBarrierRequest`, after confirming that no later coordinator has decided anything."""
+
+        def confirmed(error: Exception | None) -> None:
+            if error is not None:
+                respond(None)
+                return
+            undecided = self._ending.undecided(request.transactions, term=self.term)
+            respond(ReadBarrierResponse(undecided, min(self._log_starts_lsn, self.store.durable_lsn)))
+
+        self.store.when_replicated(confirmed)
+
     def record_log_starts(self, name: str, topic_id: bytes, offsets: Mapping[int, int]) -> None:
         """Record the log starts that a range leader requests, and delete the outcome records below them."""
         starts = log_starts.record(self.store, name, topic_id, offsets)
+        if starts is not None:
+            self._log_starts_lsn = self.store.lsn
         topic = self.topics.get(name)
         if starts is not None and topic is not None:
             groups = succession.alive({group: self._ranges.ranges[group] for group, _ in topic.groups})

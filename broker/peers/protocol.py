@@ -41,5 +41,6 @@ CODEC: Final = MessageCodec(
         transactions.ForgetSequencesRequest,
         transactions.OutcomesRequest,
         transactions.TransactionDecided,
+        transactions.ReadBarrierRequest,
     ]
 )

@@ -140,3 +140,16 @@ class TransactionDecided(PeerMessage, frozen=True, tag=73):
 
     key: TxnKey
     aborted: bool
+
+
+class ReadBarrierResponse(PeerMessage, frozen=True, tag=75):
+    undecided: list[TxnKey]
+    """Those of the transactions whose outcome no client and no node knew when the request arrived."""
+    log_starts_lsn: int
+    """A node that has applied the metadata up to here has every committed log start."""
+
+
+class ReadBarrierRequest(Request[ReadBarrierResponse], frozen=True, tag=74):
+    """A range leader to the coordinator, before a read that would stop at one of these transactions."""
+
+    transactions: list[TxnKey]

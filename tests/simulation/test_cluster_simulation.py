@@ -22,6 +22,7 @@ SEEDS = {
     # 152 and 167 add a blackout, a restart and a refused commit, which the first 16 of the others lack.
     5: [152, 167, *range(180, 180 + campaign_size("SEALOG_CLUSTER_SEEDS", 16, soak=50))],
 }
+MORE_SEEDS = range(1000, 1300)
 HAPPENS = (
     *(f"fault: {kind}" for kind in CLUSTER_FAULT_KINDS),
     "transactions committed",
@@ -30,6 +31,7 @@ HAPPENS = (
     "requests sent elsewhere",
     "layout changes",
     "records read",
+    "offsets listed",
     "zombies",
 )
 
@@ -45,7 +47,14 @@ def test_no_seed_finds_a_violation(nodes: int) -> None:
     total: Counter[str] = Counter()
     for seed in SEEDS[nodes]:
         total.update(run_seed(seed, nodes))
-    assert not [what for what in HAPPENS if not total[what]]
+    # Any change of timing moves the rare events to other seeds. A commit is refused mostly after a blackout.
+    more = (
+        seed for seed in MORE_SEEDS if any(one.kind == "blackout" for one in draw_for(seed, nodes).faults)
+    )
+    while missing := [what for what in HAPPENS if not total[what]]:
+        extra = next(more, None)
+        assert extra is not None, f"no seed covers {missing}"
+        total.update(run_seed(extra, nodes))
 
 
 @pytest.mark.parametrize(
@@ -54,6 +63,8 @@ def test_no_seed_finds_a_violation(nodes: int) -> None:
         txn_mutants.shows_open_transactions,
         txn_mutants.forgets_aborted_ranges_at_startup,
         txn_mutants.resolves_without_the_aborted_ranges,
+        pytest.param(txn_mutants.reads_without_asking_the_coordinator, marks=pytest.mark.soak),
+        pytest.param(txn_mutants.lists_the_end_without_acknowledged_writes, marks=pytest.mark.soak),
     ],
 )
 def test_a_planted_fault_is_found(mutant) -> None:

@@ -7,7 +7,7 @@ delay for any number of partitions.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
 from storage.io.clock import Scheduler
@@ -18,7 +18,7 @@ from txn.core.offsets import GroupOffsets
 from txn.core.stats import TransactionStats
 from txn.retry import Ops, apply_with_retry
 from txn.store import MetaStore, Op, Put, StoreFailed
-from txn.transaction import AbortCause, State, Transaction, span
+from txn.transaction import STATES, AbortCause, State, Transaction, span
 from wire.errors import ErrorCode, KafkaError
 
 Done = Callable[[KafkaError | None], None]
@@ -103,7 +103,7 @@ class CommitProtocol:
     ) -> None:
         self.stats = stats or TransactionStats()
         self.committing: set[Transaction] = set()
-        """Transactions between the start of their commit and their outcome, for monitoring."""
+        """Transactions between the start of their commit and their outcome."""
         self._store = store
         self._scheduler = scheduler
         self._offsets = offsets
@@ -217,6 +217,23 @@ class CommitProtocol:
             done(None)
 
         self._participants.when_writes_durable(transaction, standing)
+
+    def undecided(self, transactions: Iterable[keys.TxnKey], *, term: int) -> list[keys.TxnKey]:
+        """Return those transactions whose outcome nobody can know yet. `term` is this coordinator's."""
+        committing = {transaction.key: transaction.state for transaction in self.committing}
+
+        def is_undecided(key: keys.TxnKey) -> bool:
+            # The header lags behind the state in memory while its write is being retried.
+            state = committing.get(key)
+            if state is None and (header := self._store.get(keys.txn(key))) is not None:
+                state = STATES[header.value["state"]]
+            if state is State.PREPARING:
+                return (
+                    keys.term_of(key[2]) == term
+                )  # An earlier coordinator may have acknowledged the commit.
+            return state in (State.OPEN, State.PREPARED)
+
+        return list(filter(is_undecided, transactions))
 
     def fence(self, transaction: Transaction, done: Done) -> None:
         """Keep the transaction open, but reject its writes from the time `done` is called (KIP-939)."""

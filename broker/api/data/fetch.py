@@ -6,7 +6,7 @@ Partitions wake a waiting fetch. It polls only while a new leader has not yet co
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from broker.api.context import DataContext
 from broker.api.data import leader_hints
+from broker.api.data.current_offsets import CurrentOffsets
 from broker.metadata import read_replica
 from broker.metadata.cluster_view import NO_NODE, on_listener
 from broker.metadata.topic import TopicView
@@ -38,6 +39,7 @@ LATE_MS = 4
 """An empty response is sent this long after `max_wait`. kafka-go truncates its deadline and would reconnect."""
 UNSURE_MS = 5
 FULL_FETCH, BEGIN_SESSION = -1, 0
+UNKNOWN_OFFSET = -1
 _READ_COMMITTED = 1
 _PARTITION_COST_US = 10
 _READ_COST_US = 30
@@ -80,6 +82,7 @@ class _Fetch:
         "_beyond_end",
         "_call",
         "_committed",
+        "_current",
         "_is_confirmed",
         "_is_expired",
         "_is_finished",
@@ -115,6 +118,7 @@ class _Fetch:
         self._committed = getattr(request, "isolation_level", 0) == _READ_COMMITTED
         self._rack: str = getattr(request, "rack_id", "")
         self._view = node.cluster
+        self._current: CurrentOffsets | None = None
         self._timer: Timer | None = None
         self._watched: list[Partition] = []
         self._woken = False
@@ -161,7 +165,16 @@ class _Fetch:
             self._order = self._order[start:] + self._order[:start]
         yield from self._read_or_wait()
 
+    def _partitions(self) -> Iterator[Partition]:
+        for topic, _, entries in self._topics:
+            for one in entries:
+                if topic is not None and 0 <= one.partition < len(topic.partitions):
+                    yield topic.partitions[one.partition]
+
     def _read_or_wait(self) -> Steps[None]:
+        if self._committed and self._node.read_barrier is not None:
+            self._current = CurrentOffsets(self._node.read_barrier, self._view)
+            yield from self._current.for_fetch(self._partitions())
         results, size, final = yield from self._read()
         if self._beyond_end and not self._is_confirmed:
             # OFFSET_OUT_OF_RANGE makes a consumer reset its position, so a deposed leader must not return it.
@@ -304,6 +317,14 @@ class _Fetch:
             if one.fetch_offset < partition.log_start_offset:
                 raise KafkaError(ErrorCode.offset_out_of_range)
             limit = stable if self._committed else high_watermark
+            if (
+                stable < high_watermark
+                and self._current is not None
+                and leads
+                and partition not in self._current
+            ):
+                # The consumer still gets the records below the limit, but must not take that limit for the end.
+                stable = UNKNOWN_OFFSET
             records: list[Any] = []
             size = 0
             wanted: Wanted | None = None

@@ -10,8 +10,9 @@ from collections import Counter
 from functools import partial
 from typing import Any
 
-from broker.api.context import NodeContext
+from broker.api.context import DataContext
 from broker.api.data.acknowledged_writes import catch_up
+from broker.api.data.current_offsets import CurrentOffsets
 from broker.api.data.fetch import check_leader_epoch
 from broker.net.call import Call, Steps, stepwise
 from txn.participant.partition import Partition
@@ -22,6 +23,7 @@ from wire.request_types import ListOffsetsPartition, ListOffsetsRequest
 
 _LATEST, _EARLIEST, _MAX_TIMESTAMP, _EARLIEST_LOCAL, _LATEST_TIERED = -1, -2, -3, -4, -5
 _EARLIEST_PENDING_UPLOAD = -6
+_LOG_START = (_EARLIEST, _EARLIEST_LOCAL)
 _SINCE = {_MAX_TIMESTAMP: 7, _EARLIEST_LOCAL: 8, _LATEST_TIERED: 9, _EARLIEST_PENDING_UPLOAD: 11}
 """The first request version that knows each special timestamp."""
 _READ_COMMITTED = 1
@@ -32,13 +34,14 @@ _READ_COST_US = 1_000
 
 
 @stepwise
-def handle(node: NodeContext, call: Call, request: ListOffsetsRequest) -> Steps[None]:
+def handle(node: DataContext, call: Call, request: ListOffsetsRequest) -> Steps[None]:
     committed = getattr(request, "isolation_level", 0) == _READ_COMMITTED
     by_topic: dict[str, list[Any]] = {}
     for topic in request.topics:
         if topic.partitions:
             by_topic.setdefault(topic.name, []).extend(topic.partitions)
         yield 1
+    current = yield from _await_current(node, by_topic, committed=committed)
     topics = []
     for name, entries in by_topic.items():
         times = Counter(wanted.partition_index for wanted in entries)
@@ -49,7 +52,7 @@ def handle(node: NodeContext, call: Call, request: ListOffsetsRequest) -> Steps[
                     raise KafkaError(
                         ErrorCode.invalid_request, "the request names the partition more than once"
                     )
-                fields = yield from _look_up(node, call, name, wanted, committed=committed)
+                fields = yield from _look_up(node, call, name, wanted, current, committed=committed)
             except KafkaError as refused:
                 fields = {"error_code": refused.code}
             partitions.append(call.build("ListOffsetsPartitionResponse", partition_index=index, **fields))
@@ -58,21 +61,51 @@ def handle(node: NodeContext, call: Call, request: ListOffsetsRequest) -> Steps[
     call.answer(topics=tuple(topics))
 
 
+def _await_current(
+    node: DataContext, by_topic: dict[str, list[Any]], *, committed: bool
+) -> Steps[CurrentOffsets | None]:
+    """On a cluster, wait until no offset that the request needs is lower than one that was reported before."""
+    if node.read_barrier is None:
+        return None
+    stable: list[Partition] = []
+    starts: list[Partition] = []
+    for name, entries in by_topic.items():
+        topic = node.topics.get(name)
+        for wanted in entries:
+            if topic is not None and 0 <= wanted.partition_index < len(topic.partitions):
+                if wanted.timestamp in _LOG_START:
+                    starts.append(topic.partitions[wanted.partition_index])
+                elif committed:
+                    stable.append(topic.partitions[wanted.partition_index])
+            yield 1
+    current = CurrentOffsets(node.read_barrier, node.cluster)
+    yield from current.for_list_offsets(stable=stable, starts=starts)
+    return current
+
+
 def _look_up(
-    node: NodeContext, call: Call, name: str, wanted: ListOffsetsPartition, *, committed: bool
+    node: DataContext,
+    call: Call,
+    name: str,
+    wanted: ListOffsetsPartition,
+    current: CurrentOffsets | None,
+    *,
+    committed: bool,
 ) -> Steps[dict[str, Any]]:
     timestamp = wanted.timestamp
     if call.version < _SINCE.get(timestamp, 0):
         raise KafkaError(
             ErrorCode.unsupported_version, f"timestamp {timestamp} needs a later request version"
         )
-    if timestamp not in (_EARLIEST, _EARLIEST_LOCAL):
+    if timestamp not in _LOG_START:
         yield from catch_up(_led_partition(node, call, name, wanted))
     partition = _led_partition(node, call, name, wanted)
+    if current is not None and (committed or timestamp in _LOG_START) and partition not in current:
+        raise _not_available(call)
     end = partition.readable_end(read_committed=committed)
     if timestamp == _LATEST:
         found = TimedOffset(end, -1)
-    elif timestamp in (_EARLIEST, _EARLIEST_LOCAL):
+    elif timestamp in _LOG_START:
         found = TimedOffset(partition.log_start_offset, -1)
     elif timestamp in (_LATEST_TIERED, _EARLIEST_PENDING_UPLOAD):
         found = _NOT_FOUND  # there is no tiered storage
@@ -95,7 +128,7 @@ def _look_up(
     }
 
 
-def _led_partition(node: NodeContext, call: Call, name: str, wanted: ListOffsetsPartition) -> Partition:
+def _led_partition(node: DataContext, call: Call, name: str, wanted: ListOffsetsPartition) -> Partition:
     """Return the partition if this node may report its offsets. Raises KafkaError."""
     partition = node.topics.partition(node.topics.get(name), wanted.partition_index)
     if not node.cluster.leads(partition):
@@ -103,12 +136,14 @@ def _led_partition(node: NodeContext, call: Call, name: str, wanted: ListOffsets
     check_leader_epoch(partition, getattr(wanted, "current_leader_epoch", -1))
     if not node.cluster.has_committed_in_term(partition):
         # The end offset could be lower than the one that the previous leader reported (KIP-207).
-        raise KafkaError(
-            ErrorCode.offset_not_available
-            if call.version >= OFFSET_NOT_AVAILABLE_VERSION
-            else ErrorCode.leader_not_available
-        )
+        raise _not_available(call)
     return partition
+
+
+def _not_available(call: Call) -> KafkaError:
+    """Return the retriable error for an offset that could be lower than one that was reported before."""
+    is_known = call.version >= OFFSET_NOT_AVAILABLE_VERSION
+    return KafkaError(ErrorCode.offset_not_available if is_known else ErrorCode.leader_not_available)
 
 
 def _search(call: Call, partition: Partition, timestamp: int | None, end: int) -> Steps[TimedOffset]:

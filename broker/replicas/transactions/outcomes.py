@@ -29,9 +29,21 @@ RECOVERED_TERM = "recovered_term"
 
 
 class Outcomes:
-    """`view` returns this node's copy of the metadata. `settled(key)` is called when a header is deleted."""
+    """The outcomes known on this node.
 
-    def __init__(self, view: Callable[[], MetaStore], settled: Callable[[keys.TxnKey], None]) -> None:
+    Args:
+        view: Returns this node's copy of the metadata.
+        settled: Called when a transaction's header is deleted.
+        on_decided: Called when a transaction stops holding back the last stable offsets of this node.
+    """
+
+    def __init__(
+        self,
+        view: Callable[[], MetaStore],
+        settled: Callable[[keys.TxnKey], None],
+        on_decided: Callable[[keys.TxnKey], None],
+    ) -> None:
+        self._on_decided = on_decided
         self._view = view
         self._settled = settled
         self._undecided: dict[keys.TxnKey, dict[Partition, WritesBySegment]] = {}
@@ -210,6 +222,12 @@ class Outcomes:
                 partition.transactions.add_aborted(key[0], write.first, write.last)
             partition.transactions.closed(key)
             partition.wake()
+        if writes:
+            self._on_decided(key)
+
+    def is_undecided(self, key: keys.TxnKey) -> bool:
+        """Return whether the transaction has committed writes on this node and no known outcome."""
+        return key in self._undecided
 
     # Queries of the coordinator.
 

@@ -224,6 +224,11 @@ class WriteVerifier:
         led = verified.partitions.get((partition.topic, partition.index)) if verified is not None else None
         return led is not None and led == self._group_term(partition)
 
+    def is_open_here(self, key: keys.TxnKey, partition: Partition) -> bool:
+        """Return whether this leader verified the transaction in its current term and has not closed it since."""
+        verified = self._verified.get(key[:2])
+        return verified is not None and verified.key == key and self._is_verified(key[:2], partition)
+
     # Called by the Produce handler (`broker.api.context.WriteVerification`).
 
     def admit_write(

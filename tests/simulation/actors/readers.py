@@ -1,16 +1,18 @@
-"""Consumers of either isolation level that follow a topic and occasionally restart from the beginning."""
+"""Clients that read: consumers of either isolation level, and a client that polls ListOffsets."""
 
 from __future__ import annotations
 
 from tests.simulation.actors.actor import OK, Actor, decode, fetch_fields
 from tests.simulation.engine.links import Link
 from tests.simulation.engine.network import Gone
-from tests.simulation.history import Read
+from tests.simulation.history import OffsetListed, Read
 from wire.apis import ApiKey
 from wire.errors import ErrorCode, KafkaError
 
 
 class Reader(Actor):
+    """Follows a topic and occasionally restarts from the beginning."""
+
     async def run(self) -> None:
         topic = self.options["topic"]
         committed = self.options.get("committed", True)
@@ -33,6 +35,43 @@ class Reader(Actor):
             except Gone:
                 await self.pause(40)
             await self.pause(self.options.get("every_ms", 20))
+
+
+class OffsetLister(Actor):
+    """Asks for the log start, the last stable offset or the high watermark of all partitions of a random topic."""
+
+    async def run(self) -> None:
+        while not self.over:
+            try:
+                await self._list(self.random.choice(self.options["topics"]))
+            except Gone:
+                await self.pause(40)
+            await self.pause(self.options["every_ms"])
+
+    async def _list(self, topic: str) -> None:
+        kind = self.random.choice(("log_start", "last_stable", "last_stable", "high_watermark"))
+        partitions = tuple(
+            {
+                "partition_index": index,
+                "current_leader_epoch": -1,
+                "timestamp": -2 if kind == "log_start" else -1,
+            }
+            for index in range(self.world.partitions.get(topic, 0))
+        )
+        if not partitions:
+            return
+        begun = len(self.world.events)
+        answer = await self.ask(
+            ApiKey.LIST_OFFSETS,
+            5,
+            replica_id=-1,
+            isolation_level=int(kind == "last_stable"),
+            topics=({"name": topic, "partitions": partitions},),
+        )
+        for part in answer.topics[0].partitions:
+            if part.error_code is OK:
+                self.world.count("offsets listed")
+                self.note(OffsetListed(topic, part.partition_index, kind, part.offset, begun))
 
 
 async def read_once(
@@ -69,6 +108,7 @@ async def read_once(
             actor.world.faults_found.append(f"a reader of {topic}-{partition} got damaged records: {damaged}")
             continue
         actor.world.count("records read", len(records))
+        actor.world.count("fetches without a last stable offset", part.last_stable_offset < 0)
         positions[partition] = position
         found[partition] = Read(
             topic,
@@ -81,6 +121,7 @@ async def read_once(
             part.last_stable_offset,
             part.log_start_offset,
             begun,
+            link.is_superseded(topic, partition),
         )
         actor.note(found[partition])
     return found

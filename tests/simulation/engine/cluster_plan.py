@@ -1,4 +1,4 @@
-"""Draws the plan of a cluster run: the same clients as on a single broker, a longer duration and more faults."""
+"""Draws the plan of a cluster run: a single broker's clients and an `OffsetLister`, a longer run and more faults."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Any
 
 from tests.simulation.engine.plan import (
     FAULT_KINDS,
+    ActorSpec,
     Fault,
     Plan,
     draw_plan,
@@ -48,8 +49,10 @@ def draw_for(seed: int, nodes: int) -> Plan:
     ]
     if rng.random() < RESTLESS:
         faults += [Fault(at_ms, "hand_over", {}, rng.randrange(nodes)) for at_ms in range(0, duration_ms, 40)]
+    lister = ActorSpec("offset lister", "lister", {"topics": sorted(plan.topics), "every_ms": 40})
     return replace(
         plan,
+        actors=(*plan.actors, lister) if plan.topics else plan.actors,
         nodes=nodes,
         duration_ms=duration_ms,
         settings=plan.settings | {"default_replication_factor": rng.choice((3, nodes))},

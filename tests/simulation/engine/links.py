@@ -55,6 +55,10 @@ class Link:
     def forget_leaders(self) -> None:
         """Drop the cached leaders after a failure."""
 
+    def is_superseded(self, topic: str, partition: int) -> bool:
+        """Return whether any node is in a later leader epoch than the cached one. For the checker only."""
+        return False
+
     async def ask(self, key: int, version: int, /, **fields: Any) -> Any:
         """Send a request and return the response. Raises Gone."""
         return await (await self.connection()).ask(key, version, **fields)
@@ -121,6 +125,15 @@ class ClusterLink(Link):
     def forget_leaders(self) -> None:
         self._leaders.clear()
         self._home = None
+
+    def is_superseded(self, topic: str, partition: int) -> bool:
+        _, epoch = self._leaders[topic, partition]
+        known = (one.node.topics.get(topic) for one in self._actor.world.machines if one.serving)
+        return any(
+            view.partitions[partition].log.term > epoch
+            for view in known
+            if view is not None and partition < len(view.partitions)
+        )
 
     async def ask(self, key: int, version: int, /, **fields: Any) -> Any:
         try:

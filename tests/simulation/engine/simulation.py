@@ -14,7 +14,7 @@ from tests.simulation.actors.consumer_group import NewMember
 from tests.simulation.actors.group_sink import GroupSink
 from tests.simulation.actors.groups import ExactlyOnce, GroupMember
 from tests.simulation.actors.producers import Idempotent, Plain
-from tests.simulation.actors.readers import Reader
+from tests.simulation.actors.readers import OffsetLister, Reader
 from tests.simulation.actors.transactions import Writer
 from tests.simulation.engine import sealed_files
 from tests.simulation.engine.damage import compare, flip_bits
@@ -31,6 +31,7 @@ ACTORS: dict[str, type[Actor]] = {
     "plain": Plain,
     "idempotent": Idempotent,
     "reader": Reader,
+    "offset lister": OffsetLister,
     "writer": Writer,
     "ledger": Ledger,
     "loop": ExactlyOnce,
@@ -150,7 +151,7 @@ class _Run:
         if first is None:
             return []
         violations = [
-            str(violation) for violation in check(world.events, markerless=True, news_travel=world.is_cluster)
+            str(violation) for violation in check(world.events, markerless=True, replicated=world.is_cluster)
         ]
         if sealed_files.available() and not world.is_cluster:
             count, wrong = sealed_files.check_sealed(world.machine.disk, first, CHANGING)

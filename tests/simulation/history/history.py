@@ -20,6 +20,7 @@ from tests.simulation.history.history_events import (
     FinalOffset,
     FinalRead,
     ListRead,
+    OffsetListed,
     OffsetSeen,
     OffsetsSent,
     Partition,
@@ -73,11 +74,14 @@ class History:
         self.offsets: dict[str, int] = {}
         """The offset that the Produce response reported for each value."""
         self.acked_at: dict[str, int] = {}
+        self.placed_at: dict[str, int] = {}
+        """The index of the event that first acknowledged each transactional write."""
         self.plain_acked: list[str] = []
         self.unusable: list[Unusable] = []
         self.seen: list[Seen] = []
         self.fences: dict[str, list[tuple[int, int]]] = defaultdict(list)
         self.running_reads: list[tuple[int, Read]] = []
+        self.offsets_listed: list[tuple[int, OffsetListed]] = []
         self.offsets_seen: list[OffsetSeen] = []
         self.deleted: set[str] = set()
         self.compacted: set[str] = set()
@@ -107,6 +111,7 @@ class History:
                     self.txns[event.producer, event.txn].sent.append(event)
             case Placed():
                 self.offsets[event.value] = event.offset
+                self.placed_at.setdefault(event.value, number)
             case PlainAcked():
                 self.plain_acked.append(event.value)
                 self.acked_at[event.value] = number
@@ -136,6 +141,8 @@ class History:
                 self.seen.append(event)
             case Read():
                 self.running_reads.append((number, event))
+            case OffsetListed():
+                self.offsets_listed.append((number, event))
             case OffsetSeen():
                 self.offsets_seen.append(event)
             case Deleted():

@@ -56,14 +56,14 @@ from tests.simulation.history.violations import (
 )
 
 
-def check(events: Iterable[Event], *, markerless: bool = False, news_travel: bool = False) -> list[Violation]:
+def check(events: Iterable[Event], *, markerless: bool = False, replicated: bool = False) -> list[Violation]:
     """Return the violations in a history.
 
     Args:
         markerless: Require that commits and aborts take no offsets in the log.
-        news_travel: Allow a partition leader to learn an outcome or a log start later than clients or the
-            previous leader did, as on a cluster. Its last stable offset may then lag, but it must never
-            be ahead, and it must have caught up by the final reads.
+        replicated: The history is that of a cluster. ListOffsets is checked as on a single broker, and so is a
+            read_committed Fetch at the current leader. The last stable offset and the log start in other Fetch
+            responses may lag, but must never be ahead. See docs/design.md, "Reads on a cluster".
     """
     history = History(events)
     found: list[Violation] = []
@@ -74,7 +74,7 @@ def check(events: Iterable[Event], *, markerless: bool = False, news_travel: boo
     _check_seen(history, found)
     _check_ends(history, found, markerless)
     _check_group_offsets(history, found)
-    check_timely(history, found, news_travel=news_travel)
+    check_timely(history, found, replicated=replicated)
     check_keys(history, found)
     return found
 

@@ -137,7 +137,10 @@ class Seen:
 
 @dataclass(frozen=True, slots=True)
 class Read:
-    """A response to a fetch from offset `first`. The consumer continues at `position`."""
+    """A response to a fetch from offset `first`. The consumer continues at `position`.
+
+    `begun` is the number of events before the request was sent.
+    """
 
     topic: str
     partition: int
@@ -148,6 +151,19 @@ class Read:
     high_watermark: int
     last_stable: int
     log_start: int
+    begun: int
+    superseded: bool = False
+    """Some node was in a later leader epoch than the one that responded. Only the simulator can know this."""
+
+
+@dataclass(frozen=True, slots=True)
+class OffsetListed:
+    """A ListOffsets response. `kind` is the name of the same offset in `Read`."""
+
+    topic: str
+    partition: int
+    kind: Literal["log_start", "last_stable", "high_watermark"]
+    offset: int
     begun: int
 
 
@@ -223,6 +239,7 @@ ClientEvent = (
     | Unusable
     | Seen
     | Read
+    | OffsetListed
     | OffsetSeen
     | Deleted
     | Compacted

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Literal
 
 import pytest
 
@@ -17,6 +18,7 @@ from tests.simulation.history import (
     FinalEnds,
     FinalOffset,
     FinalRead,
+    OffsetListed,
     OffsetSeen,
     OffsetsSent,
     Placed,
@@ -28,8 +30,8 @@ from tests.simulation.history import (
 )
 
 
-def kinds(events: list[Event]) -> list[str]:
-    return [violation.kind for violation in check(events, markerless=True)]
+def kinds(events: list[Event], *, replicated: bool = False) -> list[str]:
+    return [violation.kind for violation in check(events, markerless=True, replicated=replicated)]
 
 
 def plain(value: str, offset: int, partition: int = 0, key: str | None = None) -> list[Event]:
@@ -248,3 +250,44 @@ def test_records_that_may_have_been_deleted_are_not_reported() -> None:
     keyed = [Compacted("t"), *plain("a", 0, key="k"), *plain("b", 1, key="k")]
     assert kinds([*keyed, *final(0, None, "b")]) == []
     assert kinds([*keyed, *final(0, "a", None)]) == [violations.LOST_PLAIN], "the last of a key stays"
+
+
+def test_on_a_cluster_only_a_read_committed_fetch_at_the_current_leader_must_be_current() -> None:
+    over = txn(1, (0, 0, "x"))
+    held = read(0, 0, end=1, stable=0, begun=len(over))
+    assert kinds([*over, held, *final(0, "x")], replicated=True) == [violations.HELD_BACK]
+    for excused in ({"superseded": True}, {"committed": False}, {"last_stable": -1}):
+        assert kinds([*over, replace(held, **excused), *final(0, "x")], replicated=True) == []
+
+
+@pytest.mark.parametrize("kind", ["high_watermark", "last_stable", "log_start"])
+def test_listed_offsets_never_move_back(kind: Literal["high_watermark", "last_stable", "log_start"]) -> None:
+    sent: list[Event] = [Sent("plain", None, "t", 0, value) for value in "ab"]
+    last = final(0, "a", "b", start=2)
+    for earlier in (OffsetListed("t", 0, kind, 2, 2), read(2, 2, end=2, start=2, begun=2)):
+        assert kinds([*sent, earlier, OffsetListed("t", 0, kind, 1, 2), *last], replicated=True) == []
+        later = OffsetListed("t", 0, kind, 1, 3)
+        assert kinds([*sent, earlier, later, *last], replicated=True) == [violations.WENT_BACK]
+
+
+def test_listed_end_covers_acknowledged_writes_of_an_open_transaction() -> None:
+    open_ = txn(1, (0, 0, "x"), end="")
+    kept = final(0, None, hidden={0: "x"})
+    behind = OffsetListed("t", 0, "high_watermark", 0, len(open_))
+    assert kinds([*open_, replace(behind, offset=1), *kept]) == []
+    assert kinds([*open_, replace(behind, begun=len(open_) - 1), *kept]) == []
+    assert kinds([*open_, behind, *kept]) == [violations.BEHIND]
+    assert kinds([*open_, behind, *final(0)]) == [], "a power cut may lose the write"
+
+
+def test_listed_stable_offset_is_neither_held_back_nor_ahead() -> None:
+    open_ = txn(1, (0, 0, "x"), (1, 0, "y"), end="")
+    called, ended = EndCalled("p", 1, True), Ended("p", 1, True, "acked")
+    last = [*final(0, "x"), *final(1, "y")]
+    held = OffsetListed("t", 0, "last_stable", 0, len(open_) + 2)
+    seen = read(0, 1, (0, "y"), partition=1, end=1, begun=len(open_))
+    assert kinds([*open_, called, ended, replace(held, begun=len(open_) + 1), *last]) == []
+    assert kinds([*open_, called, ended, held, *last]) == [violations.HELD_BACK]
+    assert kinds([*open_, called, seen, held, ended, *last]) == [violations.TORN_IN_TIME]
+    ahead = OffsetListed("t", 0, "last_stable", 1, len(open_))
+    assert kinds([*open_, ahead, called, ended, *last]) == [violations.UNDECIDED]

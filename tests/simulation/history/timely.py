@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import defaultdict
+from collections.abc import Callable
 
 from tests.simulation.history.history import History, Txn, at_or_after
-from tests.simulation.history.history_events import FinalRead, Partition, Read
+from tests.simulation.history.history_events import FinalRead, OffsetListed, Partition, Read, Sent
 from tests.simulation.history.violations import (
     BEHIND,
     GHOST,
@@ -19,23 +20,37 @@ from tests.simulation.history.violations import (
     Violation,
 )
 
+UNKNOWN_OFFSET = -1
 
-def check_timely(history: History, found: list[Violation], *, news_travel: bool) -> None:
-    growing = ("high_watermark",) if news_travel else ("high_watermark", "last_stable", "log_start")
-    if history.running_reads:
-        by_partition: dict[Partition, list[tuple[int, Read]]] = defaultdict(list)
-        for number, read in history.running_reads:
-            by_partition[read.topic, read.partition].append((number, read))
-        seen_at = _first_seen(history)
-        for partition, reads in by_partition.items():
-            if partition[0] in history.deleted:
-                continue
-            _check_complete(history, partition, reads, found)
-            _check_growth(history, partition, reads, growing, found)
-            _check_undecided(history, partition, reads, found)
-            if not news_travel:
-                _check_held_back(history, partition, reads, seen_at, found)
+
+def check_timely(history: History, found: list[Violation], *, replicated: bool) -> None:
+    growing = ("high_watermark",) if replicated else ("high_watermark", "last_stable", "log_start")
+    reads_of: dict[Partition, list[tuple[int, Read]]] = defaultdict(list)
+    listed_of: dict[Partition, list[tuple[int, OffsetListed]]] = defaultdict(list)
+    for number, read in history.running_reads:
+        reads_of[read.topic, read.partition].append((number, read))
+    for number, one in history.offsets_listed:
+        listed_of[one.topic, one.partition].append((number, one))
+    seen_at = _first_seen(history)
+    for partition in sorted(reads_of.keys() | listed_of.keys()):
+        if partition[0] in history.deleted:
+            continue
+        reads, listed = reads_of[partition], listed_of[partition]
+        _check_complete(history, partition, reads, found)
+        _check_growth(history, partition, reads, growing, found)
+        _check_undecided(history, partition, reads, listed, found)
+        current = [(number, read) for number, read in reads if not replicated or _is_current(read)]
+        _check_held_back(history, partition, current, seen_at, found)
+        if listed:
+            _check_listed_growth(partition, reads, listed, found)
+            _check_listed_end(history, partition, listed, found)
+            _check_listed_held_back(history, partition, listed, seen_at, found)
     _check_offsets_seen(history, found)
+
+
+def _is_current(read: Read) -> bool:
+    """Return whether a cluster promises that no finished transaction holds back this fetch's last stable offset."""
+    return read.committed and not read.superseded and read.last_stable != UNKNOWN_OFFSET
 
 
 def _first_seen(history: History) -> dict[tuple[str, int], int]:
@@ -116,22 +131,25 @@ def _running_most(values: list[int]) -> list[int]:
 
 
 def _check_undecided(
-    history: History, partition: Partition, reads: list[tuple[int, Read]], found: list[Violation]
+    history: History,
+    partition: Partition,
+    reads: list[tuple[int, Read]],
+    listed: list[tuple[int, OffsetListed]],
+    found: list[Violation],
 ) -> None:
     """Check that the last stable offset does not pass a record before its commit was requested."""
     final = history.reads.get((partition, True))
     if final is None:
         return
-    numbers = [number for number, _ in reads]
-    reached = _running_most(
-        [max(read.last_stable, read.position if read.committed else 0) for _, read in reads]
+    reached_before = _most_before(
+        [(number, max(read.last_stable, read.position if read.committed else 0)) for number, read in reads]
+        + [(number, one.offset) for number, one in listed if one.kind == "last_stable"]
     )
     for offset, value in final.records:
         txn = _transaction(history, value)
         if txn is None or txn.commit_called_at is None:
             continue
-        at = bisect_right(numbers, txn.commit_called_at) - 1
-        if at >= 0 and reached[at] > offset:
+        if reached_before(txn.commit_called_at) > offset:
             found.append(Violation(UNDECIDED, f"{value} at {offset} of {partition}"))
             return
 
@@ -163,13 +181,9 @@ def _check_held_back(
         if sent.txn is None:
             found.append(Violation(HELD_BACK, f"{where}, which is in no transaction"))
             return
-        txn = history.txns[sent.producer, sent.txn]
-        over_at = [txn.ended_at, history.fenced_at(sent.producer, txn.instance)]
-        if any(number is not None and number < read.begun for number in over_at):
-            found.append(Violation(HELD_BACK, where))
-            return
-        if seen_at.get((sent.producer, sent.txn), read.begun) < read.begun:
-            found.append(Violation(TORN_IN_TIME, where))
+        kind = _why_finished(history, sent, read.begun, seen_at)
+        if kind is not None:
+            found.append(Violation(kind, where))
             return
 
 
@@ -185,6 +199,89 @@ def _transaction(history: History, value: str) -> Txn | None:
     if sent is None or sent[1].txn is None:
         return None
     return history.txns[sent[1].producer, sent[1].txn]
+
+
+def _check_listed_growth(
+    partition: Partition,
+    reads: list[tuple[int, Read]],
+    listed: list[tuple[int, OffsetListed]],
+    found: list[Violation],
+) -> None:
+    """Check that ListOffsets never reports less than any earlier ListOffsets or Fetch response did."""
+    for kind in ("log_start", "last_stable", "high_watermark"):
+        of_kind = [(number, one) for number, one in listed if one.kind == kind]
+        reported = [(number, getattr(read, kind)) for number, read in reads]
+        most_before = _most_before(reported + [(number, one.offset) for number, one in of_kind])
+        for _, one in of_kind:
+            if one.offset < (most := most_before(one.begun)):
+                found.append(Violation(WENT_BACK, f"listed {kind} of {partition}: {one.offset} after {most}"))
+                break
+
+
+def _most_before(values: list[tuple[int, int]]) -> Callable[[int], int]:
+    """Given (event index, value) pairs, return a function for the highest value before an index, or -1."""
+    values = sorted(values)
+    numbers = [number for number, _ in values]
+    most = [-1, *_running_most([value for _, value in values])]
+    return lambda begun: most[bisect_right(numbers, begun - 1)]
+
+
+def _check_listed_end(
+    history: History, partition: Partition, listed: list[tuple[int, OffsetListed]], found: list[Violation]
+) -> None:
+    """Check that the read_uncommitted end covers every write that was acknowledged before the request."""
+    acked = [
+        (number, history.offsets[value])
+        for value, number in history.acked_at.items()
+        if value in history.offsets
+        and (history.sent[value][1].topic, history.sent[value][1].partition) == partition
+    ]
+    # Power cuts may lose acknowledged transactional writes (D2), so only those count that are still in the log.
+    final = history.reads.get((partition, False))
+    for offset, value in final.records if final is not None else ():
+        if value in history.placed_at and history.offsets[value] == offset:
+            acked.append((history.placed_at[value], offset))
+    acked_before = _most_before(acked)
+    for _, one in listed:
+        if one.kind == "high_watermark" and one.offset <= (most := acked_before(one.begun)):
+            found.append(Violation(BEHIND, f"listed for {partition}: {one.offset}, {most} was acknowledged"))
+            return
+
+
+def _check_listed_held_back(
+    history: History,
+    partition: Partition,
+    listed: list[tuple[int, OffsetListed]],
+    seen_at: dict[tuple[str, int], int],
+    found: list[Violation],
+) -> None:
+    """Check that the read_committed end does not stop at a transaction that had finished before the request."""
+    final = history.reads.get((partition, False))
+    if final is None:
+        return
+    for _, one in listed:
+        # The last stable offset rests at the log start while a transaction from before the log start is open.
+        if one.kind != "last_stable" or 0 < history.log_start(partition) >= one.offset:
+            continue
+        value = _value_at(final, one.offset)
+        if value is None or history.placed_at.get(value, one.begun) >= one.begun:
+            continue  # The record may have been appended after the request.
+        kind = _why_finished(history, history.sent[value][1], one.begun, seen_at)
+        if kind is not None:
+            found.append(Violation(kind, f"listed: {value} at {one.offset} of {partition}"))
+            return
+
+
+def _why_finished(
+    history: History, sent: Sent, begun: int, seen_at: dict[tuple[str, int], int]
+) -> str | None:
+    """Return the violation if a request stops at this record although its transaction ended before event `begun`."""
+    assert sent.txn is not None
+    txn = history.txns[sent.producer, sent.txn]
+    over_at = [txn.ended_at, history.fenced_at(sent.producer, txn.instance)]
+    if any(number is not None and number < begun for number in over_at):
+        return HELD_BACK
+    return TORN_IN_TIME if seen_at.get((sent.producer, sent.txn), begun) < begun else None
 
 
 def _check_offsets_seen(history: History, found: list[Violation]) -> None:

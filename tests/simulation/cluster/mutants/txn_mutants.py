@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack, contextmanager
 from unittest.mock import patch
 
+from broker.api.data import list_offsets
 from broker.controller import controller
 from broker.peers.transactions import CheckWritesResponse, PartitionOutcomes
 from broker.replicas.transactions import participants
@@ -14,6 +15,7 @@ from broker.replicas.transactions.verification import WriteVerifier
 from raftish.host.group import Group
 from storage.log.replicated.replica import RangeReplica
 from tests.support.fault_points import fault_point
+from txn import keys
 from txn.core import commit_protocol
 from txn.core.commit_protocol import CommitProtocol
 from txn.core.identities import Identities
@@ -188,6 +190,33 @@ def failover_aborts_open_transactions():
 def answers_without_a_barrier():
     """A deposed leader answers from its memory."""
     return patch.object(Group, "barrier", lambda self, done, term: self._host.scheduler.call_soon(done, None))
+
+
+def reads_without_asking_the_coordinator():
+    """A leader answers reads from the outcomes and log starts that happen to have reached it."""
+    return patch.object(*fault_point("read-barrier.wait"), lambda self, read, wait_ms: read.done((), False))
+
+
+def takes_inherited_commits_for_undecided():
+    """A new coordinator forgets that its predecessor may have acknowledged a PREPARING transaction."""
+    undecided = CommitProtocol.undecided
+
+    def mutant(self, transactions, *, term):
+        return [key for key in transactions if undecided(self, [key], term=keys.term_of(key[2]))]
+
+    return patch.object(CommitProtocol, "undecided", mutant)
+
+
+def shares_a_read_barrier_that_began_earlier():
+    """A read accepts the coordinator's response to a request that was sent before the read arrived."""
+    point = fault_point("read-barrier.response")
+    on_response = point.function
+    return patch.object(*point, lambda self, _, response: on_response(self, list(self._reads), response))
+
+
+def lists_the_end_without_acknowledged_writes():
+    """ListOffsets does not wait for the flush of writes that were acknowledged before it."""
+    return patch.object(list_offsets, "catch_up", lambda partition: iter(()))
 
 
 def forgets_where_transactions_wrote():

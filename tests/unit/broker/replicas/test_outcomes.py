@@ -85,7 +85,7 @@ def ahead():
     # These records belong to the next range and must be ignored.
     view.put(keys.resolved(first_segment(21)), {0: 90})
     view.put(keys.aborted(first_segment(21), 0, 8), [8, 4])
-    return Outcomes(lambda: view, lambda key: None)
+    return Outcomes(lambda: view, lambda key: None, lambda key: None)
 
 
 def test_batch_resolved_in_a_later_segment_is_committed():
@@ -113,7 +113,7 @@ def test_abort_recorded_for_a_later_segment_applies_when_the_batch_arrives():
 def test_batch_without_header_is_decided_once_its_offset_is_resolved():
     view = View()
     view.put(keys.NODE, {RECOVERED_TERM: 1})
-    outcomes = Outcomes(lambda: view, lambda key: None)
+    outcomes = Outcomes(lambda: view, lambda key: None, lambda key: None)
     place = Place(0)
     outcomes.committed(place, batch(4, 5, (4, 0, seq(1))))
     outcomes.committed(place, batch(6, 7, (5, 0, seq(1, 2))))
@@ -133,7 +133,7 @@ def test_writes_of_aborted_transaction_are_kept_until_its_header_is_deleted():
     """A new leader may learn of the abort before the coordinator asks it for the transaction's writes."""
     view = View()
     view.put(keys.NODE, {RECOVERED_TERM: 3})
-    outcomes = Outcomes(lambda: view, lambda key: None)
+    outcomes = Outcomes(lambda: view, lambda key: None, lambda key: None)
     place = Place(0, 10)
     place.end_offset = 20
     before, after = (4, 0, seq(3)), (4, 1, seq(3, 2))
@@ -161,7 +161,7 @@ def test_writes_of_aborted_transaction_are_kept_until_its_header_is_deleted():
 def test_aborted_transactions_in_the_same_segments_get_distinct_records():
     """The key of an `/aborted` record includes the segment and the first offset."""
     view = View()
-    outcomes = Outcomes(lambda: view, lambda key: None)
+    outcomes = Outcomes(lambda: view, lambda key: None, lambda key: None)
     place = Place(0, 10)
     place.end_offset = 20
     one, other = (4, 0, seq(1)), (5, 0, seq(1, 2))
@@ -181,7 +181,7 @@ def test_aborted_transactions_in_the_same_segments_get_distinct_records():
     # After the headers are deleted, another replica derives the same outcomes from these records alone.
     for key in (one, other):
         del view.records[keys.txn(key)]
-    learning = Outcomes(lambda: view, lambda key: None)
+    learning = Outcomes(lambda: view, lambda key: None, lambda key: None)
     again = Place(0, 10)
     for key, first in ((one, 2), (other, 4), (other, 10), (one, 12)):
         learning.committed(again, batch(first, first, key))
@@ -190,7 +190,7 @@ def test_aborted_transactions_in_the_same_segments_get_distinct_records():
 
 def test_transaction_below_log_start_does_not_hold_back_last_stable_offset():
     """Its header and its `/resolved` record are both deleted, so nothing else would ever decide it."""
-    outcomes = Outcomes(View, lambda key: None)
+    outcomes = Outcomes(View, lambda key: None, lambda key: None)
     place = Place(0)
     outcomes.committed(place, batch(2, 5, (4, 0, seq(1))))
     for start, stable in ((5, 2), (6, place.end_offset)):
