@@ -520,9 +520,9 @@ class ClusterNode:
             and is_removed(self.metadata.view, message.source)
         )
 
-    def received_beats(self, peer: int, beats: Sequence[Beat]) -> None:
+    def received_beats(self, peer: int, incarnation: int, beats: Sequence[Beat]) -> None:
         if self.membership.accepts_raft(peer):
-            self.host.received_beats(peer, beats)
+            self.host.received_beats(peer, incarnation, beats)
 
     # The node's state.
 

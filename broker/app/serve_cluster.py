@@ -84,8 +84,8 @@ class _Receiver:
     def received(self, number: int, message: Message) -> None:
         self.member.received(number, message)
 
-    def received_beats(self, peer: int, beats: Sequence[Beat]) -> None:
-        self.member.received_beats(peer, beats)
+    def received_beats(self, peer: int, incarnation: int, beats: Sequence[Beat]) -> None:
+        self.member.received_beats(peer, incarnation, beats)
 
 
 class _Runtime:

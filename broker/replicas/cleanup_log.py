@@ -8,7 +8,6 @@ from itertools import pairwise
 from broker.replicas.hosted import HostedReplica, Stage
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
-from broker.replicas.view import SILENT_TIMEOUTS
 from raftish.core.progress import Stage as Sending
 from storage.cleanup.log import ActiveSegment, CleanupLog
 from storage.cleanup.policy import CleanupPolicy
@@ -136,14 +135,13 @@ def needed_from(hosted: HostedReplica) -> int | None:
     if group is None or group.raft.leadership is None:
         return None
     raft = group.raft
-    silent_ms = SILENT_TIMEOUTS * raft.config.election_timeout_ms
     return min(
         (
             progress.match + 1
             for node, progress in group.raft.leadership.progress.items()
             if node != raft.node_id
             and progress.stage is not Sending.SNAPSHOT
-            and raft.now_ms - progress.heard_ms < silent_ms
+            and progress.is_responsive(raft.now_ms)
         ),
         default=None,
     )

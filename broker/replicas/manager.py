@@ -307,7 +307,7 @@ class ReplicaManager:
         group = hosted.number
         self.restores.forget(group)
         if group in self._host.groups:
-            self._host.remove(group)
+            self._host.remove(group, wake_peers=hosted.stage is not Stage.REMOVING)
         self._close_replica(hosted)
 
     def _close_replica(self, hosted: HostedReplica) -> None:

@@ -38,8 +38,6 @@ RECENT_LEADERSHIP_MS: Final = 60_000
 """How long a leadership counts as recent; see `ClusterView.became_leader_recently`."""
 REORDER_GRACE_MS: Final = 5_000
 """How long a new leader accepts a transaction's batches out of order; see `ClusterView.tolerates_reordering`."""
-SILENT_TIMEOUTS: Final = 1.5
-"""A follower that has not responded for this many election timeouts is out of sync."""
 
 
 class RangesView:
@@ -331,14 +329,12 @@ class RangesView:
     def _out_of_sync(self, group: Group) -> frozenset[int]:
         """The followers that are too far behind or have stopped answering. Empty unless this node is the leader."""
         raft = group.raft
-        silent_ms = SILENT_TIMEOUTS * raft.config.election_timeout_ms
         return frozenset(
             node
             for node, progress in (raft.leadership.progress.items() if raft.leadership is not None else ())
             if node != self.node_id
             and (
-                raft.log.last_index - progress.match > CURRENT_LAG
-                or raft.now_ms - progress.heard_ms >= silent_ms
+                raft.log.last_index - progress.match > CURRENT_LAG or not progress.is_responsive(raft.now_ms)
             )
         )
 

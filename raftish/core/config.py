@@ -14,6 +14,8 @@ class Config:
     heartbeat_ms: float = 150
     retry_ms: float = 500
     """Appends that are not acknowledged within this time are sent again."""
+    silent_timeouts: float = 1.5
+    """A leader regards a follower as unresponsive after this many election timeouts without a response."""
     suspect_timeouts: float = 3
     """A suspect replica neither votes nor campaigns until it has had no leader for this many election timeouts."""
     max_message_bytes: int = 1 << 20

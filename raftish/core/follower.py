@@ -24,6 +24,7 @@ from raftish.core.messages import (
     HeartbeatResponse,
     SnapshotRequest,
 )
+from raftish.core.quiescence import FollowerQuiescence
 from raftish.core.replica import ReplicaState
 
 
@@ -39,6 +40,7 @@ class Following:
         """The latest request, until the log is written up to its index."""
         self._reported_written = -1
         self.restoring: SnapshotRequest | None = None
+        self.quiescence = FollowerQuiescence(raft)
 
     def term_began(self) -> None:
         self._verified_index = self._acked_index = 0
@@ -72,6 +74,7 @@ class Following:
         raft.commit_to(min(message.commit, last))
 
     def _write(self, entries: Sequence[Entry]) -> None:
+        self.quiescence.end()
         first = entries[0].index
         if first <= self._log.last_index:
             self._truncate(first)
@@ -97,7 +100,12 @@ class Following:
             limit = min(limit, self._verified_index)
         raft.commit_to(min(message.commit, limit))
         if message.round != NO_ROUND:
-            raft.send_when_durable(HeartbeatResponse(raft.node_id, message.source, raft.term, message.round))
+            if self.restoring is None:
+                self.quiescence.on_heartbeat(message)
+            quiescent = self.quiescence.is_quiescent
+            raft.send_when_durable(
+                HeartbeatResponse(raft.node_id, message.source, raft.term, message.round, quiescent)
+            )
 
     def lacks_acknowledged_entries(self, message: Heartbeat) -> bool:
         """Whether the heartbeat proves that this log has lost durable entries, unless that is already known."""
@@ -156,6 +164,7 @@ class Following:
             raft.commit_to(message.index)
         else:
             self.restoring = message
+            self.quiescence.end()
             raft.outbox.output.restore = message
 
     def installed(self, known_members: Iterable[tuple[int, Membership]] | None) -> None:

@@ -29,6 +29,7 @@ from raftish.core.messages import (
     TimeoutNow,
 )
 from raftish.core.progress import Progress, Stage
+from raftish.core.quiescence import LeaderQuiescence
 from raftish.core.replica import ReplicaState
 
 NEVER = float("-inf")
@@ -48,6 +49,7 @@ class Leadership:
         self._id = raft.node_id
         self.progress: dict[int, Progress] = {}
         self.barriers = PendingBarriers()
+        self.quiescence = LeaderQuiescence(raft, self.progress)
         self.transfer_target: int | None = None
         self._transfer_deadline_ms = 0.0
         self._quorum_until_ms = NEVER
@@ -75,6 +77,7 @@ class Leadership:
         size = sum(len(payload) for _, payload in contents)
         if self._uncommitted and self._uncommitted_bytes + size > self._config.max_uncommitted_bytes:
             raise NotNow(f"{self._uncommitted_bytes} bytes wait to be committed")
+        self.quiescence.end()
         first = self._log.last_index + 1
         term = self._raft.term
         self._log.append(
@@ -140,14 +143,15 @@ class Leadership:
             if node == self.transfer_target:
                 self.transfer_target = None
 
-    # fault point: raft.leader-match-index
     def forget_progress(self, node: int) -> None:
         """Stop counting what `node` has acknowledged, because it has lost its log."""
         if node in self.progress:
+            self.quiescence.end()
             heard_ms = self.progress[node].heard_ms
             self.progress[node] = Progress(self._config, self._log.last_index + 1, self._raft.now_ms)
             self.progress[node].heard_ms = heard_ms
 
+    # fault point: raft.leader-match-index
     def _own_match(self) -> int:
         return self._log.durable_index
 
@@ -192,6 +196,7 @@ class Leadership:
         progress = self.progress.get(message.source)
         if progress is not None:
             progress.heard_ms = self._raft.now_ms
+            self.quiescence.on_heartbeat_response(message)
 
     def on_barrier_response(self, message: BarrierResponse) -> None:
         progress = self.progress.get(message.source)
@@ -207,7 +212,7 @@ class Leadership:
         if now_ms < self._quorum_until_ms:
             # Responses received since the last computation can only extend this deadline.
             return True
-        heard = {node: progress.heard_ms for node, progress in self.progress.items()}
+        heard = {node: self.quiescence.heard_ms(node) for node in self.progress}
         heard[self._id] = now_ms
         heard_ms = self._raft.membership.majority_of(heard, NEVER)
         self._quorum_until_ms = heard_ms + self._config.election_timeout_ms
@@ -257,6 +262,7 @@ class Leadership:
         if self.transfer_target is not None:
             raise NotNow(f"leadership is being transferred to node {self.transfer_target}")
         self.flush()
+        self.quiescence.end()
         self.transfer_target = target
         self._transfer_deadline_ms = self._raft.now_ms + self._config.election_timeout_ms
         self._transfer_if_ready()
@@ -312,9 +318,14 @@ class Leadership:
     def _send_round(self) -> None:
         raft = self._raft
         self._round += 1
+        is_idle = raft.commit == self._log.last_index and self.transfer_target is None
+        self.quiescence.begin_round(self._round, is_idle=is_idle)
         for node, progress in self.progress.items():
-            commit = min(progress.match, raft.commit)
-            raft.send(Heartbeat(self._id, node, raft.term, self._round, commit))
+            if not progress.is_quiescent:
+                commit = min(progress.match, raft.commit)
+                quiesce = self.quiescence.offers(node, self._round)
+                raft.has_offered_quiescence |= quiesce
+                raft.send(Heartbeat(self._id, node, raft.term, self._round, commit, quiesce))
 
     def _send_appends(self, node: int, progress: Progress) -> None:
         raft, log = self._raft, self._log

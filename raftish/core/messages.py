@@ -102,6 +102,8 @@ class Heartbeat:
     """Counts up within a term. A heartbeat with `NO_ROUND` only carries the commit index and is not answered."""
     commit: int
     """The leader's commit index, capped at what the target has acknowledged."""
+    quiesce: bool = False
+    """The group is idle and `commit` is the end of its log, so the follower may stop its election timer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +112,9 @@ class HeartbeatResponse:
     target: int
     term: int
     round: int
+    """The heartbeat's round. With `NO_ROUND`, a follower that has woken up asks for heartbeats."""
+    quiescent: bool = False
+    """The follower has stopped its election timer."""
 
 
 @dataclass(frozen=True, slots=True)

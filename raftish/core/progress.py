@@ -27,6 +27,8 @@ class Progress:
         """The follower's log matches and is durable up to this index."""
         self.next = next_index
         self.heard_ms = now_ms
+        self.is_quiescent = False
+        """The follower gets no heartbeats of this group. Those of its node show that it is alive."""
         self.barrier_round = 0
         """The latest barrier round that the follower has answered."""
         self.written = 0
@@ -41,6 +43,13 @@ class Progress:
         self._inflight: deque[tuple[int, int]] = deque()
         """(last index, bytes) of each append."""
         self.inflight_bytes = 0
+
+    def is_responsive(self, now_ms: float) -> bool:
+        """Whether the follower is quiescent or has responded recently."""
+        config = self._config
+        return (
+            self.is_quiescent or now_ms - self.heard_ms < config.silent_timeouts * config.election_timeout_ms
+        )
 
     @property
     def inflight_messages(self) -> int:

@@ -14,6 +14,7 @@ from raftish.core.config import Config
 from raftish.core.entries import HardState
 from raftish.core.follower import Following
 from raftish.core.leader import NEVER, Leadership, NotNow
+from raftish.core.liveness import NodeLiveness
 from raftish.core.log import LogView, RaftLog
 from raftish.core.membership import Change, Membership, Memberships
 from raftish.core.messages import (
@@ -59,6 +60,7 @@ TRANSITIONS: Final[Mapping[Role, frozenset[Role]]] = {
 
 
 _FROM_LEADER: Final = (AppendRequest, Heartbeat, SnapshotRequest, BarrierRequest)
+_FROM_CANDIDATE: Final = (PreVoteRequest, VoteRequest)
 NEVER_HEARD: Final = float("-inf")
 
 
@@ -94,6 +96,7 @@ class Raft:
         commit: int = 0,
         is_new: bool = False,
         may_campaign: bool = True,
+        liveness: NodeLiveness | None = None,
     ) -> None:
         """Restore a replica from its durable state.
 
@@ -105,6 +108,7 @@ class Raft:
             commit: An index in `log` that the driver knows to have been committed before the restart.
             is_new: The replica is still in the group's initial, leaderless term, so it may vote without waiting.
             may_campaign: Whether the replica may campaign when its log lists it as a voter.
+            liveness: The heartbeats of the other nodes. Without it, the group never quiesces.
         """
         assert not (is_new and hard_state.vote is not None), "a node that has voted is not new"
         self.node_id = node_id
@@ -126,9 +130,12 @@ class Raft:
         self._granted: set[int] = set()
         self._refused: set[int] = set()
         self.outbox = Outbox(hard_state)
+        self.liveness = liveness
         self.following = Following(self)
         self.suspicion = Suspicion(self)
         self.rebuild = Rebuild(self)
+        self.has_offered_quiescence = False
+        """Followers may be relying on this node's heartbeats, even after its leadership has ended."""
         self._votes: dict[int, VoteResponse] = {}
         """The votes that other nodes granted in the current election."""
         self._known_suspects: set[int] = set()
@@ -160,6 +167,14 @@ class Raft:
     def is_leader(self) -> bool:
         return self.role is Role.LEADER
 
+    @property
+    def is_quiescent(self) -> bool:
+        """Whether the driver may stop calling `tick` until the next input."""
+        leadership = self.leadership
+        if leadership is None:
+            return self.following.quiescence.is_quiescent
+        return leadership.quiescence.is_quiescent and not leadership.barriers
+
     # Inputs.
 
     def tick(self, now_ms: float) -> bool:
@@ -171,11 +186,12 @@ class Raft:
                 return self.leadership.tick()
             self._become_follower(self.term, None)
             return True
-        if now_ms < self._timeout_at_ms:
-            return False
+        if now_ms < self._timeout_at_ms or self.following.quiescence.is_quiescent:
+            return self.following.quiescence.tick()
+        self.following.quiescence.end()
         self._arm_timeout()
-        if self._abstains():
-            # This only tells the others that the node is suspect. As a follower it ignores their answers.
+        if self._abstains() or self._must_wake_voters():
+            # This only wakes the others and tells them whether the node is suspect. It ignores their answers.
             self._request_pre_votes()
             return True
         if not self._is_electable():
@@ -188,6 +204,8 @@ class Raft:
         self._advance_clock(now_ms)
         if self.rebuild.awaits_bounds:
             return
+        if isinstance(message, _FROM_CANDIDATE):
+            self._wake_for_candidate(message.source)
         if isinstance(message, PreVoteRequest):
             self._on_pre_vote_request(message)
             return
@@ -247,6 +265,22 @@ class Raft:
         self._advance_clock(now_ms)
         if self.leader is None and self.role in (Role.FOLLOWER, Role.PRE_CANDIDATE) and self._is_electable():
             self._start_pre_vote()
+
+    def node_lost(self, node: int, now_ms: float) -> None:
+        """Report that `node` has sent no node heartbeat for an election timeout."""
+        self._advance_clock(now_ms)
+        if self.leadership is not None:
+            self.leadership.quiescence.node_lost(node)
+        elif node == self.leader:
+            self.following.quiescence.wake()
+
+    def node_restarted(self, node: int, now_ms: float) -> None:
+        """Report that `node` has a new process incarnation, so its replica may have forgotten its quiescence."""
+        self._advance_clock(now_ms)
+        if self.leadership is not None:
+            self.leadership.quiescence.wake_follower(node)
+        elif node == self.leader:
+            self.following.quiescence.wake()
 
     def persisted(self, seq: int, now_ms: float) -> None:
         """Report that all outputs up to `seq` are durable and readable from the driver's log."""
@@ -317,6 +351,10 @@ class Raft:
         """Send when this node's term and vote are durable."""
         self.outbox.send_when_durable(message)
 
+    def resume_election_timer(self, heard_ms: float) -> None:
+        self._heard_leader_ms = max(self._heard_leader_ms, heard_ms)
+        self._timeout_at_ms = self._heard_leader_ms + self.config.election_timeout_ms * (1 + self._jitter())
+
     def commit_to(self, index: int) -> None:
         if index <= self.commit:
             return
@@ -346,6 +384,7 @@ class Raft:
         if role not in TRANSITIONS[self.role]:
             raise AssertionError(f"a {self.role.value} does not become a {role.value}")
         self.role = role
+        self.following.quiescence.end()
         self._granted.clear()
         self._refused.clear()
         self._votes.clear()
@@ -360,6 +399,7 @@ class Raft:
         self._deferred = None
 
     def _become_follower(self, term: int, leader: int | None) -> None:
+        self.following.quiescence.wake()
         if term > self.term:
             self._begin_term(term, None)
         if self.leadership is not None:
@@ -375,6 +415,17 @@ class Raft:
             return False
         is_voter = self.may_campaign and self.node_id in self.membership.voters
         return is_voter and self.following.restoring is None and not self._abstains()
+
+    def _must_wake_voters(self) -> bool:
+        """A former leader that may not campaign must still tell its quiescent followers that they have no leader."""
+        is_voter = self.node_id in self.membership.voters
+        return self.has_offered_quiescence and is_voter and not self._is_electable()
+
+    def _wake_for_candidate(self, candidate: int) -> None:
+        if self.leadership is not None:
+            self.leadership.quiescence.wake_follower(candidate)
+        else:
+            self.following.quiescence.wake()
 
     def _abstains(self) -> bool:
         """A suspect replica stays out of elections while the others may yet elect a leader without a loss."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from raftish.core.config import Config
+from raftish.core.liveness import NodeLiveness
 from raftish.core.log import RaftLog
 from raftish.core.membership import Membership, Memberships
 from raftish.core.messages import Message
@@ -22,6 +23,8 @@ class ReplicaState(Protocol):
     now_ms: float
     leader: int | None
     commit: int
+    liveness: NodeLiveness | None
+    has_offered_quiescence: bool
 
     @property
     def term(self) -> int: ...
@@ -40,6 +43,9 @@ class ReplicaState(Protocol):
 
     def send_when_durable(self, message: Message) -> None:
         """Send when this node's term and vote are durable."""
+
+    def resume_election_timer(self, heard_ms: float) -> None:
+        """Set the timers as if a heartbeat of the leader had arrived at `heard_ms`."""
 
     def commit_to(self, index: int) -> None:
         """Advance the commit index. A leader steps down here if this commits its own removal."""

@@ -51,6 +51,9 @@ class GroupHost(Protocol):
     def wake(self, group: Group) -> None:
         """Call `group.process_output` soon. Several calls in one event-loop iteration cause one call."""
 
+    def replica_stopped(self, group: Group, *, wake_peers: bool) -> None:
+        """Note that the replica has failed or was removed, so that node heartbeats no longer stand in for it."""
+
 
 class Group:
     """This node's replica of one Raft group. Create it with `Host.add`."""
@@ -340,11 +343,15 @@ class Group:
         known = getattr(self._machine, "known_members", None) if self._committed_to is not None else None
         return known() if known is not None else None
 
-    def fail(self, error: Exception) -> None:
-        """Stop taking part in the group, and fail all proposals and barriers. Only the first error is kept."""
+    def fail(self, error: Exception, *, wake_peers: bool = True) -> None:
+        """Stop taking part in the group, and fail all proposals and barriers. Only the first error is kept.
+
+        `wake_peers` is as for `Host.remove`.
+        """
         if self.failure is not None:
             return
         self.failure = error
+        self._host.replica_stopped(self, wake_peers=wake_peers)
         self._lose_lingering()
         self._fail_proposals(GroupFailed)
         if isinstance(error, OSError) or isinstance(error.__cause__, OSError):

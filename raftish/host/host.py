@@ -3,14 +3,20 @@
 The host collects each group's output once per event-loop iteration. Proposals therefore share appends, appends
 share flushes, and the hard states of all groups share one flush. The clock, storage, network and randomness are
 passed in.
+
+The host also exchanges node heartbeats with its peers. They stand in for the heartbeats of quiescent groups, which get
+no ticks. See docs/raft.md, "Quiescence".
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice
+from typing import Final
 
 from raftish.core.config import Config
 from raftish.core.entries import HardState
+from raftish.core.liveness import NodeLiveness
 from raftish.core.membership import Membership
 from raftish.core.messages import Heartbeat, HeartbeatResponse, Message
 from raftish.core.raft import Raft
@@ -18,6 +24,11 @@ from raftish.host.detector import Detector
 from raftish.host.group import Group, GroupFailed
 from raftish.host.interfaces import GroupLog, HardStates, LogMachine, Machine, Network, Scheduler
 from raftish.net.datagram import Beat
+
+MAX_GROUPS_PER_ITERATION: Final = 500
+"""Keeps the event loop turning, and node heartbeats on time, when thousands of groups wake up together."""
+MAX_RECHECKS_PER_HEARTBEAT: Final = 100
+"""How many quiescent leaders may contact their missing followers in one heartbeat interval."""
 
 
 class Host:
@@ -38,11 +49,28 @@ class Host:
         self.scheduler = scheduler
         self.hard_states = hard_states
         self.groups: dict[int, Group] = {}
+        self.incarnation = int(jitter() * 2**53)
+        """Sent with every node heartbeat. When it changes, the peers wake the groups that they share with this node."""
+        self.on_activity: Callable[[int], None] = lambda number: None
+        """Called with the number of a group whose state may have changed. Quiescent groups cause no calls."""
         self._config = config
         self._network = network
         self._jitter = jitter
         self._tick_ms = tick_ms
         self._woken: dict[Group, None] = {}
+        """The groups that may have output."""
+        self._ticking: dict[Group, None] = {}
+        """The groups that are not quiescent."""
+        self._rechecks: dict[Group, None] = {}
+        """The quiescent leaders that miss a follower on a reachable node, in the order of their turns."""
+        self._liveness = NodeLiveness(config.election_timeout_ms)
+        self._peers: dict[int, None] = {}
+        """The nodes that get node heartbeats."""
+        self._last_beat = 0.0
+        self._node_heartbeat_is_due = False
+        self._processing_is_due = False
+        self._ticked_ms = self.now_ms()
+        self._skipped_expiry = False
         self._detectors: dict[int, Detector] = {}
         self._closed = False
         self._timer = scheduler.call_later(tick_ms, self._tick)
@@ -61,6 +89,7 @@ class Host:
         commit: int = 0,
         is_new: bool = False,
         may_campaign: bool = True,
+        may_quiesce: bool = True,
     ) -> Group:
         """Start a replica from its flushed `log` and `hard_state`.
 
@@ -79,21 +108,40 @@ class Host:
             commit=commit,
             is_new=is_new,
             may_campaign=may_campaign,
+            liveness=self._liveness if may_quiesce else None,
         )
         group = self.groups[number] = Group(self, number, raft, log, machine)
         self.wake(group)
         return group
 
-    def remove(self, number: int) -> None:
+    def remove(self, number: int, *, wake_peers: bool = True) -> None:
+        """Stop a replica.
+
+        Args:
+            wake_peers: Tell the other replicas, which may be quiescent. That briefly wakes all groups of this node,
+                so pass False if the whole group is being deleted or this node is no longer a member.
+        """
         group = self.groups.pop(number)
-        group.fail(GroupFailed("the group was removed from this node"))
+        group.fail(GroupFailed("the group was removed from this node"), wake_peers=wake_peers)
+
+    def replica_stopped(self, group: Group, *, wake_peers: bool) -> None:
+        self._ticking.pop(group, None)
+        self._rechecks.pop(group, None)
+        self.on_activity(group.number)
+        if wake_peers:
+            self.incarnation += 1
+
+    @property
+    def awake_groups(self) -> int:
+        """The number of groups that are not quiescent."""
+        return len(self._ticking)
 
     def close(self) -> None:
         self._closed = True
         self._timer.cancel()
 
     def suspects(self, peer: int) -> bool:
-        """Whether `peer` has sent no heartbeat, for any group, for an unusually long time."""
+        """Whether `peer` has sent no node heartbeat for an unusually long time."""
         detector = self._detectors.get(peer)
         return detector is None or detector.suspects(self.now_ms())
 
@@ -105,40 +153,114 @@ class Host:
             group.step(message, self.now_ms())
             self.wake(group)
 
-    def received_beats(self, peer: int, beats: Sequence[Beat]) -> None:
+    def received_beats(self, peer: int, incarnation: int, beats: Sequence[Beat]) -> None:
         detector = self._detectors.get(peer)
         if detector is None:
             detector = self._detectors[peer] = Detector(self._config.heartbeat_ms)
-        detector.heard(self.now_ms())
+        now_ms = self.now_ms()
+        detector.heard(now_ms)
+        is_back = not self._liveness.is_reachable(peer)
+        if self._liveness.has_restarted(peer, incarnation):
+            self._tell_groups(peer, Raft.node_restarted)
+        self._liveness.heard(peer, incarnation, now_ms)
+        if is_back:
+            self._peers[peer] = None
+            for group in self._groups_with(peer):
+                self._schedule(group)
         for number, beat in beats:
             self.received(number, beat)
+
+    # Node heartbeats.
+
+    def _groups_with(self, peer: int) -> Iterator[Group]:
+        for group in self.groups.values():
+            if group.failure is None and (peer in group.raft.membership or peer == group.raft.leader):
+                yield group
+
+    def _tell_groups(self, peer: int, event: Callable[[Raft, int, float], None]) -> None:
+        now_ms = self.now_ms()
+        for group in self._groups_with(peer):
+            event(group.raft, peer, now_ms)
+            self._schedule(group)
+            self.on_activity(group.number)
+
+    def _expire_peers(self, now_ms: float) -> None:
+        was_paused = now_ms - self._ticked_ms > self._config.election_timeout_ms / 2
+        self._ticked_ms = now_ms
+        # After a pause of this process, the peers' heartbeats are still in the socket. Give them one tick.
+        self._skipped_expiry = was_paused and not self._skipped_expiry
+        if not self._skipped_expiry:
+            for peer in self._liveness.expire(now_ms):
+                self._tell_groups(peer, Raft.node_lost)
+
+    def _begin_heartbeat_interval(self, now_ms: float) -> None:
+        for peer in list(self._peers):
+            if not self._liveness.is_reachable(peer) and not any(self._groups_with(peer)):
+                del self._peers[peer]
+        if self._peers:
+            self._node_heartbeat_is_due = True
+            self._process_soon()
+        for group in _take(self._rechecks, MAX_RECHECKS_PER_HEARTBEAT):
+            group.raft.tick(now_ms)
+            self.wake(group)
 
     # Scheduling.
 
     def wake(self, group: Group) -> None:
-        if not self._woken:
-            self.scheduler.call_soon(self._process_groups)
+        """Process the group's output in the next event-loop iteration."""
         self._woken[group] = None
+        self._process_soon()
+
+    def _process_soon(self) -> None:
+        if not self._processing_is_due:
+            self._processing_is_due = True
+            self.scheduler.call_soon(self._process_groups)
+
+    def _schedule(self, group: Group) -> None:
+        """Start or stop the group's ticks, depending on whether it is quiescent."""
+        raft = group.raft
+        if not raft.is_quiescent:
+            self._ticking[group] = None
+            return
+        self._ticking.pop(group, None)
+        if raft.leadership is not None and raft.leadership.quiescence.misses_follower:
+            self._rechecks[group] = None
 
     def _tick(self) -> None:
         if self._closed:
             return
         self._timer = self.scheduler.call_later(self._tick_ms, self._tick)
         now_ms = self.now_ms()
-        for group in self.groups.values():
-            if group.failure is None and group.raft.tick(now_ms):
+        self._expire_peers(now_ms)
+        beat = now_ms // self._config.heartbeat_ms
+        if beat != self._last_beat:
+            self._last_beat = beat
+            self._begin_heartbeat_interval(now_ms)
+        for group in self._ticking:
+            if group.raft.tick(now_ms):
                 self.wake(group)
 
     def _process_groups(self) -> None:
+        self._processing_is_due = False
         if self._closed:
             return
-        woken, self._woken = self._woken, {}
+        woken = _take(self._woken, MAX_GROUPS_PER_ITERATION)
+        if self._woken:
+            self._process_soon()
+        # A replica may stop below, after it has offered quiescence. The offer must not carry the new incarnation.
+        incarnation = self.incarnation
         messages: dict[int, list[tuple[int, Message]]] = {}
         beats: dict[int, list[Beat]] = {}
+        if self._node_heartbeat_is_due:
+            self._node_heartbeat_is_due = False
+            beats = {peer: [] for peer in self._peers}
         for group in woken:
             output = group.process_output()
             if output is None:
                 continue
+            if group.failure is None:
+                self._schedule(group)
+            self.on_activity(group.number)
             for message in output.messages:
                 if isinstance(message, Heartbeat | HeartbeatResponse):
                     beats.setdefault(message.target, []).append((group.number, message))
@@ -147,4 +269,17 @@ class Host:
         for peer, of_peer in messages.items():
             self._network.send(peer, of_peer)
         for peer, beats_of_peer in beats.items():
-            self._network.send_beats(peer, beats_of_peer)
+            self._peers[peer] = None
+            self._network.send_beats(peer, incarnation, beats_of_peer)
+
+
+def _take(queue: dict[Group, None], limit: int) -> list[Group]:
+    """Remove and return the first `limit` groups."""
+    if len(queue) <= limit:
+        taken = list(queue)
+        queue.clear()
+        return taken
+    taken = list(islice(queue, limit))
+    for group in taken:
+        del queue[group]
+    return taken

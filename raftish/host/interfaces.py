@@ -51,7 +51,9 @@ class Network(Protocol):
 
     def send(self, peer: int, messages: Sequence[tuple[int, Message]]) -> None: ...
 
-    def send_beats(self, peer: int, beats: Sequence[Beat]) -> None: ...
+    def send_beats(self, peer: int, incarnation: int, beats: Sequence[Beat]) -> None:
+        """Send a node heartbeat, even if `beats` is empty. The peer gets it through `Host.received_beats`."""
+        ...
 
 
 class Machine(Protocol):

@@ -51,8 +51,8 @@ _ONE_NUMBER: Final = struct.Struct(">Q")
 _TWO_NUMBERS: Final = struct.Struct(">QQ")
 _ENTRY: Final = struct.Struct(">QBI")
 _APPEND_RESPONSE: Final = struct.Struct(">BQQQ")
-_HEARTBEAT: Final = struct.Struct(">QQ")
-_HEARTBEAT_RESPONSE: Final = struct.Struct(">Q")
+_HEARTBEAT: Final = struct.Struct(">QQB")
+_HEARTBEAT_RESPONSE: Final = struct.Struct(">QB")
 _SNAPSHOT_REQUEST: Final = struct.Struct(">QQQ")
 
 
@@ -228,8 +228,8 @@ _KINDS: Final[dict[int, tuple[type[Any], tuple[Callable[[Any], bytes], Callable[
         AppendResponse,
         _plain(AppendResponse, _APPEND_RESPONSE, ("success", "index", "hint_index", "hint_term"), 0),
     ),
-    7: (Heartbeat, _plain(Heartbeat, _HEARTBEAT, ("round", "commit"))),
-    8: (HeartbeatResponse, _plain(HeartbeatResponse, _HEARTBEAT_RESPONSE, ("round",))),
+    7: (Heartbeat, _plain(Heartbeat, _HEARTBEAT, ("round", "commit", "quiesce"), 2)),
+    8: (HeartbeatResponse, _plain(HeartbeatResponse, _HEARTBEAT_RESPONSE, ("round", "quiescent"), 1)),
     9: (SnapshotRequest, (_encode_snapshot_request, _decode_snapshot_request)),
     10: (TimeoutNow, _plain(TimeoutNow, struct.Struct(""), ())),
     11: (PeerPayload, (lambda message: message.payload, _decode_peer_payload)),

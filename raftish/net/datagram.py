@@ -1,11 +1,14 @@
-"""The heartbeats of all Raft groups between two nodes, in one datagram.
+"""A node heartbeat, with the heartbeats of all Raft groups between the two nodes that are not quiescent.
 
-    magic "sR" | version u8 | source u32 | target u32 | sequence u64 | count u16 |
+    magic "sR" | version u8 | source u32 | target u32 | sequence u64 | incarnation u64 | count u16 |
     count x (group u64 | kind u8 | term u64 | round u64 | commit u64) | the first 16 bytes of an HMAC-SHA256 of all that
 
-`kind` is 1 for a heartbeat and 2 for its response, whose commit is 0. The HMAC's key comes from the handshake of the
-sender's stream to the receiver, so it is new whenever either node restarts. Under one key, `Gate` accepts each sequence
-number once. Together these make a recorded datagram useless. Datagrams are not encrypted.
+`incarnation` is the sender's `Host.incarnation`. `kind` is 1 for a heartbeat and 2 for its response, whose commit is 0.
+Kind 3 is a heartbeat that offers quiescence, and 4 a response that accepts it.
+
+The HMAC's key comes from the handshake of the sender's stream to the receiver, so it is new whenever either node
+restarts. Under one key, `Gate` accepts each sequence number once. Together these make a recorded datagram useless.
+Datagrams are not encrypted.
 """
 
 from __future__ import annotations
@@ -19,10 +22,10 @@ from typing import Final
 from raftish.core.messages import Heartbeat, HeartbeatResponse
 from raftish.net.codec import BadMessage
 
-VERSION: Final = 2
+VERSION: Final = 3
 MAX_DATAGRAM_BYTES: Final = 1400
 """Fits into one Ethernet frame. Further heartbeats go into another datagram."""
-_HEADER: Final = struct.Struct(">2sBIIQH")
+_HEADER: Final = struct.Struct(">2sBIIQQH")
 _BEAT: Final = struct.Struct(">QBQQQ")
 _MAGIC: Final = b"sR"
 _MAC_BYTES: Final = 16
@@ -54,18 +57,21 @@ class Sender:
         self._peer = peer
         self._sequence = 0
 
-    def pack(self, beats: Sequence[Beat]) -> list[bytes]:
-        """Return the heartbeats in as few signed datagrams as possible."""
-        return [self._pack(beats[at : at + MAX_BEATS]) for at in range(0, len(beats), MAX_BEATS)]
+    def pack(self, incarnation: int, beats: Sequence[Beat]) -> list[bytes]:
+        """Return the heartbeats in as few signed datagrams as possible, but at least one."""
+        starts = range(0, max(len(beats), 1), MAX_BEATS)
+        return [self._pack(incarnation, beats[at : at + MAX_BEATS]) for at in starts]
 
-    def _pack(self, beats: Sequence[Beat]) -> bytes:
+    def _pack(self, incarnation: int, beats: Sequence[Beat]) -> bytes:
         self._sequence += 1
-        parts = [_HEADER.pack(_MAGIC, VERSION, self._node, self._peer, self._sequence, len(beats))]
+        parts = [
+            _HEADER.pack(_MAGIC, VERSION, self._node, self._peer, self._sequence, incarnation, len(beats))
+        ]
         for group, beat in beats:
             if isinstance(beat, Heartbeat):
-                parts.append(_BEAT.pack(group, 1, beat.term, beat.round, beat.commit))
+                parts.append(_BEAT.pack(group, 3 if beat.quiesce else 1, beat.term, beat.round, beat.commit))
             else:
-                parts.append(_BEAT.pack(group, 2, beat.term, beat.round, 0))
+                parts.append(_BEAT.pack(group, 4 if beat.quiescent else 2, beat.term, beat.round, 0))
         body = b"".join(parts)
         return body + hmac.digest(self._key, body, hashlib.sha256)[:_MAC_BYTES]
 
@@ -79,14 +85,18 @@ class Gate:
         self._peers: dict[int, tuple[int, int]] = {}
         """By node: the highest sequence number, and a bitmap of which of the `WINDOW` before it have arrived."""
 
-    def open(self, datagram: bytes) -> tuple[int, list[Beat]]:
-        """Return (source, heartbeats). Raises `BadMessage` for a forged, damaged, misdirected or replayed datagram."""
+    def open(self, datagram: bytes) -> tuple[int, int, list[Beat]]:
+        """Return (source, incarnation, heartbeats).
+
+        Raises:
+            BadMessage: The datagram is forged, damaged, misdirected or replayed.
+        """
         if not _HEADER.size + _MAC_BYTES <= len(datagram) <= MAX_DATAGRAM_BYTES:
             raise BadMessage(f"a datagram of {len(datagram)} bytes")
         body, mac = datagram[:-_MAC_BYTES], datagram[-_MAC_BYTES:]
         if not hmac.compare_digest(mac, hmac.digest(self._key, body, hashlib.sha256)[:_MAC_BYTES]):
             raise BadMessage("a datagram that is not of this cluster")
-        magic, version, source, target, sequence, count = _HEADER.unpack_from(body)
+        magic, version, source, target, sequence, incarnation, count = _HEADER.unpack_from(body)
         if magic != _MAGIC or version != VERSION:
             raise BadMessage(f"a datagram of version {version}")
         if target != self._node or source == self._node:
@@ -95,14 +105,14 @@ class Gate:
             raise BadMessage(f"{count} heartbeats in {len(body)} bytes")
         beats = [self._beat(body, _HEADER.size + at * _BEAT.size, source) for at in range(count)]
         self._admit(source, sequence)
-        return source, beats
+        return source, incarnation, beats
 
     def _beat(self, body: bytes, at: int, source: int) -> Beat:
         group, kind, term, round_, commit = _BEAT.unpack_from(body, at)
-        if kind == 1:
-            return group, Heartbeat(source, self._node, term, round_, commit)
-        if kind == 2 and not commit:
-            return group, HeartbeatResponse(source, self._node, term, round_)
+        if kind in (1, 3):
+            return group, Heartbeat(source, self._node, term, round_, commit, kind == 3)
+        if kind in (2, 4) and not commit:
+            return group, HeartbeatResponse(source, self._node, term, round_, kind == 4)
         raise BadMessage(f"a heartbeat of kind {kind}, commit {commit}")
 
     def _admit(self, source: int, sequence: int) -> None:

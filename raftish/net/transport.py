@@ -56,7 +56,7 @@ class Receiver(Protocol):
 
     def received(self, number: int, message: Message) -> None: ...
 
-    def received_beats(self, peer: int, beats: Sequence[Beat]) -> None: ...
+    def received_beats(self, peer: int, incarnation: int, beats: Sequence[Beat]) -> None: ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -196,12 +196,12 @@ class Transport:
         if frames:
             stream.write(b"".join(frames))
 
-    def send_beats(self, peer: int, beats: Sequence[Beat]) -> None:
+    def send_beats(self, peer: int, incarnation: int, beats: Sequence[Beat]) -> None:
         sender, address = self._senders.get(peer), self._udp_addresses.get(peer)
         if sender is None or address is None:
             self.dropped += 1
             return
-        for datagram in sender.pack(beats):
+        for datagram in sender.pack(incarnation, beats):
             self.dropped += len(self._datagrams) == self._datagrams.maxlen
             self._datagrams.append((datagram, address))
         self._datagrams_wait.set()
@@ -286,16 +286,16 @@ class Transport:
         while True:
             try:
                 data, _ = await udp.recv()
-                peer, beats = self._open_datagram(data)
+                peer, incarnation, beats = self._open_datagram(data)
             except asyncio_dgram.TransportClosed:
                 return
             except (OSError, BadMessage) as error:
                 # An OSError here comes from an earlier send to a closed port.
                 self.report(f"datagram: {error}")
                 continue
-            self.receiver.received_beats(peer, beats)
+            self.receiver.received_beats(peer, incarnation, beats)
 
-    def _open_datagram(self, data: bytes) -> tuple[int, list[Beat]]:
+    def _open_datagram(self, data: bytes) -> tuple[int, int, list[Beat]]:
         source = claimed_source(data)
         refusal = None
         for gate in self._gates.get(source, ()):

@@ -179,7 +179,8 @@ class MetadataGroup:
         if self._members is None:
             self._members = (0, first)
         known = [self._members, *self.log.members_after(self._members[0])]
-        self.group = host.add(number, self.log, hard_state, known, self)
+        # Its heartbeats share the datagrams of the node heartbeats, and keep every node's idea of the controller fresh.
+        self.group = host.add(number, self.log, hard_state, known, self, may_quiesce=False)
 
     @property
     def view(self) -> MetaStore:

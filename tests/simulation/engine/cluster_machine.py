@@ -94,10 +94,15 @@ class ClusterMachine(Machine):
             frames = [encode(group, message) for group, message in messages]
             self._peers.send((self.number, peer), self._other(peer)._received, frames)
 
-    def send_beats(self, peer: int, beats: Sequence[Beat]) -> None:
+    def send_beats(self, peer: int, incarnation: int, beats: Sequence[Beat]) -> None:
         if peer in self._known and (there := self._other(peer)).up:
             self._peers.send(
-                (self.number, peer), there.member.received_beats, self.number, beats, stream=False
+                (self.number, peer),
+                there.member.received_beats,
+                self.number,
+                incarnation,
+                beats,
+                stream=False,
             )
 
     def _received(self, frames: list[bytes]) -> None:

@@ -107,7 +107,9 @@ def _datagrams() -> list[bytes]:
     beats = [(number, Heartbeat(1, 2, 5, 7, 100 + number)) for number in range(3)]
     answers = [(number, HeartbeatResponse(1, 2, 5, 7)) for number in range(3)]
     sender = Sender(SECRET, 1, 2)
-    return [*sender.pack(beats), *sender.pack([*beats, *answers]), *sender.pack([beats[0]] * MAX_BEATS)]
+    return [
+        one for sent in (beats, [*beats, *answers], [beats[0]] * MAX_BEATS) for one in sender.pack(9, sent)
+    ]
 
 
 def _check_datagram(datagram: bytes) -> None:
@@ -122,13 +124,13 @@ def _check_datagram(datagram: bytes) -> None:
     signed = body + hmac.digest(heartbeat_key(SECRET), body, hashlib.sha256)[:16]
     gate = Gate(SECRET, 2)
     try:
-        source, beats = gate.open(signed)
+        source, incarnation, beats = gate.open(signed)
     except BadMessage:
         return
     (sequence,) = struct.unpack_from(">Q", signed, 11)
     again = Sender(SECRET, source, 2)
     again._sequence = sequence - 1
-    assert again._pack(beats) == signed
+    assert again._pack(incarnation, beats) == signed
     try:
         gate.open(signed)
     except BadMessage:

@@ -177,8 +177,10 @@ class Node:
         for number, message in messages:
             self.world.carry(self.name, peer, lambda node, n=number, m=message: node.host.received(n, m))
 
-    def send_beats(self, peer, beats):
-        self.world.carry(self.name, peer, lambda node: node.host.received_beats(self.name, beats))
+    def send_beats(self, peer, incarnation, beats):
+        self.world.carry(
+            self.name, peer, lambda node: node.host.received_beats(self.name, incarnation, beats)
+        )
 
     def _transmit(self, peer, payload):
         self.world.carry(self.name, peer, lambda node: node.rpc.receive(self.name, payload))

@@ -548,7 +548,7 @@ class Wire:
                 )
             self._world.send(self._node, peer, message)
 
-    def send_beats(self, peer, beats):
+    def send_beats(self, peer, incarnation, beats):
         for _, message in beats:
             self._world.send(self._node, peer, message)
 

@@ -140,9 +140,12 @@ class Node:
         self.paused_until = 0.0
         self.flush_ms = 4.0
         self.incarnation = 0
+        self.liveness = None
 
 
 class World:
+    checker_type = Checker
+
     def __init__(self, seed, voters, *, config=CONFIG, spare=1, jitter=1.0):
         self.rng = random.Random(seed)
         self.config = config
@@ -154,7 +157,7 @@ class World:
         names = range(1, voters + spare + 1)
         self.disks = {name: Disk(first) for name in names}
         self.nodes = {name: Node(name, self.disks[name], self.rng) for name in names}
-        self.checker = Checker(self.disks, config.election_timeout_ms, TICK_MS * (1 + CLOCK_DRIFT))
+        self.checker = self.checker_type(self.disks, config.election_timeout_ms, TICK_MS * (1 + CLOCK_DRIFT))
         self.blocked = set()
         self.drop = self.duplicate = 0.0
         self.delay_ms = 3.0
@@ -213,6 +216,7 @@ class World:
             lambda: self.rng.random() * self.jitter,
             now_ms,
             is_new=not disk.hard_state.term,
+            liveness=node.liveness,
         )
         self.drain(node)
 

@@ -52,8 +52,8 @@ class Receiver:
     def received(self, number, message):
         self.host.received(number, message)
 
-    def received_beats(self, peer, beats):
-        self.host.received_beats(peer, beats)
+    def received_beats(self, peer, incarnation, beats):
+        self.host.received_beats(peer, incarnation, beats)
 
 
 class Service:

@@ -26,8 +26,8 @@ class Link:
                 continue
             self._pass(peer, "received", *decode(encode(group, message)[4:]))
 
-    def send_beats(self, peer, beats):
-        self._pass(peer, "received_beats", self.node, beats)
+    def send_beats(self, peer, incarnation, beats):
+        self._pass(peer, "received_beats", self.node, incarnation, beats)
 
     def _pass(self, peer, what, *args):
         cluster = self.cluster

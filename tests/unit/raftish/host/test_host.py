@@ -54,8 +54,8 @@ class Wire:
         for group, message in messages:
             self._pass(peer, "received", *decode(encode(group, message)[4:]))
 
-    def send_beats(self, peer, beats):
-        for datagram in self.senders[peer].pack(beats):
+    def send_beats(self, peer, incarnation, beats):
+        for datagram in self.senders[peer].pack(incarnation, beats):
             self.datagrams += 1
             self._pass(peer, "received_beats", *self.gates[peer].open(datagram))
 
@@ -459,7 +459,7 @@ def test_pending_reads_fail_when_the_group_stops():
     cluster = Cluster(groups=1).elect()
     leader = cluster.leader(0)
     cluster.cut.add(leader.raft.node_id)
-    cluster.scheduler.advance(195)
+    cluster.scheduler.advance(100)
     assert leader.raft.is_leader
     outcomes = []
     leader.barrier(outcomes.append, leader.raft.term)

@@ -36,7 +36,7 @@ class Heard:
     def received(self, number, message):
         self.messages.append((number, message))
 
-    def received_beats(self, peer, beats):
+    def received_beats(self, peer, incarnation, beats):
         self.beats.append((peer, beats))
 
 
@@ -97,7 +97,7 @@ def test_messages_and_heartbeats_arrive(run):
             one.transport.send(2, said)
             two.transport.send(1, [(5, TimeoutNow(2, 1, 3))])
             beats = [(group, Heartbeat(1, 2, 1, 1, 0)) for group in range(100)]
-            one.transport.send_beats(2, beats)
+            one.transport.send_beats(2, 7, beats)
             await until(lambda: len(two.heard.messages) == 20 and one.heard.messages)
             assert two.heard.messages == said
             assert one.heard.messages == [(5, TimeoutNow(2, 1, 3))]
@@ -248,8 +248,8 @@ def test_forged_and_replayed_datagrams_are_refused_even_after_the_receiver_resta
 
         async with nodes(one, two) as addresses:
             await until(lambda: two.transport.connected(1) and 2 in one.transport._gates)
-            (recorded,) = two.transport._senders[1].pack(beats)
-            (forged,) = Sender(b"another", 2, 1).pack(beats)
+            (recorded,) = two.transport._senders[1].pack(7, beats)
+            (forged,) = Sender(b"another", 2, 1).pack(7, beats)
             send_datagrams(addresses[1], forged, b"", b"x" * 2000, recorded, recorded)
             await until(lambda: refused(one) == 4)
             assert one.heard.beats == [(2, beats)]
@@ -331,7 +331,7 @@ def test_heartbeats_without_a_receiver_are_harmless(run):
             address = one.transport._udp_addresses[2]
             await two.transport.close()
             for _ in range(20):
-                one.transport.send_beats(2, [(1, Heartbeat(1, 2, 1, 1, 0))])
+                one.transport.send_beats(2, 7, [(1, Heartbeat(1, 2, 1, 1, 0))])
                 await asyncio.sleep(0.002)
             assert one.transport._udp_addresses[2] == address
             assert not any(task.done() for task in one.transport._tasks)

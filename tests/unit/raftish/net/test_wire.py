@@ -170,16 +170,27 @@ def beats(count, source=1, target=2):
 
 def test_the_heartbeats_of_many_groups_share_a_datagram():
     sender, gate = Sender(SECRET, 1, 2), Gate(SECRET, 2)
-    (datagram,) = sender.pack(beats(MAX_BEATS))
+    (datagram,) = sender.pack(7, beats(MAX_BEATS))
     assert len(datagram) <= MAX_DATAGRAM_BYTES
-    assert gate.open(datagram) == (1, beats(MAX_BEATS))
-    first, second = sender.pack(beats(MAX_BEATS + 1))
-    assert gate.open(first)[1] + gate.open(second)[1] == beats(MAX_BEATS + 1)
+    assert gate.open(datagram) == (1, 7, beats(MAX_BEATS))
+    first, second = sender.pack(7, beats(MAX_BEATS + 1))
+    assert gate.open(first)[2] + gate.open(second)[2] == beats(MAX_BEATS + 1)
+
+
+def test_node_heartbeat_without_groups_is_one_datagram():
+    (datagram,) = Sender(SECRET, 1, 2).pack(2**64 - 1, [])
+    assert Gate(SECRET, 2).open(datagram) == (1, 2**64 - 1, [])
+
+
+def test_datagram_carries_offers_of_quiescence_and_their_acceptance():
+    sent = [(5, Heartbeat(1, 2, 3, 4, 9, quiesce=True)), (6, HeartbeatResponse(1, 2, 3, 4, quiescent=True))]
+    (datagram,) = Sender(SECRET, 1, 2).pack(7, sent)
+    assert Gate(SECRET, 2).open(datagram) == (1, 7, sent)
 
 
 def test_replayed_datagram_is_refused():
     sender, gate = Sender(SECRET, 1, 2), Gate(SECRET, 2)
-    datagrams = [sender.pack(beats(1))[0] for _ in range(WINDOW + 2)]
+    datagrams = [sender.pack(7, beats(1))[0] for _ in range(WINDOW + 2)]
     order = list(range(WINDOW + 2))
     random.Random(1).shuffle(order)
     came = []
@@ -197,7 +208,7 @@ def test_replayed_datagram_is_refused():
 
 
 def test_misdirected_or_modified_datagram_is_refused():
-    (datagram,) = Sender(SECRET, 1, 2).pack(beats(3))
+    (datagram,) = Sender(SECRET, 1, 2).pack(7, beats(3))
     with pytest.raises(BadMessage, match="not of this cluster"):
         Gate(b"another secret", 2).open(datagram)
     with pytest.raises(BadMessage, match="from 1 to 2"):
@@ -214,7 +225,7 @@ def test_misdirected_or_modified_datagram_is_refused():
 def test_a_refused_datagram_does_not_move_the_window():
     gate = Gate(SECRET, 2)
     sender = Sender(SECRET, 1, 2)
-    (first,), (second,) = sender.pack(beats(1)), sender.pack(beats(1))
+    (first,), (second,) = sender.pack(7, beats(1)), sender.pack(7, beats(1))
     with pytest.raises(BadMessage):
         gate.open(second[:-1] + b"x")
     gate.open(first)
