@@ -94,6 +94,11 @@ class Scene:
             patch.object(groups[node], "step"),
             patch.object(groups[node].raft, "tick", return_value=False),
         ):
+            # A real pause would also stop the node heartbeats, which wakes quiescent followers.
+            cluster.advance(10)
+            for number, member in cluster.members.items():
+                groups[number].raft.node_lost(node, member.host.now_ms())
+                member.host.wake(groups[number])
             cluster.run_until(lambda: sum(one.raft.is_leader for one in groups.values()) == 2)
             cluster.advance(100)
             yield next(number for number, one in groups.items() if one.raft.is_leader and number != node)
