@@ -20,7 +20,6 @@ from raftish.core.liveness import NodeLiveness
 from raftish.core.membership import Membership
 from raftish.core.messages import Heartbeat, HeartbeatResponse, Message
 from raftish.core.raft import Raft
-from raftish.host.detector import Detector
 from raftish.host.group import Group, GroupFailed
 from raftish.host.interfaces import GroupLog, HardStates, LogMachine, Machine, Network, Scheduler
 from raftish.net.datagram import Beat
@@ -71,7 +70,6 @@ class Host:
         self._processing_is_due = False
         self._ticked_ms = self.now_ms()
         self._skipped_expiry = False
-        self._detectors: dict[int, Detector] = {}
         self._closed = False
         self._timer = scheduler.call_later(tick_ms, self._tick)
 
@@ -140,11 +138,6 @@ class Host:
         self._closed = True
         self._timer.cancel()
 
-    def suspects(self, peer: int) -> bool:
-        """Whether `peer` has sent no node heartbeat for an unusually long time."""
-        detector = self._detectors.get(peer)
-        return detector is None or detector.suspects(self.now_ms())
-
     # Incoming messages.
 
     def received(self, number: int, message: Message) -> None:
@@ -154,11 +147,7 @@ class Host:
             self.wake(group)
 
     def received_beats(self, peer: int, incarnation: int, beats: Sequence[Beat]) -> None:
-        detector = self._detectors.get(peer)
-        if detector is None:
-            detector = self._detectors[peer] = Detector(self._config.heartbeat_ms)
         now_ms = self.now_ms()
-        detector.heard(now_ms)
         is_back = not self._liveness.is_reachable(peer)
         if self._liveness.has_restarted(peer, incarnation):
             self._tell_groups(peer, Raft.node_restarted)

@@ -99,7 +99,6 @@ class Service:
             return {
                 "leaders": [group.leader for group in self.host.groups.values()],
                 "commits": [group.raft.commit for group in self.host.groups.values()],
-                "suspects": [peer for peer in self.peers if peer != self.node and self.host.suspects(peer)],
             }
         group = self.host.groups[request["group"]]
         try:

@@ -297,17 +297,6 @@ def test_failed_flush_stops_the_group_only_on_that_node():
     assert cluster.hosts[node].groups[1].failure is None
 
 
-def test_a_node_is_suspected_when_it_falls_silent():
-    cluster = Cluster(groups=2).elect()
-    cluster.scheduler.advance(1000)
-    assert not any(cluster.hosts[1].suspects(peer) for peer in (2, 3))
-    leader = cluster.leader(0).raft.node_id
-    follower = next(node for node in cluster.names if node != leader)
-    cluster.power_cut(leader)
-    cluster.scheduler.advance(3000)
-    assert cluster.hosts[follower].suspects(leader)
-
-
 def test_removed_group_receives_no_messages():
     cluster = Cluster(groups=2).elect()
     host = cluster.hosts[1]
