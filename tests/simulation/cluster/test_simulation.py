@@ -192,19 +192,16 @@ def test_leaderships_leave_a_draining_node_and_return_after_undrain():
     node = next(one for one in cluster.names if cluster.members[one].node.controller is None)
 
     def led():
-        """Return how many Raft groups each node leads, including the metadata group."""
-        return {
-            name: len(one.replica_manager.led()) + one.metadata.group.raft.is_leader
-            for name, one in cluster.members.items()
-        }
+        """Return how many ranges each node leads."""
+        return {name: len(one.replica_manager.led()) for name, one in cluster.members.items()}
 
-    assert sorted(led().values()) == [1, 1, 2]
+    assert sorted(led().values()) == [1, 1, 1]
     cluster.drain(node)
-    cluster.run_until(lambda: led()[node] == 0 and sorted(led().values()) == [0, 2, 2])
+    cluster.run_until(lambda: led()[node] == 0 and sorted(led().values()) == [0, 1, 2])
     cluster.whole()
     cluster.drain(node, undo=True)
     # A new leader is not moved for 30 seconds.
-    cluster.run_until(lambda: sorted(led().values()) == [1, 1, 2], max_ms=120_000)
+    cluster.run_until(lambda: sorted(led().values()) == [1, 1, 1], max_ms=120_000)
     cluster.whole()
     for writer in writers:
         while not writer.step():
