@@ -311,10 +311,12 @@ def test_after_a_process_restart_a_damaged_last_entry_is_told_from_an_unfinished
     cluster, writer = cluster_with_records(factor=1)
     (node,) = roles(cluster)
     replica = cluster.members[node].replica_manager.replica_of(group_of(cluster))
+    disk = cluster.disks[node]
+    while max(writer.acked, key=writer.acked.__getitem__) not in disk.content(replica.active.path):
+        write_more([writer], 1)  # The last write has rolled the segment.
+        cluster.whole()
     path, end = replica.active.path, replica.active.end
     cluster.cut_power(node)
-    disk = cluster.disks[node]
-    assert max(writer.acked, key=writer.acked.__getitem__) in disk.content(path)
     disk.overwrite(path, end - 4, b"\xff" if tail == "flipped" else bytes(4))
     cluster.start(node, reboot=False)
     if tail == "flipped":
