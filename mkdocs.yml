@@ -71,6 +71,4 @@ nav:
       - internals/tiered-storage.md
       - internals/testing.md
       - internals/performance.md
-      - Benchmark report: comparison/report.md
-      - Benchmark report, commit to consumer: comparison/end-to-end.md
   - glossary.md

@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-import json
 import signal
 import sys
 import tempfile
-import traceback
-from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import click
 
-from bench import baseline, machine, render
+from bench import baseline, machine, publish, render, runner
 from bench.figures import FIGURES
-from bench.report import Result
+from bench.load import JavaLoad
+from bench.report import Report
 from bench.setting import SEALOG, SYSTEMS, Setting
-from bench.workloads import WORKLOADS
+from bench.systems import shims, spark
+from bench.systems.server_process import CHECKOUT
+from bench.workloads import IN_QUICK_RUN, WORKLOADS
 
-PAGE = "sealog compared with Apache Kafka"
+REPORT = Path("bench-report/report.json")
 
 folder_option = click.option(
     "--data",
@@ -38,91 +38,76 @@ keep_option = click.option(
 )
 
 
-@click.group(invoke_without_command=True)
-@click.pass_context
-def main(context: click.Context) -> None:
-    """Run benchmarks. Without a command, run the full comparison with Apache Kafka."""
+class _Commands(click.Group):
+    """Treats options without a command, as in `./run bench --quick`, as those of `compare`."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if not args or (args[0].startswith("-") and args[0] != "--help"):
+            args = ["compare", *args]
+        return super().parse_args(ctx, args)
+
+
+@click.group(cls=_Commands)
+def main() -> None:
+    """Run benchmarks. Without a command, run `compare`."""
     # Exit through the cleanup handlers, so that SIGTERM also stops the brokers.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    if context.invoked_subcommand is None:
-        context.invoke(compare)
 
 
 @main.command()
 @click.option(
-    "--quick", is_flag=True, help="Smaller sizes, noisier results. The full run takes over an hour."
+    "--quick",
+    is_flag=True,
+    help="Measure every target in about ten minutes, with more noise. The full run takes over an hour.",
 )
 @click.option("--tiny", is_flag=True, hidden=True)
-@click.option(
-    "--only",
-    metavar="NAME[,NAME...]",
-    default=",".join(WORKLOADS),
-    show_default=True,
-    help="Run only these workloads.",
-)
+@click.option("--only", metavar="NAME[,NAME...]", help=f"Run only these workloads: {', '.join(WORKLOADS)}.")
 @click.option("--without-kafka", is_flag=True, help="Measure only sealog; the report has no ratios.")
 @click.option(
     "--out",
     type=click.Path(path_type=Path, file_okay=False),
-    default=Path("bench-report"),
+    default=REPORT.parent,
     show_default=True,
     help="Directory for report.html, report.md with its images, and report.json.",
 )
 @folder_option
 def compare(
-    quick: bool = False,
-    tiny: bool = False,
-    only: str = ",".join(WORKLOADS),
-    without_kafka: bool = False,
-    out: Path = Path("bench-report"),
-    data: Path | None = None,
+    quick: bool, tiny: bool, only: str | None, without_kafka: bool, out: Path, data: Path | None
 ) -> None:
     """Compare sealog with Apache Kafka in one run on this machine, with stock clients."""
-    names = only.split(",")
+    names = only.split(",") if only else list(IN_QUICK_RUN if quick else WORKLOADS)
     if unknown := set(names) - set(WORKLOADS):
         raise click.BadParameter(f"there is no workload {', '.join(sorted(unknown))}")
     systems = (SEALOG,) if without_kafka else tuple(SYSTEMS)
     size = "TINY" if tiny else "QUICK" if quick else "FULL"
-    command = " ".join(["./run bench", *sys.argv[1:]])
-
-    def of(name: str) -> Callable[[Setting], Result]:
-        module = WORKLOADS[name]
-        return lambda setting: module.run(setting, **getattr(module, size))
-
     out.mkdir(parents=True, exist_ok=True)
-    results: list[Result] = []
-    failed = []
     with tempfile.TemporaryDirectory(prefix="sealog-bench-", dir=data) as place:
-        where = machine.describe(Path(place))
-        where |= {f"durability of {name}": SYSTEMS[name] for name in systems}
-        for name in names:
-            try:
-                with tempfile.TemporaryDirectory(dir=place) as folder:
-                    results.append(of(name)(Setting(Path(folder), systems, click.echo)))
-            except Exception:  # noqa: BLE001 - the other workloads' figures are worth having
-                failed.append(name)
-                traceback.print_exc()
-            # Write the report after each workload, so that a late crash does not lose earlier results.
-            _write(out, where, command, results, failed)
-    for result in results:
-        click.echo(render.markdown(result))
+        where = machine.describe(Path(place)) | {f"durability of {name}": SYSTEMS[name] for name in systems}
+        report = Report(where, " ".join(["./run bench", *sys.argv[1:]]))
+        runner.run(report, Setting(Path(place), systems, click.echo), names, size, out / REPORT.name)
+    render.write_pictures(report, out)
+    (out / "report.md").write_text(f"# {render.TITLE}\n\n{render.markdown_report(report)}", encoding="utf-8")
+    (out / "report.html").write_text(render.html_page(report), encoding="utf-8")
+    click.echo(render.markdown_table(render.scorecard(report)))
     click.echo(f"{out}/report.html, report.md and report.json")
-    if failed:
-        raise click.ClickException(f"these workloads failed and have no results: {', '.join(failed)}")
+    if report.failed:
+        raise click.ClickException(f"these workloads failed and have no results: {', '.join(report.failed)}")
 
 
-def _write(
-    out: Path, where: dict[str, str], command: str, results: Sequence[Result], failed: Sequence[str]
-) -> None:
-    if failed:
-        where = where | {"FAILED": ", ".join(failed)}
-    found = {"machine": where, "command": command, "results": [result.as_json() for result in results]}
-    (out / "report.json").write_text(json.dumps(found, indent=1), encoding="utf-8")
-    for result in results:
-        for file, plot in render.pictures(result).items():
-            render.png(plot, out / file)
-    (out / "report.md").write_text(render.markdown_page(PAGE, where, command, results), encoding="utf-8")
-    (out / "report.html").write_text(render.html_page(PAGE, where, command, results), encoding="utf-8")
+@main.command()
+def prepare() -> None:
+    """Download and compile what the comparison needs, so that its first run does not have to."""
+    JavaLoad().close()
+    spark.connector_jars()
+    for name in ("slowflush", "slowdisk"):
+        shims.build(name)
+
+
+@main.command("publish")
+@click.argument("report", type=click.Path(path_type=Path, dir_okay=False, exists=True), default=REPORT)
+def publish_report(report: Path) -> None:
+    """Write the tables and plots of a saved REPORT (default: the last run's) into the documentation and README."""
+    publish.publish(Report.load(report), CHECKOUT)
 
 
 @main.command("baseline")

@@ -11,8 +11,9 @@ import tempfile
 from types import TracebackType
 from typing import Any, Self
 
+from bench.systems.cluster import Cluster
 from bench.systems.java import class_path
-from bench.systems.kafka import kafka_jars
+from bench.systems.kafka import kafka_jars, streams_jars
 from bench.systems.server_process import CHECKOUT, ServerProcess
 
 SOURCES = CHECKOUT / "bench" / "java"
@@ -36,7 +37,7 @@ class JavaLoad:
                 "-XX:+UseSerialGC",
                 "-XX:+DisplayVMOutputToStderr",
                 "-cp",
-                class_path(SOURCES, kafka_jars()),
+                class_path(SOURCES, kafka_jars(), streams_jars()),
                 "Load",
             ],
             stdin=subprocess.PIPE,
@@ -49,17 +50,18 @@ class JavaLoad:
     def pid(self) -> int:
         return self._process.pid
 
-    def ask(self, op: str, system: ServerProcess | str, **values: Any) -> dict[str, Any]:
+    def ask(self, op: str, system: ServerProcess | Cluster | str, **values: Any) -> dict[str, Any]:
         """Send a request to the JVM and return its response. See bench/java/Load.java for the operations."""
         self.send(op, system, **values)
         return self.receive()
 
-    def send(self, op: str, system: ServerProcess | str, **values: Any) -> None:
+    def send(self, op: str, system: ServerProcess | Cluster | str, **values: Any) -> None:
         """Send a request without waiting. Call `receive` before sending the next one."""
         address = system if isinstance(system, str) else system.address
-        self._asked = f"{op} on {system}"
-        if not isinstance(system, str) and system.process is not None:
-            values["pid"] = system.process.pid
+        self._asked = f"{op} on {address if isinstance(system, Cluster) else system}"
+        if not isinstance(system, str):
+            nodes = system.nodes.values() if isinstance(system, Cluster) else [system]
+            values["pids"] = [node.process.pid for node in nodes if node.process is not None]
         assert self._process.stdin is not None
         self._process.stdin.write(json.dumps({"op": op, "bootstrap": address, **values}) + "\n")
         self._process.stdin.flush()

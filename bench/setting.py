@@ -9,8 +9,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
+from bench.load import JavaLoad
 from bench.report import percentile, shown
 from bench.systems import shims
 from bench.systems.kafka import KafkaProcess
@@ -42,6 +43,14 @@ _KAFKA_SETTINGS = {
 }
 
 
+class Shared(Protocol):
+    """The processes that outlive a workload. See `bench.pool.Pool`."""
+
+    def client(self) -> JavaLoad: ...
+
+    def brokers(self, setting: Setting) -> Mapping[str, ServerProcess]: ...
+
+
 @dataclass(slots=True)
 class Setting:
     """The environment of a workload. `folder` holds the brokers' data, and `say` prints a progress line."""
@@ -49,7 +58,18 @@ class Setting:
     folder: Path
     systems: Sequence[str] = tuple(SYSTEMS)
     say: Callable[[str], None] = print
+    shared: Shared | None = None
     _numbers: Iterator[int] = field(default_factory=itertools.count)
+
+    def client(self) -> JavaLoad:
+        """Return the run's Java client. The caller must not close it."""
+        assert self.shared is not None, "only the workloads of a comparison share processes"
+        return self.shared.client()
+
+    def warm(self) -> Mapping[str, ServerProcess]:
+        """Return the run's warmed-up brokers. They have the topic `turns.TOPIC`, and those of earlier workloads."""
+        assert self.shared is not None, "only the workloads of a comparison share processes"
+        return self.shared.brokers(self)
 
     def without(self, name: str) -> Setting:
         """Return a copy that omits the system `name`."""

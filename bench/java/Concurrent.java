@@ -1,6 +1,7 @@
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.node.ArrayNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.UUID;
@@ -8,64 +9,103 @@ import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicLong;
 import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
 
-/** Runs back-to-back transactions with one thread per producer, and counts those that end in the timed window. */
+/**
+ * Runs transactions with one thread per producer, and reports their latencies in microseconds.
+ *
+ * <p>Without "rate", each producer runs transactions back to back. With it, transactions are due on a fixed schedule
+ * and the next free producer takes each one. Latency then counts from the due time, so a stall is charged to every
+ * transaction that it delays (no coordinated omission).
+ *
+ * <p>A transaction writes one record to each of "width" partitions. They are adjacent, or evenly spaced over the topic
+ * if "spread" is true. "ids" optionally gives the transactional ids, and with them the coordinators.
+ */
 final class Concurrent {
+    /** How long after the end of the schedule an overloaded system may work on its backlog. */
+    private static final long GRACE_NANOS = TimeUnit.SECONDS.toNanos(2);
+
+    private final JsonNode request;
+    private final long start = System.nanoTime();
+    private final long from;
+    private final long until;
+    private final AtomicLong scheduled = new AtomicLong();
+    private final AtomicLong unsent = new AtomicLong();
+
+    private Concurrent(JsonNode request) {
+        this.request = request;
+        from = start + (long) (request.get("warmup_s").asDouble() * 1e9);
+        until = from + (long) (request.get("seconds").asDouble() * 1e9);
+    }
+
     static void run(JsonNode request, ObjectNode answer) throws Exception {
         int producers = request.get("producers").asInt();
-        long warmupNanos = (long) (request.get("warmup_s").asDouble() * 1e9);
-        long countedNanos = (long) (request.get("seconds").asDouble() * 1e9);
         List<KafkaProducer<byte[], byte[]>> open = new ArrayList<>();
         ExecutorService threads = Executors.newFixedThreadPool(producers);
         try {
             for (int number = 0; number < producers; number++) {
-                KafkaProducer<byte[], byte[]> producer =
-                        new KafkaProducer<>(Load.producer(request, "bench-" + UUID.randomUUID()));
-                open.add(producer);
+                String id = request.path("ids").path(number).asText("bench-" + UUID.randomUUID());
+                open.add(new KafkaProducer<>(Load.producer(request, id)));
             }
             List<Future<?>> ready = new ArrayList<>();
-            open.forEach(producer -> ready.add(threads.submit(producer::initTransactions)));
+            for (KafkaProducer<byte[], byte[]> producer : open) {
+                ready.add(threads.submit(() -> {
+                    producer.initTransactions();
+                    producer.partitionsFor(request.get("topic").asText());
+                }));
+            }
             for (Future<?> one : ready) {
                 one.get();
             }
-            long from = System.nanoTime() + warmupNanos;
-            long until = from + countedNanos;
-            List<Future<List<Long>>> running = new ArrayList<>();
-            for (int number = 0; number < producers; number++) {
-                int own = number;
-                running.add(threads.submit(() -> one(request, open.get(own), own, from, until)));
-            }
-            // Measure CPU over the timed window only, to exclude creating and closing producers.
-            TimeUnit.NANOSECONDS.sleep(from - System.nanoTime());
-            ProcessorTime time = new ProcessorTime(request);
-            TimeUnit.NANOSECONDS.sleep(until - System.nanoTime());
-            time.put(answer);
-            ArrayNode micros = answer.putArray("txn");
-            for (Future<List<Long>> one : running) {
-                one.get().forEach(micros::add);
-            }
-            answer.put("per_second", micros.size() / (countedNanos / 1e9));
+            new Concurrent(request).measure(open, threads, answer);
         } finally {
             threads.shutdownNow();
-            open.forEach(producer -> producer.close());
+            open.forEach(producer -> producer.close(Duration.ofSeconds(1)));
         }
     }
 
-    private static List<Long> one(
-            JsonNode request, KafkaProducer<byte[], byte[]> producer, int number, long from, long until) {
+    private void measure(List<KafkaProducer<byte[], byte[]>> open, ExecutorService threads, ObjectNode answer)
+            throws Exception {
+        List<Future<List<Long>>> running = new ArrayList<>();
+        for (int number = 0; number < open.size(); number++) {
+            Runnable transaction = transaction(open.get(number), number);
+            running.add(threads.submit(() -> request.has("rate") ? onSchedule(transaction) : backToBack(transaction)));
+        }
+        // Measure CPU over the timed window only, to exclude creating and closing producers.
+        Load.sleepUntil(from);
+        ProcessorTime time = new ProcessorTime(request);
+        Load.sleepUntil(until);
+        time.put(answer);
+        ArrayNode micros = answer.putArray("txn");
+        for (Future<List<Long>> one : running) {
+            one.get().forEach(micros::add);
+        }
+        answer.put("unsent", unsent.get());
+        answer.put("per_second", (micros.size() - unsent.get()) / ((until - from) / 1e9));
+    }
+
+    private Runnable transaction(KafkaProducer<byte[], byte[]> producer, int number) {
         String topic = request.get("topic").asText();
         int partitions = request.get("partitions").asInt();
         int width = request.get("width").asInt();
+        boolean spread = request.path("spread").asBoolean();
         byte[] value = new byte[request.path("record_bytes").asInt(1024)];
-        List<Long> taken = new ArrayList<>();
-        for (long began = System.nanoTime(); began < until; ) {
+        return () -> {
             producer.beginTransaction();
             for (int part = 0; part < width; part++) {
-                producer.send(new ProducerRecord<>(topic, (number * width + part) % partitions, null, value));
+                int partition = spread ? number + part * (partitions / width) : number * width + part;
+                producer.send(new ProducerRecord<>(topic, partition % partitions, null, value));
             }
             producer.commitTransaction();
+        };
+    }
+
+    private List<Long> backToBack(Runnable transaction) {
+        List<Long> taken = new ArrayList<>();
+        for (long began = System.nanoTime(); began < until; ) {
+            transaction.run();
             long now = System.nanoTime();
             if (now >= from && now <= until) {
                 taken.add((now - began) / 1000);
@@ -75,5 +115,21 @@ final class Concurrent {
         return taken;
     }
 
-    private Concurrent() {}
+    private List<Long> onSchedule(Runnable transaction) {
+        double periodNanos = 1e9 / request.get("rate").asDouble();
+        List<Long> taken = new ArrayList<>();
+        for (long due; (due = start + (long) (scheduled.getAndIncrement() * periodNanos)) < until; ) {
+            Load.sleepUntil(due);
+            if (System.nanoTime() < until + GRACE_NANOS) {
+                transaction.run();
+            } else if (due >= from) {
+                // It still counts, with the time that it has waited so far.
+                unsent.incrementAndGet();
+            }
+            if (due >= from) {
+                taken.add((System.nanoTime() - due) / 1000);
+            }
+        }
+        return taken;
+    }
 }

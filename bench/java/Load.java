@@ -6,22 +6,15 @@ import java.io.IOException;
 import java.io.InputStreamReader;
 import java.io.PrintStream;
 import java.nio.charset.StandardCharsets;
-import java.util.HashMap;
-import java.util.List;
 import java.util.Map;
 import java.util.Properties;
-import java.util.concurrent.ExecutionException;
-import java.util.concurrent.TimeUnit;
-import org.apache.kafka.clients.admin.Admin;
-import org.apache.kafka.clients.admin.NewTopic;
-import org.apache.kafka.clients.admin.OffsetSpec;
-import org.apache.kafka.common.TopicPartition;
+import java.util.concurrent.locks.LockSupport;
 import org.apache.kafka.common.serialization.ByteArrayDeserializer;
 import org.apache.kafka.common.serialization.ByteArraySerializer;
 
 /**
  * The load generator. Reads one JSON request per line from stdin and writes one JSON response per line to stdout.
- * One JVM serves a whole workload, so every system gets the same warmed-up client.
+ * One JVM serves all systems of a workload, so each gets the same warmed-up client.
  */
 public final class Load {
     static final ObjectMapper JSON = new ObjectMapper();
@@ -30,16 +23,19 @@ public final class Load {
         void run(JsonNode request, ObjectNode answer) throws Exception;
     }
 
-    private static final Map<String, Op> OPS = Map.of(
-            "topic", Load::topic,
-            "delete", Load::delete,
-            "turns", Turns::run,
-            "concurrent", Concurrent::run,
-            "end_to_end", EndToEnd::run,
-            "stream", Stream::run,
-            "produce", Produce::run,
-            "consume", Consume::run,
-            "first", First::run);
+    private static final Map<String, Op> OPS = Map.ofEntries(
+            Map.entry("topic", Topics::create),
+            Map.entry("delete", Topics::delete),
+            Map.entry("describe", Topics::describe),
+            Map.entry("turns", Turns::run),
+            Map.entry("concurrent", Concurrent::run),
+            Map.entry("end_to_end", EndToEnd::run),
+            Map.entry("pipeline", Pipeline::run),
+            Map.entry("idle_partitions", IdlePartitions::run),
+            Map.entry("stream", Stream::run),
+            Map.entry("produce", Produce::run),
+            Map.entry("consume", Consume::run),
+            Map.entry("first", First::run));
 
     public static void main(String[] args) throws IOException {
         PrintStream out = System.out;
@@ -60,36 +56,10 @@ public final class Load {
         Runtime.getRuntime().halt(0);
     }
 
-    /**
-     * Creates a topic and waits until all of its leaders respond. Kafka reports leaders before they serve requests, and
-     * a producer that starts in between may never get its first batches accepted.
-     */
-    private static void topic(JsonNode request, ObjectNode answer) throws Exception {
-        String name = request.get("topic").asText();
-        Properties settings = base(request);
-        try (Admin admin = Admin.create(settings)) {
-            NewTopic topic = new NewTopic(name, request.get("partitions").asInt(), (short) request.path("replication").asInt(1));
-            admin.createTopics(List.of(topic)).all().get(60, TimeUnit.SECONDS);
-            Map<TopicPartition, OffsetSpec> ends = new HashMap<>();
-            for (int partition = 0; partition < topic.numPartitions(); partition++) {
-                ends.put(new TopicPartition(name, partition), OffsetSpec.latest());
-            }
-            for (long deadline = System.nanoTime() + TimeUnit.SECONDS.toNanos(60); ; Thread.sleep(10)) {
-                try {
-                    admin.listOffsets(ends).all().get();
-                    return;
-                } catch (ExecutionException notKnownEverywhereYet) {
-                    if (System.nanoTime() > deadline) {
-                        throw notKnownEverywhereYet;
-                    }
-                }
-            }
-        }
-    }
-
-    private static void delete(JsonNode request, ObjectNode answer) throws Exception {
-        try (Admin admin = Admin.create(base(request))) {
-            admin.deleteTopics(List.of(request.get("topic").asText())).all().get(60, TimeUnit.SECONDS);
+    /** Waits until System.nanoTime() reaches {@code nanos}. Thread.sleep would round to milliseconds. */
+    static void sleepUntil(long nanos) {
+        for (long left; (left = nanos - System.nanoTime()) > 0; ) {
+            LockSupport.parkNanos(left);
         }
     }
 

@@ -1,26 +1,29 @@
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
-import java.util.HashMap;
-import java.util.Map;
+import java.util.ArrayList;
+import java.util.List;
 
-/** Measures CPU milliseconds, over all threads, of this JVM and of the broker if the request has its "pid". */
+/** Measures CPU milliseconds, over all threads, of this JVM and of the brokers in the request's "pids" together. */
 final class ProcessorTime {
-    private final Map<String, ProcessHandle> processes = new HashMap<>();
-    private final Map<String, Long> before = new HashMap<>();
+    private final List<ProcessHandle> client = List.of(ProcessHandle.current());
+    private final List<ProcessHandle> brokers = new ArrayList<>();
+    private final long clientBefore;
+    private final long brokersBefore;
 
     ProcessorTime(JsonNode request) {
-        processes.put("client_cpu_ms", ProcessHandle.current());
-        if (request.has("pid")) {
-            processes.put("broker_cpu_ms", ProcessHandle.of(request.get("pid").asLong()).orElseThrow());
-        }
-        processes.forEach((name, process) -> before.put(name, used(process)));
+        request.path("pids").forEach(pid -> brokers.add(ProcessHandle.of(pid.asLong()).orElseThrow()));
+        clientBefore = used(client);
+        brokersBefore = used(brokers);
     }
 
     void put(ObjectNode answer) {
-        processes.forEach((name, process) -> answer.put(name, used(process) - before.get(name)));
+        answer.put("client_cpu_ms", used(client) - clientBefore);
+        if (!brokers.isEmpty()) {
+            answer.put("broker_cpu_ms", used(brokers) - brokersBefore);
+        }
     }
 
-    private static long used(ProcessHandle process) {
-        return process.info().totalCpuDuration().orElseThrow().toMillis();
+    private static long used(List<ProcessHandle> processes) {
+        return processes.stream().mapToLong(one -> one.info().totalCpuDuration().orElseThrow().toMillis()).sum();
     }
 }

@@ -141,6 +141,9 @@ class KafkaCluster(Cluster):
                 "controller.quorum.voters": voters,
                 "offsets.topic.replication.factor": count,
                 "transaction.state.log.replication.factor": count,
+                # A multiple of the node count, so that every node is a coordinator.
+                "transaction.state.log.num.partitions": count,
+                "auto.leader.rebalance.enable": "false",
                 "transaction.state.log.min.isr": str(size // 2 + 1),
                 "min.insync.replicas": str(size // 2 + 1),
                 "broker.session.timeout.ms": "9000",

@@ -35,9 +35,11 @@ def _keep(made: Path, target: Path) -> None:
         shutil.rmtree(made)
 
 
-def class_path(sources: Path, libraries: Path) -> str:
+def class_path(sources: Path, *libraries: Path) -> str:
     """Compile the Java files in `sources` against the jars in `libraries`, and return a class path with both."""
-    content = hashlib.sha256(repr(sorted(jar.name for jar in libraries.glob("*.jar"))).encode())
+    names = sorted(jar.name for folder in libraries for jar in folder.glob("*.jar"))
+    content = hashlib.sha256(repr(names).encode())
+    dependencies = ":".join(f"{folder}/*" for folder in libraries)
     files = sorted(sources.glob("*.java"))
     for file in files:
         content.update(file.read_bytes())
@@ -50,11 +52,11 @@ def class_path(sources: Path, libraries: Path) -> str:
             "-Xlint:all,-processing",
             "-Werror",
             "-cp",
-            f"{libraries}/*",
+            dependencies,
             "-d",
             str(made),
             *map(str, files),
         ]
         subprocess.run(command, check=True)
         _keep(made, target)
-    return f"{target}:{libraries}/*"
+    return f"{target}:{dependencies}"

@@ -1,8 +1,7 @@
 """Runs a single Apache Kafka KRaft node as a subprocess, for comparison with sealog.
 
 Maven fetches the jars listed in kafka-pom.xml into .cache/kafka on first use. Set SEALOG_KAFKA_LIBS to use a
-directory
-that already has them. Requires java and mvn.
+directory that already has them. Requires java and mvn.
 """
 
 import os
@@ -25,6 +24,11 @@ def kafka_jars() -> Path:
     if given:
         return Path(given)
     return jars(POM, CACHE / "libs")
+
+
+def streams_jars() -> Path:
+    """Return the directory with the jars that Kafka Streams needs beside `kafka_jars`."""
+    return jars(POM.with_name("streams-pom.xml"), CACHE / "streams")
 
 
 class KafkaProcess(ServerProcess):

@@ -63,7 +63,10 @@ def drop_cached(folder: Path) -> None:
     os.sync()
     for path, _, names in os.walk(folder):
         for name in names:
-            fd = os.open(os.path.join(path, name), os.O_RDONLY)
+            try:
+                fd = os.open(os.path.join(path, name), os.O_RDONLY)
+            except FileNotFoundError:
+                continue  # The running broker has deleted it.
             try:
                 os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
             finally:

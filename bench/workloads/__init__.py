@@ -12,23 +12,41 @@ from bench.workloads import (
     cluster,
     concurrent,
     end_to_end,
+    fixed_rate,
     footprint,
     growth,
+    idle_partitions,
+    isolation,
     latency,
     link,
+    pipeline,
     security,
     spark,
 )
 
-WORKLOADS: dict[str, ModuleType] = {
+ON_SHARED_BROKERS: dict[str, ModuleType] = {
     "latency": latency,
     "concurrent": concurrent,
+    "fixed-rate": fixed_rate,
     "end-to-end": end_to_end,
+    "pipeline": pipeline,
     "bulk": bulk,
+    "idle-partitions": idle_partitions,  # Last, because its partitions would slow down the others.
+}
+"""These use `Setting.warm`."""
+
+WORKLOADS: dict[str, ModuleType] = ON_SHARED_BROKERS | {
+    "cluster": cluster,
+    "isolation": isolation,
     "footprint": footprint,
     "growth": growth,
-    "link": link,
-    "cluster": cluster,
-    "security": security,
     "spark": spark,
+    "link": link,
+    "security": security,
 }
+
+IN_QUICK_RUN = (
+    *(name for name in ON_SHARED_BROKERS if name != "end-to-end"),
+    *("cluster", "isolation", "footprint", "growth", "spark"),
+)
+"""What `--quick` runs unless `--only` names others."""

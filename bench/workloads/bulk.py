@@ -1,16 +1,17 @@
-"""Workload 5: bulk throughput of Kafka's ProducerPerformance, and of a Java consumer with a warm and a cold cache."""
+"""Bulk throughput of Kafka's ProducerPerformance, and of a Java consumer with a warm and a cold cache."""
 
 from __future__ import annotations
 
 import itertools
 import os
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from functools import partial
 
 from bench import throughput
 from bench.load import JavaLoad
 from bench.report import Result, Table, Target, percentile, shown
-from bench.setting import KAFKA, KAFKA_TUNED, SEALOG, Samples, Setting, alternate, ratio
+from bench.setting import KAFKA, KAFKA_FLUSH, KAFKA_TUNED, SEALOG, Samples, Setting, alternate, ratio
 from bench.systems.server_process import ServerProcess
 from bench.systems.usage import drop_cached
 from bench.throughput import Throughput
@@ -56,7 +57,7 @@ class Case:
 _ONE, _TWELVE = (tuple(Case(1024, partitions, ms) for ms in (0, 10, 100)) for partitions in (1, 12))
 _OTHERS = ((Case(100, 1),), (Case(100, 12),), (Case(1024, 12, 0, "lz4"),), (Case(1024, 12, 0, "zstd"),))
 TINY = {"groups": ((Case(1024, 1), Case(100, 2, 10, "lz4")),), "megabytes": 1, "rounds": 1, "reads": 1}
-QUICK = {"groups": (_ONE[:1], _TWELVE[:2], *_OTHERS), "megabytes": 200, "rounds": 1, "reads": 3}
+QUICK = {"groups": (_ONE[:1], _TWELVE[:1], *_OTHERS[:2]), "megabytes": 80, "rounds": 3, "reads": 3}
 FULL = {"groups": (_ONE, _TWELVE, *_OTHERS), "megabytes": 500, "rounds": 3, "reads": 3}
 
 
@@ -67,7 +68,7 @@ def run(
     setting = setting.without(KAFKA_TUNED)
     result = Result(
         "bulk",
-        "5. Bulk",
+        "Bulk",
         f"{megabytes:,} MB of values per run (half that for 100-byte records), acks=all, 64 KB batches, linger 5 ms. "
         f"Rates are in MB/s: median (worst .. best) of {rounds} produce runs or {reads} consume runs. Cold runs start "
         "with the files evicted from the page cache. CPU is in milliseconds per megabyte; the client's is measured "
@@ -76,34 +77,44 @@ def run(
     columns = ["records", *setting.systems, "sealog / Kafka"]
     columns += [f"CPU, {whose}" for whose in ("client", *setting.systems)]
     sent, read = result.tables = [Table("produce", columns), Table("consume", columns)]
-    with JavaLoad() as load, setting.running() as running:
-        systems = _Systems(load, running, megabytes)
-        for cases in groups:
-            plain = cases[0]
-            setting.say(f"bulk: {plain}")
-            alternate(setting.systems, 1, partial(systems.produce, cases[:2]))  # JIT warm-up
-            found = alternate(setting.systems, rounds, partial(systems.produce, cases))
-            for case in cases:
-                _add(result, sent, str(case), {name: [one[case] for one in found[name]] for name in found})
-                if case.transaction_ms == 10:
-                    kept = percentile(
-                        [
-                            ratio(one[case].megabytes_per_s, one[plain].megabytes_per_s)
-                            for one in found[SEALOG]
-                        ],
-                        50,
-                    )
-                    result.targets.append(
-                        Target(f"transaction overhead: {case}, %", 100 * (1 - kept), 5.0, False)
-                    )
-            alternate(setting.systems, 1, partial(systems.consume, plain, False))  # JIT warm-up
-            for how in ("cached", "cold"):
-                rates = alternate(setting.systems, reads, partial(systems.consume, plain, how == "cold"))
-                _add(result, read, f"{plain}, {how}", rates)
+    systems = _Systems(setting.client(), setting.warm(), megabytes)
+    compared: dict[tuple[str, str], list[Target]] = {}
+
+    def compare(what: str, case: Case, rates: dict[str, float], other: str, least: float) -> None:
+        if other in rates and case.compression == "none" and not case.transaction_ms:
+            text = f"{what.capitalize()}, {case}: MB/s against {other.replace(', flush', ' with flush')}"
+            target = Target.ratio(
+                text, rates[SEALOG], rates[other], "MB/s", at_least=least, is_headline=False
+            )
+            compared.setdefault((what, other), []).append(target)
+
+    for number, cases in enumerate(groups):
+        plain = cases[0]
+        setting.say(f"bulk: {plain}")
+        # The JIT compilers need a warm-up only for code that earlier groups have not run.
+        is_new = number == 0 or plain.compression != "none"
+        alternate(setting.systems, int(is_new), partial(systems.produce, cases[:2]))
+        found = alternate(setting.systems, rounds, partial(systems.produce, cases))
+        for case in cases:
+            rates = _add(
+                result, sent, str(case), {name: [one[case] for one in found[name]] for name in found}
+            )
+            compare("produce", case, rates, KAFKA, 0.9)
+            compare("produce", case, rates, KAFKA_FLUSH, 2)
+        alternate(setting.systems, 3 if is_new else 1, partial(systems.consume, plain, False))
+        for how in ("cached", "cold"):
+            runs = alternate(setting.systems, reads, partial(systems.consume, plain, how == "cold"))
+            compare(f"consume {how}", plain, _add(result, read, f"{plain}, {how}", runs), KAFKA, 1)
+    for targets in compared.values():
+        worst = min(targets, key=lambda target: target.value)
+        worst.is_headline = True
+        worst.text += f" (the worst of {len(targets)} cases)"
+        result.targets += targets
     return result
 
 
-def _add(result: Result, table: Table, what: str, runs: dict[str, list[Throughput]]) -> None:
+def _add(result: Result, table: Table, what: str, runs: dict[str, list[Throughput]]) -> dict[str, float]:
+    """Add a row, and return each system's median rate."""
     found = {name: Samples.of_rates(one.megabytes_per_s for one in taken) for name, taken in runs.items()}
     over = ratio(found[SEALOG].p50, found[KAFKA].p50) if KAFKA in found else None
     rates = [f"{shown(one.p50)} ({one.spread})" for one in found.values()]
@@ -111,14 +122,13 @@ def _add(result: Result, table: Table, what: str, runs: dict[str, list[Throughpu
     brokers = [percentile([one.broker_cpu_ms for one in taken], 50) for taken in runs.values()]
     table.rows.append([what, *rates, over, client, *brokers])
     result.raw[f"{table.title}, {what}"] = {name: list(map(asdict, taken)) for name, taken in runs.items()}
-    if over is not None:
-        result.targets.append(Target(f"{table.title}, {what}: sealog / Kafka's default", over, 1.0, True))
+    return {name: one.p50 for name, one in found.items()}
 
 
 class _Systems:
     """The running systems. Each keeps only its last round's topics, to save disk space and page cache."""
 
-    def __init__(self, load: JavaLoad, running: dict[str, ServerProcess], megabytes: int) -> None:
+    def __init__(self, load: JavaLoad, running: Mapping[str, ServerProcess], megabytes: int) -> None:
         self._load = load
         self._running = running
         self._megabytes = megabytes

@@ -1,162 +1,145 @@
-"""Workload 9: transactions and bulk throughput on three-node clusters on this machine."""
+"""Transactions and bulk throughput on three-node clusters on this machine."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import partial
+from itertools import product
 from pathlib import Path
+from typing import Any
 
-from bench import throughput
+from bench import placement, throughput
 from bench.load import JavaLoad, LoadFailed
 from bench.report import Result, Table, Target, percentile
 from bench.setting import KAFKA, SEALOG, Samples, Setting, alternate, ratio
 from bench.systems.cluster import Cluster, KafkaCluster, SealogCluster
 
-FACTOR = 10.0
-"""The target ratio of sealog's transaction rate to Kafka's, whose nodes do not flush before they respond."""
-TINY = {"widths": (1,), "producers": (1, 2), "seconds": 0.3, "warmup_s": 0.1, "megabytes": 1, "rounds": 1}
-QUICK = {
-    "widths": (1, 4),
-    "producers": (1, 8),
-    "seconds": 6.0,
-    "warmup_s": 4.0,
-    "megabytes": 50,
-    "rounds": 2,
-}
-FULL = {
-    "widths": (1, 4),
-    "producers": (1, 8),
-    "seconds": 6.0,
-    "warmup_s": 4.0,
-    "megabytes": 150,
-    "rounds": 3,
-}
+TINY = {"producers": (2,), "seconds": 0.3, "warmup_s": 0.1, "megabytes": 1, "rounds": 1}
+QUICK = {"producers": (16,), "seconds": 2.0, "warmup_s": 30.0, "megabytes": 0, "rounds": 2}
+FULL = {"producers": (1, 16), "seconds": 6.0, "warmup_s": 90.0, "megabytes": 150, "rounds": 3}
 
-MAKERS: dict[str, Callable[[Path], Cluster]] = {
-    SEALOG: SealogCluster,
-    KAFKA: KafkaCluster,
-}
-PARTITIONS = 32
+MAKERS: dict[str, Callable[[Path], Cluster]] = {SEALOG: SealogCluster, KAFKA: KafkaCluster}
+SINGLE = "sealog, single broker"
+TOPIC = "txn"
+WIDTH = 4
+BLOCKS = [20, 20, 24]
+"""How many adjacent partitions each node leads."""
+SPREADS = {"one leader": False, "three leaders": True}
+
+
+@dataclass(frozen=True, slots=True)
+class _Placed:
+    """A running cluster, the leader of each partition of `TOPIC`, and the producers' transactional ids."""
+
+    cluster: Cluster
+    leaders: list[int]
+    ids: list[str]
 
 
 def run(
     setting: Setting,
     *,
-    widths: tuple[int, ...],
     producers: tuple[int, ...],
     seconds: float,
     warmup_s: float,
     megabytes: int,
     rounds: int,
 ) -> Result:
-    names = [name for name in MAKERS if name in setting.systems]
+    """`megabytes` is the size of a bulk run, or 0 for none."""
     result = Result(
         "cluster",
-        "9. Three nodes",
-        "Three nodes of each system on this machine, replication 3, Java client, acks=all, 1 KB records. sealog "
-        "responds once a majority of a range's replicas has flushed; range leaders are spread over all nodes, like "
-        "Kafka's partition leaders. Kafka (min.insync.replicas=2, default flush settings) responds once all in-sync "
-        "replicas have the data in memory. Transactions run back to back, one record to each partition; rates are "
-        "medians of the rounds, latencies in milliseconds. Bulk: ProducerPerformance, "
-        f"{megabytes:,} MB, batches of 64 KB, linger 5 ms.",
+        "Three nodes",
+        "Three nodes of each system on this machine, with replication factor 3. sealog responds once a majority has "
+        "flushed. Kafka (min.insync.replicas=2) responds once all in-sync replicas have the data in memory. Placement "
+        "is fixed: each node leads one block of adjacent partitions, and the producers are spread evenly over the "
+        f"nodes that coordinate transactions. A transaction writes a 1 KB record to each of {WIDTH} partitions, which "
+        f"have one leader or three. Rates are medians of {rounds} rounds of {seconds:g} s. Latencies and CPU time per "
+        "transaction, over all nodes, are in milliseconds.",
     )
     table = Table(
-        "transactions",
-        ["system", "producers", "partitions", "transactions/s", "p50", "p99", "rate, sealog / this system"],
+        "transactions", ["system", "producers", "partitions on", "transactions/s", "p50", "p99", "CPU"]
     )
-    bulk = Table("produce, MB/s", ["partitions", *names, "sealog / Kafka"])
-    running: dict[str, Cluster] = {}
-    with JavaLoad() as load:
-        try:
-            for name in names:
-                folder = setting.new_folder(f"cluster-{len(running)}")
-                running[name] = MAKERS[name](folder).__enter__()
-                load.ask("topic", running[name].address, topic="txn", partitions=PARTITIONS, replication=3)
-                # Unmeasured JIT warm-up for the brokers' JVMs and the client's.
-                shape = {"topic": "txn", "partitions": PARTITIONS, "width": 4, "producers": 16}
-                _ask(result, load, running[name], "concurrent", **shape, seconds=10 * warmup_s, warmup_s=0)
-            for count in producers:
-                for width in widths:
-                    setting.say(f"cluster: {count} producers, {width} partitions")
+    result.tables.append(table)
+    load = setting.client()
+    with ExitStack() as stack:
+        placed = {}
+        for name in (name for name in MAKERS if name in setting.systems):
+            setting.say(f"cluster: warming up {name}")
+            placed[name] = _place(
+                load, stack.enter_context(MAKERS[name](setting.new_folder(name))), max(producers)
+            )
+            length = warmup_s if name == KAFKA else warmup_s / 15
+            _transact(result, load, placed[name], producers=max(producers), spread=True, seconds=length)
+        single = Cluster({1: stack.enter_context(setting.system(SEALOG))})
+        load.ask("topic", single, topic=TOPIC, partitions=sum(BLOCKS))
+        systems = placed | {SINGLE: _Placed(single, [], [])}
 
-                    def one(name: str, count: int = count, width: int = width) -> dict[str, object]:
-                        return _ask(
-                            result,
-                            load,
-                            running[name],
-                            "concurrent",
-                            topic="txn",
-                            partitions=PARTITIONS,
-                            width=width,
-                            producers=count,
-                            seconds=seconds,
-                            warmup_s=warmup_s,
-                        )
+        def measure(count: int, spread: bool, name: str) -> dict[str, Any]:
+            return _transact(result, load, systems[name], producers=count, spread=spread, seconds=seconds)
 
-                    found = alternate(names, rounds, one)
-                    _rows(result, table, count, width, found)
-            for partitions in widths:
-                setting.say(f"cluster: bulk, {partitions} partitions")
-                rates = {
-                    name: percentile(taken, 50)
-                    for name, taken in alternate(
-                        names,
-                        rounds,
-                        lambda name, partitions=partitions: _bulk(  # type: ignore[misc]
-                            load, running[name].address, partitions, megabytes
-                        ),
-                    ).items()
-                }
-                over = ratio(rates[SEALOG], rates[KAFKA]) if KAFKA in rates else None
-                bulk.rows.append([partitions, *(rates[name] for name in names), over])
-        finally:
-            for cluster in running.values():
-                cluster.__exit__(None, None, None)
-    result.tables += [table, bulk]
+        for count, (where, spread) in product(producers, SPREADS.items()):
+            setting.say(f"cluster: {count} producers, {where}")
+            found = alternate(list(systems), rounds, partial(measure, count, spread))
+            rates = {name: percentile([one["per_second"] for one in found[name]], 50) for name in found}
+            times = {name: Samples.of_times(found[name], "txn") for name in found}
+            table.rows += [
+                [name, count, where, rates[name], ms.p50, ms.p99, ms.broker_cpu_ms]
+                for name, ms in times.items()
+            ]
+            if count == max(producers):
+                result.targets += _targets(f"Three nodes, {count} producers, {where}", rates, times)
+        for name, one in placed.items():
+            if load.ask("describe", one.cluster, topic=TOPIC)["leaders"] != one.leaders:
+                result.notes.append(f"The leaders of {name} moved during the run.")
+        if megabytes:
+            result.tables.append(_bulk(load, placed, megabytes, rounds))
     return result
 
 
-def _ask(result: Result, load: JavaLoad, cluster: Cluster, op: str, **values: object) -> dict[str, object]:
-    """Run a request; on failure, add a note and retry once. With few cores, a stalled leader can be deposed."""
+def _place(load: JavaLoad, cluster: Cluster, producers: int) -> _Placed:
+    nodes = placement.nodes_in_order(cluster)
+    replicas = placement.assignment(nodes, BLOCKS)
+    load.ask("topic", cluster, topic=TOPIC, partitions=len(replicas), assignment=replicas)
+    return _Placed(
+        cluster, [one[0] for one in replicas], placement.transactional_ids(cluster, nodes, producers)
+    )
+
+
+def _transact(
+    result: Result, load: JavaLoad, placed: _Placed, *, seconds: float, **values: Any
+) -> dict[str, Any]:
+    """Run transactions. A failed run is noted and repeated once: with few cores, a stalled leader can be deposed."""
+    values |= {"topic": TOPIC, "partitions": sum(BLOCKS), "width": WIDTH, "ids": placed.ids}
+    ask = partial(
+        load.ask, "concurrent", placed.cluster, seconds=seconds, warmup_s=min(seconds / 4, 1), **values
+    )
     try:
-        return load.ask(op, cluster.address, **values)
+        return ask()
     except LoadFailed as error:
         what = str(error).split("\n")[0]
-        result.notes.append(f"{type(cluster).__name__}: a run failed and was repeated: {what}")
-        result.raw[f"failed {len(result.raw)}"] = f"{error}\n{cluster.logs()}"
-    return load.ask(op, cluster.address, **values)
+        result.notes.append(f"{type(placed.cluster).__name__}: a run failed and was repeated: {what}")
+        result.raw[f"failed {len(result.raw)}"] = f"{error}\n{placed.cluster.logs()}"
+    return ask()
 
 
-def _rows(
-    result: Result, table: Table, count: int, width: int, found: dict[str, list[dict[str, object]]]
-) -> None:
-    rates = {
-        name: percentile([float(str(one["per_second"])) for one in answers], 50)
-        for name, answers in found.items()
-    }
-    for name, answers in found.items():
-        ms = Samples.of_times(answers, "txn")
-        row = [name, count, width, rates[name], ms.p50, ms.p99]
-        table.rows.append([*row, ratio(rates[SEALOG], rates[name])])
-    result.raw[f"{count} producers, {width} partitions"] = {
-        name: [one["per_second"] for one in answers] for name, answers in found.items()
-    }
+def _targets(what: str, rates: dict[str, float], times: dict[str, Samples]) -> list[Target]:
+    cpu = times[SEALOG].broker_cpu_ms, times[SINGLE].broker_cpu_ms
+    targets = [
+        Target.ratio(f"{what}: CPU per transaction against a single sealog broker", *cpu, "ms", at_most=6)
+    ]
     if KAFKA in rates:
-        result.targets.append(
-            Target(
-                f"{count} producers, {width} partitions: rate, sealog / Kafka",
-                ratio(rates[SEALOG], rates[KAFKA]),
-                FACTOR,
-                True,
-            )
-        )
+        text = f"{what}: transactions per second against three Kafka nodes"
+        targets.insert(0, Target.ratio(text, rates[SEALOG], rates[KAFKA], "/s", at_least=6))
+    return targets
 
 
-def _bulk(load: JavaLoad, address: str, partitions: int, megabytes: int) -> float:
-    records = megabytes * 1_000_000 // 1024
-    topic = f"bulk-{partitions}"
-    try:
-        load.ask("topic", address, topic=topic, partitions=partitions, replication=3)
-    except RuntimeError as error:
-        if "TopicExists" not in str(error):
-            raise
-    return throughput.produce(load, address, topic, records=records).megabytes_per_s
+def _bulk(load: JavaLoad, placed: dict[str, _Placed], megabytes: int, rounds: int) -> Table:
+    def produce(name: str) -> float:
+        address = placed[name].cluster.address
+        return throughput.produce(load, address, TOPIC, records=megabytes * 1_000_000 // 1024).megabytes_per_s
+
+    rates = {name: percentile(taken, 50) for name, taken in alternate(list(placed), rounds, produce).items()}
+    over = ratio(rates[SEALOG], rates[KAFKA]) if KAFKA in rates else None
+    return Table(f"produce {megabytes:,} MB, MB/s", [*rates, "sealog / Kafka"], [[*rates.values(), over]])

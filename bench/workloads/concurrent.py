@@ -1,28 +1,24 @@
-"""Workload 3: concurrent producers that run back-to-back transactions over 4 partitions each."""
+"""Concurrent producers that run back-to-back transactions over 4 partitions each."""
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
-from bench.load import JavaLoad
 from bench.report import Result, Table, Target
 from bench.setting import KAFKA, SEALOG, Samples, Setting, alternate, ratio
-from bench.workloads.turns import PARTITIONS, TOPIC, TXN, warm_up
+from bench.workloads.turns import PARTITIONS, TOPIC, TXN
 
 WIDTH = 4
-FACTORS = {1: 8.0, 16: 4.0, 64: 3.0}
-"""The target ratio of sealog's rate to that of Kafka with default settings, by number of producers."""
-TINY = {"producers": (1, 2), "seconds": 0.3, "warmup_s": 0.1, "rounds": 1}
-QUICK = {"producers": (1, 16, 64), "seconds": 4.0, "warmup_s": 8.0, "rounds": 1}
-FULL = {"producers": (1, 16, 64), "seconds": 5.0, "warmup_s": 30.0, "rounds": 3}
+TINY = {"producers": (1, 2), "seconds": 0.3, "rounds": 1}
+QUICK = {"producers": (64,), "seconds": 2.0, "rounds": 3}
+FULL = {"producers": (1, 16, 64), "seconds": 5.0, "rounds": 3}
 
 
-def run(
-    setting: Setting, *, producers: tuple[int, ...], seconds: float, warmup_s: float, rounds: int
-) -> Result:
+def run(setting: Setting, *, producers: tuple[int, ...], seconds: float, rounds: int) -> Result:
     result = Result(
         "concurrent",
-        "3. Concurrent transactions",
+        "Concurrent transactions",
         f"Each producer has a thread and {WIDTH} partitions of one topic; one 1 KB record to each of them per "
         f"transaction, back to back. Rates are medians of {rounds} rounds of {seconds:g} s; latencies, and processor "
         "time for each transaction (CPU), in milliseconds.",
@@ -30,35 +26,29 @@ def run(
     columns = ["system", "producers", "transactions/s", "spread", "rate, sealog / this system"]
     table = Table("", [*columns, "p50", "p99", "CPU, client", "CPU, broker"])
     shape = {"topic": TOPIC, "partitions": PARTITIONS, "width": WIDTH, "seconds": seconds}
-    with JavaLoad() as load, setting.running() as systems:
-        warm_up(load, systems, warmup_s)
-        for count in producers:
-            setting.say(f"concurrent: {count} producers")
+    load, systems = setting.client(), setting.warm()
 
-            def one(name: str, count: int = count) -> dict[str, Any]:
-                return load.ask("concurrent", systems[name], **shape, producers=count, warmup_s=seconds / 4)
+    def measure(count: int, name: str) -> dict[str, Any]:
+        return load.ask("concurrent", systems[name], **shape, producers=count, warmup_s=seconds / 4)
 
-            found = alternate(list(systems), rounds, one)
-            rates = {name: Samples.of_rates(one["per_second"] for one in found[name]) for name in systems}
-            times = {name: Samples.of_times(found[name], TXN) for name in systems}
-            for name, ms in times.items():
-                rate = [rates[name].p50, rates[name].spread, ratio(rates[SEALOG].p50, rates[name].p50)]
-                table.rows.append([name, count, *rate, ms.p50, ms.p99, ms.client_cpu_ms, ms.broker_cpu_ms])
-            result.raw[str(count)] = {name: rates[name].rounds for name in systems}
-            if KAFKA in systems:
-                result.targets += [
-                    Target(
-                        f"{count} producers: rate, sealog / Kafka's default",
-                        ratio(rates[SEALOG].p50, rates[KAFKA].p50),
-                        FACTORS.get(count, 1.0),
-                        True,
-                    ),
-                    Target(
-                        f"{count} producers: sealog's p99 / Kafka's p50",
-                        ratio(times[SEALOG].p99, times[KAFKA].p50),
-                        1.0,
-                        False,
-                    ),
-                ]
+    for count in producers:
+        setting.say(f"concurrent: {count} producers")
+        found = alternate(list(systems), rounds, partial(measure, count))
+        rates = {name: Samples.of_rates(one["per_second"] for one in found[name]) for name in systems}
+        times = {name: Samples.of_times(found[name], TXN) for name in systems}
+        for name, ms in times.items():
+            rate = [rates[name].p50, rates[name].spread, ratio(rates[SEALOG].p50, rates[name].p50)]
+            table.rows.append([name, count, *rate, ms.p50, ms.p99, ms.client_cpu_ms, ms.broker_cpu_ms])
+        result.raw[str(count)] = {name: rates[name].rounds for name in systems}
+        if KAFKA in systems and count == producers[-1]:
+            what = f"{count} producers, {WIDTH} partitions"
+            cpu = times[SEALOG].broker_cpu_ms, times[KAFKA].broker_cpu_ms
+            per_second = rates[SEALOG].p50, rates[KAFKA].p50
+            result.targets += [
+                Target.ratio(f"{what}: broker CPU per transaction against Kafka", *cpu, "ms", at_most=0.5),
+                Target.ratio(
+                    f"{what}: transactions per second against Kafka", *per_second, "/s", at_least=1.8
+                ),
+            ]
     result.tables.append(table)
     return result

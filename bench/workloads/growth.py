@@ -1,4 +1,4 @@
-"""Workload 7: how transaction latency grows with past and open transactions, topics, partitions and connections."""
+"""How transaction latency grows with past and open transactions, topics, partitions and connections."""
 
 from __future__ import annotations
 
@@ -26,14 +26,13 @@ STEPS = {
     "open transactions": (0, 100, 1_000, 10_000),
     "connections": (0, 100, 500, 2_000),
 }
-TINY = {"steps": dict.fromkeys(STEPS, (0, 5)), "seconds": 0.02, "warmup_s": 0.05, "rounds": 1}
+TINY = {"steps": dict.fromkeys(STEPS, (0, 5)), "seconds": 0.02, "rounds": 1}
 QUICK = {
-    "steps": {name: steps[:3] for name, steps in STEPS.items()},
-    "seconds": 0.5,
-    "warmup_s": 5.0,
-    "rounds": 2,
+    "steps": {name: (min(steps[2], 3_000),) for name, steps in STEPS.items()},
+    "seconds": 0.25,
+    "rounds": 3,
 }
-FULL = {"steps": STEPS, "seconds": 0.6, "warmup_s": 15.0, "rounds": 5}
+FULL = {"steps": STEPS, "seconds": 0.6, "rounds": 5}
 
 FLAT = 1.5
 """The largest acceptable ratio of latency at the last step to latency on an unloaded broker."""
@@ -42,12 +41,10 @@ OTHER = "other"
 WITH, WITHOUT = "sealog, loaded", "sealog, unloaded"
 
 
-def run(
-    setting: Setting, *, steps: dict[str, tuple[int, ...]], seconds: float, warmup_s: float, rounds: int
-) -> Result:
+def run(setting: Setting, *, steps: dict[str, tuple[int, ...]], seconds: float, rounds: int) -> Result:
     result = Result(
         "growth",
-        "7. Latency as broker state grows",
+        "Latency as broker state grows",
         "One producer writes one record per transaction to its own topic while one kind of broker state grows. Runs "
         "alternate with an unloaded broker, because the machine's speed varies over time. Times are in milliseconds. "
         "Targets use the mean, because a median hides occasional work.",
@@ -57,25 +54,33 @@ def run(
     )
     plot = Plot("transaction latency as state grows", "count", "mean, loaded / unloaded", {}, log_x=True)
     _allow_files()
-    with JavaLoad() as load:
-        for number, (dimension, counts) in enumerate(steps.items()):
-            setting.say(f"growth: {dimension}")
-            with ExitStack() as held:
-                pair = {name: held.enter_context(setting.system(SEALOG)) for name in (WITH, WITHOUT)}
-                warm_up(load, pair, seconds if number else warmup_s)
-                for before, count in pairwise((0, *counts)):
-                    if count > before:
-                        _GROW[dimension](load, pair[WITH], held, before, count)
-                    found = measure(load, pair, [(1, TXN)], seconds=seconds, rounds=rounds)
-                    ms, without = (found[name, 1, TXN] for name in pair)
-                    grown = ratio(ms.mean, without.mean)
-                    table.rows.append(
-                        [dimension, count, ms.p50, ms.p99, ms.spread, ms.mean, without.mean, grown]
-                    )
-                    plot.series.setdefault(dimension, []).append((count, grown))
-            result.targets.append(Target(f"with {count:,} {dimension} / without", grown, FLAT, False))
+    load = setting.client()
+    for dimension, counts in steps.items():
+        setting.say(f"growth: {dimension}")
+        with ExitStack() as held:
+            pair = {name: held.enter_context(setting.system(SEALOG)) for name in (WITH, WITHOUT)}
+            warm_up(load, pair, seconds)
+            for before, count in pairwise((0, *counts)):
+                if count > before:
+                    _GROW[dimension](load, pair[WITH], held, before, count)
+                found = measure(load, pair, [(1, TXN)], seconds=seconds, rounds=rounds)
+                ms, without = (found[name, 1, TXN] for name in pair)
+                grown = ratio(ms.mean, without.mean)
+                table.rows.append([dimension, count, ms.p50, ms.p99, ms.spread, ms.mean, without.mean, grown])
+                plot.series.setdefault(dimension, []).append((count, grown))
+        result.targets.append(
+            Target.ratio(
+                f"Transaction latency with {count:,} {dimension} against none",
+                ms.mean,
+                without.mean,
+                "ms",
+                at_most=FLAT,
+                is_headline=False,
+            )
+        )
     result.tables.append(table)
-    result.plots.append(plot)
+    if all(len(counts) > 1 for counts in steps.values()):
+        result.plots.append(plot)
     return result
 
 

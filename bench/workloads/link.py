@@ -1,4 +1,4 @@
-"""Workload 8: commit latency over a delayed link, which should be one round trip plus one flush."""
+"""Commit latency over a delayed link, which should be one round trip plus one flush."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def run(
 ) -> Result:
     result = Result(
         "link",
-        "8. With network delay",
+        "With network delay",
         "The client reaches the broker through a proxy that delays each direction by half the round trip time. "
         f"Every flush is delayed by {DELAY_MS:g} ms. Milliseconds, p50. "
         "Commit alone: the commit call, after all of the transaction's records are acknowledged. Smallest request: "

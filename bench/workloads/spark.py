@@ -1,4 +1,4 @@
-"""Workload 10: sealog's Spark source and sink compared with Spark's Kafka connector, and batch commit latency."""
+"""sealog's Spark source and sink compared with Spark's Kafka connector, and batch commit latency."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ FLUSH_DELAY_MS = 5.0
 _SHAPES: tuple[Shape, ...] = tuple((tasks, partitions) for tasks in (1, 4, 16) for partitions in (1, 12, 48))
 TINY = {"rows": 300, "rounds": 1, "warmup": 0, "shapes": ((1, 1), (2, 3)), "commits": 1, "delays_ms": (1.0,)}
 QUICK = {
-    "rows": 100_000,
-    "rounds": 3,
+    "rows": 150_000,
+    "rounds": 1,
     "warmup": 1,
-    "shapes": ((1, 1), (16, 1), (1, 48), (16, 48)),
-    "commits": 5,
-    "delays_ms": (0.0, FLUSH_DELAY_MS),
+    "shapes": ((1, 1), (16, 48)),
+    "commits": 3,
+    "delays_ms": (FLUSH_DELAY_MS,),
 }
 FULL = {
     "rows": 500_000,
@@ -58,7 +58,7 @@ def run(
     settings = ", ".join(f"{name}={value}" for name, value in SETTINGS.items())
     result = Result(
         "spark",
-        "10. Spark",
+        "Spark",
         f"PySpark {version('pyspark')} ({MASTER}, {settings}), its Kafka connector of the same version with its "
         f"defaults, pyarrow {version('pyarrow')}. {rows:,} rows of 1 KB, half of it random, {PARTITIONS} partitions, "
         f"read_committed, no compression; thousands of rows/s, medians of {rounds} rounds after {warmup} that warm up, "
@@ -152,8 +152,12 @@ def _throughput(
     result.raw |= found | {"input to noop": limit}
     for work, least in (("source to noop", 1.5), ("source to Parquet", 1.0), ("sink", 1.0)):
         for name in list(ways)[1:]:
-            reached = ratio(percentile(found[work][OURS], 50), percentile(found[work][name], 50))
-            result.targets.append(Target(f"{work}: {OURS} / {name}", reached, least, True))
+            ours, theirs = (percentile(found[work][one], 50) for one in (OURS, name))
+            text = f"Spark {work}: the native connector against the {name}"
+            is_headline = name == CONNECTOR[KAFKA] and work != "source to Parquet"
+            result.targets.append(
+                Target.ratio(text, ours, theirs, "rows/s", at_least=least, is_headline=is_headline)
+            )
     shown = Table("thousands of rows/s", ["", *works])
     shown.rows = [[name, *(_shown(found[work][name]) for work in works)] for name in ways]
     shown.rows.append(["the input to noop", None, None, _shown(limit)])
@@ -211,11 +215,11 @@ def _commits(
     if delay_ms:
         apart = (max(medians) - min(medians)) / delay_ms
         result.targets.append(
-            Target(f"commit, {title}: slowest - fastest shape, in flushes", apart, 1.0, False)
+            Target(f"Spark commit, {title}: slowest - fastest shape, in flushes", apart, 1.0, False)
         )
     else:
         apart = ratio(max(medians), min(medians))
-        result.targets.append(Target(f"commit, {title}: slowest / fastest shape", apart, 1.5, False))
+        result.targets.append(Target(f"Spark commit, {title}: slowest / fastest shape", apart, 1.5, False))
     table = Table(
         f"a batch's commit, {title}; p50 of {commits}",
         ["tasks", "partitions per task", "commit, ms", "spread", "whole write, s"],

@@ -13,10 +13,10 @@ from types import ModuleType
 
 import pytest
 
-from bench import render, throughput
+from bench import pool, render, throughput
 from bench.figures import FIGURES, profile
 from bench.load import JavaLoad, LoadFailed
-from bench.report import Result
+from bench.report import Report, Result
 from bench.setting import KAFKA, SEALOG, Setting
 from bench.workloads import WORKLOADS
 from tests.support.broker_process import CHECKOUT
@@ -33,7 +33,17 @@ BESIDE_KAFKA = ("end-to-end", "bulk") if os.environ.get(SOAK_VARIABLE) == "1" el
 IN_TESTS_SPARK = "spark"
 """This workload is tested with the Spark tests, where it can share their session."""
 
-SLOW = {"growth", "latency", "security", "many-topics", "fetch-sealed", "commits", "failover", "profile"}
+SLOW = {
+    "pipeline",
+    "growth",
+    "latency",
+    "security",
+    "many-topics",
+    "fetch-sealed",
+    "commits",
+    "failover",
+    "profile",
+}
 """These take ten seconds or more even at their smallest size, so only `--soak` runs them."""
 
 
@@ -62,7 +72,7 @@ def check(result: Result) -> None:
             assert len(row) == len(table.columns)
     json.dumps(result.as_json())
     assert result.title in render.markdown(result)
-    page = render.html_page("a page", {"machine": "this"}, "a command", [result])
+    page = render.html_page(Report({"machine": "this"}, "a command", [result]))
     assert page.count("<svg") == len(result.plots)
 
 
@@ -72,9 +82,13 @@ def test_workload_runs_at_its_smallest_size(
 ) -> None:
     require("slowflush")
     workload = WORKLOADS[name]
-    share(workload)
+    share(pool)
+    if hasattr(workload, "JavaLoad"):
+        share(workload)
     systems = (SEALOG, KAFKA) if name in BESIDE_KAFKA else (SEALOG,)
-    result = workload.run(Setting(tmp_path, systems, lambda _: None), **workload.TINY)
+    setting = Setting(tmp_path, systems, lambda _: None)
+    with pool.Pool(setting, warmup_s=0.1) as setting.shared:
+        result = workload.run(setting, **workload.TINY)
     check(result)
     said = {str(cell) for table in result.tables for row in [table.columns, *table.rows] for cell in row}
     assert any(SEALOG in cell for cell in said)

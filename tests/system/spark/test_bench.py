@@ -35,6 +35,6 @@ def test_the_benchmark_reports_rates_and_commit_times(
     (delay_ms,) = workload.TINY["delays_ms"]
     assert min(row[2] for row in commits[0].rows) > delay_ms, "a commit waits for a flush"
     for targets in ("source to noop", "source to Parquet", "sink", "commit"):
-        assert any(target.text.startswith(targets) for target in result.targets)
+        assert any(target.text.startswith(f"Spark {targets}") for target in result.targets)
     json.dumps(result.as_json())
     assert result.title in render.markdown(result)
