@@ -23,6 +23,7 @@ EDGE = {
     "storage/io/kernel_flush.py",
     "broker/app/observability.py",
     "storage/io/real_disk.py",
+    "storage/tiered/store.py",
     "broker/app/compaction_process.py",
     "broker/cli/main.py",
     "broker/cli/settings.py",
