@@ -40,6 +40,7 @@ nav:
       - guides/topics.md
       - guides/pytest.md
       - guides/spark.md
+      - guides/tables.md
       - guides/flink.md
       - guides/kafka-connect.md
       - guides/migrate-from-kafka.md

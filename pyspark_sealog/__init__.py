@@ -4,9 +4,10 @@ Spark registers the `DefaultSource` of every installed package whose name starts
 
 Each subpackage imports only the ones listed below it:
 
-    source/   batch and streaming readers
+    tables/   the job that keeps a topic as a Delta Lake or Apache Iceberg table
+    source/   batch and streaming readers, and the reader of sealed segment files
     sink/     exactly-once writers
-    tables/   sealed segment files and the Parquet archive
+    formats/  Avro and Protobuf decoding with a schema registry
     client/   a small blocking Kafka client that encodes and decodes Arrow columns
 """
 

@@ -8,6 +8,7 @@ module must load on PySpark versions that are too old for the rest of the packag
 from __future__ import annotations
 
 import re
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 import pyspark
@@ -19,25 +20,32 @@ if TYPE_CHECKING:
     from pyspark.sql.datasource import DataSourceArrowWriter, DataSourceReader, DataSourceStreamArrowWriter
     from pyspark.sql.types import StructType
 
-    from pyspark_sealog.source.readers import StreamReader
+    from pyspark_sealog.source.columns import BatchBuilder
+    from pyspark_sealog.source.stream_reader import StreamReader
 
-MINIMUM_PYSPARK: Final = (4, 2)
+MINIMUM_PYSPARK: Final = (4, 1)
+"""Enough for batch reads, which is all that the table job needs. Apache Iceberg has no runtime for later versions."""
+MINIMUM_PYSPARK_FOR_ALL: Final = (4, 2)
 """The first version with admission control for Python streaming sources."""
+
+
+def _require_pyspark(minimum: tuple[int, int], purpose: str) -> None:
+    if tuple(map(int, re.findall(r"\d+", pyspark.__version__)[:2])) < minimum:
+        raise SealogError(
+            f"{purpose} needs PySpark {minimum[0]}.{minimum[1]} or newer, but this is PySpark "
+            f"{pyspark.__version__}. Upgrade PySpark, or use format('kafka'), which also works with sealog."
+        )
 
 
 class DefaultSource(DataSource):
     """Reads and writes sealog topics, and reads sealed segment files. See docs/reference/spark-options.md.
 
     Raises:
-        SealogError: PySpark is older than `MINIMUM_PYSPARK`.
+        SealogError: PySpark is too old for this kind of query.
     """
 
     def __init__(self, options: Any) -> None:
-        if tuple(map(int, re.findall(r"\d+", pyspark.__version__)[:2])) < MINIMUM_PYSPARK:
-            raise SealogError(
-                f"format('sealog') needs PySpark {'.'.join(map(str, MINIMUM_PYSPARK))} or newer, but this is "
-                f"PySpark {pyspark.__version__}. Upgrade PySpark, or use format('kafka'), which also works with sealog."
-            )
+        _require_pyspark(MINIMUM_PYSPARK, "format('sealog')")
         super().__init__(options)
 
     @classmethod
@@ -48,40 +56,48 @@ class DefaultSource(DataSource):
     def _reads_segment_files(self) -> bool:
         return any(name.lower() == "segments" for name in self.options)
 
-    def schema(self) -> StructType:
-        from pyspark_sealog.source.columns import source_schema
+    @cached_property
+    def _builder(self) -> BatchBuilder:
+        """Spark pickles this object after `schema`, so the readers use the same versions of registered schemas."""
+        from pyspark_sealog.source.columns import BatchBuilder
         from pyspark_sealog.source.options import segment_options, source_options
 
         if self._reads_segment_files:
-            return source_schema(segment_options(self.options).columns)
-        return source_schema(source_options(self.options, streaming=None).columns)
+            return BatchBuilder(segment_options(self.options).columns)
+        return BatchBuilder(source_options(self.options, streaming=None).columns)
+
+    def schema(self) -> StructType:
+        return self._builder.schema
 
     def reader(self, schema: StructType) -> DataSourceReader:
+        from pyspark_sealog.source.batch_reader import BatchReader
         from pyspark_sealog.source.options import segment_options, source_options
-        from pyspark_sealog.source.readers import BatchReader
         from pyspark_sealog.source.segment_reader import SegmentReader
 
         self._check_schema(schema)
         if self._reads_segment_files:
-            return SegmentReader(segment_options(self.options), schema)
-        return BatchReader(source_options(self.options, streaming=False), schema)
+            return SegmentReader(segment_options(self.options), self._builder)
+        return BatchReader(source_options(self.options, streaming=False), self._builder)
 
     def streamReader(self, schema: StructType) -> StreamReader:
+        _require_pyspark(MINIMUM_PYSPARK_FOR_ALL, "streaming from format('sealog')")
         from pyspark_sealog.source.options import source_options
-        from pyspark_sealog.source.readers import StreamReader
+        from pyspark_sealog.source.stream_reader import StreamReader
 
         if self._reads_segment_files:
             raise OptionError("option segments is only valid for batch queries")
         self._check_schema(schema)
-        return StreamReader(source_options(self.options, streaming=True), schema)
+        return StreamReader(source_options(self.options, streaming=True), self._builder)
 
     def _check_schema(self, schema: StructType) -> None:
         if schema != self.schema():
             raise OptionError(
-                "the source has a fixed schema: remove schema(...), and use the option columns to select columns"
+                "the source has a fixed schema: remove schema(...), and use the option columns to select columns. "
+                "If a new schema version was just registered, call load() again"
             )
 
     def writer(self, schema: StructType, overwrite: bool) -> DataSourceArrowWriter:
+        _require_pyspark(MINIMUM_PYSPARK_FOR_ALL, "writing to format('sealog')")
         from pyspark_sealog.sink.options import sink_options
         from pyspark_sealog.sink.writers import BatchWriter
 
@@ -90,6 +106,7 @@ class DefaultSource(DataSource):
         return BatchWriter(sink_options(self.options, streaming=False), schema)
 
     def streamWriter(self, schema: StructType, overwrite: bool) -> DataSourceStreamArrowWriter:
+        _require_pyspark(MINIMUM_PYSPARK_FOR_ALL, "writing to format('sealog')")
         from pyspark_sealog.sink.options import sink_options
         from pyspark_sealog.sink.writers import StreamWriter
 

@@ -10,7 +10,23 @@ from pyspark_sealog.errors import OptionError
 
 T = TypeVar("T")
 
-COLUMN_OPTIONS: Final = ("includeHeaders", "columns", "keyFormat", "valueFormat")
+COLUMN_OPTIONS: Final = (
+    "includeHeaders",
+    "columns",
+    "keyFormat",
+    "valueFormat",
+    "keySubject",
+    "valueSubject",
+    "keySchemaVersion",
+    "valueSchemaVersion",
+    "keyMessage",
+    "valueMessage",
+    "decodeMode",
+    "schema.registry.url",
+    "schema.registry.basic.auth.user.info",
+    "schema.registry.ssl.truststore.location",
+    "schema.registry.timeout.ms",
+)
 SEGMENT_OPTIONS: Final = (
     "segments",
     "subscribe",
@@ -36,7 +52,6 @@ SOURCE_OPTIONS: Final = (
     "maxOffsetsPerTrigger",
     "minOffsetsPerTrigger",
     "maxTriggerDelay",
-    "archive",
     *COLUMN_OPTIONS,
 )
 SINK_OPTIONS: Final = ("topic", "sinkId", "batchId")

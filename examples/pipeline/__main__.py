@@ -21,11 +21,20 @@ import click
 import pandas as pd
 
 from examples.demo.server import ROOT, BrokerFailed, Server
-from examples.pipeline.audit import audit
+from examples.pipeline.audit import audit, read_delta_table
 from examples.pipeline.plot import plot_delays
 from examples.pipeline.queries import CLEAN, DELAYS, RAW
 from examples.pipeline.screen import Screen
-from examples.pipeline.tables import END, END_TIME, FLIGHTS, expected_delays, flights, table, write_lines
+from examples.pipeline.tables import (
+    DELTA_TABLE,
+    END,
+    END_TIME,
+    FLIGHTS,
+    expected_delays,
+    flights,
+    table,
+    write_lines,
+)
 
 MIN_FLIGHTS = 1_000
 MAX_FAILURES = 3
@@ -44,64 +53,77 @@ class PipelineFailed(RuntimeError):
     "--folder", type=click.Path(path_type=Path), help="Keep all data, checkpoints and logs in this directory."
 )
 @click.option("--plot", type=click.Path(path_type=Path), default=Path("delays.png"), show_default=True)
-def main(count: int, folder: Path | None, plot: Path) -> None:
-    """Clean, enrich and aggregate a year of flights in three streaming queries, and check the results.
+@click.option(
+    "--jars", default="", help="Comma-separated jars of Delta Lake, if Spark should not download them."
+)
+def main(count: int, folder: Path | None, plot: Path, jars: str) -> None:
+    """Clean, enrich and aggregate a year of flights into a Delta Lake table, and check the results.
 
     Spark and the broker are each killed once on the way. Needs Java 17 or newer, for Spark.
     """
     if shutil.which("java") is None and not os.environ.get("JAVA_HOME"):
         raise click.ClickException("Spark needs Java 17 or newer: put `java` on the PATH, or set JAVA_HOME")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    where = folder or Path(tempfile.mkdtemp(prefix="sealog-pipeline-"))
+    where = (folder or Path(tempfile.mkdtemp(prefix="sealog-pipeline-"))).resolve()
     where.mkdir(parents=True, exist_ok=True)
     started = time.monotonic()
     server = Server(where / "broker")
     try:
-        passed = run(server, where, flights(count), plot)
+        passed = run(server, where, flights(count), plot, jars)
     except (PipelineFailed, BrokerFailed) as error:
         click.echo(f"the pipeline could not finish: {error}", err=True)
         sys.exit(1)
     finally:
         server.end()
         if folder is None:
-            shutil.rmtree(where, ignore_errors=True)
+            remove_all_but_the_table(where)
     click.echo(
         f"{'All checks passed' if passed else 'Some checks FAILED'} in {time.monotonic() - started:.0f} s"
     )
     sys.exit(0 if passed else 1)
 
 
-def run(server: Server, folder: Path, frame: pd.DataFrame, plot: Path) -> bool:
+def remove_all_but_the_table(folder: Path) -> None:
+    for path in folder.iterdir():
+        if path.is_file():
+            path.unlink()
+        elif path.name != DELTA_TABLE:
+            shutil.rmtree(path, ignore_errors=True)
+
+
+def run(server: Server, folder: Path, frame: pd.DataFrame, plot: Path, jars: str) -> bool:
     flown = len(frame.dropna(subset=["dep_delay", "arr_delay"]))
-    totals = {"enrich": len(frame), "delays": flown, "archive": len(expected_delays(frame))}
+    totals = {"enrich": len(frame), "delays": flown, "table": len(expected_delays(frame))}
     write_lines(frame, folder / "flights.json", END | {"time_hour": END_TIME})
     for name in ("airlines", "airports", "weather"):
         table(name).to_csv(folder / f"{name}.csv", index=False)
     server.start()
     with Screen(totals) as screen:
         screen.tell(
-            f"Three Spark queries (Spark needs Java 17 or newer) and a sealog broker at {server.bootstrap}:\n"
+            f"Three Spark steps (Spark needs Java 17 or newer) and a sealog broker at {server.bootstrap}:\n"
             f"  1. reads {len(frame):,} scheduled flights from topic {RAW}, drops {len(frame) - flown:,} that were "
             f"cancelled or diverted, and writes the other {flown:,} to topic {CLEAN}\n"
-            f"  2. sums the delays of those {flown:,} flights into {totals['archive']:,} rows, one per week, airline "
+            f"  2. sums the delays of those {flown:,} flights into {totals['table']:,} rows, one per week, airline "
             f"and airport, in topic {DELAYS}\n"
-            f"  3. copies those {totals['archive']:,} rows to Parquet"
+            f"  3. copies those {totals['table']:,} rows to a Delta Lake table, which DuckDB then reads"
         )
-        stream(server, folder, screen, len(frame))
-    checks = audit(frame, folder)
+        stream(server, folder, screen, len(frame), jars)
+    delays = read_delta_table(folder / DELTA_TABLE)
+    checks = audit(frame, folder, delays)
     for check in checks:
         click.echo(f"{'ok' if check.passed else 'FAILED':7} {check.text}")
-    plot_delays(pd.read_parquet(folder / "delays.parquet"), table("airlines"), plot)
+    plot_delays(delays, table("airlines"), plot)
     click.echo(f"Plot of the delays: {plot.resolve()}")
+    click.echo(f"The table, in DuckDB: SELECT * FROM delta_scan('{folder / DELTA_TABLE}')")
     return all(check.passed for check in checks)
 
 
-def stream(server: Server, folder: Path, screen: Screen, count: int) -> None:
+def stream(server: Server, folder: Path, screen: Screen, count: int, jars: str) -> None:
     """Run the job until it finishes, restarting it whenever it ends early. Kills Spark once and the broker once."""
     spark_killed = broker_killed = False
     failures = 0
     while True:
-        job = Job(server, folder, count)
+        job = Job(server, folder, count, jars)
         try:
             for report in job.reports():
                 if report.done is None:
@@ -112,7 +134,7 @@ def stream(server: Server, folder: Path, screen: Screen, count: int) -> None:
                 if not spark_killed and enriched > count // 5:
                     job.kill()
                     spark_killed = True
-                    screen.tell("Spark killed (SIGKILL) while the three queries are running")
+                    screen.tell("Spark killed (SIGKILL) while the three steps are running")
                 elif spark_killed and not broker_killed and enriched > count // 4:
                     server.kill()
                     broker_killed = True
@@ -139,7 +161,7 @@ class Report(NamedTuple):
 class Job:
     """The Spark job, in its own process group."""
 
-    def __init__(self, server: Server, folder: Path, flights: int) -> None:
+    def __init__(self, server: Server, folder: Path, flights: int, jars: str) -> None:
         self.finished = self.killed = False
         self._log = folder / "spark.log"
         environment = os.environ | {
@@ -149,7 +171,15 @@ class Job:
         }
         with open(self._log, "ab") as log:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "examples.pipeline.job", server.bootstrap, str(folder), str(flights)],
+                [
+                    sys.executable,
+                    "-m",
+                    "examples.pipeline.job",
+                    server.bootstrap,
+                    str(folder),
+                    str(flights),
+                    jars,
+                ],
                 cwd=ROOT,
                 env=environment,
                 stdin=subprocess.DEVNULL,

@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import NamedTuple
 
+import deltalake
+import duckdb
 import pandas as pd
 
 from examples.pipeline.tables import END, expected_clean, expected_delays
@@ -15,16 +17,27 @@ class Check(NamedTuple):
     text: str
 
 
-def audit(flights: pd.DataFrame, folder: Path) -> list[Check]:
+def read_delta_table(path: Path) -> pd.DataFrame:
+    """Read the weekly delays with DuckDB, without Spark.
+
+    The deltalake package lists the table's files. DuckDB's own `delta_scan` would have to download an extension.
+    """
+    with duckdb.connect() as connection:
+        connection.execute("SET TimeZone = 'UTC'")
+        files = connection.read_parquet(deltalake.DeltaTable(path).file_uris())
+        return files.select("week::TIMESTAMP AS week, carrier, origin, flights, dep_delay, arr_delay").df()
+
+
+def audit(flights: pd.DataFrame, folder: Path, table: pd.DataFrame) -> list[Check]:
     clean: pd.DataFrame = pd.read_pickle(folder / "clean.pickle")
     delays: pd.DataFrame = pd.read_pickle(folder / "delays.pickle")
-    return compare(flights, clean, delays, pd.read_parquet(folder / "delays.parquet"))
+    return compare(flights, clean, delays, table)
 
 
 def compare(
-    flights: pd.DataFrame, clean: pd.DataFrame, topic: pd.DataFrame, parquet: pd.DataFrame
+    flights: pd.DataFrame, clean: pd.DataFrame, topic: pd.DataFrame, table: pd.DataFrame
 ) -> list[Check]:
-    """Check the cleaned flights (`clean`), and the weekly delays as read from their `topic` and from `parquet`."""
+    """Check the cleaned flights (`clean`), and the weekly delays as read from their `topic` and from the `table`."""
     clean = clean[clean["id"] != END["id"]]
     expected = expected_clean(flights)
     found = {
@@ -51,14 +64,14 @@ def compare(
             f"{len(topic):,} weekly rows in the topic, compared with {len(wanted):,} from pandas",
         ),
         Check(
-            _normalized(parquet).equals(wanted),
-            f"{len(parquet):,} weekly rows in Parquet, compared with {len(wanted):,} from pandas",
+            _normalized(table).equals(wanted),
+            f"{len(table):,} weekly rows in the table (read by DuckDB), compared with {len(wanted):,} from pandas",
         ),
     ]
 
 
 def _normalized(delays: pd.DataFrame) -> pd.DataFrame:
-    """Sort the rows and unify the column types, which differ between pandas, JSON and Parquet."""
+    """Sort the rows and unify the column types, which differ between pandas, JSON and DuckDB."""
     delays = delays.copy()
     if not pd.api.types.is_integer_dtype(delays["week"]):
         week = pd.to_datetime(delays["week"], utc=True)

@@ -1,4 +1,4 @@
-"""The pipeline's Spark job: `python -m examples.pipeline.job BOOTSTRAP FOLDER FLIGHTS`.
+"""The pipeline's Spark job: `python -m examples.pipeline.job BOOTSTRAP FOLDER FLIGHTS JARS`.
 
 It reports its progress as JSON lines on standard output. It may be killed and restarted at any point.
 """
@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 from pyspark.sql.streaming import StreamingQuery
@@ -26,15 +27,34 @@ from examples.pipeline.queries import (
 )
 
 MAX_STARTS = 5
+TABLE_INTERVAL_S = 15
 
 
 def emit(**fields: object) -> None:
     print(json.dumps(fields), flush=True)
 
 
-def report(queries: list[StreamingQuery], ended: threading.Event) -> None:
-    while not ended.wait(0.5):
-        emit(done={query.name: rows_done(query.lastProgress) for query in queries})
+class Reporter(threading.Thread):
+    """Reports twice per second how many records each step has read."""
+
+    def __init__(self, queries: list[StreamingQuery]) -> None:
+        super().__init__(daemon=True)
+        self.table_rows = 0
+        self._queries = queries
+        self._ended = threading.Event()
+
+    def run(self) -> None:
+        ended = False
+        while not ended:
+            ended = self._ended.wait(0.5)
+            emit(
+                done={query.name: rows_done(query.lastProgress) for query in self._queries}
+                | {"table": self.table_rows}
+            )
+
+    def finish(self) -> None:
+        self._ended.set()
+        self.join()
 
 
 def started(start: Callable[[], StreamingQuery]) -> StreamingQuery:
@@ -51,26 +71,27 @@ def started(start: Callable[[], StreamingQuery]) -> StreamingQuery:
     return query
 
 
-def main(bootstrap: str, folder: Path, flights: int) -> None:
-    spark = session(folder)
+def main(bootstrap: str, folder: Path, flights: int, jars: str) -> None:
+    emit(stage="starting" + ("" if jars else " (the first run downloads Delta Lake, about 100 MB)"))
+    spark = session(folder, jars)
     pipeline = Pipeline(spark, bootstrap, folder)
     emit(stage="loading the flights")
     pipeline.make_topics()
     pipeline.feed()
     emit(stage="streaming")
-    queries = [
-        started(query)
-        for query in (lambda: pipeline.enrich(batch_size(flights)), pipeline.delays, pipeline.archive)
-    ]
-    ended = threading.Event()
-    reporter = threading.Thread(target=report, args=(queries, ended), daemon=True)
+    queries = [started(lambda: pipeline.enrich(batch_size(flights))), started(pipeline.delays)]
+    reporter = Reporter(queries)
     reporter.start()
-    # The queries run concurrently. Each is finished once its predecessor is and it has no input left.
-    for query in queries:
-        query.processAllAvailable()
-    ended.set()
-    reporter.join()
-    emit(done={query.name: rows_done(query.lastProgress) for query in queries})
+    table = pipeline.table()
+    # All steps run concurrently. Each is finished once its predecessor is and it has no input left.
+    drained = ThreadPoolExecutor(1).submit(lambda: [query.processAllAvailable() for query in queries])
+    finished = False
+    while not finished:
+        finished = bool(wait([drained], TABLE_INTERVAL_S).done)
+        for progress in table.catch_up():
+            reporter.table_rows = sum(progress.position.offsets.values())
+    drained.result()
+    reporter.finish()
     for query in queries:
         query.stop()
     emit(stage="reading the results back")
@@ -81,4 +102,4 @@ def main(bootstrap: str, folder: Path, flights: int) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]))
+    main(sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]), sys.argv[4])

@@ -1,6 +1,6 @@
-"""The three streaming queries of the pipeline, and the batch write that feeds them. Every step is exactly once:
+"""The pipeline's two streaming queries, its table job, and the batch write that feeds them. Each is exactly once:
 
-flights.json -> flights-raw -> [clean, enrich] -> flights -> [delays per week, carrier, airport] -> delays -> Parquet
+flights.json -> flights-raw -> [clean, enrich] -> flights -> [delays per week, carrier, airport] -> delays -> table
 """
 
 from __future__ import annotations
@@ -10,13 +10,18 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
+import pyspark
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.streaming import StreamingQuery
 
-from examples.pipeline.tables import WINDOW_DAYS
+from examples.pipeline.tables import DELTA_TABLE, WINDOW_DAYS
 from pyspark_sealog.client.cluster import Cluster
 from pyspark_sealog.client.settings import client_settings
+from pyspark_sealog.tables.__main__ import session_settings
+from pyspark_sealog.tables.delta import DeltaTable
+from pyspark_sealog.tables.job import JobSettings, TableJob
+from pyspark_sealog.tables.rows import Format
 
 RAW: Final = "flights-raw"
 CLEAN: Final = "flights"
@@ -45,11 +50,13 @@ def batch_size(flights: int) -> int:
     return flights // min(max(MIN_BATCHES, flights // 50_000), MAX_BATCHES) + 1
 
 
-def session(folder: Path) -> SparkSession:
-    """Start a small local Spark session."""
+def session(folder: Path, jars: str) -> SparkSession:
+    """Start a small local Spark session with Delta Lake, which Spark downloads unless `jars` names its files."""
+    delta = session_settings(DeltaTable, {"spark.jars": jars} if jars else {}, pyspark.__version__)
     spark: SparkSession = (
         SparkSession.builder.master("local[2]")
         .appName("sealog pipeline")
+        .config(map=delta)
         .config("spark.ui.enabled", "false")
         .config("spark.driver.memory", "1g")
         # The job is too short for the JVM's optimizing compiler to pay off.
@@ -64,7 +71,7 @@ def session(folder: Path) -> SparkSession:
 
 
 class Pipeline:
-    """The queries. `folder` holds the input files, the Parquet output and the checkpoints."""
+    """The queries. `folder` holds the input files, the Delta table and the checkpoints."""
 
     def __init__(self, spark: SparkSession, bootstrap: str, folder: Path) -> None:
         self._spark = spark
@@ -132,17 +139,14 @@ class Pipeline:
         )
         return self._to_topic(sums, DELAYS, "delays", key="concat(carrier, '-', origin)")
 
-    def archive(self) -> StreamingQuery:
-        """Copy the weekly delays to a Parquet table."""
-        return (
-            self._topic(DELAYS, DELAYS_SCHEMA)
-            .writeStream.format("parquet")
-            .option("path", str(self._folder / "delays.parquet"))
-            .option("checkpointLocation", str(self._folder / "checkpoints" / "archive"))
-            .queryName("archive")
-            .trigger(processingTime=TRIGGER_INTERVAL)
-            .start()
+    def table(self) -> TableJob:
+        """Keep the weekly delays as a Delta table, as `python -m pyspark_sealog.tables` would."""
+        settings = JobSettings(
+            DELAYS, self._broker, key=Format("string"), value=Format("json", DELAYS_SCHEMA)
         )
+        path = self._folder / DELTA_TABLE
+        tables = DeltaTable(self._spark, str(path)), DeltaTable(self._spark, f"{path}_dead_letters")
+        return TableJob(self._spark, settings, *tables)
 
     def _topic(self, topic: str, schema: str, **more: str) -> DataFrame:
         return (

@@ -11,7 +11,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 LABELS: Final = {
     "enrich": "1. scheduled flights read",
     "delays": "2. completed flights summed",
-    "archive": "3. weekly rows in Parquet",
+    "table": "3. weekly rows in the table",
 }
 
 

@@ -10,6 +10,8 @@ import pandas as pd
 FLIGHTS: Final = 336_776
 WINDOW_DAYS: Final = 7
 DAY_MS: Final = 86_400_000
+DELTA_TABLE: Final = "delays-table"
+"""The directory of the resulting table, inside the pipeline's folder."""
 
 # A marker record long after the last flight. It moves the watermark past the last week, so Spark emits that week.
 END: Final = {"id": -1, "carrier": "(end)", "origin": "", "dest": "", "dep_delay": 0.0, "arr_delay": 0.0}

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterator
+from functools import cached_property
 from typing import Final
 
 import numpy as np
@@ -22,59 +24,110 @@ from pyspark.sql.types import (
 
 from pyspark_sealog.client.decode import Records
 from pyspark_sealog.client.partitions import TopicPartition
-from pyspark_sealog.errors import OptionError
+from pyspark_sealog.errors import DecodeError, OptionError
+from pyspark_sealog.formats.decoder import ColumnDecoder, to_array
 from pyspark_sealog.source.options import ColumnOptions
 
 _MAX_ROWS_PER_BATCH: Final = 16_384
 """Spark reads Arrow batches fastest at about this size."""
 
 
-def source_schema(options: ColumnOptions) -> StructType:
-    """Return the schema, which by default is that of the Kafka connector.
+class BatchBuilder:
+    """Knows the source's schema, which by default is the Kafka connector's, and builds Arrow batches of it.
+
+    The driver creates the builder and sends it to the tasks.
 
     Raises:
         OptionError: The `columns` option names an unknown column.
+        RegistryError: The schema registry is unreachable or refuses a request.
+        SchemaError: A subject does not exist, or its schema has no Spark type.
     """
-    types: dict[str, DataType] = {
-        "key": StringType() if options.key_is_string else BinaryType(),
-        "value": StringType() if options.value_is_string else BinaryType(),
-        "topic": StringType(),
-        "partition": IntegerType(),
-        "offset": LongType(),
-        "timestamp": TimestampType(),
-        "timestampType": IntegerType(),
-    }
-    if options.include_headers:
-        header = StructType([StructField("key", StringType()), StructField("value", BinaryType())])
-        types["headers"] = ArrayType(header)
-    for name in options.columns:
-        if name not in types:
-            hint = "; set includeHeaders=true" if name == "headers" else ""
-            raise OptionError(f"option columns: {name!r} is not one of {', '.join(types)}{hint}")
-    return StructType([StructField(name, types[name]) for name in dict.fromkeys(options.columns or types)])
 
+    def __init__(self, options: ColumnOptions) -> None:
+        self._permissive = options.permissive
+        self._decoders: dict[str, ColumnDecoder] = {}
+        types: dict[str, DataType] = {}
+        for side, format_ in (("key", options.key), ("value", options.value)):
+            if format_.subject is None:
+                types[side] = StringType() if format_.name == "string" else BinaryType()
+                continue
+            assert options.registry is not None
+            decoder = ColumnDecoder(
+                options.registry, format_.name, format_.subject, format_.version, format_.message
+            )
+            types[side] = decoder.spark_type
+            if not options.columns or {side, "error"} & set(options.columns):
+                self._decoders[side] = decoder
+        types |= {
+            "topic": StringType(),
+            "partition": IntegerType(),
+            "offset": LongType(),
+            "timestamp": TimestampType(),
+            "timestampType": IntegerType(),
+        }
+        if options.include_headers:
+            header = StructType([StructField("key", StringType()), StructField("value", BinaryType())])
+            types["headers"] = ArrayType(header)
+        if options.permissive:
+            types |= {"error": StringType(), "rawKey": BinaryType(), "rawValue": BinaryType()}
+        for name in options.columns:
+            if name not in types:
+                hint = "; set includeHeaders=true" if name == "headers" else ""
+                raise OptionError(f"option columns: {name!r} is not one of {', '.join(types)}{hint}")
+        self.schema = StructType(
+            [StructField(name, types[name]) for name in dict.fromkeys(options.columns or types)]
+        )
+        self.needs_headers = "headers" in self.schema.names
 
-class BatchBuilder:
-    """Builds Arrow batches of a schema that `source_schema` returned."""
-
-    def __init__(self, schema: StructType) -> None:
-        self._schema: pa.Schema = to_arrow_schema(schema, timezone="UTC")
-        self.needs_headers = "headers" in schema.names
+    @cached_property
+    def _arrow_schema(self) -> pa.Schema:
+        # PySpark 4.1 has no `timezone` argument, and always uses UTC.
+        if "timezone" in inspect.signature(to_arrow_schema).parameters:
+            return to_arrow_schema(self.schema, timezone="UTC")
+        return to_arrow_schema(self.schema)
 
     def build(self, part: TopicPartition, records: Records) -> Iterator[pa.RecordBatch]:
-        """Yield the records as one or more batches."""
-        columns = [_column(field, part, records) for field in self._schema]
-        batch = pa.RecordBatch.from_arrays(columns, schema=self._schema)
+        """Yield the records as one or more batches.
+
+        Raises:
+            DecodeError: A record cannot be decoded, and `decodeMode` is `failfast`.
+            RegistryError: The schema registry is unreachable or refuses a request.
+        """
+        decoded = self._decode(part, records)
+        columns = [
+            decoded[field.name] if field.name in decoded else _column(field, part, records)
+            for field in self._arrow_schema
+        ]
+        batch = pa.RecordBatch.from_arrays(columns, schema=self._arrow_schema)
         for start in range(0, batch.num_rows, _MAX_ROWS_PER_BATCH):
             yield batch.slice(start, _MAX_ROWS_PER_BATCH)
+
+    def _decode(self, part: TopicPartition, records: Records) -> dict[str, pa.Array]:
+        """Return the columns that have a registered schema, and the column `error` if it exists."""
+        columns: dict[str, pa.Array] = {}
+        errors: dict[int, str] = {}
+        for side, decoder in self._decoders.items():
+            values, failures = decoder.decode((records.keys if side == "key" else records.values).to_pylist())
+            if side in self.schema.names:
+                columns[side] = to_array(values, self._arrow_schema.field(side).type, failures)
+            errors = {row: f"{side}: {message}" for row, message in failures.items()} | errors
+        if self._permissive:
+            columns["error"] = pa.array(map(errors.get, range(len(records))), pa.string())
+        elif errors:
+            row = min(errors)
+            raise DecodeError(
+                f"{part}, offset {records.offsets[row]}: {errors[row]}. "
+                "Set decodeMode=permissive to get such records with the column error"
+            )
+        return columns
 
 
 def _column(field: pa.Field, part: TopicPartition, records: Records) -> pa.Array:
     match field.name:
         # `view` does not validate UTF-8. Like Spark's CAST(value AS STRING), it keeps invalid bytes unchanged.
-        case "key":
+        case "key" | "rawKey":
             return records.keys.view(field.type)
-        case "value":
+        case "value" | "rawValue":
             return records.values.view(field.type)
         case "topic":
             return pa.repeat(pa.scalar(part.topic, pa.string()), len(records))

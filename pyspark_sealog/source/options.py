@@ -9,12 +9,20 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from pyspark_sealog.client.partitions import EARLIEST, LATEST, TopicPartition
-from pyspark_sealog.client.settings import READ_COMMITTED, ClientSettings, client_settings
+from pyspark_sealog.client.settings import ClientSettings, client_settings
 from pyspark_sealog.errors import OptionError
+from pyspark_sealog.formats.registry import RegistrySettings, registry_settings
 from pyspark_sealog.option_parsing import SEGMENT_OPTIONS, SOURCE_OPTIONS, USE_FROM_JSON, Options
 
 _BATCH_ONLY: Final = ("endingOffsets", "endingTimestamp", "endingOffsetsByTimestamp")
 _SECONDS_PER_UNIT: Final = {"": 0.001, "ms": 0.001, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
+_FORMAT_OPTIONS: Final = {
+    "binary": (),
+    "string": (),
+    "avro": ("Subject", "SchemaVersion"),
+    "protobuf": ("Subject", "SchemaVersion", "Message"),
+}
+"""The options that each format takes, without their prefix `key` or `value`."""
 _BY_PARTITION_EXAMPLE: Final = '{"topic": {"0": 23}}'
 
 
@@ -34,14 +42,28 @@ class Boundary:
 
 
 @dataclass(frozen=True, slots=True)
+class FormatOptions:
+    """How keys or values are decoded. All fields but `name` apply only to the formats with a schema registry."""
+
+    name: str
+    """`binary`, `string`, `avro` or `protobuf`."""
+    subject: str | None = None
+    version: str = "latest"
+    message: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class ColumnOptions:
     """Selects the source's columns and their types."""
 
     include_headers: bool
     columns: tuple[str, ...]
     """Empty for all columns."""
-    key_is_string: bool
-    value_is_string: bool
+    key: FormatOptions
+    value: FormatOptions
+    permissive: bool
+    """Report a record that cannot be decoded in the column `error`, instead of failing."""
+    registry: RegistrySettings | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,8 +87,6 @@ class SourceOptions:
     min_offsets_per_trigger: int
     max_trigger_delay_s: float
     columns: ColumnOptions
-    archive: str | None
-    """The directory of an archive table that holds older records."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,10 +126,6 @@ def source_options(given: Mapping[str, str], *, streaming: bool | None) -> Sourc
     max_offsets = options.integer("maxOffsetsPerTrigger", 0, minimum=1)
     if max_offsets and min_offsets > max_offsets:
         raise OptionError("option minOffsetsPerTrigger is greater than maxOffsetsPerTrigger")
-    if "archive" in options and client.isolation_level != READ_COMMITTED:
-        raise OptionError(
-            "option archive needs read_committed, because the table holds only committed records"
-        )
     return SourceOptions(
         client=client,
         topics=options.names("subscribe"),
@@ -128,7 +144,6 @@ def source_options(given: Mapping[str, str], *, streaming: bool | None) -> Sourc
         min_offsets_per_trigger=min_offsets,
         max_trigger_delay_s=_trigger_delay_s(options.get("maxTriggerDelay") or "15m"),
         columns=_column_options(options),
-        archive=options.get("archive"),
     )
 
 
@@ -158,17 +173,35 @@ def segment_options(given: Mapping[str, str]) -> SegmentOptions:
 
 
 def _column_options(options: Options) -> ColumnOptions:
-    def is_string(name: str) -> bool:
-        if (options.get(name) or "").lower() == "json":
-            raise OptionError(f"option {name}=json is not supported: {USE_FROM_JSON}")
-        return options.choice(name, {"binary": False, "string": True}, False)
-
+    key, value = _format_options(options, "key"), _format_options(options, "value")
     return ColumnOptions(
-        options.boolean("includeHeaders", False),
-        options.names("columns"),
-        is_string("keyFormat"),
-        is_string("valueFormat"),
+        include_headers=options.boolean("includeHeaders", False),
+        columns=options.names("columns"),
+        key=key,
+        value=value,
+        permissive=options.choice("decodeMode", {"failfast": False, "permissive": True}, False),
+        registry=registry_settings(options) if key.subject or value.subject else None,
     )
+
+
+def _format_options(options: Options, side: str) -> FormatOptions:
+    """Parse the options of `side`, which is "key" or "value"."""
+    if (options.get(f"{side}Format") or "").lower() == "json":
+        raise OptionError(f"option {side}Format=json is not supported: {USE_FROM_JSON}")
+    name = options.choice(f"{side}Format", {name: name for name in _FORMAT_OPTIONS}, "binary")
+    for suffix in _FORMAT_OPTIONS["protobuf"]:
+        if side + suffix in options and suffix not in _FORMAT_OPTIONS[name]:
+            raise OptionError(f"option {side}{suffix} does not apply to {side}Format={name}")
+    if not _FORMAT_OPTIONS[name]:
+        return FormatOptions(name)
+    subject = options.get(f"{side}Subject")
+    if not subject:
+        topics = {*options.names("subscribe"), *(part.topic for part in _assigned(options))}
+        if len(topics) != 1:
+            raise OptionError(f"option {side}Subject is required unless the query names exactly one topic")
+        subject = f"{topics.pop()}-{side}"
+    version = options.integer(f"{side}SchemaVersion", 0, minimum=1)
+    return FormatOptions(name, subject, str(version or "latest"), options.get(f"{side}Message"))
 
 
 def _check_subscription(options: Options) -> None:

@@ -7,14 +7,13 @@ from collections.abc import Iterator, Sequence
 
 import pyarrow as pa
 from pyspark.sql.datasource import DataSourceReader, InputPartition
-from pyspark.sql.types import StructType
 
 from pyspark_sealog.client.decode import decode
 from pyspark_sealog.errors import OptionError
 from pyspark_sealog.source.columns import BatchBuilder
 from pyspark_sealog.source.offsets import split_ranges
 from pyspark_sealog.source.options import SegmentOptions
-from pyspark_sealog.tables.segment_files import SegmentRange, Topic, committed_batches, find_topics
+from pyspark_sealog.source.segment_files import SegmentRange, Topic, committed_batches, find_topics
 from pyspark_sealog.worker_gc import freeze_imported_objects
 
 
@@ -29,9 +28,9 @@ class SegmentPartition(InputPartition):
 class SegmentReader(DataSourceReader):
     """Plans one task per file, or more if `minPartitions` asks for them."""
 
-    def __init__(self, options: SegmentOptions, schema: StructType) -> None:
+    def __init__(self, options: SegmentOptions, builder: BatchBuilder) -> None:
         self._options = options
-        self._schema = schema
+        self._builder = builder
 
     def partitions(self) -> Sequence[InputPartition]:
         options = self._options
@@ -67,7 +66,7 @@ class SegmentReader(DataSourceReader):
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         freeze_imported_objects()
         assert isinstance(partition, SegmentPartition)
-        builder = BatchBuilder(self._schema)
+        builder = self._builder
         for source in partition.ranges:
             wanted = source.range
             for batches in committed_batches(source):

@@ -11,7 +11,6 @@ from dataclasses import replace
 
 import pyarrow as pa
 from pyspark.sql.datasource import InputPartition
-from pyspark.sql.types import StructType
 
 from pyspark_sealog.client.cluster import Cluster
 from pyspark_sealog.client.connection import Connection
@@ -21,7 +20,6 @@ from pyspark_sealog.errors import SealogError, UnknownTopicError
 from pyspark_sealog.source.columns import BatchBuilder
 from pyspark_sealog.source.options import SourceOptions
 from pyspark_sealog.source.planning import report_data_loss
-from pyspark_sealog.tables.archive_table import ArchiveTable
 from pyspark_sealog.worker_gc import freeze_imported_objects
 from wire.apis import ApiKey
 from wire.errors import ErrorCode, KafkaError
@@ -46,20 +44,19 @@ class RangePartition(InputPartition):
 
 
 def read_partition(
-    options: SourceOptions, schema: StructType, partition: InputPartition
+    options: SourceOptions, builder: BatchBuilder, partition: InputPartition
 ) -> Iterator[pa.RecordBatch]:
     """Read a `RangePartition`.
 
     Raises:
         DataLossError: Records were deleted before the task read them, and `failOnDataLoss` is true.
-        SealogError: Retries timed out, or an archive file is damaged.
+        SealogError: Retries timed out, or a record cannot be decoded.
         KafkaError: The broker refused a request, or a batch is corrupt.
     """
     freeze_imported_objects()
     assert isinstance(partition, RangePartition)
     if partition.range is None:
         return
-    builder = BatchBuilder(schema)
     with Cluster(options.client) as cluster:
         reader = _RangeReader(cluster, options, with_headers=builder.needs_headers)
         try:
@@ -70,13 +67,12 @@ def read_partition(
 
 
 class _RangeReader:
-    """Reads each offset from the archive table if the table has it, and from the broker otherwise."""
+    """Fetches one range of offsets from the partition's leader."""
 
     def __init__(self, cluster: Cluster, options: SourceOptions, *, with_headers: bool) -> None:
         self._cluster = cluster
         self._options = options
         self._with_headers = with_headers
-        self._table = None if options.archive is None else ArchiveTable(options.archive)
         self._prefetched: tuple[Connection, int] | None = None
         """The connection and correlation id of a Fetch for the next position."""
 
@@ -85,22 +81,16 @@ class _RangeReader:
         wanted = partition.range
         assert wanted is not None
         if partition.from_log_start:
-            archived = self._table.files(wanted.part) if self._table else []
-            log_start = min([self._offset(wanted.part, EARLIEST), *(file.range.start for file in archived)])
-            start = max(wanted.start, log_start)
+            start = max(wanted.start, self._offset(wanted.part, EARLIEST))
         else:
             start = wanted.start
         end = max(wanted.end, self._offset(wanted.part, LATEST)) if partition.to_log_end else wanted.end
         return OffsetRange(wanted.part, min(start, end), end)
 
-    def read(self, wanted: OffsetRange) -> Iterator[Records]:
-        for path, piece in self._table.cut(wanted) if self._table else [(None, wanted)]:
-            yield from self._fetch(piece) if path is None else ArchiveTable.read(path, piece)
-
     def _offset(self, part: TopicPartition, sentinel: int) -> int:
         return self._cluster.list_offsets({part: sentinel})[part]
 
-    def _fetch(self, wanted: OffsetRange) -> Iterator[Records]:
+    def read(self, wanted: OffsetRange) -> Iterator[Records]:
         settings, part, position = self._cluster.settings, wanted.part, wanted.start
         progress_at = time.monotonic()
         while position < wanted.end:
@@ -127,9 +117,6 @@ class _RangeReader:
 
     def _recover_out_of_range(self, remaining: OffsetRange) -> Iterator[Records]:
         part, position = remaining.part, remaining.start
-        if self._table is not None and self._table.cut(remaining)[0][0] is not None:
-            yield from self.read(remaining)  # The archive job moved these records while the task was running.
-            return
         log_start = self._offset(part, EARLIEST)
         if position >= log_start:
             report_data_loss(
@@ -137,7 +124,7 @@ class _RangeReader:
             )
             return
         report_data_loss(self._options, f"{part}: offsets {position} to {log_start - 1} were deleted")
-        yield from self._fetch(replace(remaining, start=min(log_start, remaining.end)))
+        yield from self.read(replace(remaining, start=min(log_start, remaining.end)))
 
     def _prefetch(self, part: TopicPartition, position: int) -> None:
         """Request the next records now, so that the broker works while this task decodes."""

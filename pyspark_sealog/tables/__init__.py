@@ -1,1 +1,1 @@
-"""Topic data in files: sealed segments, and the Parquet archive that is made from them."""
+"""Keeps a topic as a Delta Lake or Apache Iceberg table. See docs/guides/tables.md."""

@@ -4,7 +4,18 @@ import importlib.util
 
 
 def missing_spark_packages() -> list[str]:
-    """Return the packages of the `spark` extra that are not installed."""
+    """Return the packages of the `pipeline` extra that are not installed."""
     return [
-        name for name in ("pyspark", "pyarrow", "pandas", "xxhash") if importlib.util.find_spec(name) is None
+        name
+        for name in (
+            "pyspark",
+            "pyarrow",
+            "pandas",
+            "xxhash",
+            "fastavro",
+            "grpc_tools",
+            "deltalake",
+            "duckdb",
+        )
+        if importlib.util.find_spec(name) is None
     ]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from pyspark_sealog.tables.segment_files import committed_batches, find_topics
+from pyspark_sealog.source.segment_files import committed_batches, find_topics
 from storage.segment.format import settled_path
 from tests.simulation.cleanup.world import Pair, World
 from wire.errors import ErrorCode

@@ -19,11 +19,11 @@ from tests.support.toolchains import require_program
 if missing_spark_packages():
     collect_ignore = [
         path.name for path in Path(__file__).parent.glob("test_*.py") if path.name != "test_dependencies.py"
-    ]
+    ] + ["tables"]
 else:
     from pyspark.sql import SparkSession
 
-    from bench.systems.spark import connector_jars
+    from tests.system.spark.jars import session_settings
     from tests.system.spark.session import make_session
     from tests.system.spark.topics import Topics
 
@@ -76,9 +76,9 @@ def spark(tmp_path_factory: pytest.TempPathFactory) -> "Iterator[SparkSession]":
     require_program("java", "Spark cannot be tested")
     os.environ["PYSPARK_PYTHON"] = sys.executable
     os.environ["PYTHONPATH"] = os.pathsep.join([str(CHECKOUT), os.environ.get("PYTHONPATH", "")])
-    # Jars cannot be added later, and the Kafka connector's tests share this session.
-    jars = ",".join(map(str, connector_jars())) if shutil.which("mvn") else ""
-    session = make_session("local[2,4]", tmp_path_factory.mktemp("warehouse"), spark__jars=jars)
+    # Jars cannot be added later, and the tests of tables and of the Kafka connector share this session.
+    settings = session_settings() if shutil.which("mvn") else {}
+    session = make_session("local[2,4]", tmp_path_factory.mktemp("warehouse"), **settings)
     yield session
     session.stop()
 

@@ -6,4 +6,4 @@ from tests.support.toolchains import missing_toolchain
 
 def test_the_spark_extra_is_installed() -> None:
     if missing := missing_spark_packages():
-        missing_toolchain(", ".join(missing), "the Spark connector cannot be tested; install '.[spark]'")
+        missing_toolchain(", ".join(missing), "the Spark connector cannot be tested; install '.[pipeline]'")

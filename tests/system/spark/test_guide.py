@@ -20,7 +20,6 @@ def test_the_examples_run(broker: BrokerProcess, tmp_path: Path) -> None:
     names: dict[str, object] = {
         "checkpoint_directory": str(tmp_path / "checkpoint"),
         "data_directory": str(broker.data),
-        "table_directory": str(tmp_path / "table"),
     }
     for number, example in enumerate(examples, start=1):
         if "sealog seal orders" in example:

@@ -15,10 +15,11 @@ from examples.pipeline.audit import compare
 from examples.pipeline.tables import END, expected_delays, flights, table
 from tests.support.broker_process import CHECKOUT
 from tests.support.toolchains import require_program
+from tests.system.spark.jars import table_jars
 
 
 def correct_results(count: int = 1_000) -> tuple[pd.DataFrame, pd.DataFrame, pd.DataFrame, pd.DataFrame]:
-    """Return the flights, and the correct cleaned flights, delays in the topic and delays in Parquet."""
+    """Return the flights, and the correct cleaned flights, delays in the topic and delays in the table."""
     frame = flights(count)
     clean = frame.dropna(subset=["dep_delay", "arr_delay"])
     airports = table("airports")[["faa", "name"]].rename(columns={"faa": "dest", "name": "airport"})
@@ -33,24 +34,24 @@ def test_correct_results_pass_the_audit() -> None:
     assert all(check.passed for check in compare(*correct_results()))
 
 
-def lose_a_flight(clean: pd.DataFrame, topic: pd.DataFrame, parquet: pd.DataFrame) -> list[pd.DataFrame]:
-    return [clean.iloc[1:], topic, parquet]
+def lose_a_flight(clean: pd.DataFrame, topic: pd.DataFrame, stored: pd.DataFrame) -> list[pd.DataFrame]:
+    return [clean.iloc[1:], topic, stored]
 
 
-def double_a_flight(clean: pd.DataFrame, topic: pd.DataFrame, parquet: pd.DataFrame) -> list[pd.DataFrame]:
-    return [pd.concat([clean, clean.head(1)]), topic, parquet]
+def double_a_flight(clean: pd.DataFrame, topic: pd.DataFrame, stored: pd.DataFrame) -> list[pd.DataFrame]:
+    return [pd.concat([clean, clean.head(1)]), topic, stored]
 
 
-def lose_a_week(clean: pd.DataFrame, topic: pd.DataFrame, parquet: pd.DataFrame) -> list[pd.DataFrame]:
-    return [clean, topic.iloc[1:], parquet]
+def lose_a_week(clean: pd.DataFrame, topic: pd.DataFrame, stored: pd.DataFrame) -> list[pd.DataFrame]:
+    return [clean, topic.iloc[1:], stored]
 
 
-def double_a_week(clean: pd.DataFrame, topic: pd.DataFrame, parquet: pd.DataFrame) -> list[pd.DataFrame]:
-    return [clean, topic, pd.concat([parquet, parquet.head(1)])]
+def double_a_week(clean: pd.DataFrame, topic: pd.DataFrame, stored: pd.DataFrame) -> list[pd.DataFrame]:
+    return [clean, topic, pd.concat([stored, stored.head(1)])]
 
 
-def a_wrong_sum(clean: pd.DataFrame, topic: pd.DataFrame, parquet: pd.DataFrame) -> list[pd.DataFrame]:
-    return [clean, topic.assign(dep_delay=topic["dep_delay"] + 1), parquet]
+def a_wrong_sum(clean: pd.DataFrame, topic: pd.DataFrame, stored: pd.DataFrame) -> list[pd.DataFrame]:
+    return [clean, topic.assign(dep_delay=topic["dep_delay"] + 1), stored]
 
 
 @pytest.mark.parametrize("fault", [lose_a_flight, double_a_flight, lose_a_week, double_a_week, a_wrong_sum])
@@ -69,10 +70,11 @@ def test_a_missing_java_is_reported_before_anything_starts(monkeypatch: pytest.M
 @pytest.mark.timeout(1_500)
 def test_the_pipeline_passes_its_audit_after_two_kills(tmp_path: Path) -> None:
     require_program("java", "Spark cannot be tested")
+    require_program("mvn", "the jars of Delta Lake cannot be fetched")
     picture = tmp_path / "delays.png"
     options = ["--flights", "1500", "--folder", str(tmp_path / "run"), "--plot", str(picture)]
     run = subprocess.run(
-        [sys.executable, "-m", "examples.pipeline", *options],
+        [sys.executable, "-m", "examples.pipeline", *options, "--jars", table_jars()],
         cwd=CHECKOUT,
         capture_output=True,
         text=True,

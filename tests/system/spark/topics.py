@@ -62,6 +62,20 @@ class Topics(Cluster):
         )
         assert result.error_code is ErrorCode.none, result
 
+    def delete_records(self, part: TopicPartition, offset: int) -> None:
+        """Advance the partition's log start offset to `offset` (DeleteRecords)."""
+        topics = [{"name": part.topic, "partitions": [{"partition_index": part.partition, "offset": offset}]}]
+
+        def delete() -> None:
+            response = self.connection(self.leader(part)).call(
+                ApiKey.DELETE_RECORDS, topics=topics, timeout=30_000
+            )
+            error = response.topics[0].partitions[0].error_code
+            if error is not ErrorCode.none:
+                raise KafkaError(error, f"deleting the records of {part} below offset {offset}")
+
+        self.retry(f"deleting records of {part}", delete)
+
     def append(
         self, topic: str, records: Iterable[Record], partition: int = 0, *, compression: int = 0
     ) -> None:

@@ -22,4 +22,4 @@ pyspark_sealog.DefaultSource({})
 def test_an_old_pyspark_finds_the_source_and_is_told_which_version_it_needs() -> None:
     run = subprocess.run([sys.executable, "-c", OLD_PYSPARK], cwd=CHECKOUT, capture_output=True, text=True)
     assert run.stdout == "sealog\n"
-    assert "needs PySpark 4.2 or newer, but this is PySpark 4.0.1" in run.stderr
+    assert "needs PySpark 4.1 or newer, but this is PySpark 4.0.1" in run.stderr

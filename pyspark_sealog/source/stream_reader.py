@@ -1,4 +1,4 @@
-"""The reader classes that Spark calls. All methods except `read` run on the driver."""
+"""The reader of streaming queries. All methods except `read` run on the driver."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 import pyarrow as pa
-from pyspark.sql.datasource import DataSourceReader, DataSourceStreamReader, InputPartition
+from pyspark.sql.datasource import DataSourceStreamReader, InputPartition
 from pyspark.sql.streaming.datasource import (
     ReadAllAvailable,
     ReadLimit,
@@ -15,56 +15,24 @@ from pyspark.sql.streaming.datasource import (
     ReadMinRows,
     SupportsTriggerAvailableNow,
 )
-from pyspark.sql.types import StructType
 
 from pyspark_sealog.client.cluster import Cluster
 from pyspark_sealog.client.partitions import EARLIEST, LATEST
-from pyspark_sealog.source.archived_log import open_log, split_for_tasks
-from pyspark_sealog.source.offsets import START_PREFIX, JsonOffsets, Offsets, from_json, rate_limited, to_json
+from pyspark_sealog.source.columns import BatchBuilder
+from pyspark_sealog.source.offsets import (
+    START_PREFIX,
+    JsonOffsets,
+    Offsets,
+    from_json,
+    rate_limited,
+    split_ranges,
+    to_json,
+)
 from pyspark_sealog.source.options import SourceOptions
 from pyspark_sealog.source.planning import find_partitions, readable_ranges, resolve
 from pyspark_sealog.source.task import RangePartition, read_partition
 
 _INITIAL: Final[JsonOffsets] = {"$initial": {}}
-
-
-class BatchReader(DataSourceReader):
-    """Reads between `startingOffsets` and `endingOffsets`.
-
-    Spark plans a Python source once per DataFrame and reuses the plan for every action. So that a later action sees
-    new records, the tasks resolve `earliest` and `latest` when they run, as the Kafka connector's tasks do.
-    """
-
-    def __init__(self, options: SourceOptions, schema: StructType) -> None:
-        self._options = options
-        self._schema = schema
-
-    def partitions(self) -> Sequence[InputPartition]:
-        options = self._options
-        with open_log(options) as cluster:
-            parts = find_partitions(cluster, options, must_exist=True)
-            start = resolve(cluster, options, parts, options.starting, "starting")
-            end = resolve(cluster, options, parts, options.ending, "ending")
-            # Retention may advance the log start at any moment, which is no loss for a query that starts there.
-            start = {
-                part: offset for part, offset in start.items() if not options.starting.is_at(part, EARLIEST)
-            }
-            ranges = {whole.part: whole for whole in readable_ranges(cluster, options, start, end)}
-        pieces = split_for_tasks(options, list(ranges.values()))
-        if options.snapshot:
-            return [RangePartition(piece) for piece in pieces] or [RangePartition(None)]
-        pieces += [whole for whole in ranges.values() if not len(whole)]
-        return [
-            RangePartition(
-                piece,
-                from_log_start=options.starting.is_at(piece.part, EARLIEST),
-                to_log_end=options.ending.is_at(piece.part, LATEST) and piece.end == ranges[piece.part].end,
-            )
-            for piece in pieces
-        ] or [RangePartition(None)]
-
-    def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
-        return read_partition(self._options, self._schema, partition)
 
 
 class StreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
@@ -75,9 +43,9 @@ class StreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
     batch's end offset, which Spark does store, also carries the start offsets that are not 0 (`START_PREFIX`).
     """
 
-    def __init__(self, options: SourceOptions, schema: StructType) -> None:
+    def __init__(self, options: SourceOptions, builder: BatchBuilder) -> None:
         self._options = options
-        self._schema = schema
+        self._builder = builder
         self._final_offsets: Offsets | None = None
         """Where the query ends under `Trigger.AvailableNow`."""
         self._last_batch_at = time.monotonic()
@@ -89,7 +57,7 @@ class StreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
     def _cluster(self) -> Cluster:
         if self._client is None:
-            self._client = open_log(self._options)
+            self._client = Cluster(self._options.client)
         return self._client
 
     def stop(self) -> None:
@@ -156,7 +124,8 @@ class StreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             dict.fromkeys(stop, 0) | from_json(end, START_PREFIX) if start == _INITIAL else from_json(start)
         )
         ranges = readable_ranges(self._cluster(), self._options, begin, stop)
-        return [RangePartition(piece) for piece in split_for_tasks(self._options, ranges)]
+        pieces = split_ranges(ranges, self._options.min_partitions, self._options.max_records_per_partition)
+        return [RangePartition(piece) for piece in pieces]
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
-        return read_partition(self._options, self._schema, partition)
+        return read_partition(self._options, self._builder, partition)

@@ -7,7 +7,6 @@ from pathlib import Path
 import pyarrow as pa
 
 from pyspark_sealog.data_source import DefaultSource
-from pyspark_sealog.tables.archive_table import ArchiveTable
 from tests.support.sim_admin import delete_records
 from tests.support.sim_layout import seal
 from tests.support.sim_node import SimNode
@@ -104,18 +103,3 @@ def node_with_history() -> SimNode:
 def export_topic(world: SimNode, root: Path, topic: str) -> Path:
     (name,) = (one for one in world.disk.list("topics") if one.startswith(f"{topic}."))
     return export(world, root) / "topics" / name
-
-
-def read_table(table: Path) -> Rows:
-    found: Rows = {}
-    archive = ArchiveTable(table)
-    for part in archive.partitions():
-        for file in archive.files(part):
-            archive.verify(file)
-            for records in archive.read(file.path, file.range):
-                keys, values = records.keys.to_pylist(), records.values.to_pylist()
-                for offset, key, value in zip(records.offsets, keys, values, strict=True):
-                    place = part.topic, part.partition, int(offset)
-                    assert place not in found, "a record was read twice"
-                    found[place] = key, value
-    return found

@@ -1,0 +1,1 @@
+"""Decodes Avro and Protobuf records whose schemas are in a Confluent-compatible schema registry."""

@@ -1,0 +1,57 @@
+"""The reader of batch queries. All methods except `read` run on the driver."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import pyarrow as pa
+from pyspark.sql.datasource import DataSourceReader, InputPartition
+
+from pyspark_sealog.client.cluster import Cluster
+from pyspark_sealog.client.partitions import EARLIEST, LATEST
+from pyspark_sealog.source.columns import BatchBuilder
+from pyspark_sealog.source.offsets import split_ranges
+from pyspark_sealog.source.options import SourceOptions
+from pyspark_sealog.source.planning import find_partitions, readable_ranges, resolve
+from pyspark_sealog.source.task import RangePartition, read_partition
+
+
+class BatchReader(DataSourceReader):
+    """Reads between `startingOffsets` and `endingOffsets`.
+
+    Spark plans a Python source once per DataFrame and reuses the plan for every action. So that a later action sees
+    new records, the tasks resolve `earliest` and `latest` when they run, as the Kafka connector's tasks do.
+    """
+
+    def __init__(self, options: SourceOptions, builder: BatchBuilder) -> None:
+        self._options = options
+        self._builder = builder
+
+    def partitions(self) -> Sequence[InputPartition]:
+        options = self._options
+        with Cluster(options.client) as cluster:
+            parts = find_partitions(cluster, options, must_exist=True)
+            start = resolve(cluster, options, parts, options.starting, "starting")
+            end = resolve(cluster, options, parts, options.ending, "ending")
+            # Retention may advance the log start at any moment, which is no loss for a query that starts there.
+            start = {
+                part: offset for part, offset in start.items() if not options.starting.is_at(part, EARLIEST)
+            }
+            ranges = {whole.part: whole for whole in readable_ranges(cluster, options, start, end)}
+        pieces = split_ranges(
+            list(ranges.values()), options.min_partitions, options.max_records_per_partition
+        )
+        if options.snapshot:
+            return [RangePartition(piece) for piece in pieces] or [RangePartition(None)]
+        pieces += [whole for whole in ranges.values() if not len(whole)]
+        return [
+            RangePartition(
+                piece,
+                from_log_start=options.starting.is_at(piece.part, EARLIEST),
+                to_log_end=options.ending.is_at(piece.part, LATEST) and piece.end == ranges[piece.part].end,
+            )
+            for piece in pieces
+        ] or [RangePartition(None)]
+
+    def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
+        return read_partition(self._options, self._builder, partition)

@@ -1,0 +1,41 @@
+"""The table command refuses invalid flags before it starts Spark, and chooses the runtime for its PySpark."""
+
+import pytest
+from click.testing import CliRunner
+
+from pyspark_sealog.errors import OptionError
+from pyspark_sealog.tables.__main__ import main, session_settings
+from pyspark_sealog.tables.delta import DeltaTable
+from pyspark_sealog.tables.iceberg import IcebergTable
+from tests.support.broker_process import CHECKOUT
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ("--value-format json", "json needs a schema"),
+        ("--value-format avro", "schema.registry.url is required"),
+        ("--option kafka.isolation.level=read_uncommitted", "the table job controls it"),
+        ("--option minPartition=2", "did you mean minPartitions"),
+        ("--conf spark.jars", "expected NAME=VALUE"),
+        ("--starting-offsets [1]", "an offset for each partition"),
+        ("--dead-letter-table /data/t/", "must differ from --table"),
+    ],
+)
+def test_an_invalid_flag_is_named(flags: str, message: str) -> None:
+    result = CliRunner().invoke(main, ["--topic", "t", "--table", "/data/t", *flags.split()])
+    assert result.exit_code != 0
+    assert message in result.output
+
+
+@pytest.mark.parametrize(("table_class", "version"), [(DeltaTable, "4.2.0"), (IcebergTable, "4.1.4")])
+def test_the_default_runtime_is_the_tested_one(table_class: type[DeltaTable], version: str) -> None:
+    _, artifact, release = session_settings(table_class, {}, version)["spark.jars.packages"].split(":")
+    pom = (CHECKOUT / "tests" / "support" / "spark" / table_class.provider / "pom.xml").read_text()
+    assert f"<artifactId>{artifact}</artifactId>\n      <version>{release}<" in pom
+
+
+def test_a_spark_version_without_a_runtime_needs_explicit_jars() -> None:
+    with pytest.raises(OptionError, match=r"needs PySpark 4\.1, but this is 4\.2\.0"):
+        session_settings(IcebergTable, {}, "4.2.0")
+    assert "spark.jars.packages" not in session_settings(IcebergTable, {"spark.jars": "own.jar"}, "4.2.0")
