@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 
 import click
 import pyspark
+from py4j.protocol import Py4JError
 from pyspark.errors import PySparkException
 from pyspark.sql import SparkSession
 
@@ -123,7 +124,7 @@ def main(**flags: Any) -> None:
     """
     try:
         _run(flags)
-    except (SealogError, KafkaError, PySparkException) as error:
+    except (SealogError, KafkaError, PySparkException, Py4JError) as error:
         raise click.ClickException(str(error)) from error
 
 

@@ -89,9 +89,8 @@ class IcebergTable(Table):
             target = f"{self._name}.branch_{branch}"
             if position.mode == "upsert":
                 self._upsert(target, rows)
-                rows = rows.drop(DELETED).limit(
-                    0
-                )  # MERGE takes no options, so an empty append adds the position.
+                # MERGE takes no options, so an empty append adds the position.
+                rows = rows.drop(DELETED).limit(0)
             rows.writeTo(target).option(f"snapshot-property.{_PROPERTY}", position.to_json()).append()
             self._call("fast_forward", f"branch => 'main', to => '{branch}'")
         except (PySparkException, Py4JJavaError) as error:

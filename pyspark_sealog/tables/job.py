@@ -27,17 +27,8 @@ from pyspark_sealog.tables.table import Table
 MAX_CONFLICTS: Final = 10
 """The job gives up after this many commits in a row that left the table's position unchanged."""
 _OWN_OPTIONS: Final = (
-    *(
-        "subscribe",
-        "subscribePattern",
-        "assign",
-        "segments",
-        "columns",
-        "includeHeaders",
-        "keyFormat",
-        "valueFormat",
-        "decodeMode",
-    ),
+    *("subscribe", "subscribePattern", "assign", "segments"),
+    *("columns", "includeHeaders", "keyFormat", "valueFormat", "decodeMode"),
     *("startingOffsets", "startingTimestamp", "startingOffsetsByTimestamp"),
     *("endingOffsets", "endingTimestamp", "endingOffsetsByTimestamp"),
     *("maxOffsetsPerTrigger", "minOffsetsPerTrigger", "kafka.isolation.level"),
@@ -120,7 +111,9 @@ class TableJob:
         """
         settings, conflicts = self._settings, 0
         topic_id, earliest, target = self._describe_topic()
-        self._position = self._position or self._stored_position(topic_id, target)
+        if self._position is None or lag(self._position.offsets, target):
+            # Since the last call, the table may have been written by another job, rolled back or dropped.
+            self._position = self._stored_position(topic_id, target)
         while True:
             before = self._position
             before.check_continues(settings.topic, topic_id, settings.mode)

@@ -3,15 +3,13 @@
 Without Java or PySpark the tests are skipped and listed. With SEALOG_REQUIRE_TOOLCHAINS=1 they fail instead.
 """
 
-import os
 import shutil
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.support.broker_process import CHECKOUT, BrokerProcess
+from tests.support.broker_process import BrokerProcess
 from tests.support.shared_cluster import SharedCluster
 from tests.support.spark_packages import missing_spark_packages
 from tests.support.toolchains import require_program
@@ -74,8 +72,6 @@ def admin(spark_bootstrap: str) -> "Iterator[Topics]":
 @pytest.fixture(scope="session")
 def spark(tmp_path_factory: pytest.TempPathFactory) -> "Iterator[SparkSession]":
     require_program("java", "Spark cannot be tested")
-    os.environ["PYSPARK_PYTHON"] = sys.executable
-    os.environ["PYTHONPATH"] = os.pathsep.join([str(CHECKOUT), os.environ.get("PYTHONPATH", "")])
     # Jars cannot be added later, and the tests of tables and of the Kafka connector share this session.
     settings = session_settings() if shutil.which("mvn") else {}
     session = make_session("local[2,4]", tmp_path_factory.mktemp("warehouse"), **settings)

@@ -7,8 +7,9 @@ from bench.systems.spark import connector_jars
 from pyspark_sealog.tables.__main__ import TABLE_FORMATS
 from tests.support.broker_process import CHECKOUT
 
-TABLE_FORMAT = "iceberg" if pyspark.__version__.startswith("4.1.") else "delta"
-"""Iceberg has no runtime for the default PySpark, so tables/test_iceberg.py runs the table tests again on 4.1."""
+_VERSION = pyspark.__version__.rpartition(".")[0]
+TABLE_FORMAT = "iceberg" if _VERSION == "4.1" else "delta"
+"""Iceberg has no runtime for the default PySpark, so test_versions.py runs the table tests again on 4.1."""
 
 
 def table_jars() -> str:
@@ -18,6 +19,9 @@ def table_jars() -> str:
 
 
 def session_settings() -> dict[str, str]:
-    """Return the settings of a session with the table format and, on the default PySpark, the Kafka connector."""
+    """Return the settings of a session with the table format and the Kafka connector, where the version has them."""
+    table_class = TABLE_FORMATS[TABLE_FORMAT]
+    if _VERSION not in table_class.packages:
+        return {}
     connector = map(str, connector_jars()) if TABLE_FORMAT == "delta" else ()
-    return TABLE_FORMATS[TABLE_FORMAT].session_settings | {"spark.jars": ",".join([table_jars(), *connector])}
+    return table_class.session_settings | {"spark.jars": ",".join([table_jars(), *connector])}

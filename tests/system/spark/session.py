@@ -1,36 +1,47 @@
 """Starts Spark sessions and runs streaming queries for tests."""
 
 import os
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
+from unittest.mock import patch
 
 from pyspark.errors import StreamingQueryException
 from pyspark.sql import SparkSession
 from pyspark.sql.streaming import StreamingQuery
 
+from tests.support.broker_process import CHECKOUT
+
 T = TypeVar("T")
+_CONF = Path(__file__).parent / "conf"
+
+
+def spark_environment() -> dict[str, str]:
+    """Return the environment of a process that starts Spark with the settings in conf/."""
+    path = [str(_CONF), str(CHECKOUT), *filter(None, [os.environ.get("PYTHONPATH")])]
+    return os.environ | {
+        "SPARK_CONF_DIR": str(_CONF),
+        "SPARK_LOCAL_IP": "127.0.0.1",
+        "PYSPARK_PYTHON": sys.executable,
+        "PYTHONPATH": os.pathsep.join(path),
+    }
 
 
 def make_session(master: str, folder: Path, **conf: str) -> SparkSession:
     """Start a session with small resource limits. Write the dots in `conf` names as double underscores."""
-    os.environ["SPARK_LOCAL_IP"] = "127.0.0.1"
     builder = (
         SparkSession.builder.master(master)
         .appName("sealog tests")
-        .config("spark.ui.enabled", "false")
-        .config("spark.driver.memory", "1g")
-        .config("spark.sql.shuffle.partitions", "2")
-        .config("spark.default.parallelism", "2")
         .config("spark.sql.warehouse.dir", str(folder))
-        .config("spark.driver.extraJavaOptions", "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC")
         .config("spark.sql.session.timeZone", "UTC")
         .config("spark.sql.streaming.pollingDelay", "5ms")
         .config("spark.sql.streaming.noDataMicroBatches.enabled", "false")
     )
     for name, value in conf.items():
         builder = builder.config(name.replace("__", "."), value)
-    session = builder.getOrCreate()
+    with patch.dict(os.environ, spark_environment()):
+        session = builder.getOrCreate()
     session.sparkContext.setLogLevel("OFF")
     return session
 

@@ -16,6 +16,7 @@ from examples.pipeline.tables import END, expected_delays, flights, table
 from tests.support.broker_process import CHECKOUT
 from tests.support.toolchains import require_program
 from tests.system.spark.jars import table_jars
+from tests.system.spark.session import spark_environment
 
 
 def correct_results(count: int = 1_000) -> tuple[pd.DataFrame, pd.DataFrame, pd.DataFrame, pd.DataFrame]:
@@ -76,6 +77,7 @@ def test_the_pipeline_passes_its_audit_after_two_kills(tmp_path: Path) -> None:
     run = subprocess.run(
         [sys.executable, "-m", "examples.pipeline", *options, "--jars", table_jars()],
         cwd=CHECKOUT,
+        env=spark_environment(),
         capture_output=True,
         text=True,
         timeout=1_400,

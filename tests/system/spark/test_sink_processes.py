@@ -6,24 +6,22 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-import pyspark
 import pytest
 from pyspark.sql import SparkSession
 
-from tests.support.broker_process import CHECKOUT, BrokerProcess, free_port
+from tests.support.broker_process import CHECKOUT, BrokerProcess
 from tests.support.toolchains import require_program
 from tests.system.spark.faults import FaultySource
+from tests.system.spark.session import spark_environment
 from tests.system.spark.sink_queries import PARTITIONS, batches_stay_atomic, run, stream
+from tests.system.spark.standalone import standalone
 from tests.system.spark.topics import Topics, wait_until
 
 DRIVER_TIMEOUT_S = 900.0
 
 pytestmark = pytest.mark.timeout(3_000)
-SMALL_JAVA = ("-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")
 
 
 class Driver:
@@ -35,12 +33,11 @@ class Driver:
         require_program("java", "Spark cannot be tested")
         self.log = folder / "driver.log"
         plan = {"master": master, "conf": conf, "folder": str(folder), "queries": queries}
-        python_path = os.pathsep.join([str(CHECKOUT), os.environ.get("PYTHONPATH", "")])
         with open(self.log, "ab") as log:
             self.process = subprocess.Popen(
                 [sys.executable, "-m", "tests.system.spark.driver", json.dumps(plan)],
                 cwd=CHECKOUT,
-                env=os.environ | {"PYTHONPATH": python_path, "PYSPARK_PYTHON": sys.executable},
+                env=spark_environment(),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
@@ -132,42 +129,6 @@ def test_two_drivers_on_one_checkpoint(
         (tmp_path / "fault.go").touch()
         first.wait()
     assert topics.numbers(target) == [*range(100)]
-
-
-@contextmanager
-def standalone(folder: Path) -> Iterator[str]:
-    """Start a master and two workers. The workers have different addresses, because speculation needs two hosts."""
-    java = require_program("java", "Spark cannot be tested")
-    home = Path(pyspark.__file__).parent
-    port = free_port()
-    master = f"spark://127.0.0.1:{port}"
-    environment = os.environ | {
-        "SPARK_HOME": str(home),
-        "SPARK_SCALA_VERSION": "2.13",  # Normally set by bin/load-spark-env.sh.
-        "PYTHONPATH": os.pathsep.join([str(CHECKOUT), os.environ.get("PYTHONPATH", "")]),
-    }
-    base = [java, *SMALL_JAVA, "-cp", f"{home}/jars/*"]
-    deploy = "org.apache.spark.deploy"
-    commands = [
-        [*base, f"{deploy}.master.Master", "--host", "127.0.0.1", "--port", str(port), "--webui-port", "0"]
-    ]
-    for number in (2, 3):
-        options = ["--host", f"127.0.0.{number}", "-c", "1", "-m", "600m", "--webui-port", "0"]
-        commands.append(
-            [*base, f"{deploy}.worker.Worker", *options, "-d", str(folder / f"w{number}"), master]
-        )
-    with ExitStack() as stack:
-        log = stack.enter_context(open(folder / "cluster.log", "ab"))
-        for command in commands:
-            process = subprocess.Popen(command, env=environment, stdout=log, stderr=log, cwd=folder)
-            stack.callback(process.wait)
-            stack.callback(process.kill)
-        wait_until(
-            "both workers are registered",
-            lambda: (folder / "cluster.log").read_text(errors="replace").count("Registering worker") == 2,
-            DRIVER_TIMEOUT_S,
-        )
-        yield master
 
 
 @pytest.mark.soak

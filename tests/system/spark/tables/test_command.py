@@ -1,24 +1,26 @@
-"""`python -m pyspark_sealog.tables` is killed during its commits, and still writes each record of a cluster once."""
+"""`python -m pyspark_sealog.tables` and the brokers are killed during commits, and each record is written once."""
 
 import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
-from tests.support.broker_process import CHECKOUT
 from tests.system.cluster.harness.brokers import Brokers
 from tests.system.spark.jars import TABLE_FORMAT, table_jars
+from tests.system.spark.session import spark_environment
+from tests.system.spark.standalone import standalone
 from tests.system.spark.tables.readers import RECORD_COLUMNS, consume, read_table, transact
 from tests.system.spark.topics import Topics, wait_until
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(1_800)
-def test_a_job_killed_before_and_after_a_commit_writes_each_record_once(tmp_path: Path) -> None:
+def test_each_record_is_written_once_although_the_job_and_the_brokers_are_killed(tmp_path: Path) -> None:
     table, log = tmp_path / "table", tmp_path / "job.log"
 
     def files(pattern: str) -> int:
@@ -33,41 +35,80 @@ def test_a_job_killed_before_and_after_a_commit_writes_each_record_once(tmp_path
         wait_until("all commits are visible", lambda: len(topics.snapshot(topic)) == 150)
         command = [
             *(sys.executable, "-m", "pyspark_sealog.tables", "--topic", topic, "--table", table.as_uri()),
-            *("--format", TABLE_FORMAT, "--bootstrap-server", cluster.bootstrap, "--master", "local[2]"),
-            *("--conf", f"spark.jars={table_jars()}", "--conf", "spark.ui.enabled=false"),
-            *("--conf", "spark.driver.extraJavaOptions=-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"),
-            *("--max-offsets-per-batch", "120", "--once"),
+            *("--format", TABLE_FORMAT, "--bootstrap-server", cluster.bootstrap),
+            *("--conf", f"spark.jars={table_jars()}", "--max-offsets-per-batch", "60", "--once"),
         ]
 
-        def run(kill_when: Callable[[], bool]) -> int:
-            environment = os.environ | {"SPARK_LOCAL_IP": "127.0.0.1"}
+        @contextmanager
+        def running(master: str = "local[2]") -> Iterator[subprocess.Popen[bytes]]:
+            """Start the command, and kill it together with its JVM at the end."""
             with log.open("a") as output:
                 job = subprocess.Popen(
-                    command,
-                    cwd=CHECKOUT,
-                    env=environment,
+                    [*command, "--master", master],
+                    cwd=tmp_path,
+                    env=spark_environment(),
                     stdout=output,
                     stderr=output,
                     start_new_session=True,
                 )
             try:
-                wait_until(
-                    "the job ends or is due to be killed", lambda: job.poll() is not None or kill_when(), 550
-                )
+                yield job
             finally:
-                if job.poll() is None:
+                with suppress(ProcessLookupError):
                     os.killpg(job.pid, signal.SIGKILL)
-            return job.wait()
+                job.wait()
 
-        # First when data files exist that no commit names yet, then right after the format's next metadata write.
-        assert run(lambda: files("[!.]*.parquet") > 0) == -signal.SIGKILL, log.read_text()
-        commit_files = "[0-9]*.json" if TABLE_FORMAT == "delta" else "v*.metadata.json"
-        commits = files(commit_files) + (
-            0 if TABLE_FORMAT == "delta" else 1
-        )  # Iceberg first creates a branch.
-        assert run(lambda: files(commit_files) > commits) == -signal.SIGKILL, log.read_text()
-        assert run(lambda: False) == 0, log.read_text()
+        def wait_for_more(job: subprocess.Popen[bytes], pattern: str, count: int = 1) -> None:
+            wanted = files(pattern) + count
+            wait_until(
+                f"a new {pattern} exists", lambda: job.poll() is not None or files(pattern) >= wanted, 550
+            )
+            assert job.poll() is None, log.read_text()
+
+        data_files = "[!.]*.parquet"
+        with running() as job:  # Killed when data files exist that no commit names yet.
+            wait_for_more(job, data_files)
+        with (
+            running() as job
+        ):  # Killed right after its commit. In Iceberg, the rows are then only on a branch.
+            if TABLE_FORMAT == "delta":
+                wait_for_more(job, "[0-9]*.json")
+            else:
+                wait_for_more(job, "v*.metadata.json", 2)
+        with running() as job:
+            wait_for_more(job, data_files)
+            for node in range(3):
+                cluster.kill(node)
+            for node in range(3):
+                cluster.launch(node)
+            assert job.wait(550) == 0, log.read_text()
         assert "0 dead letters, lag 0" in log.read_text()
         expected = consume(cluster.bootstrap, topic, 2)
     assert len(expected) == 150
     assert read_table(table, RECORD_COLUMNS) == expected
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(1_200)
+def test_the_job_runs_on_a_standalone_master(topics: Topics, tmp_path: Path) -> None:
+    bootstrap, topic = topics.settings.servers_text, topics.create(2)
+    transact(bootstrap, topic, [(n % 2, b"%d" % n, b"value") for n in range(10)])
+    with standalone(tmp_path) as master:
+        command = [
+            *(
+                sys.executable,
+                "-m",
+                "pyspark_sealog.tables",
+                "--topic",
+                topic,
+                "--table",
+                "./table",
+                "--once",
+            ),
+            *("--format", TABLE_FORMAT, "--bootstrap-server", bootstrap, "--master", master),
+            *("--conf", f"spark.jars={table_jars()}", "--conf", "spark.executor.memory=512m"),
+            *("--conf", "spark.cores.max=1"),
+        ]
+        run = subprocess.run(command, cwd=tmp_path, env=spark_environment(), capture_output=True, text=True)
+    assert run.returncode == 0, run.stdout + run.stderr
+    assert read_table(tmp_path / "table", RECORD_COLUMNS) == consume(bootstrap, topic, 2) != []

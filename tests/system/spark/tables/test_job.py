@@ -1,20 +1,23 @@
 """The table job in the shared Spark session. Independent readers check its tables against a stock consumer."""
 
 import json
+import os
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 import pytest
-from pyspark.sql import SparkSession
+from click.testing import CliRunner
+from pyspark.sql import DataFrame, SparkSession
 
 from pyspark_sealog.errors import TableError
-from pyspark_sealog.tables.__main__ import TABLE_FORMATS
+from pyspark_sealog.tables.__main__ import TABLE_FORMATS, main
 from pyspark_sealog.tables.job import JobSettings, TableJob
+from pyspark_sealog.tables.position import Position
 from pyspark_sealog.tables.rows import Format
-from tests.support.schema_registry import avro_record, record_schema, register, stub_registry
-from tests.system.spark.jars import TABLE_FORMAT
+from tests.support.schema_registry import avro_record, framed, record_schema, register, stub_registry
+from tests.system.spark.jars import TABLE_FORMAT, table_jars
 from tests.system.spark.tables.readers import RECORD_COLUMNS, consume, count_files, read_table, transact
 from tests.system.spark.topics import Topics
 
@@ -35,26 +38,45 @@ def catch_up(job: TableJob) -> list[tuple[int, int, int]]:
     return [(progress.records, progress.dead_letters, progress.lag) for progress in job.catch_up()]
 
 
+def run_command(bootstrap: str, topic: str, folder: Path, *flags: str) -> str:
+    """Run the command in the shared session until it has caught up, and return its output."""
+    arguments = ["--topic", topic, "--table", f"{folder}/table", "--bootstrap-server", bootstrap, "--once"]
+    arguments += ["--format", TABLE_FORMAT, "--conf", f"spark.jars={table_jars()}", *flags]
+    with patch.object(SparkSession, "stop"), patch.dict(os.environ):
+        result = CliRunner().invoke(main, arguments, catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return result.stdout
+
+
 def test_append_has_each_committed_record_once_although_two_jobs_write(
     spark: SparkSession, topics: Topics, tmp_path: Path
 ) -> None:
     bootstrap, topic = topics.settings.servers_text, topics.create(2)
-    settings = JobSettings(topic, topics.options(), compact_every=2)
     transact(bootstrap, topic, [(0, b"a", b"1"), (1, None, b"\xff"), (0, b"b", None)])
     transact(bootstrap, topic, [(0, b"a", b"aborted"), (1, b"c", b"aborted")], commit=False)
-    stale = new_job(spark, tmp_path, settings)
-    assert catch_up(stale) == [(3, 0, 0)]
-    transact(bootstrap, topic, [(0, b"a", b"2"), (1, b"d", b"3")])
-    assert catch_up(new_job(spark, tmp_path, settings)) == [(2, 0, 0)]
+    transact(bootstrap, topic, [(0, b"a", b"2"), (1, b"d", b"3"), (1, b"e", b"4")])
+    outputs = []
+
+    class OvertakenTable(TableClass):
+        """The command commits two smaller batches while this job is about to commit its first."""
+
+        def commit(self, rows: DataFrame, position: Position) -> None:
+            flags = ["--max-offsets-per-batch", "4", "--compact-every", "2"]
+            outputs.append(run_command(bootstrap, topic, tmp_path, *flags))
+            super().commit(rows, position)
+
+    tables = OvertakenTable(spark, f"{tmp_path}/table"), TableClass(spark, f"{tmp_path}/dead")
+    assert catch_up(TableJob(spark, JobSettings(topic, topics.options()), *tables)) == []
+    assert outputs == [
+        "batch 1: 3 records, 0 dead letters, lag 4\nbatch 2: 3 records, 0 dead letters, lag 0\n"
+    ]
     assert count_files(tmp_path / "table") == 1, "the second batch triggers a compaction"
-    catch_up(stale)  # Writes the second batch again.
     expected = consume(bootstrap, topic, 2)
-    assert len(expected) == 5
+    assert len(expected) == 6
     assert read_table(tmp_path / "table", RECORD_COLUMNS) == expected
-    assert not (tmp_path / "dead").exists()
+    assert [path.name for path in tmp_path.iterdir()] == ["table"]
 
 
-@pytest.mark.soak
 def test_upsert_applies_tombstones_and_writes_dead_letters_once_despite_a_crash(
     spark: SparkSession, topics: Topics, tmp_path: Path
 ) -> None:
@@ -91,9 +113,6 @@ def test_upsert_applies_tombstones_and_writes_dead_letters_once_despite_a_crash(
     transact(bootstrap, topic, [(0, b"a", None)], commit=False)
     transact(bootstrap, topic, [(0, b"b", None), (1, b"c", value(7)), (1, b"moves", value(8))])
     assert catch_up(job) == [(3, 0, 0)]
-    # A batch that changes no row must still advance the position.
-    transact(bootstrap, topic, [(0, b"unknown", None)])
-    assert catch_up(job) == [(1, 0, 0)]
     assert read_table(tmp_path / "table", "_key, n, tags") == [
         ("a", 2, ["2"]),
         ("c", 7, ["7"]),
@@ -103,7 +122,6 @@ def test_upsert_applies_tombstones_and_writes_dead_letters_once_despite_a_crash(
         catch_up(new_job(spark, tmp_path, replace(settings, mode="append")))
 
 
-@pytest.mark.soak
 def test_the_table_follows_an_avro_schema_that_evolves(
     spark: SparkSession, topics: Topics, tmp_path: Path
 ) -> None:
@@ -126,9 +144,6 @@ def test_the_table_follows_an_avro_schema_that_evolves(
         write(first, id=2, note="dropped", to={"city": "Rome"})
         write(second, id=3, to={"city": "Bern", "zip": "3000"}, amount=9.0)
         assert catch_up(job) == [(2, 0, 0)]
-        # A batch of only aborted records must still advance the position.
-        transact(bootstrap, topic, [(0, None, b"aborted")], commit=False)
-        assert catch_up(job) == [(0, 0, 0)]
     assert read_table(tmp_path / "table", 'id, note, "to".city, "to".zip, amount') == [
         (1, "old", "Oslo", None, None),
         (2, None, "Rome", "none", 1.5),
@@ -149,3 +164,95 @@ def test_a_table_with_rows_of_unknown_origin_needs_starting_offsets(
         catch_up(new_job(spark, tmp_path, settings))
     assert catch_up(new_job(spark, tmp_path, replace(settings, starting_offsets={0: 1}))) == [(2, 0, 0)]
     assert read_table(tmp_path / "table", "_offset, value") == [(0, None), (1, b"1"), (2, b"2")]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("mode", ["append", "upsert"])
+def test_a_batch_that_changes_no_row_advances_the_position(
+    mode: str, spark: SparkSession, topics: Topics, tmp_path: Path
+) -> None:
+    bootstrap, topic = topics.settings.servers_text, topics.create()
+    transact(bootstrap, topic, [(0, b"a", b"aborted")], commit=False)
+    transact(bootstrap, topic, [(0, b"unknown", None)], commit=mode == "upsert")
+    flags = ["--mode", mode, "--max-offsets-per-batch", "1"]
+    assert run_command(bootstrap, topic, tmp_path, *flags).splitlines() == [
+        "batch 1: 0 records, 0 dead letters, lag 1",
+        f"batch 2: {int(mode == 'upsert')} records, 0 dead letters, lag 0",
+    ]
+    assert run_command(bootstrap, topic, tmp_path, *flags) == "no new records, lag 0\n"
+    assert read_table(tmp_path / "table", "_offset") == []
+
+
+@pytest.mark.soak
+def test_protobuf_keys_and_values_are_upserted_while_their_schema_evolves(
+    spark: SparkSession, topics: Topics, tmp_path: Path
+) -> None:
+    bootstrap, topic = topics.settings.servers_text, topics.create()
+    with stub_registry() as registry:
+
+        def schema(side: str, fields: str) -> int:
+            text = f'syntax = "proto3"; message M {{ {fields} }}'
+            return register(registry.url, f"{topic}-{side}", text)
+
+        key_schema = schema("key", "int32 id = 1;")
+
+        def write(key: int, schema_id: int, payload: bytes) -> None:
+            record = framed(key_schema, bytes([0, 8, key])), framed(schema_id, b"\0" + payload)
+            transact(bootstrap, topic, [(0, *record)])
+
+        options = topics.options() | {"schema.registry.url": registry.url}
+        job = new_job(spark, tmp_path, JobSettings(topic, options, "upsert", *[Format("protobuf")] * 2))
+        first = schema("value", "int32 n = 1;")
+        write(1, first, b"\x08\x01")
+        write(2, first, b"\x08\x02")
+        write(2, first, b"\x08")
+        assert catch_up(job) == [(2, 1, 0)]
+        write(1, schema("value", "int64 n = 1; string note = 2;"), b"\x08\x03\x12\x02hi")
+        if TABLE_FORMAT == "delta":
+            with pytest.raises(TableError, match="enableTypeWidening") as refusal:
+                catch_up(job)
+            assert read_table(tmp_path / "table", "_key.id, n") == [(1, 1), (2, 2)]
+            spark.sql(str(refusal.value).partition("run ")[2])
+        assert catch_up(job) == [(1, 0, 0)]
+    if TABLE_FORMAT == "delta":  # The deltalake package cannot read a table with widened types.
+        table = spark.read.format("delta").load(f"{tmp_path}/table")
+        rows = list(map(tuple, table.orderBy("_offset").select("_key.id", "n", "note").collect()))
+    else:
+        rows = read_table(tmp_path / "table", "_key.id, n, note")
+    assert rows == [(2, 2, None), (1, 3, "hi")]
+    assert read_table(tmp_path / "dead", "_offset") == [(2,)]
+
+
+@pytest.mark.soak
+def test_a_running_job_notices_that_its_table_was_rolled_back(
+    spark: SparkSession, topics: Topics, tmp_path: Path
+) -> None:
+    """This table has a name in a catalog instead of a path."""
+    topic, name = topics.create(), "rolled_back"
+    if TABLE_FORMAT == "iceberg":
+        spark.conf.set("spark.sql.catalog.named", "org.apache.iceberg.spark.SparkCatalog")
+        spark.conf.set("spark.sql.catalog.named.type", "hadoop")
+        spark.conf.set("spark.sql.catalog.named.warehouse", str(tmp_path))
+        name = f"named.db.{name}"
+    job = TableJob(
+        spark,
+        JobSettings(topic, topics.options()),
+        TableClass(spark, name),
+        TableClass(spark, f"{name}_dead"),
+    )
+    for number in range(2):
+        topics.append_numbers(topic, [number])
+        assert catch_up(job) == [(1, 0, 0)]
+    topics.append_numbers(topic, [2])
+    if TABLE_FORMAT == "iceberg":
+        first = spark.sql(f"SELECT snapshot_id FROM {name}.history ORDER BY made_current_at").first()[0]
+        spark.sql(f"CALL named.system.rollback_to_snapshot('{name}', {first})")
+        assert catch_up(job) == [(2, 0, 0)]
+    else:
+        spark.sql(f"RESTORE TABLE {name} TO VERSION AS OF 1")
+        with pytest.raises(TableError, match="Continue with --starting-offsets"):
+            catch_up(job)
+        settings = JobSettings(topic, topics.options(), starting_offsets={0: 1})
+        tables = TableClass(spark, name), TableClass(spark, f"{name}_dead")
+        assert catch_up(TableJob(spark, settings, *tables)) == [(2, 0, 0)]
+    assert sorted(row["_offset"] for row in spark.table(name).collect()) == [0, 1, 2]

@@ -1,0 +1,9 @@
+"""Makes Spark's Python processes import the installed PySpark, which has bytecode.
+
+Spark puts archives of the same sources first on their path. Compiling those costs a second in each process, and every
+streaming query starts several.
+"""
+
+import sys
+
+sys.path[:] = [entry for entry in sys.path if not entry.endswith(("pyspark.zip", "-src.zip", ".jar"))]

@@ -1,0 +1,42 @@
+"""Repeats tests on the other supported versions of PySpark, each installed into a directory of its own."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from bench.systems.java import CACHE
+from tests.support.broker_process import CHECKOUT
+
+HERE = Path(__file__).parent
+
+pytestmark = [pytest.mark.soak, pytest.mark.timeout(3_600)]
+
+
+def run_tests(version: str, folder: Path, *arguments: str) -> None:
+    """Run pytest with this version of PySpark, which is installed on first use."""
+    target = CACHE / f"pyspark-{version}"
+    if not target.exists():
+        partial = target.with_name(f"{target.name}-{os.getpid()}")
+        install = ["install", "--quiet", "--no-deps", "--target", str(partial), f"pyspark=={version}"]
+        subprocess.run([sys.executable, "-m", "pip", *install], check=True)
+        partial.replace(target)
+    run = subprocess.run(
+        [sys.executable, "-m", "pytest", f"--basetemp={folder}", *arguments],
+        cwd=CHECKOUT,
+        env=os.environ | {"PYTHONPATH": os.pathsep.join([str(target), str(CHECKOUT)])},
+        capture_output=True,
+        text=True,
+    )
+    assert run.returncode == 0, run.stdout + run.stderr
+
+
+def test_iceberg_tables_on_pyspark_4_1(tmp_path: Path) -> None:
+    run_tests("4.1.4", tmp_path / "tests", "--soak", str(HERE / "tables"))
+    assert list(tmp_path.rglob("v*.metadata.json")), "the tests wrote no Iceberg table"
+
+
+def test_the_source_and_the_sink_on_pyspark_4_3(tmp_path: Path) -> None:
+    run_tests("4.3.0", tmp_path / "tests", str(HERE / "test_source.py"), str(HERE / "test_sink.py"))
