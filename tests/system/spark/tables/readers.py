@@ -18,7 +18,7 @@ TIMEOUT_S = 120
 def read_table(path: Path, columns: str) -> list[tuple[Any, ...]]:
     """Return the SQL expressions `columns` for all rows, ordered by partition and offset."""
     if TABLE_FORMAT == "delta":
-        rows = deltalake.DeltaTable(path).to_pyarrow_table()
+        rows = deltalake.DeltaTable(path).to_pyarrow_table(engine="datafusion")
     else:
         rows = _iceberg(path).scan().to_arrow()
     with duckdb.connect() as connection:
