@@ -125,7 +125,10 @@ def main(**flags: Any) -> None:
     try:
         _run(flags)
     except (SealogError, KafkaError, PySparkException, Py4JError) as error:
-        raise click.ClickException(str(error)) from error
+        lines = [
+            line for line in str(error).splitlines() if not line.startswith("\tat ")
+        ]  # Java's stack frames
+        raise click.ClickException("\n".join(lines)) from error
 
 
 def _run(flags: Mapping[str, Any]) -> None:

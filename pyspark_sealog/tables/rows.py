@@ -13,10 +13,11 @@ from pyspark_sealog.errors import OptionError, TableError
 from pyspark_sealog.tables.evolution import quoted
 
 FORMATS: Final = ("binary", "string", "json", "avro", "protobuf")
-RAW_KEY: Final = "_raw_key"
-DELETED: Final = "_deleted"
+RAW_KEY: Final = "_kafka_raw_key"
+DELETED: Final = "_kafka_tombstone"
 """A column of upsert batches that is true for tombstones. Tables do not have it."""
-_RESERVED: Final = ("_key", RAW_KEY, "_partition", "_offset", "_timestamp", DELETED)
+_RESERVED: Final = ("_kafka_key", RAW_KEY, "_kafka_partition", "_kafka_offset", "_kafka_timestamp", DELETED)
+"""The job's own columns. They have a prefix because Iceberg reserves names such as `_partition`."""
 _CORRUPT: Final = "_corrupt_record"
 
 
@@ -78,7 +79,7 @@ def table_rows(decoded: DataFrame, *, upsert: bool) -> DataFrame:
         if reserved := [name for name in value_type.names if name.lower() in _RESERVED]:
             raise TableError(f"the value has a field {reserved[0]}, but that column name is reserved")
         fields = [F.col(quoted("value", name)).alias(name) for name in value_type.names]
-    columns = [*fields, F.col("key").alias("_key"), *_metadata()]
+    columns = [*fields, F.col("key").alias("_kafka_key"), *_metadata()]
     if not upsert:
         return valid.select(*columns)
     # Offsets order a key within a partition. Only a key that has moved to another partition needs timestamps.
@@ -95,7 +96,7 @@ def dead_letters(decoded: DataFrame) -> DataFrame:
 
 
 def _metadata() -> list[Column]:
-    return [F.col(name).alias(f"_{name}") for name in ("partition", "offset", "timestamp")]
+    return [F.col(name).alias(f"_kafka_{name}") for name in ("partition", "offset", "timestamp")]
 
 
 def _first(frame: DataFrame, group: list[str], order: list[Column]) -> DataFrame:

@@ -15,7 +15,8 @@ from pyspark_sealog.tables.position import Position
 from pyspark_sealog.tables.rows import DELETED, RAW_KEY
 
 _IS_NEWER: Final = (
-    "(s._partition = t._partition OR (s._timestamp, s._partition) > (t._timestamp, t._partition))"
+    "(s._kafka_partition = t._kafka_partition "
+    "OR (s._kafka_timestamp, s._kafka_partition) > (t._kafka_timestamp, t._kafka_partition))"
 )
 
 
@@ -86,12 +87,12 @@ class Table(ABC):
 
     def insert_missing(self, rows: DataFrame) -> None:
         """Insert the rows whose partition and offset are not in the table yet. This is safe to repeat."""
-        first = rows.agg(F.min("_offset")).collect()[0][0]
+        first = rows.agg(F.min("_kafka_offset")).collect()[0][0]
         self._merge(
             self._name,
             rows,
-            f"ON t._partition = s._partition AND t._offset = s._offset AND t._offset >= {first} "
-            "WHEN NOT MATCHED THEN INSERT *",
+            "ON t._kafka_partition = s._kafka_partition AND t._kafka_offset = s._kafka_offset "
+            f"AND t._kafka_offset >= {first} WHEN NOT MATCHED THEN INSERT *",
         )
 
     def _schema(self) -> StructType:

@@ -24,7 +24,7 @@ def read_table(path: Path, columns: str) -> list[tuple[Any, ...]]:
     with duckdb.connect() as connection:
         return (
             connection.from_arrow(rows)
-            .query("t", f"SELECT {columns} FROM t ORDER BY _partition, _offset")
+            .query("t", f"SELECT {columns} FROM t ORDER BY _kafka_partition, _kafka_offset")
             .fetchall()
         )
 
@@ -81,5 +81,5 @@ def consume(bootstrap: str, topic: str, partitions: int) -> list[tuple[Any, ...]
         consumer.close()
 
 
-RECORD_COLUMNS = "_partition, _offset, epoch_ms(_timestamp), _key, value"
+RECORD_COLUMNS = "_kafka_partition, _kafka_offset, epoch_ms(_kafka_timestamp), _kafka_key, value"
 """The columns of a table of binary records that correspond to the result of `consume`."""

@@ -107,13 +107,13 @@ def test_upsert_applies_tombstones_and_writes_dead_letters_once_despite_a_crash(
         catch_up(new_job(spark, tmp_path, settings))
     job = new_job(spark, tmp_path, settings)
     assert catch_up(job) == [(7, 5, 0)]
-    assert read_table(tmp_path / "dead", "_partition, key, value") == invalid
-    assert read_table(tmp_path / "table", "_key, n") == [("a", 2), ("b", 3), ("moves", 4), ("c", 5)]
+    assert read_table(tmp_path / "dead", "_kafka_partition, key, value") == invalid
+    assert read_table(tmp_path / "table", "_kafka_key, n") == [("a", 2), ("b", 3), ("moves", 4), ("c", 5)]
 
     transact(bootstrap, topic, [(0, b"a", None)], commit=False)
     transact(bootstrap, topic, [(0, b"b", None), (1, b"c", value(7)), (1, b"moves", value(8))])
     assert catch_up(job) == [(3, 0, 0)]
-    assert read_table(tmp_path / "table", "_key, n, tags") == [
+    assert read_table(tmp_path / "table", "_kafka_key, n, tags") == [
         ("a", 2, ["2"]),
         ("c", 7, ["7"]),
         ("moves", 8, ["8"]),
@@ -158,12 +158,12 @@ def test_a_table_with_rows_of_unknown_origin_needs_starting_offsets(
     topic = topics.create()
     topics.append_numbers(topic, range(3))
     table = TableClass(spark, f"{tmp_path}/table")
-    table.insert_missing(table.prepare(spark.sql("SELECT 0 AS _partition, 0L AS _offset")))
+    table.insert_missing(table.prepare(spark.sql("SELECT 0 AS _kafka_partition, 0L AS _kafka_offset")))
     settings = JobSettings(topic, topics.options())
     with pytest.raises(TableError, match="Continue with --starting-offsets"):
         catch_up(new_job(spark, tmp_path, settings))
     assert catch_up(new_job(spark, tmp_path, replace(settings, starting_offsets={0: 1}))) == [(2, 0, 0)]
-    assert read_table(tmp_path / "table", "_offset, value") == [(0, None), (1, b"1"), (2, b"2")]
+    assert read_table(tmp_path / "table", "_kafka_offset, value") == [(0, None), (1, b"1"), (2, b"2")]
 
 
 @pytest.mark.soak
@@ -180,7 +180,7 @@ def test_a_batch_that_changes_no_row_advances_the_position(
         f"batch 2: {int(mode == 'upsert')} records, 0 dead letters, lag 0",
     ]
     assert run_command(bootstrap, topic, tmp_path, *flags) == "no new records, lag 0\n"
-    assert read_table(tmp_path / "table", "_offset") == []
+    assert read_table(tmp_path / "table", "_kafka_offset") == []
 
 
 @pytest.mark.soak
@@ -211,16 +211,16 @@ def test_protobuf_keys_and_values_are_upserted_while_their_schema_evolves(
         if TABLE_FORMAT == "delta":
             with pytest.raises(TableError, match="enableTypeWidening") as refusal:
                 catch_up(job)
-            assert read_table(tmp_path / "table", "_key.id, n") == [(1, 1), (2, 2)]
+            assert read_table(tmp_path / "table", "_kafka_key.id, n") == [(1, 1), (2, 2)]
             spark.sql(str(refusal.value).partition("run ")[2])
         assert catch_up(job) == [(1, 0, 0)]
     if TABLE_FORMAT == "delta":  # The deltalake package cannot read a table with widened types.
         table = spark.read.format("delta").load(f"{tmp_path}/table")
-        rows = list(map(tuple, table.orderBy("_offset").select("_key.id", "n", "note").collect()))
+        rows = list(map(tuple, table.orderBy("_kafka_offset").select("_kafka_key.id", "n", "note").collect()))
     else:
-        rows = read_table(tmp_path / "table", "_key.id, n, note")
+        rows = read_table(tmp_path / "table", "_kafka_key.id, n, note")
     assert rows == [(2, 2, None), (1, 3, "hi")]
-    assert read_table(tmp_path / "dead", "_offset") == [(2,)]
+    assert read_table(tmp_path / "dead", "_kafka_offset") == [(2,)]
 
 
 @pytest.mark.soak
@@ -255,4 +255,4 @@ def test_a_running_job_notices_that_its_table_was_rolled_back(
         settings = JobSettings(topic, topics.options(), starting_offsets={0: 1})
         tables = TableClass(spark, name), TableClass(spark, f"{name}_dead")
         assert catch_up(TableJob(spark, settings, *tables)) == [(2, 0, 0)]
-    assert sorted(row["_offset"] for row in spark.table(name).collect()) == [0, 1, 2]
+    assert sorted(row["_kafka_offset"] for row in spark.table(name).collect()) == [0, 1, 2]
