@@ -26,7 +26,7 @@ from txn import keys
 from txn.store import MetaStore
 
 FULL_ANNOUNCEMENT_TICKS: Final = 10
-"""Range leaders and peer addresses are repeated in full once in this many heartbeat intervals."""
+"""Once in this many heartbeat intervals, nodes compare their range leaders, and peer addresses are repeated."""
 
 
 class LocalNode(Protocol):
@@ -88,6 +88,7 @@ class ClusterMembership:
         self._on_tick = on_tick
         self._fatal = fatal
         self._ticks = 0
+        self._leaders_digest: int | None = None
         self._use_recorded_brokers_until_ms = scheduler.monotonic_ms() + ADVERTISE_MS
         self._fenced_nodes = FencedNodes(disk)
         make_dir_durable(disk, METADATA_DIRECTORY)
@@ -215,14 +216,14 @@ class ClusterMembership:
         if recoveries is not None:
             messages.append(KnownRecoveries(tuple(recoveries.value)))
         self.generations.tick()
+        if self._ticks % FULL_ANNOUNCEMENT_TICKS == 0:
+            self._share_leaders()
         if (heartbeat := self._heartbeat()) is not None:
             messages.append(heartbeat)
         if self.is_stopping:
             messages.append(NodeStopping())
-        if self._ticks % FULL_ANNOUNCEMENT_TICKS == 0:
-            messages.append(AllLeaders(node.view.known_leaders()))
-            if self._leads_metadata():
-                messages.append(PeerAddresses(self.directory.addresses_of(self.members() or ())))
+        if self._ticks % FULL_ANNOUNCEMENT_TICKS == 0 and self._leads_metadata():
+            messages.append(PeerAddresses(self.directory.addresses_of(self.members() or ())))
         if self.group is not None:
             self._on_tick()
         return messages
@@ -240,7 +241,18 @@ class ClusterMembership:
             dict(broker.other_listeners),
             node.is_disk_full,
             generations=self.generations.report(),
+            leaders_digest=self._leaders_digest,
         )
+
+    def _share_leaders(self) -> None:
+        """Send all range leaders to the peers that know different ones. This makes up for lost `LeaderChanges`."""
+        summaries = self._node.view.summaries
+        self._leaders_digest = summaries.leaders_digest()
+        peers = self.directory.with_other_leaders(self._leaders_digest)
+        if peers:
+            message = AllLeaders(summaries.leaders())
+            for peer in peers:
+                self._node.rpc.send(peer, message)
 
     def _leads_metadata(self) -> bool:
         return self.group is not None and self.group.raft.is_leader

@@ -195,6 +195,7 @@ class ClusterNode:
             rpc=self.rpc,
             config=config,
         )
+        self.topics.on_changed = self.replica_manager.changes.note
         self.log_starts = LogStarts(
             scheduler,
             self.topics,
@@ -263,14 +264,15 @@ class ClusterNode:
             self.rebuilds,
             lambda group, done: self.leaderships.transfer_leadership(group, None, done),
         )
-        scrubber = Scrubber(
-            disk,
-            scheduler,
-            self.replica_manager,
-            bytes_per_second=config.scrub_bytes_per_second,
-            interval_ms=config.scrub_interval_ms,
-        )
-        self._tasks.spawn(scrubber.run())
+        if config.scrub_bytes_per_second:
+            scrubber = Scrubber(
+                disk,
+                scheduler,
+                self.replica_manager,
+                bytes_per_second=config.scrub_bytes_per_second,
+                interval_ms=config.scrub_interval_ms,
+            )
+            self._tasks.spawn(scrubber.run())
         self.reassigner = ReplicaReassigner(
             node_id,
             self.replica_manager,

@@ -102,11 +102,15 @@ class Leaderships:
         self._leaders.forget(group)
 
     def _on_all_leaders(self, peer: int, message: AllLeaders) -> None:
-        if self._leaders.apply_all(peer, message.leaders):
-            self._on_change()
+        self._reported(self._leaders.apply_all(peer, message.leaders))
 
     def _on_leader_changes(self, peer: int, message: LeaderChanges) -> None:
-        if self._leaders.apply_changes(peer, message.leaders, message.resigned):
+        self._reported(self._leaders.apply_changes(peer, message.leaders, message.resigned))
+
+    def _reported(self, changed: Collection[int]) -> None:
+        for group in changed:
+            self._replica_manager.changes.note(group)
+        if changed:
             self._on_change()
 
     def _on_transfer_request(self, peer: int, message: TransferLeadership) -> None:

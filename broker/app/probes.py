@@ -6,7 +6,7 @@ This is the only place where monitoring touches the engine's internals.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 from broker.api.admin.cluster import describe_nodes, describe_range
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from broker.replicas.rebuild import RebuildDriver
     from broker.replicas.single.cleanup import TopicCleanup
     from broker.replicas.single.topics import Topics
+    from broker.replicas.view import RangesView
 
 
 class ProbedBroker(CoordinatorContext, Protocol):
@@ -52,6 +53,7 @@ class ProbedClusterNode(Protocol):
     node: RequestRouter
     metadata: MetadataGroup
     replica_manager: ReplicaManager
+    view: RangesView
     cleanup: ReplicaCleanup
     rebuilds: RebuildDriver
 
@@ -83,6 +85,9 @@ class _Probe(ABC):
     def nodes(self) -> Sequence[Member]:
         node = self._node()
         return describe_nodes(node.cluster, NodeRegistry(self._metadata(), node.scheduler.now_ms))
+
+    def down_nodes(self) -> Collection[int]:
+        return self._node().cluster.down_nodes()
 
     def node_at(self, address: str) -> int | None:
         for one in self._node().cluster.brokers():
@@ -140,6 +145,9 @@ class SingleBrokerProbe(_Probe):
     def elections_won(self) -> Mapping[str, int]:
         return {"metadata": 0, "range": 0}
 
+    def ranges_at_risk(self) -> Sequence[Range]:
+        return ()
+
     def faults(self) -> Iterator[Finding]:
         subject = f"node {self._broker.config.node_id}"
         if self._broker.store.failure is not None:
@@ -180,13 +188,19 @@ class ClusterProbe(_Probe):
     def elections_won(self) -> Mapping[str, int]:
         return self.elections
 
+    def ranges_at_risk(self) -> Sequence[Range]:
+        view = self._member.view
+        if view.down_nodes():
+            return self.ranges()
+        return [describe_range(one) for one in (*view.metadata_status(), *view.summaries.degraded())]
+
     def faults(self) -> Iterator[Finding]:
         node = f"node {self._member.node_id}"
         if self._member.replica_manager.disk_guard.is_full:
             yield _disk_full(node)
         yield from _cleanup_failures(node, self._member.cleanup.cleaner.problems)
         yield from self._rebuilds(node)
-        for hosted in self._member.replica_manager.hosted.values():
+        for hosted in self._member.replica_manager.faulty():
             if hosted.damage is not None:
                 subject = (
                     f"{range_name(hosted.record.topic, hosted.record.first, hosted.record.last)} on {node}"

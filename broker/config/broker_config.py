@@ -195,7 +195,7 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     scrub_bytes_per_second: NotNegative = 4 * MIB
     """How fast a cluster node verifies the checksums of its sealed segments in the background. 0 turns this off."""
     scrub_interval_ms: Positive = 86_400_000
-    """How long after its last verification a sealed segment is verified again."""
+    """How often all sealed segments are verified again."""
     snapshot_log_bytes: Positive = 4 * MIB
     """The metadata store writes a snapshot when its log has grown by this much."""
     limits: Limits = Limits()

@@ -153,13 +153,9 @@ class RangeBalancer:
                 may_act = False
 
     def _candidates(self) -> dict[str, ReplicatedTopic]:
-        found: dict[str, ReplicatedTopic] = {}
-        least = self._nodes()
         busy = {self._topics.ranges[group].topic for group in self.loads.busy if group in self._topics.ranges}
-        for topic in self._topics:
-            if len(topic.groups) > least or topic.name in busy:
-                found[topic.name] = topic
-        return found
+        names = sorted(busy | self._topics.with_more_ranges_than(self._nodes()))
+        return {name: topic for name in names if (topic := self._topics.get(name)) is not None}
 
     def _log_advice(self, topic: ReplicatedTopic, changes: list[Decision]) -> None:
         if self._automatic:

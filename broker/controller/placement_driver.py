@@ -10,13 +10,16 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
-from typing import Protocol
+from typing import Final, Protocol
 
 from broker.metadata.node_registry import NodeRecord, NodeState, views
 from broker.metadata.placement import Move, NodeView, Plan, Policy, RangeView, decide
 from storage.io.clock import Periodic, Scheduler
 
 log = logging.getLogger("sealog")
+
+END_OF_TIME_MS: Final = 1 << 62
+"""A time at which every cooldown is over."""
 
 
 class PlacementContext(Protocol):
@@ -30,7 +33,9 @@ class PlacementContext(Protocol):
 
     def down_nodes(self) -> Collection[int]: ...
 
-    def ranges(self) -> Sequence[RangeView]: ...
+    def ranges(self) -> Sequence[RangeView]:
+        """Return all Raft groups. If it is the object that was returned last time, nothing may have changed in it."""
+        ...
 
     def order(self, move: Move) -> None:
         """Start a move. If it is lost or refused, a later pass finds it undone."""
@@ -63,6 +68,9 @@ class PlacementDriver:
         self._were_down: set[int] = set()
         self._back_ms: dict[int, int] = {}
         """The wall-clock time at which each node came back up."""
+        self._settled_ranges: Sequence[RangeView] | None = None
+        self._settled_inputs: tuple[list[NodeView], Policy] | None = None
+        """With `_settled_ranges`: the last state that needs no move, now or after any cooldown."""
         self._periodic = Periodic(scheduler, interval_ms, self.reconcile)
         self.plan = Plan()
         """The plan of the last pass, for operators."""
@@ -76,19 +84,31 @@ class PlacementDriver:
             # A later term as controller must not start from stale state.
             self._ordered.clear()
             self._were_down.clear()
+            self._settled_ranges = None
             self.plan = Plan()
             return
         nodes, ranges = self._context.nodes(), self._context.ranges()
-        plan = decide(self._views(nodes), ranges, self._policy(), self._scheduler.now_ms())
+        node_views, policy = self._views(nodes), self._policy()
+        if ranges is self._settled_ranges and (node_views, policy) == self._settled_inputs:
+            plan = self.plan
+        else:
+            plan = self._decide(node_views, ranges, policy)
         if plan.moves and plan.moves != self.plan.moves:
             for move in plan.moves:
                 log.info("placement: %s", move)
         self.plan = plan
         self._carry_out(plan)
-        held = {node for one in ranges for node in (*one.replicas, *one.learners)}
         for node, record in nodes.items():
-            if record.node_state is NodeState.LEAVING and node not in held:
+            if record.node_state is NodeState.LEAVING and not any(
+                node in one.replicas or node in one.learners for one in ranges
+            ):
                 self._context.emptied(node)
+
+    def _decide(self, nodes: list[NodeView], ranges: Sequence[RangeView], policy: Policy) -> Plan:
+        plan = decide(nodes, ranges, policy, self._scheduler.now_ms())
+        is_settled = not plan.moves and not decide(nodes, ranges, policy, END_OF_TIME_MS).moves
+        self._settled_ranges, self._settled_inputs = (ranges if is_settled else None), (nodes, policy)
+        return plan
 
     def _carry_out(self, plan: Plan) -> None:
         now_ms = self._scheduler.monotonic_ms()

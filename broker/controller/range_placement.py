@@ -8,10 +8,9 @@ from typing import Final
 
 from broker.controller.placement_driver import PlacementDriver
 from broker.controller.replica_moves import ReplicaMoves
-from broker.metadata.cluster_view import METADATA, range_name
+from broker.metadata.cluster_view import METADATA
 from broker.metadata.node_registry import NodeRecord, NodeRegistry
 from broker.metadata.placement import Move, MoveLeader, Policy, RangeView
-from broker.metadata.records import RangeRecord
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
@@ -40,12 +39,17 @@ class RangePlacement:
         store: MetaStore,
     ) -> None:
         self._registry = registry
-        self._topics = topics
         self._view = view
         self._transfer_leadership = transfer_leadership
         self.held: Callable[[], Collection[int]] = tuple
         """Returns the ranges whose replicas a merge or a reassignment is moving."""
         self.moves = ReplicaMoves(store, topics, scheduler, view.leader_status)
+        self._ranges: Sequence[RangeView] = ()
+        """The last result of `ranges`, which was computed from the next two attributes."""
+        self._views: Mapping[int, RangeView] | None = None
+        self._other_inputs: tuple[list[RangeView], frozenset[int]] | None = None
+        self._groups: dict[str, int] = {}
+        """The Raft group of each of `_ranges`, by name."""
         self._driver = PlacementDriver(self, scheduler, self._policy)
 
     def close(self) -> None:
@@ -65,32 +69,26 @@ class RangePlacement:
         return self._view.down_nodes()
 
     def ranges(self) -> Sequence[RangeView]:
-        records = self._topics.ranges
-        held = {self._name(records[group]) for group in self.held() if group in records}
-        lost = {self._name(one) for one in records.values() if one.lost}
-        lost -= {self._name(one) for one in records.values() if not one.lost}
-        return [
-            replace(one.for_placement(), is_fixed=one.is_fixed or one.name in held)
-            for one in self._view.ranges()
-            if one.name not in lost
-        ]
-
-    @staticmethod
-    def _name(record: RangeRecord) -> str:
-        return range_name(record.topic, record.first, record.last)
+        metadata = [one.for_placement() for one in self._view.metadata_status()]
+        views, held = self._view.summaries.for_placement(), frozenset(self.held())
+        if views is not self._views or (metadata, held) != self._other_inputs:
+            self._views, self._other_inputs = views, (metadata, held)
+            self._groups = {one.name: group for group, one in views.items()}
+            self._ranges = metadata + [
+                replace(one, is_fixed=True) if group in held else one for group, one in views.items()
+            ]
+        return self._ranges
 
     def order(self, move: Move) -> None:
         if move.range == METADATA:
             assert isinstance(move, MoveLeader), "all nodes are members of it"
             self._transfer_leadership(move.source, METADATA_GROUP, move.target)
             return
-        for group, record in self._topics.ranges.items():
-            if self._name(record) != move.range:
-                continue
-            if not isinstance(move, MoveLeader):
-                self.moves.order(group, move)
-            else:
-                self._transfer_leadership(move.source, group, move.target)
+        group = self._groups[move.range]
+        if isinstance(move, MoveLeader):
+            self._transfer_leadership(move.source, group, move.target)
+        else:
+            self.moves.order(group, move)
 
     def move_leader(self, group: int, target: int) -> None:
         """Ask the range's leader, if it has one, to transfer the leadership. The request may be lost."""

@@ -43,12 +43,13 @@ class ReplicaMoves:
         self._change(group, lambda record: ordered(record, move))
 
     def reconcile(self) -> None:
-        for group, record in list(self._topics.ranges.items()):
+        for group in sorted(self._topics.moving):
+            record = self._topics.ranges[group]
             for node in record.left:
                 # A removed node may be dead and never report. Nobody votes for it, so its replica is harmless.
                 if node not in record.dropped and is_removed(self._store, node):
                     self.dropped(group, node)
-            led = self._led(group) if record.target or record.left else None
+            led = self._led(group)
             if led is not None:
                 self._settle(group, led)
 

@@ -289,8 +289,8 @@ class SplitMergeController:
     def _create_children(self) -> None:
         """Create the children of each split or merge whose parents have all ended their logs."""
         changes: dict[tuple[tuple[int, int, int], ...], Parents] = {}
-        for group, told in self._topics.ranges.items():
-            if told.becomes and not told.retired:
+        for group, told in self._changing():
+            if not told.retired:
                 changes.setdefault(told.becomes, {})[group] = told
         for parents in changes.values():
             leader_statuses = {group: led for group in parents if (led := self._led(group)) is not None}
@@ -314,7 +314,7 @@ class SplitMergeController:
 
     def _delete_parents(self) -> None:
         """Delete the records of retired ranges that are no longer needed."""
-        for group, record in list(self._topics.ranges.items()):
+        for group, record in self._changing():
             if not record.retired or self._record(group) is None:
                 continue
             leader_statuses = {child: self._led(child) for child, _, _ in record.becomes}
@@ -322,6 +322,9 @@ class SplitMergeController:
                 group
             ):
                 self._store.apply([Delete(keys.replicated_range(group))])
+
+    def _changing(self) -> list[tuple[int, RangeRecord]]:
+        return [(group, self._topics.ranges[group]) for group in sorted(self._topics.changing)]
 
     def close(self) -> None:
         self._periodic.close()

@@ -6,15 +6,15 @@ or after `LEADERS_MS`, because clients ask for the leaders right away.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 from uuid import UUID
 
 from broker.config import topic_names, topic_settings
 from broker.metadata.assignment import Assignment, assign, assigned_ranges, split_evenly
-from broker.metadata.cluster_view import NO_NODE
-from broker.metadata.placement import NodeView
+from broker.metadata.placement import NodeView, Usage
 from broker.metadata.records import FIRST_GROUP, RangeRecord
 from broker.replicas.single.topics import storage_error
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
@@ -60,8 +60,10 @@ class ControllerTopics:
         self._new_uuid = new_uuid
         self._numbers = IdBlocks(store, keys.GROUP_NUMBERS)
         self._creating: dict[str, _Creating] = {}
-        self._uncommitted: dict[int, RangeRecord] = {}
+        self._uncommitted: deque[tuple[int, RangeRecord]] = deque()
         """New ranges that `topics` does not show yet. The next topic of the same request must be placed around them."""
+        self._uncommitted_usage = Usage()
+        self._uncommitted_partitions = 0
 
     # Reading.
 
@@ -101,8 +103,8 @@ class ControllerTopics:
                 ErrorCode.invalid_partitions,
                 f"{partitions} partitions are refused: a topic has 1 to {limits.partitions_per_topic}",
             )
-        uncommitted = sum(one.last - one.first + 1 for one in self._uncommitted_ranges().values())
-        if self._topics.partition_count + uncommitted + added > limits.partitions:
+        self._forget_committed()
+        if self._topics.partition_count + self._uncommitted_partitions + added > limits.partitions:
             raise KafkaError(
                 ErrorCode.invalid_partitions, f"this cluster has its limit of {limits.partitions} partitions"
             )
@@ -146,7 +148,7 @@ class ControllerTopics:
                 return
             creating.durable = True
             creating.timer = self._scheduler.call_later(LEADERS_MS, self._time_out, name, creating)
-            self.reconcile()
+            self._answer_if_ready(name, creating)
 
         self._store.when_durable(lsn, durable)
 
@@ -169,27 +171,45 @@ class ControllerTopics:
             record = RangeRecord(
                 name, topic_id.bytes, begin, end, replicas, now_ms, assigned=bool(assignment)
             )
-            self._uncommitted[group] = record
+            self._uncommitted.append((group, record))
+            self._count_uncommitted(record, 1)
             yield Put(keys.replicated_range(group), record.value(), ABSENT)
 
     def _place(self, first: int, count: int, factor: int) -> list[tuple[tuple[int, int], tuple[int, ...]]]:
         """Choose one range for each node that could lead one, on the nodes that hold and lead the least."""
         nodes = self._nodes()
         spans = split_evenly(first, count, len(nodes))
-        leaders = {group: self._view.of_group(group).leader for group in self._topics.ranges}
-        known = {group: leader for group, leader in leaders.items() if leader != NO_NODE}
-        ranges = self._topics.ranges | self._uncommitted_ranges()
-        replicas = assign(nodes, ranges, known, spans, self._view.replication_factor(factor))
+        self._forget_committed()
+        usage = self._view.summaries.usage() + self._uncommitted_usage
+        replicas = assign(nodes, usage, len(spans), self._view.replication_factor(factor))
         return list(zip(spans, replicas, strict=True))
 
-    def _uncommitted_ranges(self) -> dict[int, RangeRecord]:
-        """Return `_uncommitted` after dropping the ranges that were committed, deleted or never written."""
-        self._uncommitted = {
-            group: record
-            for group, record in self._uncommitted.items()
-            if group not in self._topics.ranges and self._store.get(keys.replicated_range(group)) is not None
-        }
-        return self._uncommitted
+    def _forget_committed(self) -> None:
+        """Drop the ranges from `_uncommitted` that were committed, deleted or never written. They commit in order."""
+        while self._uncommitted:
+            group, record = self._uncommitted[0]
+            if group not in self._topics.ranges and self._store.get(keys.replicated_range(group)) is not None:
+                return
+            self._uncommitted.popleft()
+            self._count_uncommitted(record, -1)
+
+    def _count_uncommitted(self, record: RangeRecord, count: int) -> None:
+        self._uncommitted_usage.add(record.replicas, record.replicas[0], count)
+        self._uncommitted_partitions += count * (record.last - record.first + 1)
+
+    def _stored_ranges(self, topic: ReplicatedTopic) -> dict[int, RangeRecord]:
+        """Return the topic's latest range records, including uncommitted and retired ones."""
+        self._forget_committed()
+        groups = self._topics.groups_of(topic.name)
+        groups += [group for group, record in self._uncommitted if record.topic == topic.name]
+        found: dict[int, RangeRecord] = {}
+        while groups:
+            group = groups.pop()
+            stored = self._store.get(keys.replicated_range(group))
+            if stored is not None and group not in found and stored.value["topic_id"] == topic.id.bytes:
+                found[group] = RangeRecord.of(stored.value)
+                groups += [child for child, _, _ in found[group].becomes]
+        return dict(sorted(found.items()))
 
     def new_group(self) -> int:
         """Allocate the id of a new Raft group. Raises StoreFailed."""
@@ -197,20 +217,21 @@ class ControllerTopics:
 
     def _time_out(self, name: str, creating: _Creating) -> None:
         creating.timed_out = True
-        self.reconcile()
+        self._answer_if_ready(name, creating)
 
     def reconcile(self) -> None:
-        """Answer the create requests whose topics have leaders or have timed out."""
+        """Answer the create requests whose topics have leaders."""
         for name, creating in list(self._creating.items()):
-            topic = self._topics.get_by_id(creating.topic_id) if creating.durable else None
-            if topic is None:
-                if creating.timed_out:
-                    # The topic was presumably deleted in the meantime.
-                    self._created(name, KafkaError(ErrorCode.unknown_topic_or_partition))
-            elif creating.timed_out or all(
-                self._view.of_group(group).leader != NO_NODE for group, _ in topic.groups
-            ):
-                self._created(name, topic)
+            self._answer_if_ready(name, creating)
+
+    def _answer_if_ready(self, name: str, creating: _Creating) -> None:
+        topic = self._topics.get_by_id(creating.topic_id) if creating.durable else None
+        if topic is None:
+            if creating.timed_out:
+                # The topic was presumably deleted in the meantime.
+                self._created(name, KafkaError(ErrorCode.unknown_topic_or_partition))
+        elif creating.timed_out or all(self._view.leader_of(group) is not None for group, _ in topic.groups):
+            self._created(name, topic)
 
     def _created(self, name: str, result: ReplicatedTopic | KafkaError) -> None:
         creating = self._creating.pop(name)
@@ -276,17 +297,12 @@ class ControllerTopics:
 
     def delete(self, topic: ReplicatedTopic, more_ops: Sequence[Op], done: Done) -> None:
         """Delete the topic's records, in one write with `more_ops`. Each node then deletes its replicas."""
-        ranges = [
-            key
-            for key, record in self._store.scan(keys.RANGES)
-            if _belongs(record.value, topic.name, topic.id.bytes)
-        ]
         ops: list[Op] = [
             Delete(keys.topic(topic.name)),
             Delete(keys.log_starts(topic.name)),
             Delete(keys.merge(topic.name)),
             Delete(keys.reassignment(topic.name)),
-            *(Delete(key) for key in ranges),
+            *(Delete(keys.replicated_range(group)) for group in self._stored_ranges(topic)),
             *more_ops,
         ]
         self._apply(topic, lambda: ops, done)
@@ -303,8 +319,3 @@ class ControllerTopics:
         self._store.when_durable(
             lsn, lambda error: done(storage_error(f"topic {topic.name!r}", error) if error else None)
         )
-
-
-def _belongs(value: Any, name: str, topic_id: bytes) -> bool:
-    belongs: bool = value["topic"] == name and value["topic_id"] == topic_id
-    return belongs

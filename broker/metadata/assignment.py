@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from itertools import groupby, pairwise
 
-from broker.metadata.placement import NodeView, NoPlace, RangeView, place
-from broker.metadata.records import RangeRecord
+from broker.metadata.placement import NodeView, NoPlace, Usage, place
 from wire.errors import ErrorCode, KafkaError
 
 Assignment = Sequence[tuple[int, ...]]
@@ -100,31 +99,19 @@ def split_evenly(first: int, count: int, ranges: int) -> list[tuple[int, int]]:
     return [(begin, end - 1) for begin, end in pairwise(ends)]
 
 
-def assign(
-    nodes: Sequence[NodeView],
-    ranges: Mapping[int, RangeRecord],
-    leaders: Mapping[int, int],
-    spans: Iterable[tuple[int, int]],
-    factor: int,
-) -> list[tuple[int, ...]]:
-    """Return the replicas for each span, with the preferred leader first.
-
-    Args:
-        leaders: The current leader of each group, if known. Otherwise its first replica is assumed to lead.
+def assign(nodes: Sequence[NodeView], usage: Usage, count: int, factor: int) -> list[tuple[int, ...]]:
+    """Return the replicas for each of `count` new ranges, with the preferred leader first.
 
     Raises:
         KafkaError: INVALID_REPLICATION_FACTOR if too few nodes are available.
     """
-    known = [
-        RangeView(str(group), one.replicas, leaders.get(group, one.replicas[0]))
-        for group, one in ranges.items()
-    ]
+    added = Usage()
     found: list[tuple[int, ...]] = []
-    for first, last in spans:
+    for _ in range(count):
         try:
-            replicas = place(nodes, known, factor)
+            replicas = place(nodes, usage + added, factor)
         except NoPlace as error:
             raise KafkaError(ErrorCode.invalid_replication_factor, str(error)) from error
-        known.append(RangeView(f"new {first}-{last}", replicas, replicas[0]))
+        added.add(replicas, replicas[0])
         found.append(replicas)
     return found

@@ -141,7 +141,24 @@ class Plan:
         return [str(move) for move in self.moves] + [f"waiting: {one}" for one in self.waiting]
 
 
-def place(nodes: Sequence[NodeView], ranges: Sequence[RangeView], replication_factor: int) -> tuple[int, ...]:
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """How many ranges each node holds and leads."""
+
+    held: Counter[int] = field(default_factory=Counter)
+    led: Counter[int] = field(default_factory=Counter)
+
+    def add(self, replicas: Iterable[int], leader: int, count: int = 1) -> None:
+        """Count a range. A `count` of -1 undoes that."""
+        for node in replicas:
+            self.held[node] += count
+        self.led[leader] += count
+
+    def __add__(self, other: Usage) -> Usage:
+        return Usage(self.held + other.held, self.led + other.led)
+
+
+def place(nodes: Sequence[NodeView], usage: Usage, replication_factor: int) -> tuple[int, ...]:
     """Choose the replicas of a new range, with the preferred leader first.
 
     Spreads them over racks, then prefers the nodes with the fewest replicas. A node that is down is used only if there
@@ -150,8 +167,7 @@ def place(nodes: Sequence[NodeView], ranges: Sequence[RangeView], replication_fa
     Raises:
         NoPlace: Too few nodes are available.
     """
-    held = Counter(node for one in ranges for node in one.replicas + one.learners)
-    led = Counter(one.leader for one in ranges)
+    held, led = usage.held, usage.led
     racks = racks_of((node.id, node.rack) for node in nodes)
     chosen: list[int] = []
     for state in ("up", "away"):
@@ -269,11 +285,17 @@ class _Decision:
     def _spread_leaders(self) -> None:
         """Move leaderships to nodes that lead at least two fewer ranges, until no such move is left or allowed."""
         while self._room_for_leaders():
+            leaderships = [self.led[node] for node in self.up]
+            widest_possible = max(leaderships, default=0) - min(leaderships, default=0)
+            if widest_possible < 2:
+                return
             widest: tuple[int, RangeView, int] | None = None
             for one in self.ranges:
                 found = self._lighter(one)
                 if found is not None and (widest is None or found[0] > widest[0]):
                     widest = found[0], one, found[1]
+                    if found[0] == widest_possible:
+                        break
             if widest is None:
                 return
             _, one, target = widest
@@ -363,6 +385,7 @@ class _Decision:
         """Return the new move that lowers the total cost most, or None if none lowers it."""
         best: tuple[Cost, str, int] | None = None
         found: AddReplica | RemoveReplica | None = None
+        first_names: dict[object, str] = {}
         for one in self.ranges:
             if one.name in self.touched or one.is_fixed or self._is_moving(one):
                 continue
@@ -372,6 +395,11 @@ class _Decision:
             if not candidates and (lost or len(one.replicas) < wanted):
                 found = found or self._shrink(one, lost)
                 continue
+            # Ranges that are placed alike have the same costs, and the first name wins a tie.
+            placed = one.replicas, wanted, one.barred, one.preferred_leader
+            if first_names.get(placed, one.name) < one.name:
+                continue
+            first_names[placed] = one.name
             for target in candidates:
                 for gone in [None] if len(one.replicas) < wanted else one.replicas:
                     goal = (*_less(one.replicas, gone), target)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator
 from typing import Final, NamedTuple
 
 from broker.config.broker_config import BrokerConfig
@@ -97,18 +97,16 @@ class Monitor:
         """Whether the node should receive clients, as of the last `check`."""
         return self.phase == "serving" and not self.problems.blocks_readiness
 
-    def check(self) -> Sequence[Range]:
-        """Bring `problems` up to date. Returns the ranges that were examined, which are costly to list."""
-        ranges = self.probe.ranges()
+    def check(self) -> None:
+        """Bring `problems` up to date."""
         findings = [
             *self.probe.faults(),
             *self._disk_findings(),
-            *self._cluster_findings(ranges),
+            *self._cluster_findings(),
             *self._transaction_findings(),
         ]
         self.problems.update(findings, self._scheduler.now_ms())
         self._checked_ms = self._scheduler.monotonic_ms()
-        return ranges
 
     def refresh(self, max_age_ms: int) -> None:
         """Run `check` unless the last one is recent enough. For callers that anyone can trigger."""
@@ -122,16 +120,16 @@ class Monitor:
             message = f"node {self.node_id} has {free >> 20:,} MiB of {total >> 20:,} MiB free in its data directory"
             yield Finding(kind, f"node {self.node_id}", message)
 
-    def _cluster_findings(self, ranges: Sequence[Range]) -> Iterator[Finding]:
+    def _cluster_findings(self) -> Iterator[Finding]:
         if self.probe.controller() < 0:
             message = (
                 f"node {self.node_id} knows no controller; a majority of the nodes must be up and connected"
             )
             yield Finding(Kind.NO_CONTROLLER, f"node {self.node_id}", message)
-        down = {node.id for node in self.probe.nodes() if node.away}
+        down = self.probe.down_nodes()
         for node_id in sorted(down):
             yield Finding(Kind.NODE_UNREACHABLE, f"node {node_id}", f"node {node_id} is unreachable")
-        for one in ranges:
+        for one in self.probe.ranges_at_risk():
             if is_leaderless(one, down):
                 yield Finding(Kind.RANGE_LEADERLESS, one.name, f"range {one.name} has no leader")
             elif one.leader == self.node_id:
@@ -177,7 +175,7 @@ class Monitor:
 
     def describe_node(self) -> inspection.NodeStatus:
         """Check for problems now, and report."""
-        ranges = self.check()
+        self.check()
         probe, space = self.probe, self.disk_space()
         sizes = [len(partitions) for _, partitions in probe.topics()]
         return inspection.NodeStatus(
@@ -195,7 +193,7 @@ class Monitor:
             partitions=sum(sizes),
             open_transactions=sum(1 for _ in probe.open_transactions()),
             nodes=tuple(probe.nodes()),
-            ranges=tuple(ranges),
+            ranges=tuple(probe.ranges()),
             problems=tuple(self.problems.active),
             throughput=tuple(self._history),
         )

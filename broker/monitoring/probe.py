@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Protocol
 
 from broker.monitoring.problems import Finding
@@ -32,11 +32,17 @@ class Probe(Protocol):
     def nodes(self) -> Sequence[Node]:
         """The cluster's members as this node sees them."""
 
+    def down_nodes(self) -> Collection[int]:
+        """The ids of the `nodes` that are unreachable."""
+
     def node_at(self, address: str) -> int | None:
         """The id of the node that clients reach at HOST:PORT."""
 
     def ranges(self) -> Sequence[Range]:
         """All Raft groups as this node sees them."""
+
+    def ranges_at_risk(self) -> Sequence[Range]:
+        """Those of `ranges` that may be leaderless or under-replicated. Cheap while the cluster is healthy."""
 
     def elections_won(self) -> Mapping[str, int]:
         """How often this node became a leader, by kind of Raft group."""

@@ -37,6 +37,8 @@ class NodeHeartbeat(PeerMessage, frozen=True, tag=1):
     disk_full: bool = False
     """The sender cannot store more records, so it should not lead ranges."""
     generations: GenerationReport | None = None
+    leaders_digest: int | None = None
+    """A recent hash of the sender's `AllLeaders`. A node with the same digest does not send it that message."""
 
 
 class NodeStopping(PeerMessage, frozen=True, tag=2):

@@ -37,7 +37,7 @@ class LeaderStatus(Struct, frozen=True, array_like=True):
 
 
 class AllLeaders(PeerMessage, frozen=True, tag=20):
-    """Every node to all others, periodically: every range leader that the sender knows, by group.
+    """Periodically, to each node with another `leaders_digest`: every range leader that the sender knows, by group.
 
     The sender no longer leads a range that it does not list itself for.
     """

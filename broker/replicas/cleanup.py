@@ -20,8 +20,8 @@ from broker.replicas.topics import RangeTopics
 from storage.cleanup.cleaner import Cleaner
 from storage.cleanup.compaction_job import Job, Outcome, Worker
 from storage.cleanup.log_start_files import LogStartFiles
-from storage.cleanup.planner import JobLimits
-from storage.cleanup.retention import new_log_starts, roll_expired_segments, roll_old_segments
+from storage.cleanup.planner import JobLimits, has_candidates
+from storage.cleanup.retention import new_log_starts, old_segments, roll_expired_segments, roll_old_segments
 from storage.cleanup.settled_files import SettledFiles
 from storage.io.clock import Periodic, Scheduler
 from storage.io.disk import Disk
@@ -31,6 +31,8 @@ from wire.errors import KafkaError
 logger = logging.getLogger("sealog")
 
 CHECK_AGAIN_MS: Final = 1_000
+RANGES_PER_ITERATION: Final = 200
+"""A retention sweep lets the event loop run after this many ranges."""
 
 
 class ReplicaCleanup:
@@ -58,6 +60,9 @@ class ReplicaCleanup:
         self._moving: set[int] = set()
         """Ranges whose new log start offsets are not recorded yet."""
         self._unchecked: set[int] = set()
+        self._changed = replica_manager.changes.reader()
+        self._cleanable: set[int] = set()
+        """Ranges that may need the cleaner before they next change. Each retention sweep reconsiders all others."""
         self._is_closed = False
         self._settled_files = SettledFiles(disk, scheduler)
         self._log_start_files = LogStartFiles(disk, scheduler)
@@ -94,6 +99,7 @@ class ReplicaCleanup:
         hosted = self._replica_manager.hosted.get(group)
         if self._is_closed or hosted is None or hosted.stage is not Stage.HERE or hosted.record.retired:
             return
+        hosted.note_change()
         log = self._log_of(hosted)
         if log is not None:
             self._settled_files.check(log)
@@ -110,8 +116,19 @@ class ReplicaCleanup:
     # Retention.
 
     def _apply_retention(self) -> None:
-        for log in list(self.logs()):
-            hosted = log.hosted
+        self._sweep(list(self._replica_manager.hosted.values()))
+
+    def _sweep(self, replicas: list[HostedReplica]) -> None:
+        if self._is_closed:
+            return
+        if len(replicas) > RANGES_PER_ITERATION:
+            self._scheduler.call_soon(self._sweep, replicas[RANGES_PER_ITERATION:])
+        for hosted in replicas[:RANGES_PER_ITERATION]:
+            log = self._log_of(hosted)
+            if log is None:
+                continue
+            if self._needs_cleaner(log):
+                self._cleanable.add(hosted.number)
             if hosted.deleter is not None and not hosted.record.retired:
                 # The newest sealed segment is always kept, and may have been superseded since the last sweep.
                 hosted.deleter.drop()
@@ -134,8 +151,20 @@ class ReplicaCleanup:
     # The `Publisher` interface.
 
     def logs(self) -> Iterator[ReplicaLog]:
-        logs = map(self._log_of, self._replica_manager.hosted.values())
-        return (log for log in logs if log is not None)
+        """Return only the logs that the cleaner may have work for."""
+        logs = []
+        groups, self._cleanable = self._cleanable.union(self._changed()), set()
+        for group in sorted(groups):
+            hosted = self._replica_manager.hosted.get(group)
+            log = self._log_of(hosted) if hosted is not None else None
+            if log is not None and self._needs_cleaner(log):
+                logs.append(log)
+                self._cleanable.add(group)
+        return iter(logs)
+
+    def _needs_cleaner(self, log: ReplicaLog) -> bool:
+        next_sweep_ms = self._scheduler.now_ms() + self._topics.config.retention_check_interval_ms
+        return has_candidates(log) or bool(old_segments(log, next_sweep_ms))
 
     def begin(self, log: ReplicaLog) -> None:
         log.compaction.begin()

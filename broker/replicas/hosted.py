@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from enum import Enum
 from typing import Final
 
@@ -33,9 +34,10 @@ TRANSITIONS: Final = {
 
 
 class HostedReplica:
-    """A range's replica on this node. `number` is the id of its Raft group."""
+    """A range's replica on this node. `number` is the id of its Raft group, and `on_change` is `RangeChanges.note`."""
 
-    def __init__(self, number: int, record: RangeRecord) -> None:
+    def __init__(self, number: int, record: RangeRecord, on_change: Callable[[int], None]) -> None:
+        self._on_change = on_change
         self.number = number
         self.record = record
         self.lsn = 0
@@ -64,6 +66,11 @@ class HostedReplica:
                 f"group {self.number}: invalid change from {self.stage.name} to {stage.name}"
             )
         self.stage = stage
+        self.note_change()
+
+    def note_change(self) -> None:
+        """Make the node's periodic tasks look at this replica again."""
+        self._on_change(self.number)
 
     def may_campaign(self, node_id: int) -> bool:
         """Return whether the record lists this node as a voter.
@@ -83,6 +90,7 @@ class HostedReplica:
                 damage,
             )
         self.damage = str(damage)
+        self.note_change()
 
     def stop_repair(self) -> None:
         if self.repair is not None:
@@ -99,6 +107,13 @@ class HostedReplica:
     def has_failed(self) -> bool:
         """Whether this replica has stopped because of a storage error."""
         return self.stage is Stage.FAILED
+
+    @property
+    def is_faulty(self) -> bool:
+        """Whether this replica has failed or is damaged."""
+        replica = self.replica
+        has_errors = replica is not None and (replica.damage is not None or replica.failure is not None)
+        return has_errors or self.has_failed or self.damage is not None
 
     @property
     def is_coming_up(self) -> bool:

@@ -10,6 +10,7 @@ from broker.replicas.loads import LoadMeter, Loads
 from broker.replicas.manager import ReplicaManager
 from raftish.net.rpc import RpcEndpoint
 from storage.io.clock import Periodic, Scheduler
+from storage.log.replicated.replica import RangeReplica
 
 
 class LoadReports:
@@ -37,6 +38,7 @@ class LoadReports:
         self._rpc = rpc
         self._controller = controller
         self._loads = loads
+        self._changed = replica_manager.changes.reader()
         self._meter = LoadMeter(incarnation, interval_ms)
         self._periodic = Periodic(scheduler, interval_ms, self._tick)
         rpc.on(LoadReport, self._on_report)
@@ -46,9 +48,13 @@ class LoadReports:
         self._periodic.close()
 
     def _tick(self) -> None:
-        led = {one.number: one.replica for one in self._replica_manager.led() if one.replica is not None}
-        self._meter.measure(led, self._scheduler.monotonic_ms())
+        changed = {group: self._led_replica(group) for group in self._changed()}
+        self._meter.measure(changed, self._scheduler.monotonic_ms())
         self._send_report()
+
+    def _led_replica(self, group: int) -> RangeReplica | None:
+        hosted = self._replica_manager.hosted.get(group)
+        return hosted.replica if hosted is not None and self._replica_manager.leads(hosted) else None
 
     def _send_report(self) -> None:
         controller = self._controller()

@@ -309,6 +309,7 @@ class ReplicaLoader:
     def _attach_cleanup(self, hosted: HostedReplica, replica: RangeReplica) -> None:
         if hosted.compaction is not None:
             hosted.compaction.close()
+        replica.on_damage = hosted.note_change
         hosted.deleter = SegmentDeleter(self._disk, self._scheduler, replica)
         hosted.compaction = ReplicaCompaction(
             self._disk, self._scheduler, replica, hosted.deleter, self._owner.cache
@@ -369,6 +370,7 @@ class ReplicaLoader:
                 self._scheduler.call_soon(hosted.range.group.fail, error)
 
         def sealed(segment_id: int, ends: dict[int, int]) -> None:
+            hosted.note_change()
             self._child_bootstrap.check_soon()
             self._events.on_sealed(hosted.number)
 
@@ -385,4 +387,5 @@ class ReplicaLoader:
 
     def _rolled(self, hosted: HostedReplica) -> None:
         if hosted.replica is not None and hosted.replica.is_retired:
+            hosted.note_change()
             self._events.on_end(hosted.number)

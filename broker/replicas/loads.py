@@ -59,31 +59,45 @@ class LoadMeter:
         self._interval_ms = interval_ms
         self._sequence = 0
         self._measured: dict[int, _Measured] = {}
+        self._active: dict[int, _Measured] = {}
+        """Those of `_measured` that have changed since the last report, or whose rate has yet to decay to 0."""
         self._measured_at_ms = 0
         self._ended: set[int] = set()
         self._controller: int | None = None
         """The controller that has had a full report."""
 
-    def measure(self, led: Mapping[int, RangeReplica], now_ms: int) -> None:
-        """Take a sample of these replicas. Call once per interval, with the monotonic time."""
+    def measure(self, changed: Mapping[int, RangeReplica | None], now_ms: int) -> None:
+        """Take a sample. Call once per interval.
+
+        Args:
+            changed: The ranges that may have changed since the last call, each with its replica if this node leads it.
+            now_ms: The monotonic time.
+        """
         seconds = max(now_ms - self._measured_at_ms, 1) / 1000
         self._measured_at_ms = now_ms
-        self._ended.update(group for group, one in self._measured.items() if one.reported is not None)
-        self._ended.difference_update(led)
-        before, self._measured = self._measured, {}
-        for group, replica in led.items():
-            one = before.get(group)
-            if one is None or one.replica is not replica:
-                reported = one.reported if one is not None else None
-                one = _Measured(replica, replica.appended_lsn, log_bytes=_size(replica), reported=reported)
-            elif replica.appended_lsn != one.lsn:
-                rate = (replica.appended_lsn - one.lsn) / seconds
+        for group, replica in changed.items():
+            self._track(group, replica)
+        for one in self._active.values():
+            if one.replica.appended_lsn != one.lsn:
+                rate = (one.replica.appended_lsn - one.lsn) / seconds
                 one.bytes_per_s += SMOOTHING * (rate - one.bytes_per_s)
-                one.lsn = replica.appended_lsn
-                one.log_bytes = _size(replica)
-            elif one.bytes_per_s:
+                one.lsn = one.replica.appended_lsn
+                one.log_bytes = _size(one.replica)
+            else:
                 one.bytes_per_s *= 1 - SMOOTHING
-            self._measured[group] = one
+
+    def _track(self, group: int, replica: RangeReplica | None) -> None:
+        one = self._measured.pop(group, None)
+        reported = one.reported if one is not None else None
+        if replica is None:
+            self._active.pop(group, None)
+            if reported is not None:
+                self._ended.add(group)
+            return
+        if one is None or one.replica is not replica:
+            one = _Measured(replica, replica.appended_lsn, log_bytes=_size(replica), reported=reported)
+        self._measured[group] = self._active[group] = one
+        self._ended.discard(group)
 
     def report(self, controller: int) -> LoadReport:
         """Return the next report for node `controller`. A new controller gets a full one."""
@@ -91,11 +105,12 @@ class LoadMeter:
         self._controller = controller
         self._sequence += 1
         loads = {}
-        for group, one in self._measured.items():
+        for group, one in (self._measured if is_full else self._active).items():
             load = self._load(one)
             if is_full or one.reported is None or is_worth_reporting(load, one.reported):
                 one.reported = load
                 loads[group] = load
+        self._active = {group: one for group, one in self._active.items() if one.bytes_per_s}
         ended, self._ended = sorted(self._ended), set()
         return LoadReport(self._incarnation, self._sequence, self._interval_ms, is_full, loads, tuple(ended))
 

@@ -94,9 +94,8 @@ class LogStarts:
                 self._starts.pop(name, None)
             else:
                 self._starts[name] = dict(event.new.value)
-        for group, record in self._topics.ranges.items():
-            if record.topic in changed:
-                self._apply(group)
+        for group in sorted(group for name in changed for group in self._topics.groups_of(name)):
+            self._apply(group)
         for request in [one for one in self._requests if one.topic in changed]:
             self._check(request)
 

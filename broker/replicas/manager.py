@@ -17,6 +17,7 @@ from collections.abc import Callable
 from broker.config.broker_config import BrokerConfig
 from broker.metadata.fatal import Fatal
 from broker.metadata.records import FIRST_GROUP, RangeRecord, directory
+from broker.replicas.changes import RangeChanges
 from broker.replicas.hosted import HostedReplica, Stage
 from broker.replicas.loader import ReplicaEvents, ReplicaLoader
 from broker.replicas.raft.damaged_files import set_aside
@@ -47,6 +48,7 @@ class ReplicaManager:
 
     Attributes:
         hosted: The replicas in any stage, by Raft group id.
+        changes: Tells periodic tasks which ranges to look at.
     """
 
     def __init__(
@@ -69,6 +71,10 @@ class ReplicaManager:
         self.handed_over: set[int] = set()
         """The groups whose leadership is being transferred. They accept no writes meanwhile."""
         self.cache = SegmentCache()
+        self.changes = RangeChanges()
+        host.on_activity = self.changes.note
+        self._changed = self.changes.reader()
+        self._faulty: set[int] = set()
         self._node_id = node_id
         self._disk = disk
         self._host = host
@@ -118,6 +124,7 @@ class ReplicaManager:
     def on_record(self, group: int, record: RangeRecord, lsn: int) -> None:
         """Apply a new or changed range record that was committed at metadata index `lsn`."""
         self._records[group] = record
+        self.changes.note(group)
         self._deferred.pop(group, None)
         hosted = self.hosted.get(group)
         if hosted is not None:
@@ -139,7 +146,7 @@ class ReplicaManager:
             self._hard_states.add(group, lsn, record.base_term)
         elif has_left:
             self._hard_states.come_back(group, lsn)
-        hosted = self.hosted[group] = HostedReplica(group, record)
+        hosted = self.hosted[group] = HostedReplica(group, record, self.changes.note)
         self._update_record(hosted, record, lsn)
         self._queue.append(group)
         self._wake()
@@ -174,6 +181,7 @@ class ReplicaManager:
 
     def on_record_deleted(self, group: int) -> None:
         self._records.pop(group, None)
+        self.changes.note(group)
         self._deferred.pop(group, None)
         hosted = self.hosted.get(group)
         if hosted is not None and hosted.stage in (Stage.HERE, Stage.FAILED):
@@ -334,6 +342,7 @@ class ReplicaManager:
                 self._fatal(error)
                 return
             self.hosted.pop(group, None)
+            self.changes.note(group)
             self._loader.on_replica_deleted()
             try:
                 delete_files(self._disk, directory(group))
@@ -349,6 +358,15 @@ class ReplicaManager:
     def active(self) -> list[HostedReplica]:
         """Return the replicas that take part in their Raft groups."""
         return [hosted for hosted in self.hosted.values() if hosted.stage is Stage.HERE]
+
+    def faulty(self) -> list[HostedReplica]:
+        """Return the replicas that have failed or are damaged, without visiting idle ones."""
+        self._faulty = {
+            group
+            for group in self._faulty.union(self._changed())
+            if group in self.hosted and self.hosted[group].is_faulty
+        }
+        return [self.hosted[group] for group in sorted(self._faulty)]
 
     def led(self) -> list[HostedReplica]:
         """Return the replicas that this node leads."""

@@ -84,7 +84,7 @@ class ReplicaRepair:
         self._tasks.close()
 
     def _check(self) -> None:
-        for hosted in list(self._manager.hosted.values()):
+        for hosted in self._manager.faulty():
             replica = hosted.replica
             cause = replica.failure.__cause__ if replica is not None and replica.failure is not None else None
             code = cause.errno if isinstance(cause, OSError) else None

@@ -23,7 +23,7 @@ PAUSE_MS: Final = 10_000
 
 
 class Scrubber:
-    """Verifies each sealed segment once after startup or sealing, and then every `interval_ms`.
+    """Verifies each sealed segment once after startup or sealing, and all of them again every `interval_ms`.
 
     It only sets `RangeReplica.damage`. `ReplicaRepair` acts on that.
     """
@@ -42,28 +42,34 @@ class Scrubber:
         self._replica_manager = replica_manager
         self._bytes_per_second = bytes_per_second
         self._interval_ms = interval_ms
+        self._changed = replica_manager.changes.reader()
+        self._verified: dict[int, set[Segment]] = {}
+        """The segments that were verified since the last full pass began, by Raft group."""
 
     async def run(self) -> None:
-        """Run until cancelled."""
-        verified_ms: dict[Segment, int] = {}
-        while self._bytes_per_second:
+        """Run until cancelled. Between two full passes, only ranges that have changed are visited."""
+        full_pass_ms = self._scheduler.monotonic_ms() + self._interval_ms
+        due: set[int] = set()
+        while True:
             await sleep(self._scheduler, PAUSE_MS)
-            sealed = {
-                segment: hosted.replica
-                for hosted in self._replica_manager.active()
-                if hosted.replica is not None
-                for segment in hosted.replica.segments
-                if segment.state == "SEALED"
-            }
-            since_ms = self._scheduler.monotonic_ms() - self._interval_ms
-            verified_ms = {
-                segment: at_ms
-                for segment, at_ms in verified_ms.items()
-                if segment in sealed and at_ms > since_ms
-            }
-            for segment, replica in sealed.items():
-                if segment not in verified_ms and await self._verify(replica, segment):
-                    verified_ms[segment] = self._scheduler.monotonic_ms()
+            due.update(self._changed())
+            if self._scheduler.monotonic_ms() >= full_pass_ms:
+                full_pass_ms = self._scheduler.monotonic_ms() + self._interval_ms
+                due.update(self._replica_manager.hosted)
+                self._verified.clear()
+            due = {group for group in sorted(due) if not await self._verify_range(group)}
+
+    async def _verify_range(self, group: int) -> bool:
+        """Verify the range's new sealed segments. Return False if some have to be tried again."""
+        verified = self._verified.pop(group, set())
+        replica = self._replica_manager.replica_of(group)
+        if replica is None:
+            return True
+        sealed = [segment for segment in replica.segments if segment.state == "SEALED"]
+        verified = {one for one in sealed if one in verified or await self._verify(replica, one)}
+        if verified:
+            self._verified[group] = verified
+        return len(verified) == len(sealed)
 
     async def _verify(self, replica: RangeReplica, segment: Segment) -> bool:
         """Return whether the whole segment was verified and is intact."""
@@ -80,10 +86,10 @@ class Scrubber:
                     if not is_wanted():
                         return False  # The open file would keep a deleted segment's space.
         except CorruptLog as damage:
-            replica.damage = damage
+            replica.mark_damaged(damage)
         except OSError as error:
             if error.errno in (errno.EIO, errno.ENOENT):
-                replica.damage = CorruptLog(segment.path, 0, str(error))
+                replica.mark_damaged(CorruptLog(segment.path, 0, str(error)))
             else:
                 log.warning("Cannot verify %s now: %s", segment.path, error)
         else:

@@ -7,6 +7,7 @@ is read from the parent's complete replica until the child's replica exists on t
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, cast
@@ -74,6 +75,8 @@ class RangeTopics:
         """Called when a partition loses its local replica."""
         self.on_dropped: Callable[[Partition], None] = lambda _: None
         """Called when a partition's topic is deleted."""
+        self.on_changed: Callable[[int], None] = lambda _: None
+        """Called with each Raft group of a topic whose settings or partitions may have changed."""
         self.changes = 0
         """Incremented whenever a topic is created, deleted or grown."""
         self.ranges: dict[int, RangeRecord] = {}
@@ -87,6 +90,9 @@ class RangeTopics:
         self._groups: dict[Partition, int] = {}
         self.changing: set[int] = set()
         """The ranges that are being split or merged, until their records are deleted."""
+        self.moving: set[int] = set()
+        """The ranges whose records have a replica move in progress, or list former replicas."""
+        self._by_range_count: defaultdict[int, set[str]] = defaultdict(set)
         self._touched: set[str] = set()
 
     def __iter__(self) -> Iterator[ReplicatedTopic]:
@@ -123,6 +129,14 @@ class RangeTopics:
     def replica_of(self, group: int) -> RangeReplica | None:
         """Return this node's replica of a range, which may be retired."""
         return self._replica_of(group)
+
+    def groups_of(self, name: str) -> list[int]:
+        """Return all ranges of topic `name`, including retired ones."""
+        return sorted(self._ranges_of.get(name, ()))
+
+    def with_more_ranges_than(self, count: int) -> set[str]:
+        """Return the names of the topics that have more than `count` ranges."""
+        return {name for ranges, names in self._by_range_count.items() if ranges > count for name in names}
 
     def groups_with(self, name: str, index: int) -> list[int]:
         """Return all ranges, including retired ones, that cover partition `index` of topic `name`."""
@@ -163,6 +177,7 @@ class RangeTopics:
     def range_is(self, group: int, record: RangeRecord | None) -> None:
         before = self.ranges.pop(group, None)
         self.changing.discard(group)
+        self.moving.discard(group)
         if before is not None:
             self._ranges_of[before.topic].discard(group)
             self._touched.add(before.topic)
@@ -172,6 +187,8 @@ class RangeTopics:
             self._touched.add(record.topic)
             if record.becomes:
                 self.changing.add(group)
+            if record.target or record.left:
+                self.moving.add(group)
 
     def settle(self) -> None:
         """Rebuild the topics whose records changed."""
@@ -203,8 +220,11 @@ class RangeTopics:
         elif config != topic.config:
             topic.config, topic.rules = config, Rules.of(config, self.config)
             self._put_in_force(topic)
+        self._by_range_count[topic.range_count].discard(name)
         topic.groups = [(group, last) for _, last, group in groups]
+        self._by_range_count[topic.range_count].add(name)
         for first, last, group in groups:
+            self.on_changed(group)
             if first == len(topic.partitions):
                 self._grow(topic, group, first, last)
             else:
@@ -213,6 +233,7 @@ class RangeTopics:
 
     def _put_in_force(self, topic: ReplicatedTopic) -> None:
         for group, _ in topic.groups:
+            self.on_changed(group)
             replica = self._replica_of(group)
             if replica is not None:
                 replica.reconfigure(topic.rules.log_config(self.config))
@@ -259,6 +280,7 @@ class RangeTopics:
     def _drop(self, topic: ReplicatedTopic) -> None:
         del self._by_name[topic.name]
         del self._by_id[topic.id]
+        self._by_range_count[topic.range_count].discard(topic.name)
         self.partition_count -= len(topic.partitions)
         self.changes += 1
         for partition in topic.partitions:

@@ -27,6 +27,7 @@ from broker.peers.ranges import LeaderStatus
 from broker.replicas.hosted import HostedReplica, Stage
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.min_insync import ReplicaWaiters, required_above_majority, too_few
+from broker.replicas.range_summaries import RangeSummaries, RangeSummary
 from broker.replicas.topics import RangeTopics
 from raftish.host.group import Group
 from storage.io.clock import Scheduler
@@ -72,6 +73,7 @@ class RangesView:
         self._metadata = metadata
         self._default_factor = default_replication_factor
         self._no_leader = Leadership(NO_NODE, -1, (), ())
+        self.summaries = RangeSummaries(self.summarize, replica_manager.changes.reader())
 
     @property
     def fixed_members(self) -> bool:
@@ -253,21 +255,24 @@ class RangesView:
         leader = self.of_group(group).leader
         return leader if leader != NO_NODE else None
 
-    def known_leaders(self) -> dict[int, LeaderStatus]:
-        """Return the status of every range whose leader this node knows, for `AllLeaders`."""
-        found = {}
-        for group in self._topics.ranges:
-            hosted = self._replica_manager.hosted.get(group)
-            if hosted is not None and hosted.range is not None and hosted.range.leads:
-                found[group] = self.led(hosted)
-                continue
-            known = self.of_group(group)
-            if known.leader != NO_NODE:
-                led = self._leaders.get(group)
-                if led is None or (led.leader, led.term) != (known.leader, known.epoch):
-                    led = LeaderStatus(known.leader, known.epoch, known.replicas, known.in_sync, 0)
-                found[group] = led
-        return found
+    def summarize(self, group: int) -> RangeSummary | None:
+        """Compute what `summaries` caches. Returns None if `group` is not a range."""
+        record = self._topics.ranges.get(group)
+        if record is None:
+            return None
+        return RangeSummary(record, self._status(group), self._known_leader(group))
+
+    def _known_leader(self, group: int) -> LeaderStatus | None:
+        hosted = self._replica_manager.hosted.get(group)
+        if hosted is not None and hosted.range is not None and hosted.range.leads:
+            return self.led(hosted)
+        known = self.of_group(group)
+        if known.leader == NO_NODE:
+            return None
+        led = self._leaders.get(group)
+        if led is None or (led.leader, led.term) != (known.leader, known.epoch):
+            return LeaderStatus(known.leader, known.epoch, known.replicas, known.in_sync, 0)
+        return led
 
     def leader_status(self, group: int) -> LeaderStatus | None:
         """Return the latest status from the range's leader, which may be this node."""
@@ -357,24 +362,26 @@ class RangesView:
     # The cluster.
 
     def ranges(self) -> Sequence[RangeStatus]:
-        found = []
+        return [*self.metadata_status(), *self.summaries.statuses()]
+
+    def metadata_status(self) -> list[RangeStatus]:
+        """Return the status of the metadata group, or an empty list until this node has joined it."""
         metadata = self._metadata()
-        if metadata is not None:
-            raft = metadata.raft
-            found.append(
-                RangeStatus(
-                    METADATA,
-                    tuple(sorted(raft.membership.voters)),
-                    self.controller(),
-                    raft.term,
-                    tuple(sorted(raft.membership.learners)),
-                    self._lag(metadata),
-                    is_fixed=True,
-                    out_of_sync=self._out_of_sync(metadata),
-                )
+        if metadata is None:
+            return []
+        raft = metadata.raft
+        return [
+            RangeStatus(
+                METADATA,
+                tuple(sorted(raft.membership.voters)),
+                self.controller(),
+                raft.term,
+                tuple(sorted(raft.membership.learners)),
+                self._lag(metadata),
+                is_fixed=True,
+                out_of_sync=self._out_of_sync(metadata),
             )
-        ranges = self._topics.ranges
-        return found + [self._status(group) for group in sorted(ranges) if not ranges[group].retired]
+        ]
 
     def _status(self, group: int) -> RangeStatus:
         record = self._topics.ranges[group]

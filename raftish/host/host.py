@@ -171,7 +171,6 @@ class Host:
         for group in self._groups_with(peer):
             event(group.raft, peer, now_ms)
             self._schedule(group)
-            self.on_activity(group.number)
 
     def _expire_peers(self, now_ms: float) -> None:
         was_paused = now_ms - self._ticked_ms > self._config.election_timeout_ms / 2
@@ -207,6 +206,7 @@ class Host:
 
     def _schedule(self, group: Group) -> None:
         """Start or stop the group's ticks, depending on whether it is quiescent."""
+        self.on_activity(group.number)
         raft = group.raft
         if not raft.is_quiescent:
             self._ticking[group] = None
@@ -249,7 +249,6 @@ class Host:
                 continue
             if group.failure is None:
                 self._schedule(group)
-            self.on_activity(group.number)
             for message in output.messages:
                 if isinstance(message, Heartbeat | HeartbeatResponse):
                     beats.setdefault(message.target, []).append((group.number, message))

@@ -65,6 +65,13 @@ def plan_job(
     return Plan(job, choice.reason)
 
 
+def has_candidates(log: CleanupLog) -> bool:
+    """Return False if `plan_job` cannot find work at any later time, unless the log or its policy changes."""
+    policy = log.policy()
+    segments = log.segments() if policy.compact else _trim_or_join_candidates(log, policy)
+    return any(segment.state == "SEALED" for segment in segments)
+
+
 def _trim_or_join_candidates(log: CleanupLog, policy: CleanupPolicy) -> list[Segment]:
     """Return the few segments of an uncompacted topic that could need work, without visiting every extent."""
     partly_expired: set[Segment] = set()

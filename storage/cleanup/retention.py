@@ -7,7 +7,7 @@ expired is rewritten (`storage.cleanup.compaction`). See docs/concepts/retention
 
 from __future__ import annotations
 
-from storage.cleanup.log import CleanupLog, extents_of
+from storage.cleanup.log import ActiveSegment, CleanupLog, extents_of
 from storage.cleanup.policy import CleanupPolicy
 from storage.segment.segment_file import Segment
 
@@ -46,17 +46,22 @@ def _log_start(log: CleanupLog, number: int, policy: CleanupPolicy, now_ms: int)
 
 def roll_old_segments(log: CleanupLog, now_ms: int) -> bool:
     """Roll the active segments that have reached `segment.ms` or `max.compaction.lag.ms`; return whether any had."""
+    due = old_segments(log, now_ms)
+    for one in due:
+        one.roll()
+    return bool(due)
+
+
+def old_segments(log: CleanupLog, now_ms: int) -> list[ActiveSegment]:
+    """Return the active segments that `roll_old_segments` would roll at `now_ms`."""
     policy = log.policy()
     # Only sealed segments are compacted, so the compaction deadline limits the active segment's age too.
     max_age_ms = min(policy.segment_ms, policy.max_compaction_lag_ms) if policy.compact else policy.segment_ms
-    due = [
-        roll
-        for segment, roll in log.active_segments()
-        if now_ms - segment.header.created_ms >= max_age_ms and any(extents_of(segment))
+    return [
+        one
+        for one in log.active_segments()
+        if now_ms - one.segment.header.created_ms >= max_age_ms and any(extents_of(one.segment))
     ]
-    for roll in due:
-        roll()
-    return bool(due)
 
 
 def roll_expired_segments(log: CleanupLog) -> None:

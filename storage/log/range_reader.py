@@ -5,7 +5,7 @@ Nothing at or above a high watermark is returned, and all disk errors are report
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from storage.log import reader, timestamps
 from storage.log.partition import PartitionLog
@@ -23,7 +23,8 @@ class RangeReader:
         self.last = last
         self.config = config
         self.damage: CorruptLog | None = None
-        """Set when a read or the scrubber finds a damaged file."""
+        """Set by `mark_damaged`."""
+        self.on_damage: Callable[[], None] = lambda: None
         self._partitions = partitions
 
     def partition(self, partition: int) -> PartitionLog:
@@ -38,6 +39,11 @@ class RangeReader:
     def end_offsets(self) -> dict[int, int]:
         """Return the next offset to be assigned in each partition."""
         return {log.partition: log.end_offset for log in self._partitions}
+
+    def mark_damaged(self, damage: CorruptLog) -> None:
+        """Record that a read or the scrubber has found a damaged file."""
+        self.damage = damage
+        self.on_damage()
 
     def check_readable(self) -> None:
         """Raise KafkaError(KAFKA_STORAGE_ERROR) if the log is closed or deleted."""
@@ -79,11 +85,11 @@ class RangeReader:
             )
         except KafkaError as error:
             if isinstance(error.__cause__, CorruptLog):
-                self.damage = error.__cause__
+                self.mark_damaged(error.__cause__)
             raise
         except (OSError, CorruptLog) as error:
             if isinstance(error, CorruptLog):
-                self.damage = error
+                self.mark_damaged(error)
             raise KafkaError(ErrorCode.kafka_storage_error, str(error)) from error
 
     def expect(self, partition: int, offset: int, *, limit_offset: int, size_bytes: int) -> None:

@@ -93,6 +93,7 @@ class PeerDirectory:
         self._announcements = announcements
         self._heartbeats: dict[int, tuple[Broker, int, bool]] = {}
         """By node: its client address, the time of its last heartbeat, and whether it led the metadata group."""
+        self._leaders_digests: dict[int, int | None] = {}
         self._empty: dict[int, int] = {}
         """The time of each node's last `JoinIntent`."""
         self._periodic = Periodic(scheduler, HEARTBEAT_MS, self.tick)
@@ -105,13 +106,18 @@ class PeerDirectory:
 
     def tick(self) -> None:
         """Update the set of connections and send the announcements."""
-        wanted = self._peers()
-        found = {node: self.address(node) for node in wanted}
+        found = {node: self.address(node) for node in self._peers()}
         self._network.set_peers({node: address for node, address in found.items() if address is not None})
         for message in self._announcements():
-            for node in wanted:
-                if node != self._rpc.node_id and node not in self.fenced:
-                    self._rpc.send(node, message)
+            for node in self._recipients():
+                self._rpc.send(node, message)
+
+    def with_other_leaders(self, digest: int) -> list[int]:
+        """Return the peers whose last heartbeat did not have this `leaders_digest`."""
+        return [node for node in self._recipients() if self._leaders_digests.get(node) != digest]
+
+    def _recipients(self) -> list[int]:
+        return [node for node in self._peers() if node != self._rpc.node_id and node not in self.fenced]
 
     def _peers(self) -> list[int]:
         members = self._members()
@@ -142,6 +148,7 @@ class PeerDirectory:
             self.disk_full.discard(node)
         broker = Broker(node, heartbeat.host, heartbeat.port, heartbeat.rack, heartbeat.other_listeners)
         self._heartbeats[node] = (broker, self._scheduler.monotonic_ms(), heartbeat.leads_metadata)
+        self._leaders_digests[node] = heartbeat.leaders_digest
         self._empty.pop(node, None)
 
     def mark_empty(self, node: int) -> None:

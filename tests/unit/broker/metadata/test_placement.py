@@ -17,6 +17,7 @@ from broker.metadata.placement import (
     Policy,
     RangeView,
     RemoveReplica,
+    Usage,
     decide,
     place,
 )
@@ -166,12 +167,21 @@ def test_plan_lines_explain_moves_and_waits():
     ]
 
 
+def usage(views):
+    found = Usage()
+    for one in views:
+        found.add(one.replicas, one.leader)
+    return found
+
+
 def test_new_range_is_spread_over_racks_and_least_loaded_nodes():
     six = nodes(*["up"] * 6, racks="aabbcc")
-    assert set(place(six, ranges("135"), 3)) == {2, 4, 6}
-    assert place(nodes(*UP3), ranges("123", "231"), 3)[0] == 3, "the first leads: the one that leads least"
-    assert set(place(nodes("up", "draining", "up", "up"), [], 3)) == {1, 3, 4}
-    assert place(nodes("away", "up", "up"), [], 3)[2] == 1, "a minority may be away"
+    assert set(place(six, usage(ranges("135")), 3)) == {2, 4, 6}
+    assert place(nodes(*UP3), usage(ranges("123", "231")), 3)[0] == 3, (
+        "the first leads: the one that leads least"
+    )
+    assert set(place(nodes("up", "draining", "up", "up"), Usage(), 3)) == {1, 3, 4}
+    assert place(nodes("away", "up", "up"), Usage(), 3)[2] == 1, "a minority may be away"
 
 
 @pytest.mark.parametrize(
@@ -179,7 +189,7 @@ def test_new_range_is_spread_over_racks_and_least_loaded_nodes():
 )
 def test_placement_fails_without_enough_usable_nodes(states, factor):
     with pytest.raises(NoPlace, match="replicas are asked for"):
-        place(nodes(*states), [], factor)
+        place(nodes(*states), Usage(), factor)
 
 
 # -- properties
@@ -276,7 +286,7 @@ def test_adding_a_node_moves_about_its_share_of_replicas(count, number_of_ranges
     views = nodes(*["up"] * count)
     made = []
     for number in range(number_of_ranges):
-        replicas = place(views, made, 3)
+        replicas = place(views, usage(made), 3)
         made.append(RangeView(f"t {number}", replicas, replicas[0], current=frozenset(replicas)))
     placed = settle(views, made, POLICY)[0]
     assert not any(isinstance(move, AddReplica) for move in placed), "what was placed stays"

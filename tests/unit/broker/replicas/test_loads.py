@@ -52,11 +52,15 @@ class Pair:
         self.controller = Loads(lambda: 1_000_000 + self.now_ms, lambda: self.now_ms)
         self.led: dict[int, Replica] = {}
         self.lost = False
+        self._lsns = {}
 
     def turn(self):
         """Advance by one interval, send a report, and return the Raft groups that it lists."""
         self.now_ms += INTERVAL_MS
-        self.node.measure(self.led, self.now_ms)
+        lsns = {group: replica.appended_lsn for group, replica in self.led.items()}
+        changed = sorted({group for group, _ in lsns.items() ^ self._lsns.items()})
+        self._lsns = lsns
+        self.node.measure({group: self.led.get(group) for group in changed}, self.now_ms)
         report = self.node.report(0)
         if not self.lost and not self.controller.apply(1, report):
             self.node.resend_all()

@@ -7,8 +7,7 @@ import pytest
 from broker.controller.bootstrap import ClusterBootstrap, DataDirectoryLost
 from broker.metadata.assignment import assign, replication_factor, split_evenly
 from broker.metadata.leaders import Leaders
-from broker.metadata.placement import NodeView
-from broker.metadata.records import RangeRecord
+from broker.metadata.placement import NodeView, Usage
 from broker.peers.ranges import LeaderStatus
 from wire.errors import ErrorCode, KafkaError
 
@@ -114,14 +113,14 @@ def test_partitions_are_split_into_even_contiguous_ranges():
 
 def test_leaders_of_new_ranges_are_spread_over_the_nodes():
     nodes = [NodeView(1), NodeView(2), NodeView(3)]
-    placed = assign(nodes, {}, {}, split_evenly(0, 6, 3), 3)
+    placed = assign(nodes, Usage(), 3, 3)
     assert sorted(one[0] for one in placed) == [1, 2, 3]
-    there = {16: RangeRecord("t", b"", 0, 0, (1, 2, 3), 0), 17: RangeRecord("t", b"", 1, 1, (1, 2, 3), 0)}
-    # The current leader counts if it is known. Otherwise the preferred leader counts.
-    assert assign(nodes, there, {16: 3, 17: 2}, [(2, 2)], 3)[0][0] == 1
-    assert assign(nodes, there, {}, [(2, 2)], 3)[0][0] in (2, 3)
+    usage = Usage()
+    usage.add((1, 2, 3), leader=1)
+    usage.add((1, 2, 3), leader=3)
+    assert assign(nodes, usage, 1, 3)[0][0] == 2
     with pytest.raises(KafkaError) as refused:
-        assign(nodes[:1], {}, {}, [(0, 0)], 3)
+        assign(nodes[:1], Usage(), 1, 3)
     assert refused.value.code is ErrorCode.invalid_replication_factor
 
 

@@ -1,0 +1,44 @@
+"""Tells a node's periodic tasks which ranges have changed, so that idle ranges cost them nothing.
+
+See docs/raft.md, "Idle ranges".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+
+class RangeChanges:
+    """Collects the ids of changed Raft groups. Each reader gets every change once, whenever it asks.
+
+    A change is any input to the local Raft group, a new record or leader report, a changed topic setting, or a change
+    of the local replica's stage, segments or health. Readers must tolerate ids for which nothing has changed, ids of
+    deleted ranges, and the id of the metadata group.
+
+    Attributes:
+        note: Records a change of the given group. It is on the path of every write, so it is a bare `set.add`.
+    """
+
+    def __init__(self) -> None:
+        self._recent: set[int] = set()
+        self._unread: list[set[int]] = []
+        self.note: Callable[[int], None] = self._recent.add
+
+    def reader(self) -> Callable[[], list[int]]:
+        """Return a function that returns the groups changed since its last call, in ascending order.
+
+        Create readers before the node starts, and call each regularly for as long as the node runs.
+        """
+        unread: set[int] = set()
+        self._unread.append(unread)
+        return partial(self._read, unread)
+
+    def _read(self, unread: set[int]) -> list[int]:
+        if self._recent:
+            for one in self._unread:
+                one.update(self._recent)
+            self._recent.clear()
+        groups = sorted(unread)
+        unread.clear()
+        return groups

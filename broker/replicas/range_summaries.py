@@ -1,0 +1,125 @@
+"""Caches what this node knows about each range, so that periodic work depends only on the ranges that changed."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+import msgspec
+
+from broker.metadata.cluster_view import NO_NODE, RangeStatus
+from broker.metadata.placement import RangeView, Usage
+from broker.metadata.records import RangeRecord
+from broker.peers.ranges import LeaderStatus
+
+
+class RangeSummary(NamedTuple):
+    """What this node knows about one range."""
+
+    record: RangeRecord
+    status: RangeStatus
+    leader: LeaderStatus | None
+    """What this node tells others about the range's leader."""
+
+
+class RangeSummaries:
+    """The summaries of all ranges, and totals over them. Every query first recomputes the changed ones.
+
+    A follower that falls silent shows as out of sync at its leader's next heartbeat.
+
+    Args:
+        summarize: Computes the summary of a Raft group, or returns None if it is not a range.
+        changed: A reader of `RangeChanges`.
+    """
+
+    def __init__(
+        self, summarize: Callable[[int], RangeSummary | None], changed: Callable[[], list[int]]
+    ) -> None:
+        self._summarize = summarize
+        self._changed = changed
+        self._summaries: dict[int, RangeSummary] = {}
+        self._usage = Usage()
+        self._digest = 0
+        self._statuses: list[RangeStatus] | None = None
+        self._degraded: dict[int, RangeStatus] = {}
+        self._views: dict[int, RangeView] = {}
+        self._published_views: dict[int, RangeView] | None = None
+
+    def statuses(self) -> list[RangeStatus]:
+        """Return the ranges that are not retired, in the order of their ids. Do not modify the list."""
+        self._refresh()
+        if self._statuses is None:
+            summaries = self._summaries
+            self._statuses = [
+                summaries[group].status for group in sorted(summaries) if not summaries[group].record.retired
+            ]
+        return self._statuses
+
+    def degraded(self) -> list[RangeStatus]:
+        """Return those of `statuses` that have no leader, or fewer replicas in sync than they should."""
+        self._refresh()
+        return [self._degraded[group] for group in sorted(self._degraded)]
+
+    def for_placement(self) -> Mapping[int, RangeView]:
+        """Return the ranges that are neither retired nor lost, by id. It is the same object until one changes."""
+        self._refresh()
+        if self._published_views is None:
+            self._published_views = {group: self._views[group] for group in sorted(self._views)}
+        return self._published_views
+
+    def usage(self) -> Usage:
+        """Return how many ranges each node holds and leads. A leaderless range counts for its first replica."""
+        self._refresh()
+        return self._usage
+
+    def leaders(self) -> dict[int, LeaderStatus]:
+        """Return the status of every range whose leader this node knows, for `AllLeaders`."""
+        self._refresh()
+        return {group: one.leader for group, one in self._summaries.items() if one.leader is not None}
+
+    def leaders_digest(self) -> int:
+        """Return a 63-bit hash of `leaders`. Nodes with equal digests have nothing to tell each other."""
+        self._refresh()
+        return self._digest
+
+    def _refresh(self) -> None:
+        for group in self._changed():
+            old, new = self._summaries.get(group), self._summarize(group)
+            if old != new:
+                self._replace(group, old, new)
+
+    def _replace(self, group: int, old: RangeSummary | None, new: RangeSummary | None) -> None:
+        self._statuses = None
+        for one, count in ((old, -1), (new, 1)):
+            if one is not None:
+                replicas, leader = one.record.replicas, one.status.leader
+                self._usage.add(replicas, replicas[0] if leader == NO_NODE else leader, count)
+                if one.leader is not None:
+                    self._digest ^= _hash(group, one.leader)
+        if new is None:
+            del self._summaries[group]
+        else:
+            self._summaries[group] = new
+        self._degraded.pop(group, None)
+        view = None
+        if new is not None and not new.record.retired:
+            if _is_degraded(new.status):
+                self._degraded[group] = new.status
+            if not new.record.lost:
+                view = new.status.for_placement()
+        if view != self._views.get(group):
+            self._published_views = None
+            if view is None:
+                del self._views[group]
+            else:
+                self._views[group] = view
+
+
+def _is_degraded(status: RangeStatus) -> bool:
+    return status.leader == NO_NODE or bool(status.out_of_sync) or len(status.replicas) < (status.wanted or 0)
+
+
+def _hash(group: int, status: LeaderStatus) -> int:
+    digest = hashlib.blake2b(msgspec.msgpack.encode((group, status)), digest_size=8).digest()
+    return int.from_bytes(digest) >> 1

@@ -1,0 +1,160 @@
+"""Idle ranges cost a cluster node nothing, and creating or deleting a topic does not depend on how many exist.
+
+Work is measured in executed lines of code, so the results do not depend on the machine.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+import broker
+from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, Writer, write_more
+from wire.errors import ErrorCode
+
+ROOT = Path(broker.__file__).parent.parent
+TOPICS = 30
+WINDOW_MS = 12_000
+"""A multiple of the periods of the node's timers, and longer than the scrubber's pause."""
+
+
+@contextmanager
+def counting_lines(*packages):
+    """Yield a counter of the lines that run in these packages, by function."""
+    lines = Counter()
+    prefixes = tuple(str(ROOT / package) for package in packages)
+
+    def count(frame, event, argument):
+        lines[frame.f_code.co_qualname] += event == "line"
+        return count
+
+    before = sys.gettrace()
+    sys.settrace(lambda frame, *_: count if frame.f_code.co_filename.startswith(prefixes) else None)
+    try:
+        yield lines
+    finally:
+        sys.settrace(before)
+
+
+def grown(few, many):
+    """Return the functions whose line counts have grown by as much as one loop over the topics would add."""
+    return {name: count for name, count in (many - few).items() if count >= TOPICS}
+
+
+def create_topics(cluster, names):
+    for name in names:
+        assert cluster.create_topic(name, 3).error_code is ErrorCode.none
+
+
+def terms(cluster):
+    return {
+        (node, number): group.raft.term
+        for node, member in cluster.members.items()
+        for number, group in member.host.groups.items()
+    }
+
+
+def wait_until_quiescent(cluster):
+    """Wait until only the metadata group is awake."""
+    cluster.run_until(lambda: all(member.host.awake_groups == 1 for member in cluster.members.values()))
+
+
+def idle_lines(cluster):
+    wait_until_quiescent(cluster)
+    cluster.advance(WINDOW_MS)
+    for member in cluster.members.values():
+        member.monitor.check()
+    with counting_lines("broker", "storage") as lines:
+        cluster.advance(WINDOW_MS)
+        for member in cluster.members.values():
+            member.monitor.check()
+    return lines
+
+
+def test_idle_ranges_cause_no_work_and_no_elections():
+    cluster = SimRanges(
+        1, compaction_interval_ms=2_000, layout_check_interval_ms=2_000, scrub_bytes_per_second=1 << 30
+    )
+    create_topics(cluster, ["first"])
+    few = idle_lines(cluster)
+    create_topics(cluster, [f"topic-{number}" for number in range(TOPICS)])
+    write_more([Writer(cluster, "topic-0", 0)], 60)
+    cluster.whole()
+    cluster.advance(2 * WINDOW_MS)  # The measured load of that range decays.
+    elected = terms(cluster)
+    many = idle_lines(cluster)
+    assert grown(few, many) == {}
+    assert terms(cluster) == elected
+    assert [len(member.replica_manager.led()) for member in cluster.members.values()] == [TOPICS + 1] * 3
+
+
+def test_the_work_for_one_topic_does_not_grow_with_the_number_of_topics():
+    cluster = SimRanges(2)
+    create_topics(cluster, ["first"])
+
+    def create_and_delete():
+        wait_until_quiescent(cluster)
+        controller = cluster.controller().node.controller
+        results = []
+        cluster.controller().view.summaries.usage()  # Earlier changes are not to be counted.
+        with counting_lines("broker", "txn") as lines:
+            controller.topics.create("measured", 3, {}, results.append)
+        cluster.run_until(lambda: results)
+        with counting_lines("broker", "txn") as more_lines:
+            controller.topics.delete(results[0], (), results.append)
+        cluster.run_until(lambda: len(results) == 2)
+        return lines + more_lines
+
+    few = create_and_delete()
+    create_topics(cluster, [f"topic-{number}" for number in range(TOPICS)])
+    assert grown(few, create_and_delete()) == {}
+
+
+def outdated_summaries(cluster):
+    """Return (node, summary) for each cached summary that differs from a newly computed one."""
+    found = []
+    for node, member in cluster.members.items():
+        member.view.summaries.statuses()
+        cached = member.view.summaries._summaries
+        groups = cached.keys() | member.topics.ranges.keys()
+        found += [
+            (node, cached.get(group)) for group in groups if cached.get(group) != member.view.summarize(group)
+        ]
+    return found
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_cached_summaries_follow_failures_splits_moves_and_deletions(seed):
+    cluster = SimRanges(seed)
+    cluster.create_topic("t", 6)
+    create_topics(cluster, ["deleted"])
+    operator = Operator(cluster)
+
+    def watch(duration_ms):
+        """No summary may stay outdated for longer than a heartbeat interval."""
+        for _ in range(duration_ms // 50):
+            operator.step()
+            outdated = outdated_summaries(cluster)
+            cluster.advance(50)
+            assert [one for one in outdated_summaries(cluster) if one in outdated] == []
+
+    watch(300)
+    cluster.cut_power(seed)
+    watch(1_000)
+    cluster.start(seed)
+    watch(1_000)
+    controller = cluster.controller().node.controller
+    controller.layouts.split(controller.topics.get("t"), [1], lambda result: None)
+    controller.topics.delete(controller.topics.get("deleted"), (), lambda error: None)
+    watch(1_000)
+    cluster.come(3, (0, 1, 2))
+    operator.wants("add", 3)
+    watch(5_000)
+    assert len(cluster.members[3].topics.get("t").groups) == 4
+    assert cluster.members[3].replica_manager.hosted
+    cluster.isolate(2)
+    watch(1_000)
