@@ -161,9 +161,9 @@ class ClusterClient(PrivateClient):
         """Move all leaderships off the node, and the replicas that another node can take."""
         return self._change(cluster.Drain(node=node, undo=undo, dry_run=dry_run))
 
-    def remove(self, node: int, *, dry_run: bool = False) -> cluster.Response:
-        """Remove the node permanently."""
-        return self._change(cluster.Remove(node=node, dry_run=dry_run))
+    def remove(self, node: int, *, cancel: bool = False, dry_run: bool = False) -> cluster.Response:
+        """Remove the node permanently, or cancel a removal that has not finished."""
+        return self._change(cluster.Remove(node=node, cancel=cancel, dry_run=dry_run))
 
     def _change(self, request: cluster.Request) -> cluster.Response:
         response: cluster.Response = self._exchange(request)

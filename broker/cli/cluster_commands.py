@@ -119,19 +119,35 @@ def drain(bootstrap_server: str, node: int, undo: bool, dry_run: bool, as_json: 
 @cluster.command()
 @server_option
 @node_argument
+@click.option("--cancel", is_flag=True, help="Keep a node whose removal has not finished.")
 @wait_option
 @timeout_option
 @dry_run_option
 @yes_option
 @json_option
 def remove(
-    bootstrap_server: str, node: int, wait: bool, timeout_s: float, dry_run: bool, yes: bool, as_json: bool
+    bootstrap_server: str,
+    node: int,
+    cancel: bool,
+    wait: bool,
+    timeout_s: float,
+    dry_run: bool,
+    yes: bool,
+    as_json: bool,
 ) -> None:
     """Remove NODE permanently, whether it is up or down. Its leaderships are transferred first.
 
     The node's process exits when it learns of the removal. To reuse the machine, add it under a new node id with an
     empty data directory.
     """
+    if cancel:
+        _change(
+            bootstrap_server,
+            lambda client: client.remove(node, cancel=True, dry_run=dry_run),
+            f"node {node} stays in the cluster",
+            as_json,
+        )
+        return
     confirm(
         f"Remove node {node} permanently? Its id and data directory cannot be used again.", yes or dry_run
     )

@@ -50,7 +50,8 @@ def going_out(node: int, seen: Response) -> Stage:
     of_ranges = any(one.name == METADATA for one in seen.ranges)
     held = sum(node in (*one.replicas, *one.learners) for one in seen.ranges if one.name != METADATA)
     if of_ranges and held:
-        return Stage(f"moving replicas off node {node}, {held} are left")
+        waiting = "".join(f"\n  {line}" for line in seen.plan if line.startswith("waiting:"))
+        return Stage(f"moving replicas off node {node}, {held} are left{waiting}")
     if any(one.leader == node for one in seen.ranges):
         return Stage(f"node {node} is transferring its leadership")
     return Stage(f"node {node} is being removed")

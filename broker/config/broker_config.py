@@ -192,6 +192,8 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     repair_damaged_replicas: bool = True
     """A cluster node rebuilds damaged, missing or outdated data from its peers. If false, finding such data at startup
     stops the node, and the files are left for inspection."""
+    dead_node_timeout_ms: NotNegative = 900_000
+    """How long a cluster node may be down before its replicas are rebuilt on other nodes. 0 turns this off."""
     scrub_bytes_per_second: NotNegative = 4 * MIB
     """How fast a cluster node verifies the checksums of its sealed segments in the background. 0 turns this off."""
     scrub_interval_ms: Positive = 86_400_000

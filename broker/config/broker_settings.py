@@ -76,6 +76,8 @@ _DYNAMIC = {
     "auto_create_topics": "Whether a Metadata request creates a topic that does not exist.",
     "cleanup_policy": "The default cleanup policy of topics: delete, compact, or both.",
     "compression_type": "The codec in which batches are stored; topics may set their own.",
+    "dead_node_timeout_ms": "How long a node may be down before its replicas are rebuilt elsewhere, in ms; 0 means "
+    "never.",
     "delete_retention_ms": "How long compaction keeps tombstones, in ms; topics may set their own.",
     "group_initial_rebalance_delay_ms": "How long an empty group delays its first rebalance for more members, in ms.",
     "group_max_session_timeout_ms": "The longest session timeout that a member of a group may ask for, in ms.",
@@ -112,6 +114,7 @@ _TYPES = {
 _LONG = frozenset(
     {
         "compaction_interval_ms",
+        "dead_node_timeout_ms",
         "delete_retention_ms",
         "disk_reserve_bytes",
         "max_compaction_lag_ms",

@@ -15,6 +15,7 @@ from uuid import UUID
 from broker.config.broker_settings import BrokerSettings, Level
 from broker.config.listeners import join_address
 from broker.controller.balancing import RangeBalancer
+from broker.controller.dead_nodes import DeadNodeDetector
 from broker.controller.merging import Merging
 from broker.controller.range_placement import RangePlacement
 from broker.controller.reassigner import Reassigner
@@ -126,6 +127,9 @@ class Controller(StoreServices):
         self.registry = NodeRegistry(store, scheduler.now_ms)
         self._nodes = Periodic(scheduler, NODES_MS, self.register_nodes)
         self.register_nodes()
+        self._dead_nodes = DeadNodeDetector(
+            self.registry, scheduler, view.down_nodes, lambda: settings.current.dead_node_timeout_ms
+        )
         self.placement = RangePlacement(self.registry, topics, view, scheduler, transfer_leadership, store)
         merging = Merging(
             store,
@@ -468,7 +472,8 @@ class Controller(StoreServices):
         """Return the level and record key of a broker resource, which may name any member of the cluster."""
         if name == "":
             return Level.ALL_BROKERS, record_of(Level.ALL_BROKERS, 0)
-        node = next((node for node in self._members() if name == str(node)), None)
+        members = {*self._members(), *(one.id for one in self.node_views())}
+        node = next((node for node in members if name == str(node)), None)
         if node is None:
             raise KafkaError(ErrorCode.invalid_request, f"broker {name!r} is not a member of this cluster")
         return Level.BROKER, record_of(Level.BROKER, node)

@@ -5,6 +5,8 @@ records.
               it sends JoinIntent         record its directory id, then add it as a learner
               it is a learner             promote it once it has caught up
               it is a voter               mark the record UP
+    UP        it is a dead voter          demote it, if the cluster then tolerates more failures
+              it is a live learner        promote it once it has caught up
     LEAVING   it may hold replicas        wait until they have moved
               it is the controller        transfer the leadership; the next controller continues
               it is a member              remove it, if a majority of the remaining voters is live
@@ -40,11 +42,14 @@ from wire.errors import KafkaError
 log = logging.getLogger("sealog")
 
 RECONCILE_MS: Final = 200
+MIN_VOTERS: Final = 3
+"""Demotion never leaves fewer voters than this."""
 
 
 class Action(Enum):
     ADD = "add a learner"
     PROMOTE = "promote"
+    DEMOTE = "demote"
     STARTED = "mark it UP"
     TRANSFER_LEADERSHIP = "transfer the leadership"
     REMOVE = "remove"
@@ -98,6 +103,28 @@ def next_step(
             case NodeState.REMOVED:
                 if node in membership.learners:
                     return NextAction(Action.REMOVE, node)
+    return _next_vote_change(records, membership, live_nodes)
+
+
+def _next_vote_change(
+    records: Mapping[int, NodeRecord], membership: Membership, live_nodes: Collection[int]
+) -> NextAction | None:
+    """Give a node that has returned its vote back, or take a dead node's away.
+
+    Demotion aims at an odd number of voters. Going from five to four would tolerate no further failure that five do
+    not, and the dead node's return could no longer restore a lost majority.
+    """
+    staying = sorted(
+        node for node, one in records.items() if one.node_state in (NodeState.UP, NodeState.DRAINING)
+    )
+    voters = membership.voters
+    for node in staying:
+        if node in membership.learners and node in live_nodes and has_majority(voters | {node}, live_nodes):
+            return NextAction(Action.PROMOTE, node)
+    dead = [node for node in staying if records[node].dead and node in voters and node not in live_nodes]
+    needed = 1 + len(voters) % 2
+    if len(dead) >= needed and len(voters) - needed >= MIN_VOTERS and has_majority(voters, live_nodes):
+        return NextAction(Action.DEMOTE, dead[0])
     return None
 
 
@@ -231,6 +258,9 @@ class MemberChanges:
             case Action.PROMOTE:
                 self._change(Change(Step.PROMOTE, node))
                 log.warning("node %d has caught up and becomes a voter", node)
+            case Action.DEMOTE:
+                self._change(Change(Step.DEMOTE, node))
+                log.warning("node %d is dead and does not vote on the metadata until it returns", node)
             case Action.REMOVE:
                 self._change(Change(Step.REMOVE, node))
                 log.warning("node %d is removed", node)

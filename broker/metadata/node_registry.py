@@ -2,9 +2,10 @@
 
 A founder is UP from the start. Any other node is added as JOINING before it starts; the "arrive" event records its
 directory id. A DRAINING node stays a member but gives up its leaderships and replicas. A LEAVING node does the same and
-then becomes REMOVED. That record is kept, so that a removed node cannot rejoin by itself.
+then becomes REMOVED, unless the removal is cancelled. That record is kept, so that a removed node cannot rejoin by
+itself.
 
-Liveness is not recorded; the caller passes it to `views`.
+Only a long downtime is recorded (`NodeRecord.dead`). The caller passes the current liveness to `views`.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ class NodeState(StrEnum):
     REMOVED = "REMOVED"
 
 
-Event = Literal["found", "add", "arrive", "start", "drain", "undrain", "remove", "emptied"]
+Event = Literal["found", "add", "arrive", "start", "drain", "undrain", "remove", "cancel", "emptied"]
 
 TRANSITIONS: Mapping[tuple[NodeState | None, Event], NodeState] = {
     (None, "found"): NodeState.UP,
@@ -44,6 +45,7 @@ TRANSITIONS: Mapping[tuple[NodeState | None, Event], NodeState] = {
     (NodeState.JOINING, "remove"): NodeState.LEAVING,
     (NodeState.UP, "remove"): NodeState.LEAVING,
     (NodeState.DRAINING, "remove"): NodeState.LEAVING,
+    (NodeState.LEAVING, "cancel"): NodeState.UP,
     (NodeState.LEAVING, "emptied"): NodeState.REMOVED,
 }
 
@@ -52,6 +54,7 @@ REPEATS: Mapping[Event, Collection[NodeState]] = {
     "add": (NodeState.JOINING,),
     "drain": (NodeState.DRAINING,),
     "undrain": (NodeState.UP,),
+    "cancel": (NodeState.UP, NodeState.DRAINING),
     "remove": (NodeState.LEAVING, NodeState.REMOVED),
 }
 """The states in which an event has already happened. Repeating it there succeeds and changes nothing."""
@@ -77,6 +80,8 @@ class NodeRecord:
     """When the node entered this state, on the wall clock."""
     folder: str = ""
     """The directory id with which the node joined. It may only ever run with that data directory."""
+    dead: bool = False
+    """The node has been down for longer than `dead_node_timeout_ms`."""
 
     @property
     def node_state(self) -> NodeState:
@@ -150,8 +155,13 @@ class NodeRegistry:
             StoreFailed, Conflict: The write failed.
         """
         before, changed = self.check(node_id, event, **changes)
-        if changed is before:
-            return None
+        return None if changed is before else self._write(node_id, changed)
+
+    def set_dead(self, node_id: int, dead: bool) -> None:
+        """Set `NodeRecord.dead` of a known node. Raises StoreFailed or Conflict."""
+        self._write(node_id, replace(self.all()[node_id], dead=dead))
+
+    def _write(self, node_id: int, changed: NodeRecord) -> int:
         key = keys.cluster_node(node_id)
         found = self._store.get(key)
         expect = found.version if found is not None else ABSENT
@@ -165,7 +175,10 @@ def views(nodes: Mapping[int, NodeRecord], away: Collection[int]) -> list[NodeVi
         state = _PLACEMENT.get(record.node_state)
         if state is None:
             continue
-        if number in away and state != "leaving":
+        is_down = number in away
+        if is_down and state != "leaving":
             state = "away"
-        found.append(NodeView(number, record.rack or None, state, record.since_ms))
+        found.append(
+            NodeView(number, record.rack or None, state, record.since_ms, is_down, is_down and record.dead)
+        )
     return found

@@ -7,7 +7,9 @@ replicas.
 - A node never holds two replicas of one range. Only `place` uses nodes that are down, and only for a minority.
 - A new replica catches up before the old one is removed. A range makes one move at a time, and at most
   `max_replica_moves` ranges move at once.
-- No replica is removed if the remaining ones would lack a live majority.
+- No replica is removed if the remaining ones would lack a live majority, and none moves in a range that lacks one.
+- A dead node's replicas are replaced where another node can take them. No replica moves for balance while a node that
+  is down holds one: it would use up the free nodes, and the counts are about to change.
 - Moves converge. Each replica move lowers the total cost, and each balancing leader move narrows the gap between two
   nodes. Cooldowns exempt flapping nodes and new leaders from balancing.
 """
@@ -43,6 +45,10 @@ class NodeView:
     state: State = "up"
     since_ms: int = 0
     """When the node entered this state, on the wall clock."""
+    is_down: bool = False
+    """Implied by "away". A leaving node may be up or down."""
+    is_dead: bool = False
+    """It has been down for longer than `dead_node_timeout_ms`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,6 +212,7 @@ class _Decision:
         self.policy = policy
         self.now_ms = now_ms
         self.up = {node.id for node in nodes if node.state == "up"}
+        self.down = {node.id for node in nodes if node.is_down or node.state == "away"}
         self.led = Counter(one.leader for one in ranges if one.leader is not None and not one.is_metadata)
         """The leaderships per node, including the moves decided so far."""
         self.moves: list[Move] = []
@@ -219,7 +226,7 @@ class _Decision:
         self._move_replicas()
         self._restore_preferred_leaders()
         self._spread_leaders()
-        return Plan(tuple(self.moves), tuple(self.waiting))
+        return Plan(tuple(self.moves), tuple(dict.fromkeys(self.waiting)))
 
     def _move(self, move: Move) -> None:
         self.moves.append(move)
@@ -236,7 +243,12 @@ class _Decision:
 
     def _why_not(self, node_id: int) -> str:
         node = self.nodes.get(node_id)
-        return f"node {node_id} was removed" if node is None else f"node {node_id} is {node.state}"
+        if node is None:
+            return f"node {node_id} was removed"
+        return f"node {node_id} is {'dead' if node.is_dead and node.state == 'away' else node.state}"
+
+    def _lacks_quorum(self, one: RangeView) -> bool:
+        return bool(self.down) and 2 * len(self.down.intersection(one.replicas)) >= len(one.replicas)
 
     # -- leaders
 
@@ -323,18 +335,27 @@ class _Decision:
 
     def _move_replicas(self) -> None:
         moving = [one for one in self.ranges if not one.is_fixed and self._is_moving(one)]
-        staying = {node.id: node.rack for node in self.nodes.values() if node.state not in GIVING_UP}
+        staying = {
+            node.id: node.rack
+            for node in self.nodes.values()
+            if node.state not in GIVING_UP and not node.is_dead
+        }
         held = Counter(node for one in self.ranges for node in one.replicas + one.learners)
         costs = Costs(staying, held, self.policy.replication_factor)
         for one in moving:
             if one.name not in self.touched:
                 self._continue_move(one, costs)
-        for _ in range(self.policy.max_replica_moves - len(moving)):
-            found = self._next_replica_move(costs)
+        balances = not any(self.down.intersection(one.replicas) for one in self.ranges if not one.is_metadata)
+        # A move that has lost its quorum must not keep the other ranges waiting.
+        running = sum(not self._lacks_quorum(one) for one in moving)
+        for _ in range(self.policy.max_replica_moves - running):
+            found, replaced = self._next_replica_move(costs, balances=balances)
             if found is None:
                 return
             self._move(found)
             costs.held[found.node] += 1 if isinstance(found, AddReplica) else -1
+            if replaced is not None:
+                costs.held[replaced] -= 1
 
     def _wanted(self, one: RangeView) -> int:
         return self.policy.replication_factor if one.wanted is None else one.wanted
@@ -359,9 +380,9 @@ class _Decision:
             )
             return
 
-        def order(node: int) -> tuple[Cost, bool, int]:
-            rest = _less(one.replicas, node)
-            return costs.change(one.replicas, rest, self._wanted(one)), node == one.leader, node
+        def order(node: int) -> tuple[tuple[int, ...], bool, Cost, bool, int]:
+            cost = costs.change(one.replicas, _less(one.replicas, node), self._wanted(one))
+            return cost[:3], node not in self.down, cost, node == one.leader, node
 
         self._remove(one, min(choices, key=order))
 
@@ -381,8 +402,11 @@ class _Decision:
         else:
             self.waiting.append(f"{one.name}: the replica on node {node_id} goes, but no other can lead yet")
 
-    def _next_replica_move(self, costs: Costs) -> AddReplica | RemoveReplica | None:
-        """Return the new move that lowers the total cost most, or None if none lowers it."""
+    def _next_replica_move(
+        self, costs: Costs, *, balances: bool
+    ) -> tuple[AddReplica | RemoveReplica | None, int | None]:
+        """Return the new move that lowers the total cost most, if any, and the replica that it will replace."""
+        replaced: int | None = None
         best: tuple[Cost, str, int] | None = None
         found: AddReplica | RemoveReplica | None = None
         first_names: dict[object, str] = {}
@@ -392,6 +416,12 @@ class _Decision:
             wanted = self._wanted(one)
             candidates = sorted(self.up - one.barred.union(one.replicas))
             lost = [node for node in one.replicas if node not in costs.racks]
+            if self._lacks_quorum(one):
+                if lost:
+                    self.waiting.append(
+                        f"{one.name}: its replicas cannot move, because too few of them are up"
+                    )
+                continue
             if not candidates and (lost or len(one.replicas) < wanted):
                 found = found or self._shrink(one, lost)
                 continue
@@ -404,15 +434,16 @@ class _Decision:
                 for gone in [None] if len(one.replicas) < wanted else one.replicas:
                     goal = (*_less(one.replicas, gone), target)
                     order = costs.change(one.replicas, goal, wanted), one.name, target
-                    if one.preferred_leader is not None and order[0][:2] >= NOTHING[:2]:
-                        continue  # an assigned range only replaces replicas that are missing or must go
+                    is_needed = order[0][:2] < NOTHING[:2]  # a replica is missing or must go
+                    if not is_needed and (one.preferred_leader is not None or not balances):
+                        continue
                     if order[0] < NOTHING and (best is None or order < best):
-                        best = order
+                        best, replaced = order, gone
                         found = AddReplica(one.name, target, self._why_add(one, gone, target, costs))
-        return found
+        return found, replaced
 
     def _shrink(self, one: RangeView, lost: list[int]) -> RemoveReplica | None:
-        """Handle a range for which no node is free: a leaving node's replica is removed, a draining node's stays."""
+        """Handle a range for which no node is free: only a leaving node's replica is removed."""
         for node in lost:
             rest = _less(one.replicas, node)
             if self._leaving(node) and node != one.leader and _majority(rest, self.up):

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from broker.config.broker_config import BrokerConfig
+from broker.metadata.cluster_view import METADATA
+from broker.metadata.node_registry import NodeState
 from broker.monitoring.probe import Probe
 from broker.monitoring.problems import Finding, Kind, Problems
 from storage.io.clock import Scheduler, Timer
 from txn.transaction import NEVER_MS, Transaction
 from wire.admin import inspection
-from wire.admin.cluster import Range
+from wire.admin.cluster import Node, Range
 
 CHECK_INTERVAL_MS: Final = 2_000
 CHECK_COST_FACTOR: Final = 200
@@ -127,8 +129,14 @@ class Monitor:
             )
             yield Finding(Kind.NO_CONTROLLER, f"node {self.node_id}", message)
         down = self.probe.down_nodes()
+        nodes = self.probe.nodes() if down else ()
         for node_id in sorted(down):
-            yield Finding(Kind.NODE_UNREACHABLE, f"node {node_id}", f"node {node_id} is unreachable")
+            message = f"node {node_id} is unreachable"
+            if any(node.id == node_id and node.dead for node in nodes):
+                message += (
+                    f" and counts as dead; {_describe_replacement(node_id, nodes, self.probe.ranges())}"
+                )
+            yield Finding(Kind.NODE_UNREACHABLE, f"node {node_id}", message)
         for one in self.probe.ranges_at_risk():
             if is_leaderless(one, down):
                 yield Finding(Kind.RANGE_LEADERLESS, one.name, f"range {one.name} has no leader")
@@ -239,6 +247,20 @@ class Monitor:
 def is_leaderless(one: Range, down: Collection[int]) -> bool:
     """Whether a range has no leader, or its last known leader is among the unreachable nodes."""
     return one.leader < 0 or one.leader in down
+
+
+def _describe_replacement(dead: int, nodes: Sequence[Node], ranges: Sequence[Range]) -> str:
+    """Say what becomes of a dead node's replicas."""
+    held = [one for one in ranges if dead in one.replicas and one.name != METADATA]
+    if not held:
+        return "it holds no replicas any more"
+    down = {node.id for node in nodes if node.away}
+    if offline := sum(is_leaderless(one, down) for one in held):
+        return f"{offline} of its replicas cannot be rebuilt elsewhere, because their ranges have no leader"
+    up = {node.id for node in nodes if node.state == NodeState.UP} - down
+    if stuck := sum(up.issubset(one.replicas) and len(one.replicas) <= (one.wanted or 0) for one in held):
+        return f"no spare node can take {stuck} of its replicas: start it, or add a node"
+    return f"its replicas are being rebuilt on other nodes ({len(held)} left)"
 
 
 def _describe_open(transaction: Transaction) -> inspection.OpenTransaction:

@@ -20,6 +20,7 @@ T = TypeVar("T", int, float)
 class Step(Enum):
     ADD_LEARNER = "add a learner"
     PROMOTE = "make a learner a voter"
+    DEMOTE = "make a voter a learner"
     REMOVE = "remove"
 
 
@@ -69,6 +70,10 @@ class Membership:
             raise ChangeRefused(f"node {node} is not a member")
         if voters == {node}:
             raise ChangeRefused(f"node {node} is the last voter")
+        if step is Step.DEMOTE:
+            if node not in voters:
+                raise ChangeRefused(f"node {node} is not a voter")
+            return Membership(voters - {node}, learners | {node})
         return Membership(voters - {node}, learners - {node})
 
 

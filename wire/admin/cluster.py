@@ -45,7 +45,12 @@ class Drain(_Change, frozen=True, kw_only=True, tag="drain"):
 
 
 class Remove(_Change, frozen=True, kw_only=True, tag="remove"):
-    """Remove a node permanently. Its replicas are moved to other nodes where possible, and dropped otherwise."""
+    """Remove a node permanently. Its replicas are moved to other nodes where possible, and dropped otherwise.
+
+    `cancel` keeps a node whose removal has not finished.
+    """
+
+    cancel: bool = False
 
 
 Request = Status | Add | Drain | Remove
@@ -58,6 +63,7 @@ class Node(Struct, frozen=True, kw_only=True):
         address: HOST:PORT for clients.
         peer: HOST:PORT for other nodes.
         away: The responding node cannot reach this node.
+        dead: It has been unreachable for longer than `dead_node_timeout_ms`.
         since_ms: When the node entered `state`, in milliseconds since the Unix epoch.
     """
 
@@ -67,6 +73,7 @@ class Node(Struct, frozen=True, kw_only=True):
     rack: str = ""
     state: str = "UP"
     away: bool = False
+    dead: bool = False
     since_ms: int = 0
 
 

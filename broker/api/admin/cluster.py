@@ -12,7 +12,8 @@ from broker.config.listeners import DEFAULT_LISTENER, join_address
 from broker.metadata import node_registry
 from broker.metadata.cluster_view import NO_NODE, ClusterView, RangeStatus, on_listener
 from broker.metadata.node_registry import Event, NodeRecord, NodeRegistry, NodeState
-from broker.metadata.placement import Policy, decide
+from broker.metadata.placement import Policy
+from broker.metadata.placement_forecast import forecast
 from broker.net.call import Call
 from broker.replicas.single.view import SingleBrokerView
 from txn.store import Conflict, StoreFailed
@@ -63,7 +64,7 @@ def _change(
         case messages.Drain():
             event = "undrain" if request.undo else "drain"
         case messages.Remove():
-            event = "remove"
+            event = "cancel" if request.cancel else "remove"
     before, changed = registry.check(request.node, event, **changes)
     notes = _notes(registry, view, request) if changed is not before else ()
     plan = (*notes, *_plan(node, _shown_ranges(node, call), registry.all() | {request.node: changed}))
@@ -109,7 +110,7 @@ def _plan(
     view, ranges = node.cluster, [one.for_placement() for one in statuses]
     policy = Policy(replication_factor=max((len(one.replicas) for one in ranges), default=1))
     return tuple(
-        decide(node_registry.views(nodes, view.down_nodes()), ranges, policy, node.scheduler.now_ms()).lines()
+        forecast(node_registry.views(nodes, view.down_nodes()), ranges, policy, node.scheduler.now_ms())
     )
 
 
@@ -153,6 +154,7 @@ def describe_nodes(view: ClusterView, registry: NodeRegistry) -> list[messages.N
             rack=one.rack,
             state=one.state,
             away=number in away,
+            dead=one.dead and number in away,
             since_ms=one.since_ms,
         )
         for number, one in sorted(nodes.items())

@@ -51,7 +51,12 @@ def check_add(request: messages.Add, nodes: Mapping[int, NodeRecord], group: Ran
 def check_remove(
     request: messages.Remove, nodes: Mapping[int, NodeRecord], group: RangeStatus, away: Collection[int]
 ) -> tuple[str, ...]:
-    """Check that the node can be removed. Returns and raises as `check_add`."""
+    """Check that the node can be removed, or that its removal can be cancelled. Returns and raises as `check_add`."""
+    if request.cancel:
+        if request.node not in (*group.replicas, *group.learners):
+            problem = f"node {request.node} is not a member any more; its removal is about to finish"
+            raise KafkaError(ErrorCode.invalid_request, problem)
+        return ()
     _check_no_other_change(request.node, nodes)
     if request.node not in group.replicas:
         return ()
@@ -78,7 +83,8 @@ def _check_no_other_change(node: int, nodes: Mapping[int, NodeRecord]) -> None:
             how = f"wait for it, or cancel with: sealog cluster remove {other}"
             raise KafkaError(ErrorCode.reassignment_in_progress, f"node {other} is joining: {how}")
         if record.node_state is NodeState.LEAVING:
-            raise KafkaError(ErrorCode.reassignment_in_progress, f"node {other} is leaving: wait for it")
+            how = f"wait for it, or cancel with: sealog cluster remove {other} --cancel"
+            raise KafkaError(ErrorCode.reassignment_in_progress, f"node {other} is leaving: {how}")
 
 
 def _tolerance(count: int) -> tuple[str, ...]:

@@ -39,3 +39,14 @@ def test_leaving_leader_transfers_leadership():
     members = Membership(frozenset({0, 1, 2}))
     found = next_step({0: record(NodeState.LEAVING)}, members, 0, {0, 1, 2}, lambda node: False)
     assert found == NextAction(Action.TRANSFER_LEADERSHIP, 0)
+
+
+@pytest.mark.parametrize(
+    ("voters", "dead", "demoted"),
+    [(3, {2}, None), (4, {3}, 3), (5, {4}, None), (5, {3, 4}, 3), (4, set(), None)],
+)
+def test_a_dead_voter_is_demoted_only_towards_an_odd_number_of_at_least_three(voters, dead, demoted):
+    records = {node: NodeRecord("UP", dead=node in dead) for node in range(voters)}
+    live = set(range(voters - 1)) - dead
+    found = next_step(records, Membership(frozenset(records)), 0, live, lambda node: False)
+    assert found == (None if demoted is None else NextAction(Action.DEMOTE, demoted))

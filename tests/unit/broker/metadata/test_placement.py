@@ -21,6 +21,7 @@ from broker.metadata.placement import (
     decide,
     place,
 )
+from broker.metadata.placement_forecast import forecast
 
 LATE_MS = 1_000_000
 POLICY = Policy()
@@ -298,3 +299,25 @@ def test_adding_a_node_moves_about_its_share_of_replicas(count, number_of_ranges
     held = sum(count + 1 in one.replicas for one in after)
     back, _ = settle(views, after, POLICY)
     assert held <= sum(isinstance(move, AddReplica) for move in back) <= held + 2
+
+
+def test_no_replica_moves_for_balance_while_a_node_that_is_down_holds_one():
+    held = ranges("123", "213", "123", "213")
+    assert moves(nodes("up", "up", "up", "up"), held)[0] == "t 0 +4"
+    assert moves(nodes("up", "up", "away", "up"), held) == []
+
+
+def test_a_range_without_a_quorum_does_not_delay_the_replacement_of_a_dead_node():
+    cluster = [*nodes("up", "up", "up"), NodeView(4, state="away", is_dead=True)]
+    alone, pair, triple = ranges("4", "14", "124")
+    held = [replace(alone, wanted=1, learners=(1,)), replace(pair, wanted=2), triple]
+    assert moves(cluster, held) == ["t 2 +3"]
+
+
+def test_the_forecast_lists_the_running_move_and_all_that_follow():
+    first, *others = ranges("123", "231", "312", "123", "231", "312", "123", "231")
+    lines = forecast(nodes("up", "up", "leaving", "up"), [replace(first, learners=(4,)), *others], POLICY, 0)
+    assert lines[0] == "t 0: copying to node 4"
+    # The two ranges that node 3 leads transfer their leadership first.
+    assert sum("add a replica on node 4" in line for line in lines) == 5
+    assert sum("move the leader from node 3" in line for line in lines) == 2
