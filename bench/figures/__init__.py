@@ -10,6 +10,7 @@ from types import ModuleType
 
 from bench.figures import (
     bystander,
+    cluster_topics,
     commits,
     failover,
     fetch_sealed,
@@ -22,6 +23,7 @@ from bench.figures import (
 
 FIGURES: dict[str, ModuleType] = {
     "many-topics": many_topics,
+    "cluster-topics": cluster_topics,
     "splits": splits,
     "ranges": ranges,
     "fetch-sealed": fetch_sealed,

@@ -1,14 +1,14 @@
 """Time from process launch to the first commit, with a large log and many completed transactions.
 
 Generating the full data set takes half an hour. With `--keep DIR` it is generated once, resumed after an
-interruption,
-and reused by later runs.
+interruption, and reused by later runs.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import shutil
 import time
 from pathlib import Path
 
@@ -16,7 +16,7 @@ from bench import throughput
 from bench.load import JavaLoad
 from bench.report import Cell, Result, Table, percentile
 from bench.systems.sealog import SealogProcess
-from bench.systems.usage import disk_mib, usage
+from bench.systems.usage import disk_mib, read_mib, usage
 
 SHORT = "Start to the first commit after 10 GB and 1,000,000 ended transactions."
 KEEPS = True
@@ -26,6 +26,9 @@ QUICK = {"megabytes": 300, "transactions": 20_000, "starts": 5}
 FULL = {"megabytes": 10_000, "transactions": 1_000_000, "starts": 9}
 
 TOPIC = "restart"
+PLAIN_TOPIC = "plain"
+"""No transaction ever writes to it, so no record of outcomes tells a start what it may skip."""
+PLAIN_MAX_MB = 500
 PARTITIONS = 12
 PRODUCERS = 64
 PIECE_MB = 1_000
@@ -33,13 +36,16 @@ ROUND_S = 20.0
 
 
 def run(folder: Path, *, megabytes: int, transactions: int, starts: int) -> Result:
-    """Compare the restart time of an empty broker with that of a filled one."""
+    """Compare the restart time of an empty broker with that of filled ones."""
+    plain_mb = min(megabytes, PLAIN_MAX_MB)
     result = Result(
         "restart",
         "Restart at full size",
         f"Start time runs from process launch to the first commit of a client that retries continuously; "
         f"seconds, p50 of {starts}. Load: {megabytes:,} MB of 1 KB records in {PARTITIONS} partitions, then "
-        f"{transactions:,} transactions by {PRODUCERS} Java producers, of one record of 100 bytes each.",
+        f"{transactions:,} transactions by {PRODUCERS} Java producers, of one record of 100 bytes each. "
+        f"The last broker has {plain_mb:,} MB in a topic that no transaction has touched. Bytes read include the "
+        "interpreter's own files.",
     )
     columns: dict[str, dict[str, Cell]] = {}
     with JavaLoad() as load:
@@ -47,6 +53,9 @@ def run(folder: Path, *, megabytes: int, transactions: int, starts: int) -> Resu
         _fill(full, load, megabytes, transactions)
         columns["empty"] = _measure(folder / f"empty-{os.getpid()}", load, starts)
         columns["filled"] = _measure(full, load, starts)
+        plain = folder / f"plain-{os.getpid()}"
+        columns["no transactions"] = _measure(plain, load, starts, plain_mb=plain_mb)
+        shutil.rmtree(plain)
     table = Table("", ["", *columns])
     table.rows = [[row, *(column[row] for column in columns.values())] for row in columns["filled"]]
     result.tables.append(table)
@@ -88,17 +97,20 @@ def _fill(data: Path, load: JavaLoad, megabytes: int, transactions: int) -> None
         broker.sigterm()
 
 
-def _measure(data: Path, load: JavaLoad, starts: int) -> dict[str, Cell]:
+def _measure(data: Path, load: JavaLoad, starts: int, *, plain_mb: int = 0) -> dict[str, Cell]:
     found: dict[str, Cell] = {}
     is_new = not data.exists()
     with SealogProcess(data) as broker:
         if is_new:
             load.ask("topic", broker, topic=TOPIC, partitions=PARTITIONS)
+        if plain_mb:
+            load.ask("topic", broker, topic=PLAIN_TOPIC, partitions=PARTITIONS)
+            throughput.produce(load, broker, PLAIN_TOPIC, records=plain_mb * 1_000_000 // 1024)
         _first_commit(broker, load)  # Keep one-time initialization out of the measurement.
         found["disk space used, MiB"] = disk_mib(data)[0]
         ways = (("a clean stop", broker.sigterm), ("SIGKILL", broker.sigkill))
         for how, stop in ways:
-            times, processor = [], []
+            times, processor, read = [], [], []
             for _ in range(starts):
                 stop()
                 os.sync()
@@ -107,9 +119,11 @@ def _measure(data: Path, load: JavaLoad, starts: int) -> dict[str, Cell]:
                 times.append(_first_commit(broker, load) - began)
                 assert broker.process is not None
                 processor.append(usage(broker.process.pid).cpu_s)
+                read.append(read_mib(broker.process.pid))
             found[f"after {how}, s"] = percentile(times, 50)
             found[f"after {how}, fastest and slowest, s"] = f"{min(times):.2f} .. {max(times):.2f}"
             found[f"after {how}, the broker's processor time, s"] = percentile(processor, 50)
+            found[f"after {how}, read, MiB"] = percentile(read, 50)
         assert broker.process is not None
         found["resident memory, MiB"] = usage(broker.process.pid).resident_mib
     return found

@@ -40,6 +40,12 @@ def usage(pid: int) -> Usage:
     )
 
 
+def read_mib(pid: int) -> float:
+    """Return how much a process has read from files since it started, whether cached or not, in MiB."""
+    lines = Path(f"/proc/{pid}/io").read_text(encoding="ascii").splitlines()
+    return int(dict(line.split(": ") for line in lines)["rchar"]) / (1 << 20)
+
+
 def idle_cpu_percent(pid: int, seconds: float) -> float:
     """Return the CPU usage of an idle process over `seconds`, as a percentage of one core."""
     before, began = usage(pid).cpu_s, time.monotonic()

@@ -218,7 +218,7 @@ async def add_partitions(client: AdminClient, topic: str, total: int) -> None:
 
 
 async def layout(client: AdminClient, request: layouts.Request) -> layouts.Response:
-    """Describe, split, merge or seal a topic's segments (SealogLayout). Each of these is safe to repeat."""
+    """Describe or change a topic's ranges and segments (SealogLayout). Each of these is safe to repeat."""
     response: layouts.Response = await client.retrying(
         lambda: client.private_request(None, ApiKey.SEALOG_LAYOUT, request, timeout_s=CHANGE_TIMEOUT_S)
     )

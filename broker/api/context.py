@@ -251,6 +251,13 @@ class PartitionPlacement(Protocol):
         """
         ...
 
+    def set_replication_factor(self, topic: Any, factor: int, done: Done) -> None:
+        """Record a validated replication factor. Placement then adds or removes replicas.
+
+        `done` gets REASSIGNMENT_IN_PROGRESS while the topic is being reassigned, split or merged.
+        """
+        ...
+
     def reassignments(self, topic: Any) -> Sequence[Progress]:
         """The topic's pending reassignments in partition order."""
         ...

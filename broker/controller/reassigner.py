@@ -91,9 +91,37 @@ class Reassigner:
             for group in sorted(staying)
             if not ranges[group].assigned
         ]
-        what = f"the reassignment of topic {topic.name!r}"
+        self._commit([*pins, _write(topic, pending)], f"the reassignment of topic {topic.name!r}", done)
+
+    def set_replication_factor(
+        self, topic: ReplicatedTopic, factor: int, done: Callable[[KafkaError | None], None]
+    ) -> None:
+        """See `PartitionPlacement.set_replication_factor`."""
+        record = self._store.get(keys.topic(topic.name))
+        if record is None or record.value["id"] != topic.id.bytes:
+            done(KafkaError(ErrorCode.unknown_topic_or_partition, f"topic {topic.name!r} was deleted"))
+            return
+        ranges = self._ranges(topic)
+        if (
+            self._pending(topic)
+            or self._store.get(keys.merge(topic.name)) is not None
+            or any(one.becomes for one in ranges.values())
+            or record.value["partitions"] != len(topic.partitions)
+        ):
+            problem = (
+                f"topic {topic.name!r} is being reassigned, split, merged or grown; try again afterwards"
+            )
+            done(KafkaError(ErrorCode.reassignment_in_progress, problem))
+            return
+        ops = [
+            Put(keys.replicated_range(group), replace(one, wanted=factor).value())
+            for group, one in ranges.items()
+        ]
+        self._commit(ops, f"the replication factor of topic {topic.name!r}", done)
+
+    def _commit(self, ops: Sequence[Op], what: str, done: Callable[[KafkaError | None], None]) -> None:
         try:
-            lsn = self._store.apply([*pins, _write(topic, pending)]).lsn
+            lsn = self._store.apply(ops).lsn
         except MetaStoreError as failure:
             done(storage_error(what, failure))
             return
@@ -161,7 +189,9 @@ class Reassigner:
         states = {node.id: node.state for node in self._nodes()}
         members = {node for node, state in states.items() if state != "leaving"}
         up = {node for node, state in states.items() if state in ("up", "draining")}
-        self._free_moves = REPLICA_MOVES - sum(bool(one.target) for one in self._topics.ranges.values())
+        self._free_moves = REPLICA_MOVES - sum(
+            bool(self._topics.ranges[group].target) for group in self._topics.moving
+        )
         try:
             for topic, pending in topics:
                 self._reconcile_topic(topic, pending, members, up)

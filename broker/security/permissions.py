@@ -157,7 +157,7 @@ INSPECT_API: Final = own_api(
     inspection_needs,
 )
 LAYOUT_API: Final = own_api(
-    "Describe on the topic; Alter to split, merge or seal", layout_needs, reads=(layouts.Describe,)
+    "Describe on the topic; Alter to change it", layout_needs, reads=(layouts.Describe,)
 )
 CLUSTER_API: Final = own_api(
     "Describe on the cluster, and on each topic to see its name; Alter to add, drain or remove a node",

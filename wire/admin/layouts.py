@@ -38,11 +38,17 @@ class Seal(_Request, frozen=True, kw_only=True, tag="seal"):
     partition: Index
 
 
+class Replicate(_Request, frozen=True, kw_only=True, tag="replicate"):
+    """Set the replication factor of all ranges. The response does not wait for replicas to be added or removed."""
+
+    factor: Annotated[int, Meta(ge=1, lt=1 << 15)]
+
+
 class Describe(_Request, frozen=True, kw_only=True, tag="describe"):
     """Ask for all segments of the topic, and for what the layout policy would do now."""
 
 
-Request = Split | Merge | Seal | Describe
+Request = Split | Merge | Seal | Replicate | Describe
 
 
 class Segment(Struct, frozen=True, kw_only=True):

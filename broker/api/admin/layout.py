@@ -1,4 +1,7 @@
-"""sealog's API for topic layouts: split, merge, seal and describe. See docs/design.md, "Splits and merges"."""
+"""sealog's API for topic layouts: split, merge, seal, set the replication factor, and describe.
+
+See docs/design.md, "Splits and merges".
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ import msgspec
 
 from broker.api.context import AdminContext
 from broker.metadata.layout_policy import Decision
-from broker.metadata.topic import Topic
+from broker.metadata.topic import Topic, TopicView
 from broker.net.call import Call
 from broker.replicas.single.layout_controller import Arranged
 from storage.segment.segment_file import Segment
@@ -42,11 +45,28 @@ def handle(node: AdminContext, call: Call, request: messages.Request) -> None:
             node.layouts.merge(topic, request.first, request.last, reply)
         case messages.Seal():
             node.layouts.seal(topic, request.partition, reply)
+        case messages.Replicate():
+            _replicate(node, call, topic, request.factor)
         case messages.Describe():
             if isinstance(topic, Topic):
                 _answer(call, _describe(node, topic))
             else:
                 _answer(call, _describe_ranges(node, cast("ReplicatedTopic", topic)))
+
+
+def _replicate(node: AdminContext, call: Call, topic: TopicView, factor: int) -> None:
+    def done(error: KafkaError | None) -> None:
+        _answer(
+            call,
+            messages.Response(error=int(error.code), message=error.message) if error else messages.Response(),
+        )
+
+    try:
+        node.cluster.replication_factor(factor)
+    except KafkaError as refused:
+        done(refused)
+    else:
+        node.partition_placement.set_replication_factor(topic, factor, done)
 
 
 def _describe(node: AdminContext, topic: Topic) -> messages.Response:

@@ -27,6 +27,7 @@ from broker.cli.admin.common import (
     report,
     yes_option,
 )
+from wire.admin import layouts
 from wire.records.encoding import Record
 from wire.records.partitioner import partition_for_key
 
@@ -148,6 +149,9 @@ async def describe(client: AdminClient, name: str, every_setting: bool, as_json:
 )
 @click.option("--unset", multiple=True, metavar="NAME", help="Restore a setting's default.")
 @click.option("-p", "--partitions", type=_count, help="Grow to this many. Keys then map to other partitions.")
+@click.option(
+    "-r", "--replicas", type=_count, help="Change the replication factor. Replicas move in the background."
+)
 @json_option
 @admin_command
 async def alter(
@@ -156,15 +160,18 @@ async def alter(
     values: dict[str, str],
     unset: Sequence[str],
     partitions: int | None,
+    replicas: int | None,
     as_json: bool,
 ) -> None:
-    """Change the settings or the partition count of the topic NAME."""
-    if not (values or unset or partitions):
-        raise click.UsageError("give --set, --unset or --partitions")
+    """Change the settings, the partition count or the replication factor of the topic NAME."""
+    if not (values or unset or partitions or replicas):
+        raise click.UsageError("give --set, --unset, --partitions or --replicas")
     if values or unset:
         await topics.alter_settings(client, name, {**dict.fromkeys(unset), **values})
     if partitions:
         await topics.add_partitions(client, name, partitions)
+    if replicas:
+        await topics.layout(client, layouts.Replicate(topic=name, factor=replicas))
     report(as_json, {"altered": name}, f"Altered topic {name}.")
 
 

@@ -123,6 +123,11 @@ class FixedPlacement:
     def reassign(self, topic: Topic, targets: Targets, done: Callable[[KafkaError | None], None]) -> None:
         done(None)
 
+    def set_replication_factor(
+        self, topic: Topic, factor: int, done: Callable[[KafkaError | None], None]
+    ) -> None:
+        done(None)
+
     def reassignments(self, topic: Topic) -> Sequence[Progress]:
         return ()
 

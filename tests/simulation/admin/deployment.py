@@ -51,6 +51,20 @@ class Deployment:
         self.cluster.controller()
         self.advance(2_000)
 
+    def restart_cleanly(self) -> None:
+        """Stop and start one process at a time. The machines keep their page caches."""
+        if not self.is_cluster:
+            stopped: list[Exception | None] = []
+            self.single.node.stop(stopped.append)
+            self.single.scheduler.run_until(lambda: bool(stopped))
+            self.single.kill()
+            return
+        for node in self.nodes:
+            self.cluster.stop(node)
+            self.cluster.run_until(lambda: not self.cluster.stopping)
+            self.cluster.start(node, reboot=False)
+            self.advance(2_000)
+
     def create_many(self, topics: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
         """Send one CreateTopics request for results of `new_topic`, and return the responses by name."""
         answer = self.client().ask(

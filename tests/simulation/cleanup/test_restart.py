@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
 from tests.simulation.cleanup.world import World
@@ -44,3 +46,26 @@ def test_a_restart_does_not_read_plain_records(
         assert producer.end(commit=producer.name == "last") is ErrorCode.none
     keys = [key for key, _ in world.read(0)]
     assert keys == [b"filler"] * 100 + ([b"last"] if producers else [])
+
+
+def test_a_clean_restart_does_not_read_the_active_segment_either(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world.create_topic({"segment.bytes": 1 << 26})
+    world.fill(0, DATA_BYTES)
+    world.seal()
+    world.fill(0, DATA_BYTES)
+    read_bytes: Counter[str] = Counter()
+    pread = SimFile.pread
+
+    def counting(file: SimFile, size_bytes: int, position: int) -> bytes:
+        data = pread(file, size_bytes, position)
+        # The zeros of preallocated space are read in order to find the end of a log, however long it is.
+        read_bytes[file.path] += len(data.rstrip(b"\0"))
+        return data
+
+    with monkeypatch.context() as patch:
+        patch.setattr(SimFile, "pread", counting)
+        world.restart_cleanly()
+    assert 0 < read_bytes.total() < 100_000 * len(world.nodes), read_bytes
+    assert len(world.read(0)) == 200

@@ -39,6 +39,7 @@ SLOW = {
     "latency",
     "security",
     "many-topics",
+    "cluster-topics",
     "fetch-sealed",
     "commits",
     "failover",

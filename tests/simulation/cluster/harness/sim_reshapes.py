@@ -10,6 +10,7 @@ REQUESTS = {
     "split": messages.Split,
     "merge": messages.Merge,
     "seal": messages.Seal,
+    "replicate": messages.Replicate,
     "show": messages.Describe,
 }
 

@@ -1,0 +1,61 @@
+"""A real cluster of one grows to three nodes while real clients run transactions, with the operator's commands."""
+
+from __future__ import annotations
+
+import pytest
+from click.testing import CliRunner
+from confluent_kafka.admin import AdminClient, NewTopic
+
+from broker.cli.main import main
+from tests.system.clients.adapters.adapter_confluent import Confluent
+from tests.system.clients.adapters.adapter_java import Java
+from tests.system.cluster.harness.brokers import TIMEOUT_S, Brokers
+from tests.system.cluster.test_members import come_in
+from tests.system.cluster.test_operating import address, status, until
+from tests.system.cluster.test_rolling_restart import PARTITIONS, Transactions, read
+from tests.system.crash.isolated import isolated
+
+
+def is_fully_replicated(brokers):
+    found = status(brokers, 0)
+    return found is not None and all(len(one.replicas) == 3 and not one.out_of_sync for one in found.ranges)
+
+
+def grow(folder):
+    with Brokers(folder, size=1) as brokers:
+        admin = AdminClient({"bootstrap.servers": brokers.bootstrap})
+        admin.create_topics([NewTopic("t", PARTITIONS)])["t"].result(TIMEOUT_S)
+        loads = [Transactions(client, brokers.bootstrap) for client in (Confluent, Java)]
+
+        def commit_more():
+            counts = {load: len(load.committed) for load in loads}
+            until(
+                lambda: all(load.error or len(load.committed) > count for load, count in counts.items()),
+                f"no transaction commits\n{brokers.logs()}",
+            )
+            assert [load.error for load in loads] == [None, None], brokers.logs()
+
+        for load in loads:
+            load.start()
+        commit_more()
+        come_in(brokers, [0])
+        come_in(brokers, [0])
+        command = ["topic", "alter", "t", "--replicas", "3", "--bootstrap-server", address(brokers, 0)]
+        altered = CliRunner().invoke(main, command)
+        assert altered.exit_code == 0, altered.output
+        until(lambda: is_fully_replicated(brokers), "the topic does not get three replicas")
+        commit_more()
+        for load in loads:
+            load.stopping = True
+        for load in loads:
+            load.join(TIMEOUT_S)
+            assert not load.is_alive()
+            assert load.error is None
+        brokers.kill(0)
+        committed = [value for load in loads for value in load.committed]
+        assert sorted(read(Confluent(brokers.bootstrap), len(committed))) == sorted(committed)
+
+
+@pytest.mark.soak
+def test_one_node_becomes_three_and_no_client_fails(tmp_path):
+    isolated(grow, tmp_path)
