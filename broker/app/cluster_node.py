@@ -60,7 +60,7 @@ from raftish.core.messages import Message, PeerPayload, PreVoteRequest, VoteRequ
 from raftish.host.host import Host
 from raftish.net.datagram import Beat
 from raftish.net.envelope import PeerMessage
-from raftish.tasks import TaskScope, completion, next_iteration
+from raftish.tasks import TaskScope, completion, next_iteration, sleep
 from storage.cleanup.compaction_job import Worker
 from storage.io.clock import Paced, Scheduler
 from storage.io.disk import Disk
@@ -72,6 +72,8 @@ log = logging.getLogger("sealog")
 
 RECONCILE_MS: Final = 10
 """The minimum interval at which changes of records and leaders wake the controller."""
+CHECKPOINT_WAIT_HEARTBEATS: Final = 3
+"""How long a stopping node waits for its logs to be committed, so that it can write their checkpoints."""
 
 
 class ClusterNode:
@@ -119,6 +121,7 @@ class ClusterNode:
         self.access = AccessControl(config.security, scheduler)
         self._scheduler = scheduler
         self._config = config
+        self._heartbeat_ms = raft_config.heartbeat_ms
         self._new_uuid = new_uuid
         self._on_ready = on_ready
         self._on_controller = on_controller
@@ -575,13 +578,17 @@ class ClusterNode:
 
     def stop(self, done: Callable[[], None]) -> None:
         """Transfer all leaderships, flush and close everything, then call `done`."""
+        self.transfer_all_leaderships(lambda: self._tasks.spawn(self._stop(done)))
 
-        def over() -> None:
-            self.leaderships.close()
-            self._metadata_leader.follow()
-            self._close(done)
-
-        self.transfer_all_leaderships(over)
+    async def _stop(self, done: Callable[[], None]) -> None:
+        # Each new leader has appended an entry, whose commit this node learns from a heartbeat.
+        for _ in range(CHECKPOINT_WAIT_HEARTBEATS):
+            replicas = (hosted.replica for hosted in self.replica_manager.active())
+            if any(replica is not None and replica.would_miss_close_checkpoint for replica in replicas):
+                await sleep(self._scheduler, self._heartbeat_ms)
+        self.leaderships.close()
+        self._metadata_leader.follow()
+        self._close(done)
 
     def _close(self, done: Callable[[], None]) -> None:
         self._repair.close()

@@ -368,13 +368,15 @@ class RangeChain(RangeReader, ABC):
         for segment in self._unsealed:
             segment.durable_end = segment.end
 
+    def _wants_close_checkpoint(self) -> bool:
+        unchecked = self._active.end - self._checkpointer.position
+        return self._state == "OPEN" and unchecked >= self.config.close_checkpoint_bytes
+
     def _close_cleanly(self) -> None:
         ends = {**(self._round.ends if self._round is not None else {}), **self._written_ends}
         for log, end_offset in ends.items():
             log.high_watermark = end_offset
-        unchecked = self._active.end - self._checkpointer.position
-        large = unchecked >= self.config.close_checkpoint_bytes
-        if self._state == "OPEN" and large and self._may_checkpoint():
+        if self._wants_close_checkpoint() and self._may_checkpoint():
             packed = checkpoint.capture(self._active, self._partitions)
             with contextlib.suppress(OSError):
                 checkpoint.write_now(self._disk, self.directory, self._active, packed)

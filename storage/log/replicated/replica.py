@@ -475,6 +475,11 @@ class RangeReplica(NumberedChain):
 
     # Shutdown.
 
+    @property
+    def would_miss_close_checkpoint(self) -> bool:
+        """Whether uncommitted entries would keep `close` from writing a checkpoint that the next start needs."""
+        return self._wants_close_checkpoint() and not self._may_checkpoint()
+
     def _may_checkpoint(self) -> bool:
         return not self._uncommitted and not self._pending
 

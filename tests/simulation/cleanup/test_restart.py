@@ -55,6 +55,7 @@ def test_a_clean_restart_does_not_read_the_active_segment_either(
     world.fill(0, DATA_BYTES)
     world.seal()
     world.fill(0, DATA_BYTES)
+    world.advance(200)
     read_bytes: Counter[str] = Counter()
     pread = SimFile.pread
 
