@@ -345,12 +345,15 @@ def test_planted_fault_is_detected_by_its_scenario(scene, mutant):
 
 
 def test_last_values_survive_random_faults_during_splits_and_merges():
+    """Further seeds run until each situation has occurred often enough. Every seed must pass."""
+    needed = {"reshapes": 40, "before": 40, "in_parts": 3, "joined": 3}
     counts = [run_with_reshapes(seed) for seed in SEEDS]
+    while rare := [
+        name for name, count in needed.items() if sum(getattr(one, name) for one in counts) <= count
+    ]:
+        assert len(counts) < 3 * len(SEEDS), rare
+        counts.append(run_with_reshapes(SEEDS.start + len(counts)))
     assert all(one.records for one in counts)
-    assert sum(one.reshapes for one in counts) > 40
-    assert sum(one.before for one in counts) > 40
-    assert sum(one.in_parts for one in counts) > 3
-    assert sum(one.joined for one in counts) > 3
 
 
 @pytest.mark.parametrize("planted", PLANTED_BESIDE_RESHAPES, ids=lambda one: one.mutant.__name__)

@@ -201,7 +201,7 @@ def test_ranges_on_different_nodes_are_merged(nodes, factor, partitions):
     write_more(writers, 1)
 
 
-def fewest_moves(seed):
+def fewest_moves(seed, *, may_time_out=False):
     """Run a merge. Return (membership changes made, changes needed, lowest replica count seen)."""
     cluster, writers = world(seed, 5, 3, 6)
     before = records(cluster)
@@ -221,8 +221,9 @@ def fewest_moves(seed):
 
     look()
     cluster.run_until(lambda: answers, max_ms=200_000)
-    assert answers[0].changed, answers
-    check(cluster, writers)
+    if not (may_time_out and getattr(answers[0], "code", None) is ErrorCode.request_timed_out):
+        assert answers[0].changed, answers
+        check(cluster, writers)
     return sum(targets.values()), needed, min(least.values())
 
 
@@ -234,7 +235,8 @@ def test_merge_makes_the_fewest_moves_and_keeps_the_replication_factor():
 
 def test_planted_rebalancing_during_a_merge_is_detected():
     with mock.patch.object(Merging, "groups", return_value=set()):
-        made, needed, _ = fewest_moves(82)
+        # Placement may undo the merge's moves for ever.
+        made, needed, _ = fewest_moves(82, may_time_out=True)
     assert made > needed
 
 

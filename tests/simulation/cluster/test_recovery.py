@@ -83,6 +83,7 @@ def test_recovered_node_keeps_its_data_and_replicates_it_to_new_nodes():
         for node in (0, 3, 4):
             assert cluster.read(node, "t", writer.partition)[1][:1] in ([], list(writer.acked)[:1])
     cluster.cut_power(0)
+    cluster.controller()
     cluster.whole()
     for writer in writers:
         leader, _ = cluster.leader("t", writer.partition)
