@@ -578,7 +578,11 @@ class ClusterNode:
 
     def stop(self, done: Callable[[], None]) -> None:
         """Transfer all leaderships, flush and close everything, then call `done`."""
-        self.transfer_all_leaderships(lambda: self._tasks.spawn(self._stop(done)))
+
+        def transferred() -> None:
+            self._tasks.spawn(self._stop(done))
+
+        self.transfer_all_leaderships(transferred)
 
     async def _stop(self, done: Callable[[], None]) -> None:
         # Each new leader has appended an entry, whose commit this node learns from a heartbeat.
