@@ -23,8 +23,10 @@ from broker.metadata.layout_policy import Decision
 from broker.metadata.reassignments import Progress, Targets
 from broker.metadata.topic import TopicView
 from broker.monitoring.monitor import Monitor
+from broker.net.fetch_session_cache import FetchSessionCache
 from broker.net.read_ahead import Budget
 from broker.replicas.single.layout_controller import Arranged
+from broker.security.access import AccessControl
 from storage.io.clock import Scheduler
 from txn.coordinator.coordinator import Coordinator
 from txn.core.offsets import GroupOffsets
@@ -152,6 +154,12 @@ class DataContext(NodeContext, Protocol):
 
     @property
     def read_ahead_budget(self) -> Budget: ...
+
+    @property
+    def fetch_sessions(self) -> FetchSessionCache: ...
+
+    @property
+    def access(self) -> AccessControl: ...
 
     @property
     def read_barrier(self) -> ReadBarrier | None:

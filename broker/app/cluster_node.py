@@ -33,6 +33,7 @@ from broker.metadata.node_marker import HARD_STATES, METADATA_DIRECTORY, make_di
 from broker.metadata.node_registry import is_removed
 from broker.metadata.records import RangeRecord
 from broker.monitoring.monitor import Monitor
+from broker.net.fetch_session_cache import FetchSessionCache
 from broker.peers.membership import NodeRemoved
 from broker.peers.ranges import AdvanceLogStarts, ReplicaDropped
 from broker.replicas.cleanup import ReplicaCleanup
@@ -320,6 +321,7 @@ class ClusterNode:
             access=self.access,
             has_caught_up=lambda: self._has_caught_up,
             monitor=self.monitor,
+            fetch_sessions=FetchSessionCache(scheduler, config, new_uuid),
         )
         self._records = RecordWatch(
             self.topics,

@@ -22,6 +22,7 @@ from broker.metadata.layout_policy import Decision, Policy
 from broker.metadata.topic import Topic
 from broker.monitoring.monitor import Monitor
 from broker.net.call import Call
+from broker.net.fetch_session_cache import FetchSessionCache
 from broker.net.read_ahead import Budget
 from broker.replicas.single.cleanup import TopicCleanup
 from broker.replicas.single.durable_ends import DurableEnds
@@ -88,6 +89,7 @@ class Node(StoreServices):
         self.access = AccessControl(config.security, scheduler)
         self.read_ahead_budget = Budget(config.limits.read_ahead_bytes)
         self.read_barrier = None
+        self.fetch_sessions = FetchSessionCache(scheduler, config, new_uuid)
         self._disk = disk
         self._boot_id = boot_id
         self._compaction_worker = compaction_worker

@@ -32,6 +32,7 @@ from broker.controller.controller import Controller
 from broker.metadata.cluster_view import NO_NODE
 from broker.monitoring.monitor import Monitor
 from broker.net.call import Call, Steps
+from broker.net.fetch_session_cache import FetchSessionCache
 from broker.net.read_ahead import Budget
 from broker.replicas.log_starts import LogStarts
 from broker.replicas.topics import RangeTopics
@@ -75,8 +76,10 @@ class RequestRouter:
         access: AccessControl,
         has_caught_up: Callable[[], bool],
         monitor: Monitor,
+        fetch_sessions: FetchSessionCache,
     ) -> None:
         self.monitor = monitor
+        self.fetch_sessions = fetch_sessions
         self.access = access
         self.settings = settings
         self.scheduler = scheduler

@@ -49,6 +49,9 @@ class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     """The size at which a Fetch response ends even if the client allows more, unless `fetch.min.bytes` is higher.
     Small responses stay in the CPU caches, and the next fetch returns the rest.
     """
+    fetch_session_partitions: Positive = 200_000
+    """Partitions in all fetch sessions of a node together, at about 500 bytes each. A consumer that gets no session
+    sends full fetches."""
     read_ahead_bytes: NotNegative = 64 * MIB
     """The memory for data that is read before consumers fetch it, for all connections together."""
     partitions: Positive = 20_000
@@ -137,6 +140,8 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     """The default of the topic setting `compression.type`."""
     min_insync_replicas: Positive = 1
     """The default of the topic setting `min.insync.replicas`."""
+    max_incremental_fetch_session_cache_slots: NotNegative = 1_000
+    """The maximum number of fetch sessions (KIP-227) on this node. 0 turns them off."""
     flush_linger_ms: NotNegative = 20
     """How long written data may stay unflushed if no request waits for it."""
     kernel_flush: bool = True

@@ -125,13 +125,8 @@ BY_INDEX: Final = ("topics", "partitions", "partition_index")
 PRODUCED: Final = topic_items(
     ("topic_data", "partition_data", "index"), ("responses", "partition_responses", "index"), base_offset=-1
 )
-FETCHED: Final = topic_items(
-    ("topics", "partitions", "partition"),
-    ("responses", "partitions", "partition_index"),
-    name="topic",
-    high_watermark=-1,
-    records=b"",
-)
+CHECKED_BY_FETCH: Final = Check("Read on each topic", lambda _: None)
+"""The handler makes this check at each read, because the topics of a fetch session are not in the request."""
 COMMITTED: Final = topic_items(BY_INDEX, BY_INDEX)
 BY_EPOCH: Final = ("topics", "partitions", "partition")
 GROUPS: Final = named_items("groups", "groups", "group_id")

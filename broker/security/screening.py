@@ -1,7 +1,8 @@
 """Authorization in front of the handlers: the building blocks of `broker.security.permissions`.
 
 A check can refuse the whole request, remove the items that the caller may not touch and report them in the response,
-or remove from the response what the caller may not see. Handlers therefore only ever get authorized work.
+or remove from the response what the caller may not see. Handlers therefore get only authorized work,
+except that Fetch authorizes its own topics.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ from wire.apis import APIS
 
 NOTES = {
     "Produce": "Message format 2 only, one batch per partition and request. Versions 0-2 are advertised but rejected.",
-    "Fetch": "No fetch sessions: the session id is always 0.",
+    "Fetch": "With fetch sessions (KIP-227), each of which belongs to the principal that created it.",
     "ListOffsets": "Earliest, latest, by timestamp, and the largest timestamp.",
     "JoinGroup": "The classic protocol, with static membership and cooperative rebalancing.",
     "DescribeGroups": "Classic groups only.",

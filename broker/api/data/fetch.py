@@ -1,7 +1,8 @@
 """Fetch (key 1): respond at once if there is enough data, otherwise wait for the high watermark or LSO to move.
 
-Partitions wake a waiting fetch. It polls only while a new leader has not yet committed in its term. Fetch sessions
-(KIP-227) are declined with session id 0, so every fetch is a full one and an incremental fetch is refused.
+Partitions wake a waiting fetch. It polls only while a new leader has not yet committed in its term. A fetch in
+a session (KIP-227) reads only the partitions that `broker.net.fetch_session` selects. The handler also authorizes
+the topics, because those of a session are not in the request.
 """
 
 from __future__ import annotations
@@ -19,10 +20,13 @@ from broker.metadata import read_replica
 from broker.metadata.cluster_view import NO_NODE, on_listener
 from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, stepwise
+from broker.net.fetch_session import FetchSession, WantedTopic
+from broker.net.fetch_session_cache import FINAL_EPOCH, INITIAL_EPOCH, NO_SESSION
 from broker.net.pacing import BUDGET_US
 from broker.net.read_ahead import Wanted
 from storage.io.clock import Timer
 from txn.participant.partition import Partition, Slice
+from wire.acls import Operation, ResourceType
 from wire.apis import MAX_ITEMS
 from wire.codec.building import to_ms
 from wire.codec.fetch_codec import (
@@ -38,10 +42,10 @@ TOPIC_ID_VERSION = 13
 LATE_MS = 4
 """An empty response is sent this long after `max_wait`. kafka-go truncates its deadline and would reconnect."""
 UNSURE_MS = 5
-FULL_FETCH, BEGIN_SESSION = -1, 0
 UNKNOWN_OFFSET = -1
 _READ_COMMITTED = 1
 _PARTITION_COST_US = 10
+_AUTHORIZE_COST_US = 15
 _READ_COST_US = 30
 _SKIP_COST_US = 1_000
 """Charged for a read that may have passed over aborted batches, which its result does not show."""
@@ -51,15 +55,21 @@ _NOT_READ = FetchPartitionResult(-1)
 
 @stepwise
 def handle(node: DataContext, call: Call, request: FetchRequest) -> Steps[None]:
-    # These two epochs close or open a session, so they are full fetches regardless of the session id.
-    if getattr(request, "session_epoch", FULL_FETCH) not in (FULL_FETCH, BEGIN_SESSION):
-        call.answer_raw(
-            encode_fetch_response(
-                call.version, call.correlation_id, [], error=ErrorCode.fetch_session_id_not_found
-            )
-        )
-        return
-    yield from _Fetch(node, call, request).start()
+    session, epoch = None, FINAL_EPOCH
+    if getattr(request, "session_epoch", FINAL_EPOCH) != FINAL_EPOCH or getattr(
+        request, "session_id", NO_SESSION
+    ):
+        try:
+            session, epoch = (yield from node.fetch_sessions.open(call, request)) or (None, epoch)
+        except KafkaError as refused:
+            _refuse(call, refused.code)
+            return
+    yield from _Fetch(node, call, request, session, epoch).start()
+
+
+def _refuse(call: Call, code: ErrorCode) -> None:
+    call.stats.errors[code] += 1
+    call.answer_raw(encode_fetch_response(call.version, call.correlation_id, [], error=code))
 
 
 class _Read(Struct, frozen=True):
@@ -83,6 +93,7 @@ class _Fetch:
         "_call",
         "_committed",
         "_current",
+        "_epoch",
         "_is_confirmed",
         "_is_expired",
         "_is_finished",
@@ -98,6 +109,7 @@ class _Fetch:
         "_request",
         "_rotates",
         "_sent",
+        "_session",
         "_timer",
         "_topics",
         "_view",
@@ -106,7 +118,12 @@ class _Fetch:
         "_woken",
     )
 
-    def __init__(self, node: DataContext, call: Call, request: FetchRequest) -> None:
+    def __init__(
+        self, node: DataContext, call: Call, request: FetchRequest, session: FetchSession | None, epoch: int
+    ) -> None:
+        self._session = session
+        self._epoch = epoch
+        """The session's epoch, for as long as no later fetch has superseded this one."""
         self._node = node
         self._call = call
         self._request = request
@@ -130,8 +147,7 @@ class _Fetch:
         self._is_stale = False
         """A partition may have grown since the last read visited it, because that read was paused."""
         self._is_expired = self._is_finished = False
-        self._topics: list[tuple[TopicView | None, Any, list[Any]]] = []
-        """Each topic, its name or id as in the request, and its partitions' entries. A partition appears once."""
+        self._topics: list[WantedTopic] = []
         self._order: list[int] = []
         """The read order, as topic index * MAX_ITEMS + entry index. Tuples would trigger garbage collections."""
         self._sent: list[tuple[Partition, int]] = []
@@ -143,6 +159,20 @@ class _Fetch:
         self._rotates = self._max_bytes < allowed
 
     def start(self) -> Steps[None]:
+        if self._session is None:
+            yield from self._select_requested()
+        yield from self._read_or_wait()
+
+    def _select_active(self, session: FetchSession) -> Steps[None]:
+        if not session.is_closed and session.epoch == self._epoch:
+            node = self._node
+            find_topic = node.topics.get_by_id if session.uses_topic_ids else node.topics.get
+            scope = self._call.caller, node.access.authorizer.changes, self._committed, self._rack
+            self._topics, self._order = yield from session.select(
+                find_topic, scope, node.scheduler.monotonic_ms()
+            )
+
+    def _select_requested(self) -> Steps[None]:
         by_id = self._call.version >= TOPIC_ID_VERSION
         find_topic = self._node.topics.get_by_id if by_id else self._node.topics.get
         seen_by_topic: dict[Any, set[int]] = {}
@@ -163,7 +193,6 @@ class _Fetch:
             # The broker's limit caps the response, so rotate the order to keep later partitions from starving.
             start = self._call.correlation_id % len(self._order)
             self._order = self._order[start:] + self._order[:start]
-        yield from self._read_or_wait()
 
     def _partitions(self) -> Iterator[Partition]:
         for topic, _, entries in self._topics:
@@ -172,6 +201,9 @@ class _Fetch:
                     yield topic.partitions[one.partition]
 
     def _read_or_wait(self) -> Steps[None]:
+        session = self._session
+        if session is not None:
+            yield from self._select_active(session)
         if self._committed and self._node.read_barrier is not None:
             self._current = CurrentOffsets(self._node.read_barrier, self._view)
             yield from self._current.for_fetch(self._partitions())
@@ -188,12 +220,13 @@ class _Fetch:
         if final or size >= self._min_bytes or self._wait_ms <= 0:
             yield from self._answer(results)
             return
-        for topic, _, entries in self._topics:
-            for one in entries:
-                assert topic is not None, "an unknown topic makes the result final"
-                partition = topic.partitions[one.partition]
+        if session is not None:
+            session.on_change = self._wake
+            self._is_stale = session.has_changed
+        else:
+            self._watched += self._partitions()
+            for partition in self._watched:
                 partition.add_waiter(self._wake)
-                self._watched.append(partition)
         self._timer = self._node.scheduler.call_later(self._wait_ms + LATE_MS, self._expired)
         if self._is_stale:
             self._wake()  # no waiter was registered during the pauses
@@ -220,6 +253,9 @@ class _Fetch:
             self._call.run(self._read_again())
 
     def _read_again(self) -> Steps[None]:
+        self._is_reading, self._is_stale = True, False
+        if self._session is not None:
+            yield from self._select_active(self._session)
         results, size, final = yield from self._read()
         if self._is_expired or (not self._is_unsure and (final or size >= self._min_bytes)):
             self._stop()
@@ -237,22 +273,34 @@ class _Fetch:
         for partition in self._watched:
             partition.remove_waiter(self._wake)
         self._watched.clear()
+        if self._session is not None and self._session.epoch == self._epoch:
+            self._session.on_change = None
 
     def _read(self) -> Steps[tuple[list[FetchTopicResult], int, bool]]:
         """Read all partitions. Returns the results, their record bytes, and whether to respond at once."""
         left = self._max_bytes
         size = 0
-        final = self._is_unsure = self._is_stale = False
+        final = self._is_unsure = False
         self._is_reading = True
+        session = self._session
+        is_watching = session is not None or bool(self._watched)
+        authorizer = self._node.access.authorizer
+        is_restricted = authorizer.enabled and authorizer.restricts(self._call.caller)
+        denied: set[int] = set()
         meter = self._call.meter
         by_id = self._call.version >= TOPIC_ID_VERSION
         topics: list[FetchTopicResult] = []
         slots: list[list[FetchPartitionResult]] = []
-        for at, (_, key, entries) in enumerate(self._topics):
+        for at, (topic, key, entries) in enumerate(self._topics):
+            if is_restricted:
+                # An unknown id has no name to authorize, and reveals nothing.
+                if (topic is not None or not by_id) and not self._may_read(topic.name if topic else key):
+                    denied.add(at)
+                yield _AUTHORIZE_COST_US  # Nothing has been read yet, so nothing can go stale.
             slots.append([_NOT_READ] * len(entries))
             topics.append(FetchTopicResult("" if by_id else key, key if by_id else None, slots[-1]))
             if at % 256 == 255:
-                self._is_stale = self._is_stale or not self._watched
+                self._is_stale = self._is_stale or not is_watching
                 yield 512
         unread: list[Wanted] = []
         read: list[Wanted] = []
@@ -261,9 +309,14 @@ class _Fetch:
             at, number = divmod(place, MAX_ITEMS)
             meter.spent_us += _PARTITION_COST_US
             if meter.spent_us >= BUDGET_US:
-                self._is_stale = self._is_stale or not self._watched
+                self._is_stale = self._is_stale or not is_watching
                 yield 0
             topic, _, entries = self._topics[at]
+            if at in denied:
+                index = entries[number].partition
+                slots[at][number] = FetchPartitionResult(index, ErrorCode.topic_authorization_failed)
+                final = True
+                continue
             one = self._read_one(topic, entries[number], left, first=size == 0)
             result = slots[at][number] = one.result
             redirected = result.preferred_read_replica != NO_NODE
@@ -275,7 +328,17 @@ class _Fetch:
                 (read if one.size_bytes else unread).append(one.next)
         self._next = unread + read
         self._is_reading = False
-        return topics, size, final or not topics
+        if session is None:
+            return topics, size, final or not topics
+        # A closed session has no partitions either.
+        return topics, size, final or not len(session) or session.epoch != self._epoch
+
+    def _may_read(self, topic: str) -> bool:
+        access, caller = self._node.access, self._call.caller
+        if access.authorizer.allows(caller, Operation.READ, ResourceType.TOPIC, topic):
+            return True
+        access.audit.denied(caller, "Fetch", Operation.READ, ResourceType.TOPIC, topic)
+        return False
 
     def _read_first(self) -> Sequence[int]:
         """Return the read order, with the partitions that were read ahead first."""
@@ -322,6 +385,7 @@ class _Fetch:
                 and self._current is not None
                 and leads
                 and partition not in self._current
+                and not (self._session is not None and self._session.was_idle(partition))
             ):
                 # The consumer still gets the records below the limit, but must not take that limit for the end.
                 stable = UNKNOWN_OFFSET
@@ -398,6 +462,12 @@ class _Fetch:
     def _answer(self, results: list[FetchTopicResult]) -> Steps[None]:
         call = self._call
         self._is_finished = True
+        session = self._session
+        if session is not None:
+            if session.epoch != self._epoch:
+                _refuse(call, ErrorCode.invalid_fetch_session_epoch)
+                return
+            results = yield from session.finish(results, is_full=self._request.session_epoch == INITIAL_EPOCH)
         for partition, size in self._sent:
             partition.bytes_out += size
         failed = [one for topic in results for one in topic.partitions if one.error]
@@ -413,7 +483,12 @@ class _Fetch:
             else ()
         )
         encode = partial(
-            encode_fetch_response, call.version, call.correlation_id, results, node_endpoints=endpoints
+            encode_fetch_response,
+            call.version,
+            call.correlation_id,
+            results,
+            session_id=NO_SESSION if session is None else session.id,
+            node_endpoints=endpoints,
         )
         call.answer_encoded(encode, len(results) + len(self._order))
         if call.read_ahead is not None:

@@ -187,17 +187,6 @@ _TRANSACTIONS = (
     ),
 )
 
-_FETCH = (
-    Difference(
-        reason="sealog has no fetch sessions. Every fetch is a full fetch.",
-        api="fetch",
-        field="session_id",
-        kafka=ANY,
-        sealog=0,
-        case="fetch_sessions.*",
-    ),
-)
-
 _LIST_OFFSETS = tuple(
     Difference(
         reason="The lookup of the largest timestamp ignores deleted records. Kafka can return a deleted one.",
@@ -406,7 +395,6 @@ _CONSUMER_GROUPS = (
 DIFFERENCES: tuple[Difference, ...] = (
     *_PRODUCE,
     *_TRANSACTIONS,
-    *_FETCH,
     *_LIST_OFFSETS,
     *_GROUPS,
     *_CONSUMER_GROUPS,

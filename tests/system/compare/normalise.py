@@ -48,13 +48,15 @@ class Normaliser:
         self._producer = Numbers("producer id")
         self._topic_id = Numbers("topic id")
         self._member = Numbers("member id")
+        self._session = Numbers("fetch session id")
         self._rules: dict[str, Callable[[Any, Place], Plain]] = {
-            # Each server assigns its own producer, topic and member ids.
+            # Each server assigns its own producer, topic, member and fetch session ids.
             **dict.fromkeys(("producer_id", "ongoing_txn_producer_id"), self._a_producer_id),
             "v3_and_below_producer_id": self._a_producer_id,
             "producer_id_filters": lambda value, _: [self._producer(each) for each in value],
             "topic_id": lambda value, _: self._topic_id(value) if value not in (None, NO_ID) else None,
             "member_id": self._a_member_id,
+            "session_id": lambda value, _: value and self._session(value),
             "leader": self._a_member_id,  # of a classic group
             # Kafka has one broker here, and sealog one or three. Counts and ids are compared relative to all brokers.
             **dict.fromkeys(("replica_nodes", "isr_nodes", "broker_ids"), self._broker_ids),

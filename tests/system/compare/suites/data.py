@@ -26,7 +26,7 @@ def fetch(
     max_wait_ms: int = 0,
     topic_id: UUID | None = None,
     **options: Any,
-) -> None:
+) -> Any:
     partition = {
         name: options.pop(name)
         for name in ("current_leader_epoch", "last_fetched_epoch", "partition_max_bytes", "log_start_offset")
@@ -41,7 +41,7 @@ def fetch(
         "session_epoch": -1,
         "rack_id": "",
     } | options
-    side.call(
+    return side.call(
         "fetch",
         version,
         isolation_level=int(committed),
@@ -103,7 +103,7 @@ def fetch_with_leader_epochs(side: Side, version: int) -> None:
 
 @case(some("fetch"))
 def fetch_sessions(side: Side, version: int) -> None:
-    """Fetch session errors. `differences` records that sealog only serves full fetches."""
+    """Requests that name a session that does not exist."""
     topic = side.topic()
     side.values(topic, b"a")
     fetch(side, version, {(topic, 0): 0}, session_id=12345, session_epoch=1)
@@ -111,6 +111,35 @@ def fetch_sessions(side: Side, version: int) -> None:
     fetch(side, version, {(topic, 0): 0}, session_id=12345, session_epoch=-1)
     fetch(side, version, {(topic, 0): 0}, session_id=0, session_epoch=5)
     fetch(side, version, {(topic, 0): 0}, session_id=0, session_epoch=0)
+
+
+@case((7, 12, 13, 18))
+def incremental_fetches(side: Side, version: int) -> None:
+    topic = side.topic(partitions=3)
+    session = fetch(side, version, {(topic, 0): 0, (topic, 1): 0}, session_epoch=0).session_id
+
+    def incremental(epoch: int, offsets: dict[int, int], *forgotten: int, version: int = version) -> None:
+        forget = [{"topic": topic, "topic_id": side.topics[topic], "partitions": list(forgotten)}]
+        wanted = {(topic, index): offset for index, offset in offsets.items()}
+        more = {"forgotten_topics_data": forget if forgotten else []}
+        fetch(side, version, wanted, session_id=session, session_epoch=epoch, **more)
+
+    incremental(1, {})
+    side.values(topic, b"a")
+    incremental(2, {})
+    incremental(3, {})
+    incremental(4, {0: 1})
+    incremental(4, {})
+    incremental(6, {})
+    incremental(5, {}, version=12 if version >= 13 else 13)
+    incremental(5, {2: 0, 9: 0})
+    incremental(6, {}, 0)
+    incremental(7, {0: 0}, 9)
+    incremental(8, {}, 0, 1, 2)
+    incremental(9, {})
+    session = fetch(side, version, {(topic, 0): 0}, session_epoch=0).session_id
+    incremental(-1, {})
+    incremental(1, {})
 
 
 @case(range(13, 19))
