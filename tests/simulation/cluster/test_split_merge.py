@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import pytest
 
+from broker.metadata.node_marker import HARD_STATES
 from broker.peers.transactions import CloseRequest, VerifyWriteRequest
 from tests.simulation.cluster.harness import sim_moves
 from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, Writer, write_more
@@ -19,7 +20,10 @@ from tests.simulation.cluster.harness.sim_transactors import (
     live_through_faults,
 )
 from tests.simulation.cluster.harness.sim_transactors import check as check_transactions
-from tests.simulation.cluster.mutants.reshape_mutants import MUTANTS
+from tests.simulation.cluster.mutants.reshape_mutants import (
+    MUTANTS,
+    forgets_parents_before_all_have_the_children,
+)
 from tests.simulation.cluster.test_retention import live_with_retention
 from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
@@ -238,6 +242,30 @@ def test_retention_works_during_splits_and_merges_under_faults(first):
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)
 def test_planted_fault_is_detected(mutant):
     must_be_found(reshape_through_faults, mutant, *MUTANTS[mutant])
+
+
+def split_while_new_replicas_are_slow_to_open(seed):
+    """A node creates a replica only after it has flushed its hard state. Until then, only the parent has the data."""
+    cluster = SimRanges(seed)
+    cluster.create_topic("t", 6)
+    writers = [Writer(cluster, "t", n) for n in (0, 1)]
+    write_more(writers, 2)
+    for disk in cluster.disks.values():
+        disk.flush_delay_ms = lambda path: 80.0 if path.startswith(HARD_STATES) else 1.0
+    layout(cluster, "split", "t", at=(1,), wait_ms=2_000)
+    for disk in cluster.disks.values():
+        disk.flush_delay_ms = 1.0
+    members = cluster.members.values()
+    cluster.run_until(lambda: sum(len(one.replica_manager.led()) for one in members) >= 4, max_ms=3_000)
+    check(cluster, writers)
+
+
+def test_a_parent_is_kept_until_its_children_have_replicas():
+    """If any one node has a child, the others can copy it, so random faults do not show this."""
+    split_while_new_replicas_are_slow_to_open(0)
+    must_be_found(
+        split_while_new_replicas_are_slow_to_open, forgets_parents_before_all_have_the_children, 0, 3
+    )
 
 
 def test_duplicate_close_request_does_not_fail_a_write_of_the_next_transaction():
