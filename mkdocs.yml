@@ -49,6 +49,7 @@ nav:
       - operations/cluster.md
       - operations/deployment.md
       - operations/upgrading.md
+      - operations/tiered-storage.md
       - operations/security.md
       - operations/monitoring.md
       - operations/console.md

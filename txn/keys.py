@@ -31,6 +31,7 @@ GROUP_NUMBERS = "/group-numbers"
 MERGES = "/merge/"
 REASSIGNMENTS = "/reassignment/"
 LOG_STARTS = "/log-start/"
+TIERED = "/tiered/"
 DURABLE_ENDS = "/durable-end/"
 RESOLVED = "/resolved/"
 ABORTED = "/aborted/"
@@ -137,6 +138,10 @@ def reassignment(topic: str) -> str:
 def merge(topic: str) -> str:
     """Return the key of a topic's pending merge, whose ranges must first move to the same nodes."""
     return MERGES + topic
+
+
+def tiered(topic_id: bytes) -> str:
+    return TIERED + topic_id.hex()
 
 
 def log_starts(name: str) -> str:

@@ -18,7 +18,7 @@ T = TypeVar("T")
 VERSIONS: Final[Mapping[int, int]] = {
     ApiKey.PRODUCE: 9,
     ApiKey.FETCH: 12,
-    ApiKey.LIST_OFFSETS: 7,
+    ApiKey.LIST_OFFSETS: 11,
     ApiKey.METADATA: 12,
     ApiKey.OFFSET_COMMIT: 8,
     ApiKey.OFFSET_FETCH: 8,

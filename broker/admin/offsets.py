@@ -14,6 +14,8 @@ TopicPartition = tuple[str, int]
 
 LATEST: Final = -1
 EARLIEST: Final = -2
+EARLIEST_LOCAL: Final = -4
+EARLIEST_PENDING_UPLOAD: Final = -6
 
 
 async def list_offsets(
@@ -27,8 +29,8 @@ async def list_offsets(
     """Find one offset per partition, with one request per leader.
 
     Args:
-        timestamp: LATEST, EARLIEST, or milliseconds since the epoch. LATEST gives the high watermark, or with
-            `read_committed` the last stable offset.
+        timestamp: A constant of this module, or milliseconds since the epoch. LATEST gives the high watermark, or
+            with `read_committed` the last stable offset.
 
     Returns:
         The offsets; -1 if no record is as late as the timestamp. A partition is missing if it does not exist or its

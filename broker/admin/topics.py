@@ -8,9 +8,17 @@ from functools import partial
 from typing import Any, Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from broker.admin.client import CHANGE_TIMEOUT_S, AdminClient, Metadata, check, survey
-from broker.admin.offsets import EARLIEST, TopicPartition, list_offsets, partitions_of
+from broker.admin.offsets import (
+    EARLIEST,
+    EARLIEST_LOCAL,
+    EARLIEST_PENDING_UPLOAD,
+    TopicPartition,
+    list_offsets,
+    partitions_of,
+)
 from wire.admin import layouts
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -33,6 +41,11 @@ class PartitionInfo(Struct, frozen=True, kw_only=True):
     last_stable_offset: int | None
     high_watermark: int | None
     size_bytes: int | None
+    """On the leader's disk."""
+    local_start_offset: int | None = None
+    """Earlier offsets are only in tiered storage. None unless `describe_topic` describes a tiered topic."""
+    uploaded_offset: int | None = None
+    """Earlier offsets are in tiered storage. None like `local_start_offset`."""
 
 
 class TopicSummary(Struct, frozen=True, kw_only=True):
@@ -78,7 +91,9 @@ async def describe_topic(client: AdminClient, topic: str) -> TopicDetail:
     """Describe one topic. Raises KafkaError(UNKNOWN_TOPIC_OR_PARTITION) if it does not exist."""
     metadata = await client.retrying(partial(client.metadata, [topic]))
     metadata.partitions(topic)
-    partitions = (await _partition_infos(client, metadata))[topic]
+    partitions = await _with_tiering(
+        client, metadata, topic, (await _partition_infos(client, metadata))[topic]
+    )
     resource = {"resource_type": _TOPIC_RESOURCE, "resource_name": topic, "configuration_keys": None}
     response = await client.retrying(
         lambda: client.request(
@@ -99,6 +114,22 @@ async def describe_topic(client: AdminClient, topic: str) -> TopicDetail:
     ]
     settings.sort(key=lambda one: (one.is_default, one.name))
     return TopicDetail(summary=_summarize(topic, partitions), partitions=partitions, settings=settings)
+
+
+async def _with_tiering(
+    client: AdminClient, metadata: Metadata, topic: str, partitions: list[PartitionInfo]
+) -> list[PartitionInfo]:
+    pending = await list_offsets(client, metadata, partitions_of(metadata), EARLIEST_PENDING_UPLOAD)
+    uploaded = {at: offset for at, offset in pending.items() if offset >= 0}
+    local = await list_offsets(client, metadata, uploaded, EARLIEST_LOCAL)
+    return [
+        replace(
+            one,
+            local_start_offset=local.get((topic, one.partition)),
+            uploaded_offset=uploaded.get((topic, one.partition)),
+        )
+        for one in partitions
+    ]
 
 
 async def _partition_infos(client: AdminClient, metadata: Metadata) -> dict[str, list[PartitionInfo]]:

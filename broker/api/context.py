@@ -27,6 +27,7 @@ from broker.net.fetch_session_cache import FetchSessionCache
 from broker.net.read_ahead import Budget
 from broker.replicas.single.layout_controller import Arranged
 from broker.security.access import AccessControl
+from broker.tiering.service import Tiering
 from storage.io.clock import Scheduler
 from txn.coordinator.coordinator import Coordinator
 from txn.core.offsets import GroupOffsets
@@ -85,6 +86,9 @@ class MonitoredContext(NodeContext, Protocol):
 
     @property
     def monitor(self) -> Monitor: ...
+
+    @property
+    def tiering(self) -> Tiering: ...
 
 
 class WriteVerification(Protocol):
@@ -160,6 +164,9 @@ class DataContext(NodeContext, Protocol):
 
     @property
     def access(self) -> AccessControl: ...
+
+    @property
+    def tiering(self) -> Tiering: ...
 
     @property
     def read_barrier(self) -> ReadBarrier | None:

@@ -35,7 +35,7 @@ from broker.metadata.records import RangeRecord
 from broker.monitoring.monitor import Monitor
 from broker.net.fetch_session_cache import FetchSessionCache
 from broker.peers.membership import NodeRemoved
-from broker.peers.ranges import AdvanceLogStarts, ReplicaDropped
+from broker.peers.ranges import AdvanceLogStarts, CommitManifest, ReplicaDropped
 from broker.replicas.cleanup import ReplicaCleanup
 from broker.replicas.load_reports import LoadReports
 from broker.replicas.loader import ReplicaEvents
@@ -52,9 +52,13 @@ from broker.replicas.record_watch import RecordWatch
 from broker.replicas.repair import ReplicaRepair
 from broker.replicas.scrubber import Scrubber
 from broker.replicas.seals import SealHandler
+from broker.replicas.tiering import ClusterEngine
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
 from broker.security.access import AccessControl
+from broker.tiering import records as remote_records
+from broker.tiering.interfaces import Workers
+from broker.tiering.service import Tiering
 from raftish.core.config import Config
 from raftish.core.membership import Membership
 from raftish.core.messages import Message, PeerPayload, PreVoteRequest, VoteRequest
@@ -98,6 +102,7 @@ class ClusterNode:
         fatal: Callable[[Exception], None],
         raft_config: Config,
         boot_id: str,
+        remote_workers: Workers | None = None,
     ) -> None:
         """Load the node's state from `disk`. Blocks.
 
@@ -109,6 +114,7 @@ class ClusterNode:
             on_controller: Called with the term when the node starts to serve as the controller.
             fatal: Called when the process has to stop.
             boot_id: The kernel's boot id, to detect that unflushed writes may have been lost.
+            remote_workers: Runs the jobs of tiered storage; None if no object store is configured.
 
         Raises:
             OSError, CorruptRaftLog, CorruptStore: The files are unreadable or damaged.
@@ -238,6 +244,16 @@ class ClusterNode:
             compaction_worker,
             self.transactions.outcomes.resolved,
         )
+        engine = ClusterEngine(
+            self.topics,
+            self.cleanup,
+            self.log_starts,
+            cluster_id=self._cluster_id,
+            send=self._send_to_controller,
+            controller_store=self._controller_store,
+        )
+        self.tiering = Tiering(engine, remote_workers, scheduler, config, new_uuid)
+        self.topics.on_grown = self.tiering.catalog.attach
         self.leaderships = Leaderships(
             node_id,
             scheduler,
@@ -322,6 +338,7 @@ class ClusterNode:
             has_caught_up=lambda: self._has_caught_up,
             monitor=self.monitor,
             fetch_sessions=FetchSessionCache(scheduler, config, new_uuid),
+            tiering=self.tiering,
         )
         self._records = RecordWatch(
             self.topics,
@@ -332,6 +349,7 @@ class ClusterNode:
         )
         self.rpc.on(NodeRemoved, self._on_node_removed)
         self.rpc.on(AdvanceLogStarts, self._on_advance_log_starts)
+        self.rpc.on(CommitManifest, self._on_commit_manifest)
         self.rpc.on(ReplicaDropped, self._on_replica_dropped)
 
     def start(self) -> None:
@@ -381,6 +399,8 @@ class ClusterNode:
         view = self.metadata.view
         self._settings.watch(view)
         self.access.watch(view)
+        # First, so that a partition knows of its remote log before its local log start offset moves.
+        self.tiering.catalog.watch(view)
         self._records.watch(view)
         self.transactions.watch(view)
         self.log_starts.watch(view)
@@ -438,7 +458,16 @@ class ClusterNode:
 
     def _on_advance_log_starts(self, peer: int, message: AdvanceLogStarts) -> None:
         if self.node.controller is not None:
-            self.node.controller.record_log_starts(message.topic, message.topic_id, message.offsets)
+            self.node.controller.record_log_starts(
+                message.topic, message.topic_id, message.offsets, local_only=message.local_only
+            )
+
+    def _controller_store(self) -> MetaStore | None:
+        return self.node.controller.store if self.node.controller is not None else None
+
+    def _on_commit_manifest(self, peer: int, message: CommitManifest) -> None:
+        if self.node.controller is not None:
+            remote_records.commit(self.node.controller.store, message)
 
     def _on_replica_dropped(self, peer: int, message: ReplicaDropped) -> None:
         if self.node.controller is not None:
@@ -599,6 +628,7 @@ class ClusterNode:
     def _close(self, done: Callable[[], None]) -> None:
         self._repair.close()
         self.rebuilds.close()
+        self.tiering.close()
         self.cleanup.close()
         self._load_reports.close()
         self.log_starts.close()

@@ -29,10 +29,13 @@ from broker.replicas.single.durable_ends import DurableEnds
 from broker.replicas.single.durable_note import DurableNote
 from broker.replicas.single.layout_controller import LayoutController
 from broker.replicas.single.layout_load import LayoutBalancer
+from broker.replicas.single.tiering import SingleBrokerEngine
 from broker.replicas.single.topic_changes import TopicChanges
 from broker.replicas.single.topics import Topics
 from broker.replicas.single.view import FixedPlacement, SingleBrokerView
 from broker.security.access import AccessControl
+from broker.tiering.interfaces import Workers
+from broker.tiering.service import Tiering
 from storage.cleanup.compaction_job import Worker
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
@@ -81,6 +84,7 @@ class Node(StoreServices):
         new_uuid: Callable[[], UUID],
         advertised: tuple[str, int],
         compaction_worker: Worker,
+        remote_workers: Workers | None = None,
     ) -> None:
         super().__init__(scheduler, config, new_uuid)
         self.advertised = advertised
@@ -93,11 +97,13 @@ class Node(StoreServices):
         self._disk = disk
         self._boot_id = boot_id
         self._compaction_worker = compaction_worker
+        self._remote_workers = remote_workers
         self.topics: Topics
         self.changes: TopicChanges
         self.layouts: LayoutController
         self.balancer: LayoutBalancer
         self.cleanup: TopicCleanup
+        self.tiering: Tiering
         self.durable_ends: DurableEnds
         self.cluster_id = ""
         self.term = 0
@@ -229,6 +235,9 @@ class Node(StoreServices):
             self.scheduler,
             self._compaction_worker,
         )
+        engine = SingleBrokerEngine(self.topics, self.changes, self.store, settlement, self.cluster_id)
+        self.tiering = Tiering(engine, self._remote_workers, self.scheduler, self.config, self._new_uuid)
+        engine.feed(self.tiering.catalog)
         self.durable_ends = DurableEnds(self.topics, self.store, self.scheduler, self._durable_note)
         lsn = self.store.apply([Put(keys.NODE, self._node_record)]).lsn
         self.store.when_durable(lsn, ready)
@@ -266,6 +275,7 @@ class Node(StoreServices):
         self.offset_expiry.close()
         self._settlement.close()
         self.balancer.close()
+        self.tiering.close()
         self.cleanup.close()
         self.topics.disk_guard.close()
         self.durable_ends.close()

@@ -14,7 +14,9 @@ from broker.api.context import CoordinatorContext, NodeContext
 from broker.config.listeners import join_address
 from broker.metadata.cluster_view import METADATA, range_name
 from broker.metadata.node_registry import NodeRegistry
+from broker.monitoring.probe import TieringStats
 from broker.monitoring.problems import Finding, Kind
+from broker.tiering.service import Tiering
 from txn import keys
 from txn.core.stats import TransactionStats
 from txn.participant.partition import Partition
@@ -45,6 +47,9 @@ class ProbedBroker(CoordinatorContext, Protocol):
     @property
     def cleanup(self) -> TopicCleanup: ...
 
+    @property
+    def tiering(self) -> Tiering: ...
+
 
 class ProbedClusterNode(Protocol):
     """The parts of a `ClusterNode` that monitoring reads."""
@@ -55,6 +60,7 @@ class ProbedClusterNode(Protocol):
     replica_manager: ReplicaManager
     view: RangesView
     cleanup: ReplicaCleanup
+    tiering: Tiering
     rebuilds: RebuildDriver
 
     @property
@@ -145,6 +151,9 @@ class SingleBrokerProbe(_Probe):
     def elections_won(self) -> Mapping[str, int]:
         return {"metadata": 0, "range": 0}
 
+    def tiering_stats(self) -> TieringStats:
+        return self._broker.tiering.stats()
+
     def ranges_at_risk(self) -> Sequence[Range]:
         return ()
 
@@ -159,6 +168,7 @@ class SingleBrokerProbe(_Probe):
         if self._broker.topics.disk_guard.is_full:
             yield _disk_full(subject)
         yield from _cleanup_failures(subject, self._broker.cleanup.cleaner.problems)
+        yield from self._broker.tiering.findings()
         for topic in self._broker.topics:
             for log in topic.ranges:
                 if log.failure is not None:
@@ -188,6 +198,9 @@ class ClusterProbe(_Probe):
     def elections_won(self) -> Mapping[str, int]:
         return self.elections
 
+    def tiering_stats(self) -> TieringStats:
+        return self._member.tiering.stats()
+
     def ranges_at_risk(self) -> Sequence[Range]:
         view = self._member.view
         if view.down_nodes():
@@ -199,6 +212,7 @@ class ClusterProbe(_Probe):
         if self._member.replica_manager.disk_guard.is_full:
             yield _disk_full(node)
         yield from _cleanup_failures(node, self._member.cleanup.cleaner.problems)
+        yield from self._member.tiering.findings()
         yield from self._rebuilds(node)
         for hosted in self._member.replica_manager.faulty():
             if hosted.damage is not None:

@@ -40,6 +40,7 @@ from broker.replicas.transactions.read_barrier import ReadBarrier
 from broker.replicas.transactions.verification import Unverified, WriteVerifier
 from broker.replicas.view import RangesView
 from broker.security.access import AccessControl
+from broker.tiering.service import Tiering
 from storage.io.clock import Scheduler
 from txn.participant.partition import Partition
 from txn.retry import AGAIN_MS
@@ -77,9 +78,11 @@ class RequestRouter:
         has_caught_up: Callable[[], bool],
         monitor: Monitor,
         fetch_sessions: FetchSessionCache,
+        tiering: Tiering,
     ) -> None:
         self.monitor = monitor
         self.fetch_sessions = fetch_sessions
+        self.tiering = tiering
         self.access = access
         self.settings = settings
         self.scheduler = scheduler

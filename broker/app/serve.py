@@ -18,6 +18,7 @@ from broker.app.compaction_process import CompactionProcess
 from broker.app.event_loop import LoopScheduler
 from broker.app.node import Node
 from broker.app.observability import Observability
+from broker.app.remote_workers import RemoteWorkers
 from broker.app.security import NodeSecurity
 from broker.config.broker_config import BrokerConfig
 from broker.http.listener import bind
@@ -56,6 +57,7 @@ async def _serve(config: BrokerConfig, admin_socket: socket.socket | None) -> No
     )
     lock = disk.lock("lock")
     compaction = CompactionProcess(str(data))
+    remote_workers = RemoteWorkers(config, disk)
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
@@ -68,6 +70,7 @@ async def _serve(config: BrokerConfig, admin_socket: socket.socket | None) -> No
             new_uuid=uuid.uuid4,
             advertised=("", 0),
             compaction_worker=compaction,
+            remote_workers=remote_workers,
         )
         security = NodeSecurity(config, node.access, node.scheduler)
         ready: asyncio.Future[None] = loop.create_future()
@@ -95,6 +98,7 @@ async def _serve(config: BrokerConfig, admin_socket: socket.socket | None) -> No
         await server.close()
         security.close()
         await compaction.close()
+        await remote_workers.close()
         stopped: asyncio.Future[None] = loop.create_future()
         node.stop(lambda _: stopped.set_result(None))  # A store failure has already been logged.
         await stopped

@@ -18,6 +18,7 @@ from broker.app.cluster_node import ClusterNode
 from broker.app.compaction_process import CompactionProcess
 from broker.app.event_loop import LoopScheduler
 from broker.app.observability import Observability
+from broker.app.remote_workers import RemoteWorkers
 from broker.app.security import NodeSecurity
 from broker.config.broker_config import BrokerConfig, ConfigError, parse_peers
 from broker.config.listeners import is_loopback
@@ -115,6 +116,8 @@ class _Runtime:
             retry_ms=config.election_timeout_ms / 2,
         )
         self.compaction = CompactionProcess(str(Path(config.data).resolve()))
+        # A directory of its own would be of no use to the other nodes, so a cluster node has no default store.
+        self.remote_workers = RemoteWorkers(config, disk) if config.remote_storage.url else None
         self.relay = LeaderRelay(lambda: self.receiver.member.remote_controller(), self.transport.open_tunnel)
         self.server: Server
 
@@ -143,6 +146,7 @@ def _member(runtime: _Runtime, peers: Mapping[int, Address]) -> ClusterNode:
         fatal=runtime.fatal,
         boot_id=boot_id(),
         raft_config=runtime.raft_config,
+        remote_workers=runtime.remote_workers,
     )
     runtime.server = Server(member.node)
     return member
@@ -193,6 +197,8 @@ async def serve_cluster(config: BrokerConfig, admin_socket: socket.socket | None
         await runtime.server.close()
         security.close()
         await runtime.compaction.close()
+        if runtime.remote_workers is not None:
+            await runtime.remote_workers.close()
         if not runtime.failure:
             stopped = loop.create_future()
             member.stop(lambda: stopped.set_result(None))

@@ -14,6 +14,7 @@ from msgspec import Meta
 from broker.config.listeners import Listener, resolve_listeners, split_address
 from broker.config.security_config import ListenerConfig, SecurityConfig
 from broker.config.sources import DEFAULT, SettingError, Settings
+from storage.tiered.urls import check_url
 
 Positive = Annotated[int, Meta(ge=1)]
 NotNegative = Annotated[int, Meta(ge=0)]
@@ -86,6 +87,23 @@ class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     """Stored ACLs."""
     quotas: Positive = 10_000
     """Entities with client quotas."""
+
+
+class RemoteStorageConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
+    """The `[remote_storage]` table: the object store of topics with `remote.storage.enable=true`."""
+
+    url: str = ""
+    """s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, file:///PATH or a directory. If empty, a single
+    broker uses `remote` in its data directory, and a cluster refuses tiered topics. Use the same store on all nodes."""
+    options: dict[str, str] = msgspec.field(default_factory=dict)
+    """Options of the store's client, such as `endpoint`, `region`, `access_key_id` and `secret_access_key`. Credentials
+    can also come from the provider's usual environment variables or from the machine's identity."""
+    interval_ms: Positive = 1_000
+    """How often a range leader looks for segments to upload and for local segments to delete."""
+    cache_bytes: Annotated[int, Meta(ge=4 * MIB)] = 128 * MIB
+    """The memory for remote data that consumers are reading."""
+    read_threads: Positive = 8
+    """The number of concurrent reads from the store."""
 
 
 class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
@@ -206,6 +224,7 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     snapshot_log_bytes: Positive = 4 * MIB
     """The metadata store writes a snapshot when its log has grown by this much."""
     limits: Limits = Limits()
+    remote_storage: RemoteStorageConfig = msgspec.field(default_factory=RemoteStorageConfig)
     security: SecurityConfig = msgspec.field(default_factory=SecurityConfig)
     listeners: dict[str, ListenerConfig] = msgspec.field(default_factory=dict)
     """Listeners in addition to `listen`, by name. All nodes of a cluster need the same names."""
@@ -263,6 +282,10 @@ def validated(settings: Settings[BrokerConfig]) -> BrokerConfig:
             parse_address(config.admin_listen)
     except ConfigError as error:
         raise invalid(error, "admin_listen") from error
+    try:
+        check_url(config.remote_storage.url)
+    except ValueError as error:
+        raise ConfigError(f"remote_storage.url: {error}") from error
     try:
         peers = parse_peers(config.peers)
     except ConfigError as error:

@@ -131,6 +131,16 @@ DELETE_RETENTION_MS: Final = _define(
     "delete.retention.ms", values.int64(0), None,
     "How long compaction keeps a tombstone, in milliseconds.",
     "log.cleaner.delete.retention.ms", "delete_retention_ms")
+LOCAL_RETENTION_BYTES: Final = _define(
+    "local.retention.bytes", values.int64(-2), -2,
+    "How much data each partition of a tiered topic keeps on the brokers' disks, in bytes. Data that has not been "
+    "uploaded is always kept. -1 means no limit, and -2 the value of `retention.bytes`.",
+    "log.local.retention.bytes")
+LOCAL_RETENTION_MS: Final = _define(
+    "local.retention.ms", values.int64(-2), -2,
+    "How long a tiered topic keeps records on the brokers' disks, in milliseconds. Data that has not been uploaded is "
+    "always kept. -1 means no limit, and -2 the value of `retention.ms`.",
+    "log.local.retention.ms")
 MAX_COMPACTION_LAG_MS: Final = _define(
     "max.compaction.lag.ms", values.int64(1), None,
     "The longest time that a record stays ineligible for compaction, in milliseconds. The active segment is "
@@ -168,6 +178,15 @@ MIN_INSYNC_REPLICAS: Final = _define(
     "majority changes anything: the write then waits for that many replicas, and gets NOT_ENOUGH_REPLICAS while fewer "
     "are in sync. As in Kafka, a value above the replication factor acts as the replication factor.",
     "min.insync.replicas", "min_insync_replicas")
+REMOTE_COPY_DISABLE: Final = _define(
+    "remote.log.copy.disable", values.boolean(), False,
+    "Stop uploading a tiered topic. What is in the object store stays readable until it expires.")
+REMOTE_DELETE_ON_DISABLE: Final = _define(
+    "remote.log.delete.on.disable", values.boolean(), False,
+    "Must be `true` to switch `remote.storage.enable` off, which deletes the topic's data in the object store.")
+REMOTE_STORAGE_ENABLE: Final = _define(
+    "remote.storage.enable", values.boolean(), False,
+    "Upload sealed segments to the object store (tiered storage, KIP-405). Not allowed for compacted topics.")
 RETENTION_BYTES: Final = _define(
     "retention.bytes", values.int64(), None,
     "How much data each partition keeps, in bytes. A negative value means no limit.",
@@ -188,7 +207,6 @@ SEGMENT_MS: Final = _define(
 
 _FLUSH = "Data is flushed before an `acks=all` write or a commit is acknowledged, otherwise within `flush_linger_ms`."
 _THROTTLE = "Replication is not throttled."
-_TIERED = "There is no tiered storage."
 
 _store_only("file.delete.delay.ms", values.int64(0), 0, "Files are deleted at once.", "log.segment.delete.delay.ms")
 _store_only("flush.messages", values.int64(1), LONG_MAX, _FLUSH, "log.flush.interval.messages")
@@ -198,14 +216,8 @@ _store_only("index.interval.bytes", values.int32(0), 4096, "The index has one en
             "log.index.interval.bytes")
 _store_only("internal.segment.bytes", values.int32(), None, "Kafka uses it in its own tests. Set `segment.bytes`.")
 _store_only("leader.replication.throttled.replicas", values.replica_list(), (), _THROTTLE)
-_store_only("local.retention.bytes", values.int64(-2), -2, _TIERED, "log.local.retention.bytes")
-_store_only("local.retention.ms", values.int64(-2), -2, _TIERED, "log.local.retention.ms")
 _store_only("preallocate", values.boolean(), True, "Segment files always grow in preallocated steps.",
             "log.preallocate")
-_store_only("remote.log.copy.disable", values.boolean(), False, _TIERED)
-_store_only("remote.log.delete.on.disable", values.boolean(), False, _TIERED)
-_store_only("remote.storage.enable", values.always_false(), False,
-            f"{_TIERED} Kafka also rejects `true` unless tiered storage is configured.")
 _store_only("segment.index.bytes", values.int32(4), 10 << 20, "The index is stored in the segment's footer.",
             "log.index.size.max.bytes")
 _store_only("segment.jitter.ms", values.int64(0), 0, "Segments are sealed without a random delay.")
@@ -242,6 +254,45 @@ def validate(overrides: Mapping[str, str | None]) -> dict[str, str]:
             f"min.compaction.lag.ms ({min_lag_ms}) must not be above max.compaction.lag.ms ({max_lag_ms})",
         )
     return checked
+
+
+def check_tiering(checked: Mapping[str, str], broker: BrokerConfig, before: Mapping[str, str]) -> None:
+    """Check the settings of tiered storage against each other, by the rules of Kafka's LogConfig.
+
+    Args:
+        checked: The result of `validate`.
+        before: The topic's current settings; empty for a new topic.
+
+    Raises:
+        KafkaError: INVALID_CONFIG.
+    """
+
+    def invalid(message: str) -> KafkaError:
+        return KafkaError(ErrorCode.invalid_config, message)
+
+    if not REMOTE_STORAGE_ENABLE.of(checked, broker):
+        if REMOTE_STORAGE_ENABLE.of(before, broker) and not REMOTE_DELETE_ON_DISABLE.of(checked, broker):
+            raise invalid(
+                "switching remote.storage.enable off deletes the remote data, so it needs "
+                "remote.log.delete.on.disable=true; to keep the data, set remote.log.copy.disable=true instead"
+            )
+        return
+    if broker.peers and not broker.remote_storage.url:
+        raise invalid("tiered storage on a cluster needs the same remote_storage.url on every node")
+    if "compact" in CLEANUP_POLICY.of(checked, broker):
+        raise invalid("remote.storage.enable=true is not allowed for compacted topics")
+    for local_setting, total_setting in (
+        (LOCAL_RETENTION_MS, RETENTION_MS),
+        (LOCAL_RETENTION_BYTES, RETENTION_BYTES),
+    ):
+        local, total = local_setting.of(checked, broker), total_setting.of(checked, broker)
+        both = f"{local_setting.name} ({local}) and {total_setting.name} ({total})"
+        if total >= 0 and (local == -1 or local > total):
+            raise invalid(f"local retention must not exceed the total: {both}")
+        if REMOTE_COPY_DISABLE.of(checked, broker) and local not in (-2, total):
+            raise invalid(
+                f"with remote.log.copy.disable=true, local retention must be -2 or the total: {both}"
+            )
 
 
 def _canonical(setting: Setting[object], text: str | None) -> str:

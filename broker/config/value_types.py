@@ -95,11 +95,6 @@ def boolean() -> ValueType[bool]:
     )
 
 
-def always_false() -> ValueType[bool]:
-    """A boolean that switches on a feature which is not available."""
-    return ValueType(ConfigType.BOOLEAN, "false", lambda text: {"false": False}.get(text.lower()))
-
-
 def int32(minimum: int = -INT_MAX - 1, maximum: int = INT_MAX, *, also: int | None = None) -> ValueType[int]:
     """A 32-bit integer within inclusive bounds, or equal to `also`."""
     valid = f"an integer from {minimum} to {maximum}" + (f", or {also}" if also is not None else "")

@@ -422,9 +422,11 @@ class Controller(StoreServices):
 
         self.store.when_replicated(confirmed)
 
-    def record_log_starts(self, name: str, topic_id: bytes, offsets: Mapping[int, int]) -> None:
+    def record_log_starts(
+        self, name: str, topic_id: bytes, offsets: Mapping[int, int], *, local_only: bool = False
+    ) -> None:
         """Record the log starts that a range leader requests, and delete the outcome records below them."""
-        starts = log_starts.record(self.store, name, topic_id, offsets)
+        starts = log_starts.record(self.store, name, topic_id, offsets, local_only=local_only)
         if starts is not None:
             self._log_starts_lsn = self.store.lsn
         topic = self.topics.get(name)

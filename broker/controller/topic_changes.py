@@ -94,7 +94,9 @@ class ControllerTopics:
         if self._store.get(keys.topic(name)) is not None or name in self._creating:
             raise KafkaError(ErrorCode.topic_already_exists, f"topic {name!r} already exists")
         self._check_room(partitions, partitions)
-        return topic_settings.validate(config)
+        checked = topic_settings.validate(config)
+        topic_settings.check_tiering(checked, self._topics.config, {})
+        return checked
 
     def _check_room(self, partitions: int, added: int) -> None:
         limits = self._topics.config.limits

@@ -98,6 +98,37 @@ SECTIONS: Final[dict[str, tuple[Metric, ...]]] = {
             "ranges_under_replicated", "gauge", (), "Raft groups led by this node with a replica out of sync."
         ),
     ),
+    "Tiered storage": (
+        Metric(
+            "remote_size_bytes",
+            "gauge",
+            ("topic",),
+            "Live data in the object store, for the partitions that this node leads.",
+        ),
+        Metric(
+            "remote_backlog_bytes",
+            "gauge",
+            ("topic",),
+            "Sealed data that waits for its upload, for the partitions that this node leads.",
+        ),
+        Metric("remote_uploaded_segments_total", "counter", (), "Segments uploaded and verified."),
+        Metric(
+            "remote_uploaded_bytes_total", "counter", (), "Bytes of record batches uploaded and verified."
+        ),
+        Metric(
+            "remote_downloaded_bytes_total",
+            "counter",
+            (),
+            "Bytes of record batches read from the store for consumers.",
+        ),
+        Metric("remote_cache_bytes", "gauge", (), "Memory that cached remote data takes."),
+        Metric(
+            "remote_errors_total",
+            "counter",
+            ("operation",),
+            "Failed jobs: `write` (uploads, manifests, deletions) or `read`. All are retried.",
+        ),
+    ),
     "Consumers": (
         Metric(
             "consumer_group_lag",

@@ -90,6 +90,7 @@ class Exporter:
             *self._node(status),
             *self._requests(),
             *self._topics(visibility),
+            *self._tiering(visibility),
             *self._transactions(status.now_ms),
         ]
         registry = CollectorRegistry()
@@ -153,6 +154,23 @@ class Exporter:
         yield "topic_sent_bytes_total", sent
         yield "topic_size_bytes", size
         yield "topic_unstable_offsets", unstable
+
+    def _tiering(self, visibility: Visibility) -> Families:
+        """Must follow `_topics`, which decides the topics that have a label."""
+        stats = self._context.monitor.probe.tiering_stats()
+        for family, sizes in (
+            ("remote_size_bytes", stats.remote_bytes),
+            ("remote_backlog_bytes", stats.backlog_bytes),
+        ):
+            series = Counter[Labels]()
+            for name, size in sizes.items():
+                series[name if name in self._labelled_topics and visibility.topic(name) else OTHER,] += size
+            yield family, series
+        yield "remote_uploaded_segments_total", stats.uploaded_segments
+        yield "remote_uploaded_bytes_total", stats.uploaded_bytes
+        yield "remote_downloaded_bytes_total", stats.downloaded_bytes
+        yield "remote_cache_bytes", stats.cached_bytes
+        yield "remote_errors_total", {("write",): stats.write_errors, ("read",): stats.read_errors}
 
     def _transactions(self, now_ms: int) -> Families:
         probe = self._context.monitor.probe

@@ -19,6 +19,8 @@ from storage.segment.segment_file import Segment
 from txn.participant.partition import Partition
 
 NO_LIMIT_MS = (1 << 63) - 1
+_AS_TOTAL = -2
+"""A local retention limit that equals the total one."""
 
 _COMPRESSION_LEVELS = {
     "gzip": settings.COMPRESSION_GZIP_LEVEL,
@@ -55,6 +57,14 @@ class Rules:
     min_compaction_lag_ms: int
     max_compaction_lag_ms: int
     min_cleanable_dirty_ratio: float
+    tiered: bool
+    """`remote.storage.enable`."""
+    uploads: bool
+    """The topic is tiered, and `remote.log.copy.disable` is not set."""
+    local_retention_ms: int
+    """-1 means no limit."""
+    local_retention_bytes: int
+    """Per partition. -1 means no limit."""
 
     @classmethod
     def of(cls, config: Mapping[str, str], broker: BrokerConfig) -> Rules:
@@ -62,6 +72,11 @@ class Rules:
         policy = settings.CLEANUP_POLICY.of(config, broker)
         codec = settings.COMPRESSION_TYPE.of(config, broker)
         level = _COMPRESSION_LEVELS.get(codec)
+        tiered = settings.REMOTE_STORAGE_ENABLE.of(config, broker)
+        retention_ms = settings.RETENTION_MS.of(config, broker)
+        retention_bytes = max(settings.RETENTION_BYTES.of(config, broker), -1)
+        local_ms = settings.LOCAL_RETENTION_MS.of(config, broker)
+        local_bytes = settings.LOCAL_RETENTION_BYTES.of(config, broker)
         return cls(
             max_message_bytes=min(settings.MAX_MESSAGE_BYTES.of(config, broker), settings.MAX_BATCH_BYTES),
             segment_bytes=settings.SEGMENT_BYTES.of(config, broker),
@@ -74,12 +89,16 @@ class Rules:
             compression_type=codec,
             compression_level=level.of(config, broker) if level is not None else None,
             min_insync_replicas=settings.MIN_INSYNC_REPLICAS.of(config, broker),
-            retention_ms=settings.RETENTION_MS.of(config, broker),
-            retention_bytes=max(settings.RETENTION_BYTES.of(config, broker), -1),
+            retention_ms=retention_ms,
+            retention_bytes=retention_bytes,
             delete_retention_ms=settings.DELETE_RETENTION_MS.of(config, broker),
             min_compaction_lag_ms=settings.MIN_COMPACTION_LAG_MS.of(config, broker),
             max_compaction_lag_ms=settings.MAX_COMPACTION_LAG_MS.of(config, broker),
             min_cleanable_dirty_ratio=settings.MIN_CLEANABLE_DIRTY_RATIO.of(config, broker),
+            tiered=tiered,
+            uploads=tiered and not settings.REMOTE_COPY_DISABLE.of(config, broker),
+            local_retention_ms=retention_ms if local_ms == _AS_TOTAL else local_ms,
+            local_retention_bytes=retention_bytes if local_bytes == _AS_TOTAL else local_bytes,
         )
 
     @property

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from broker.monitoring.problems import Finding
 from txn.core.stats import TransactionStats
@@ -11,6 +11,19 @@ from txn.participant.partition import Partition
 from txn.transaction import Transaction
 from wire.admin.cluster import Node, Range
 from wire.admin.inspection import Phase
+
+
+class TieringStats(NamedTuple):
+    """Tiered storage on one node. The mappings are by topic, and cover the partitions that the node leads."""
+
+    remote_bytes: Mapping[str, int]
+    backlog_bytes: Mapping[str, int]
+    uploaded_segments: int
+    uploaded_bytes: int
+    downloaded_bytes: int
+    cached_bytes: int
+    write_errors: int
+    read_errors: int
 
 
 class Probe(Protocol):
@@ -61,6 +74,9 @@ class Probe(Protocol):
 
     def committed_offsets(self) -> Iterable[tuple[str, str, int, int]]:
         """(group, topic, partition, offset) for the consumer groups that this node coordinates."""
+
+    def tiering_stats(self) -> TieringStats:
+        """The sizes and counters of tiered storage."""
 
     def faults(self) -> Iterable[Finding]:
         """The problems that only the engine can see, such as a failed log."""

@@ -46,6 +46,8 @@ class Kind(enum.Enum):
     DISK_FULL = _Traits("disk_full", "critical", blocks_readiness=True)
     DISK_LOW = _Traits("disk_low", "warning")
     CLEANUP_FAILED = _Traits("cleanup_failed", "warning")
+    REMOTE_WRITE_FAILED = _Traits("remote_write_failed", "warning", transient=True)
+    REMOTE_READ_FAILED = _Traits("remote_read_failed", "warning", transient=True)
     NODE_UNREACHABLE = _Traits("node_unreachable", "warning", transient=True)
     RANGE_LEADERLESS = _Traits("range_leaderless", "critical", transient=True)
     RANGE_UNDER_REPLICATED = _Traits("range_under_replicated", "warning", transient=True)

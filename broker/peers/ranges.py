@@ -85,6 +85,26 @@ class AdvanceLogStarts(PeerMessage, frozen=True, tag=26):
     topic_id: bytes
     offsets: dict[int, int]
     """By partition index."""
+    local_only: bool = False
+    """Raise only the local log start offsets, because the records below them are in tiered storage."""
+
+
+class CommitManifest(PeerMessage, frozen=True, tag=39):
+    """A range leader to the controller, until the metadata has this version: make this manifest the current one.
+
+    Version 0 has no manifest. `broker.tiering.records.RemoteRecord` describes the fields.
+    """
+
+    topic: str
+    topic_id: bytes
+    version: NonNegative
+    manifest: str = ""
+    starts: tuple[NonNegative, ...] = ()
+    ends: tuple[NonNegative, ...] = ()
+    sizes: tuple[NonNegative, ...] = ()
+    digest: int = 0
+    reset: bool = False
+    """The manifest is empty, because tiered storage was switched off for the topic."""
 
 
 class Load(Struct, frozen=True, array_like=True):

@@ -92,6 +92,11 @@ class ReplicaCleanup:
         log = ReplicaLog(hosted, topic, self._replica_manager, self._topics, self._resolved)
         return log if log.is_open else None
 
+    def log_of_group(self, group: int) -> ReplicaLog | None:
+        """Return this node's replica of a range, if it is open and serves its partitions."""
+        hosted = self._replica_manager.hosted.get(group)
+        return self._log_of(hosted) if hosted is not None else None
+
     # Sidecar files.
 
     def changed(self, group: int) -> None:

@@ -85,6 +85,10 @@ class ReplicaLog(CleanupLog):
     def last_stable_offset(self, number: int) -> int:
         return self.owner.partitions[number].last_stable_offset
 
+    def has_older_remote_records(self, number: int) -> bool:
+        partition = self.owner.partitions[number]
+        return partition.earliest_offset < partition.log_start_offset
+
     def aborted_within(self, number: int, first: int, last: int) -> list[tuple[int, int, int]]:
         return self.owner.partitions[number].transactions.aborted_within(first, last)
 

@@ -7,6 +7,8 @@ message until it sees the change in the committed metadata.
 
 A log start never moves back. No client sees it and no replica deletes anything for it before it is committed. A
 replica's log start never exceeds its high watermark; a replica that is behind advances it as it catches up.
+
+For a tiered topic these are the local log start offsets; see `broker.tiering.records`.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ from uuid import UUID
 
 from broker.peers.ranges import AdvanceLogStarts
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
+from broker.tiering import records as tiering
 from storage.io.clock import Scheduler, Timer
 from storage.log.replicated.log_start import SegmentDeleter
 from storage.log.replicated.replica import RangeReplica
@@ -42,6 +45,7 @@ class _Request:
     offsets: dict[int, int]
     done: Done
     deadline_ms: int
+    local_only: bool
     timer: Timer | None = None
 
 
@@ -77,6 +81,11 @@ class LogStarts:
 
     def watch(self, view: MetaStore) -> None:
         view.watch(self._on_change, prefix=keys.LOG_STARTS)
+        view.watch(self._on_remote_change, prefix=keys.TIERED)
+
+    def _on_remote_change(self, _: list[Event]) -> None:
+        for request in [one for one in self._requests if not one.local_only]:
+            self._check(request)
 
     def _on_change(self, events: list[Event]) -> None:
         changed: set[str] = set()
@@ -144,16 +153,19 @@ class LogStarts:
 
     # Requests of partition leaders.
 
-    def move_log_starts(self, topic: ReplicatedTopic, offsets: Mapping[int, int], done: Done) -> None:
+    def move_log_starts(
+        self, topic: ReplicatedTopic, offsets: Mapping[int, int], done: Done, *, local_only: bool = False
+    ) -> None:
         """Advance the log starts of partitions that this node leads.
 
         Args:
             offsets: By partition index. None may exceed the partition's high watermark.
             done: Gets None once the offsets are committed and applied on this node, or UNKNOWN_TOPIC_OR_PARTITION or
                 REQUEST_TIMED_OUT.
+            local_only: Keep the records in tiered storage.
         """
         request = _Request(
-            topic.name, topic.id, dict(offsets), done, self._scheduler.monotonic_ms() + TIMEOUT_MS
+            topic.name, topic.id, dict(offsets), done, self._scheduler.monotonic_ms() + TIMEOUT_MS, local_only
         )
         self._requests.append(request)
         self._scheduler.call_soon(self._check, request)
@@ -170,7 +182,12 @@ class LogStarts:
             )
             return
         starts = self._starts.get(request.topic, {})
-        left = {index: offset for index, offset in request.offsets.items() if starts.get(index, 0) < offset}
+        left = {
+            index: offset
+            for index, offset in request.offsets.items()
+            if starts.get(index, 0) < offset
+            or (not request.local_only and topic.partitions[index].remote_start < offset)
+        }
         if not left:
             self._finish(request, None)
         elif self._scheduler.monotonic_ms() >= request.deadline_ms:
@@ -181,7 +198,7 @@ class LogStarts:
                 ),
             )
         else:
-            self._send(AdvanceLogStarts(request.topic, request.topic_id.bytes, left))
+            self._send(AdvanceLogStarts(request.topic, request.topic_id.bytes, left, request.local_only))
             request.timer = self._scheduler.call_later(RESEND_MS, self._check, request)
 
     def _finish(self, request: _Request, error: KafkaError | None) -> None:
@@ -196,7 +213,7 @@ class LogStarts:
 
 
 def record(
-    store: MetaStore, name: str, topic_id: bytes, offsets: Mapping[int, int]
+    store: MetaStore, name: str, topic_id: bytes, offsets: Mapping[int, int], *, local_only: bool = False
 ) -> Mapping[int, int] | None:
     """Record requested log starts at the controller. Return the topic's new log starts, or None if nothing changed.
 
@@ -209,12 +226,18 @@ def record(
     known = store.get(keys.log_starts(name))
     before: dict[int, int] = dict(known.value) if known is not None else {}
     starts = dict(before)
+    offsets = {index: offset for index, offset in offsets.items() if 0 <= index < topic.value["partitions"]}
+    ops: list[Op] = []
+    if local_only:
+        offsets = tiering.uploaded_only(store, topic_id, offsets)
+    else:
+        ops += tiering.log_start_ops(store, topic_id, offsets)
     for index, offset in offsets.items():
-        if 0 <= index < topic.value["partitions"]:
-            starts[index] = max(offset, starts.get(index, 0))
-    if starts == before:
+        starts[index] = max(offset, starts.get(index, 0))
+    if starts != before:
+        ops.append(Put(keys.log_starts(name), starts))
+    if not ops:
         return None
-    ops: list[Op] = [Put(keys.log_starts(name), starts)]
     try:
         store.apply(ops)
     except (KafkaError, StoreFailed) as error:

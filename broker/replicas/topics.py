@@ -77,6 +77,8 @@ class RangeTopics:
         """Called when a partition's topic is deleted."""
         self.on_changed: Callable[[int], None] = lambda _: None
         """Called with each Raft group of a topic whose settings or partitions may have changed."""
+        self.on_grown: Callable[[ReplicatedTopic], None] = lambda _: None
+        """Called when a topic, which may be new, has got more partitions."""
         self.changes = 0
         """Incremented whenever a topic is created, deleted or grown."""
         self.ranges: dict[int, RangeRecord] = {}
@@ -248,6 +250,7 @@ class RangeTopics:
         self._groups |= dict.fromkeys(added, group)
         self.partition_count += len(added)
         self.changes += 1
+        self.on_grown(topic)
         for partition in added:
             if partition.log is not absent:
                 self.on_served(partition)

@@ -354,7 +354,7 @@ class RangesView:
         led = self.led(hosted)
         racks = {one.id: one.rack for one in self._named()}
         return [
-            Replica(node, racks[node], partition.log_start_offset, partition.high_watermark)
+            Replica(node, racks[node], partition.earliest_offset, partition.high_watermark)
             for node in led.in_sync
             if node != self.node_id and node in racks
         ]

@@ -83,6 +83,30 @@ groups:
           summary: "{{ $labels.instance }} found damaged or missing data and repaired it from its peers. Check its disk."
           runbook: data_repaired
 
+      - alert: SealogRemoteWriteFailed
+        expr: sealog_problems{kind="remote_write_failed"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write to the object store, so its disk keeps filling."
+          runbook: remote_write_failed
+
+      - alert: SealogRemoteBacklog
+        expr: min_over_time(sealog_remote_backlog_bytes[30m]) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "Uploads of topic {{ $labels.topic }} on {{ $labels.instance }} do not catch up."
+          runbook: remote_write_failed
+
+      - alert: SealogRemoteReadFailed
+        expr: sealog_problems{kind="remote_read_failed"} > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot read from the object store, so consumers of old offsets wait."
+          runbook: remote_read_failed
+
       - alert: SealogMetadataStoreFailed
         expr: sealog_problems{kind="metadata_store_failed"} > 0
         for: 0s

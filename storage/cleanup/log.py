@@ -71,6 +71,10 @@ class CleanupLog(ABC):
         """Return the offset below which every transaction's outcome is final."""
         return self.last_stable_offset(number)
 
+    def has_older_remote_records(self, number: int) -> bool:
+        """Whether the partition's log begins in tiered storage, before the local log."""
+        return False
+
     def recorded_offsets(self) -> dict[int, int]:
         """Return, by partition, the offset from which transactional batches must keep their place.
 

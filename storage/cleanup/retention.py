@@ -16,20 +16,25 @@ def new_log_starts(log: CleanupLog, now_ms: int) -> dict[int, int]:
     """Return the log start offsets that `retention.ms` and `retention.bytes` ask for.
 
     Only partitions whose log start offset moves are listed. No offset is above its partition's last stable offset.
+    Records expire in offset order, so a partition whose log begins in tiered storage is left to `storage.tiered.jobs`.
     """
     policy = log.policy()
     if not policy.deletes_by_age and not policy.deletes_by_size:
         return {}
-    starts = {number: _log_start(log, number, policy, now_ms) for number in log.partition_numbers()}
+    starts = {
+        number: retained_from(log, number, policy, now_ms, limit=log.last_stable_offset(number))
+        for number in log.partition_numbers()
+        if not log.has_older_remote_records(number)
+    }
     return {
         number: offset for number, offset in starts.items() if offset > log.partition(number).log_start_offset
     }
 
 
-def _log_start(log: CleanupLog, number: int, policy: CleanupPolicy, now_ms: int) -> int:
+def retained_from(log: CleanupLog, number: int, policy: CleanupPolicy, now_ms: int, *, limit: int) -> int:
+    """Return the offset after the partition's leading extents that have expired and end at or below `limit`."""
     partition = log.partition(number)
     start = partition.log_start_offset
-    stable = log.last_stable_offset(number)
     newer_bytes = partition.size_bytes if policy.deletes_by_size else 0
     for extent in partition.indexes:
         newer_bytes -= extent.size_bytes
@@ -38,7 +43,7 @@ def _log_start(log: CleanupLog, number: int, policy: CleanupPolicy, now_ms: int)
         too_old = policy.deletes_by_age and now_ms - log.newest_ms(extent, now_ms) > policy.retention_ms
         # As in Kafka, an extent goes only if the partition still fills its budget without it.
         too_large = policy.deletes_by_size and newer_bytes >= policy.retention_bytes
-        if extent.end_offset > stable or not (too_old or too_large):
+        if extent.end_offset > limit or not (too_old or too_large):
             break
         start = extent.end_offset
     return start

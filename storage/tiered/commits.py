@@ -136,6 +136,7 @@ def sweep(log: RemoteLog, name: str) -> int:
     return len(garbage)
 
 
+# fault point: tiering.is-decided
 def _is_decided(manifest: Manifest, key: str) -> bool:
     """Whether no later manifest can refer to the object, unless `manifest` does."""
     parsed = _NAME.match(key)

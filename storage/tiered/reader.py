@@ -194,6 +194,12 @@ class RemoteLog:
                         largest = max(largest, found.timestamp if found is not None else -1)
         return self.offset_for_timestamp(partition, largest, start) if largest >= 0 else None
 
+    def aborted_within(self, partition: int, start: int, end: int) -> Iterator[tuple[int, int, int]]:
+        """Yield (producer id, first, last) of the aborted ranges that overlap offsets `start` to `end`, exclusive."""
+        for entry, _ in self.segments(partition, start, end):
+            aborted = self.index(entry).partitions[partition].aborted
+            yield from (one for one in aborted if one[2] >= start and one[1] < end)
+
     def _batches(self, segment: Entry, block: Block) -> Iterator[RemoteBatch]:
         return split_batches(read_blocks(self.store, layout.data_key(self.directory, segment.name), [block]))
 

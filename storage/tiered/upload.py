@@ -35,6 +35,8 @@ class PartitionUpload(NamedTuple):
     end: int
     newest_ms: int
     aborted: tuple[tuple[int, int, int], ...]
+    local_start: int = 0
+    """The local log start offset. The outcomes below it are unknown, so batches below it are never copied."""
 
 
 class Upload(NamedTuple):
@@ -118,7 +120,7 @@ def put_verified(store: ObjectStore, key: str, data: bytes) -> None:
 def _blocks(segment: SealedSegment, partition: int, wanted: PartitionUpload) -> Iterator[list[StoredBatch]]:
     block: list[StoredBatch] = []
     size_bytes = 0
-    for batch in segment.batches(partition, wanted.start):
+    for batch in segment.batches(partition, max(wanted.start, wanted.local_start)):
         if len(batch.data) == BATCH_HEADER_SIZE:
             continue  # emptied by compaction before the topic was tiered
         if block and (size_bytes + len(batch.data) > BLOCK_BYTES or len(block) >= BLOCK_BATCHES):
@@ -130,6 +132,7 @@ def _blocks(segment: SealedSegment, partition: int, wanted: PartitionUpload) -> 
         yield block
 
 
+# fault point: tiering.verify-upload
 def _verify(store: ObjectStore, key: str, blocks: list[Block]) -> None:
     step = READ_BYTES // BLOCK_BYTES
     for at in range(0, len(blocks), step):

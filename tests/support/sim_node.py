@@ -14,6 +14,7 @@ from broker.security.caller import Caller
 from storage.cleanup.compaction_job import Job, JobDone
 from storage.cleanup.compaction_rewrite import rewrite
 from storage.segment.format import CorruptLog
+from tests.support.sim_bucket import SimBucket, SimWorkers
 from tests.support.sim_disk import SimDisk
 from tests.support.sim_loop import SimScheduler
 from wire import codec
@@ -107,6 +108,7 @@ class SimNode:
         self.scheduler = SimScheduler()
         self.disk = SimDisk(self.scheduler, flush_delay_ms=flush_delay_ms)
         self.config = BrokerConfig(**config)
+        self.bucket = SimBucket(seed)
         self._random = random.Random(seed)
         self._seed = seed
         self.boot_id = "boot-0"
@@ -127,6 +129,7 @@ class SimNode:
             new_uuid=self._new_uuid,
             advertised=("sim", 9092),
             compaction_worker=InlineCompaction(self.disk, self.scheduler),
+            remote_workers=SimWorkers(self.bucket, self.disk, self.scheduler),
         )
         self.report = self.node.start(ready.append)
         self.scheduler.run_until(lambda: bool(ready))

@@ -24,6 +24,8 @@ EDGE = {
     "broker/app/observability.py",
     "storage/io/real_disk.py",
     "storage/tiered/store.py",
+    "storage/tiered/worker.py",
+    "broker/app/remote_workers.py",
     "broker/app/compaction_process.py",
     "broker/cli/main.py",
     "broker/cli/settings.py",

@@ -32,6 +32,7 @@ class Slice(Struct, frozen=True):
 
 
 _NOTHING = Slice([], 0)
+_NOT_TIERED = (1 << 63) - 1
 
 
 class Partition:
@@ -46,6 +47,7 @@ class Partition:
         "index",
         "log",
         "records_in",
+        "remote_start",
         "topic",
         "topic_id",
         "transactions",
@@ -59,6 +61,8 @@ class Partition:
         self.transactions = PartitionTransactions()
         self.acknowledged_end = 0
         """The end offset of the last write that is acknowledged without waiting for the high watermark."""
+        self.remote_start = _NOT_TIERED
+        """The first offset of the remote log (`broker.tiering`); above every offset if there is none."""
         self._state = log.partition(index)
         self._state.producers.open_producers = self.transactions.open_producers
         self._waiters: dict[Waiter, None] = {}
@@ -76,7 +80,22 @@ class Partition:
 
     @property
     def log_start_offset(self) -> int:
+        """The first offset of the local log. Clients are told `earliest_offset`."""
         return self._state.log_start_offset
+
+    @property
+    def earliest_offset(self) -> int:
+        """The first offset that a client may read, from the local log or from the remote one."""
+        local = self._state.log_start_offset
+        return local if local < self.remote_start else self.remote_start
+
+    @property
+    def has_remote_log(self) -> bool:
+        return self.remote_start != _NOT_TIERED
+
+    def set_remote_start(self, offset: int) -> None:
+        """Record that the partition has a remote log, which starts at `offset` or later. The offset never decreases."""
+        self.remote_start = max(self.remote_start, offset) if self.has_remote_log else offset
 
     @property
     def end_offset(self) -> int:
@@ -107,6 +126,8 @@ class Partition:
         """Return the leader epoch in which `offset` was written, or the current epoch if it is not written yet."""
         if offset >= self.end_offset:
             return self.log.term
+        if offset < self.log_start_offset:
+            return -1  # the remote log has no index of epochs
         return max((term for term, first in self._state.epochs if first <= offset), default=self.log.term)
 
     @property

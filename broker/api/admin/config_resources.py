@@ -64,7 +64,9 @@ class _TopicResource:
         return setting.default_text(self._node.config)
 
     def check(self, values: Mapping[str, str | None]) -> dict[str, str]:
-        return topic_settings.validate(values)
+        checked = topic_settings.validate(values)
+        topic_settings.check_tiering(checked, self._node.config, self.stored())
+        return checked
 
     def replace(self, values: dict[str, str], done: Done) -> None:
         self._node.changes.configure(self._topic, values, done)

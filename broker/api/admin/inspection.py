@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+from itertools import islice
+
+from msgspec.structs import replace
+
 from broker.api.admin.hidden_names import shown_status, shown_transactions
 from broker.api.context import MonitoredContext
-from broker.net.call import Call
+from broker.api.data.remote_search import search_remote_log
+from broker.net.call import Call, Steps, stepwise
 from wire.admin import inspection
 from wire.errors import ErrorCode, KafkaError
 
 MAX_ABORTED_RANGES = 10_000
 
 
-def handle(node: MonitoredContext, call: Call, request: inspection.Request) -> None:
+@stepwise
+def handle(node: MonitoredContext, call: Call, request: inspection.Request) -> Steps[None]:
     match request:
         case inspection.DescribeNode():
             response = inspection.Response(
@@ -22,7 +28,7 @@ def handle(node: MonitoredContext, call: Call, request: inspection.Request) -> N
             response = inspection.Response(transactions=shown_transactions(found, call.visibility))
         case inspection.DescribePartition():
             try:
-                response = inspection.Response(partition=_describe_partition(node, request))
+                response = inspection.Response(partition=(yield from _describe_partition(node, request)))
             except KafkaError as error:
                 response = inspection.Response(error=int(error.code), message=error.message)
     call.answer_private(response)
@@ -30,7 +36,7 @@ def handle(node: MonitoredContext, call: Call, request: inspection.Request) -> N
 
 def _describe_partition(
     node: MonitoredContext, request: inspection.DescribePartition
-) -> inspection.PartitionState:
+) -> Steps[inspection.PartitionState]:
     partition = node.topics.partition(node.topics.get(request.topic), request.partition)
     if not node.cluster.leads(partition) or not node.cluster.has_committed_in_term(partition):
         raise KafkaError(ErrorCode.not_leader_or_follower)
@@ -38,13 +44,8 @@ def _describe_partition(
     aborted = (
         transactions.aborted_within(request.start, request.end - 1) if request.start < request.end else []
     )
-    if len(aborted) > MAX_ABORTED_RANGES:
-        raise KafkaError(
-            ErrorCode.invalid_request,
-            f"more than {MAX_ABORTED_RANGES} transactions aborted there; ask for fewer offsets",
-        )
-    return inspection.PartitionState(
-        log_start_offset=partition.log_start_offset,
+    state = inspection.PartitionState(
+        log_start_offset=partition.earliest_offset,
         last_stable_offset=partition.last_stable_offset,
         high_watermark=partition.high_watermark,
         undecided=tuple(
@@ -53,5 +54,20 @@ def _describe_partition(
             )
             for (producer_id, epoch, sequence), first in transactions.open_transactions()
         ),
-        aborted=tuple(aborted),
+        aborted=(),
     )
+    start, end = max(request.start, partition.earliest_offset), min(request.end, partition.log_start_offset)
+    if start < end:
+        aborted += yield from search_remote_log(
+            node.tiering.reads,
+            partition,
+            lambda log: list(
+                islice(log.aborted_within(request.partition, start, end), MAX_ABORTED_RANGES + 1)
+            ),
+        )
+    if len(aborted) > MAX_ABORTED_RANGES:
+        raise KafkaError(
+            ErrorCode.invalid_request,
+            f"more than {MAX_ABORTED_RANGES} transactions aborted there; ask for fewer offsets",
+        )
+    return replace(state, aborted=tuple(aborted))

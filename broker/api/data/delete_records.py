@@ -47,7 +47,7 @@ def handle(node: DataContext, call: Call, request: DeleteRecordsRequest) -> Step
                 code = error.code
             start = _NOTHING
             if topic is not None and code is ErrorCode.none:
-                start = topic.partitions[index].log_start_offset
+                start = topic.partitions[index].earliest_offset
             return call.build(
                 "DeleteRecordsPartitionResult", partition_index=index, low_watermark=start, error_code=code
             )

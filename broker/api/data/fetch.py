@@ -42,6 +42,8 @@ TOPIC_ID_VERSION = 13
 LATE_MS = 4
 """An empty response is sent this long after `max_wait`. kafka-go truncates its deadline and would reconnect."""
 UNSURE_MS = 5
+REMOTE_WAIT_MS = 500
+"""How long a fetch that would not wait at all waits for tiered storage, like Kafka's `remote.fetch.max.wait.ms`."""
 UNKNOWN_OFFSET = -1
 _READ_COMMITTED = 1
 _PARTITION_COST_US = 10
@@ -377,7 +379,7 @@ class _Fetch:
             if one.fetch_offset > partition.end_offset:
                 self._beyond_end.append(partition)
                 raise KafkaError(ErrorCode.offset_out_of_range)
-            if one.fetch_offset < partition.log_start_offset:
+            if one.fetch_offset < partition.earliest_offset:
                 raise KafkaError(ErrorCode.offset_out_of_range)
             limit = stable if self._committed else high_watermark
             if (
@@ -400,17 +402,21 @@ class _Fetch:
                     found = self._fetch(wanted, left, first=first)
                     records, size = found.records, found.size_bytes
                     has_more = found.next_offset < limit
-                    is_cut = has_more and left < one.partition_max_bytes
+                    # A remote partition whose data has yet to arrive must not hold up the partitions after it.
+                    is_remote = one.fetch_offset < partition.log_start_offset
+                    is_cut = has_more and left < one.partition_max_bytes and not is_remote
                     if size:
                         self._sent.append((partition, size))
                         wanted = wanted._replace(offset=found.next_offset) if has_more else None
+                if wanted is not None and wanted.offset < partition.log_start_offset:
+                    wanted = None  # tiered storage does its own reading ahead
             return _Read(
                 FetchPartitionResult(
                     one.partition,
                     ErrorCode.none,
                     high_watermark,
                     stable,
-                    partition.log_start_offset,
+                    partition.earliest_offset,
                     preferred_read_replica=replica,
                     records=records,
                 ),
@@ -427,6 +433,8 @@ class _Fetch:
 
     def _fetch(self, wanted: Wanted, left: int, *, first: bool) -> Slice:
         allowed = min(left, wanted.max_bytes)
+        if wanted.offset < wanted.partition.log_start_offset:
+            return self._fetch_remote(wanted, allowed, first=first)
         ahead = self._call.read_ahead
         if ahead is not None and not ahead.is_empty:
             kept = ahead.take(wanted._replace(max_bytes=allowed))
@@ -439,6 +447,19 @@ class _Fetch:
         if wanted.read_committed and wanted.partition.transactions.aborted_count:
             self._call.meter.spent_us += min(_SKIP_COST_US, max(0, found.next_offset - wanted.offset))
         return found
+
+    def _fetch_remote(self, wanted: Wanted, max_bytes: int, *, first: bool) -> Slice:
+        found = self._node.tiering.reads.fetch(
+            wanted.partition,
+            wanted.offset,
+            read_committed=wanted.read_committed,
+            max_bytes=max_bytes,
+            at_least_one=first,
+        )
+        self._call.meter.spent_us += _READ_COST_US + (2 * len(found.records) if found is not None else 0)
+        if found is None and (self._wait_ms <= 0 or self._min_bytes <= 0):
+            self._wait_ms, self._min_bytes = REMOTE_WAIT_MS, 1
+        return found or Slice([], 0)
 
     def _replica_for(self, partition: Partition, fetch_offset: int) -> int:
         """Return the preferred read replica (KIP-392), or NO_NODE if this node serves the fetch.
@@ -454,7 +475,7 @@ class _Fetch:
             return read_replica.preferred(self._rack, here, view.replicas(partition), fetch_offset)
         if not self._rack or view.node_id not in view.leadership(partition).replicas:
             raise KafkaError(ErrorCode.not_leader_or_follower)
-        error = read_replica.follower_error(fetch_offset, partition.log_start_offset, partition.end_offset)
+        error = read_replica.follower_error(fetch_offset, partition.earliest_offset, partition.end_offset)
         if error is not ErrorCode.none:
             raise KafkaError(error)
         return NO_NODE

@@ -14,7 +14,9 @@ from broker.api.context import DataContext
 from broker.api.data.acknowledged_writes import catch_up
 from broker.api.data.current_offsets import CurrentOffsets
 from broker.api.data.fetch import check_leader_epoch
+from broker.api.data.remote_search import search_remote_log
 from broker.net.call import Call, Steps, stepwise
+from storage.tiered.reader import RemoteLog
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
 from wire.records import search
@@ -105,13 +107,18 @@ def _look_up(
     end = partition.readable_end(read_committed=committed)
     if timestamp == _LATEST:
         found = TimedOffset(end, -1)
-    elif timestamp in _LOG_START:
+    elif timestamp == _EARLIEST:
+        found = TimedOffset(partition.earliest_offset, -1)
+    elif timestamp == _EARLIEST_LOCAL:
         found = TimedOffset(partition.log_start_offset, -1)
     elif timestamp in (_LATEST_TIERED, _EARLIEST_PENDING_UPLOAD):
-        found = _NOT_FOUND  # there is no tiered storage
+        found = TimedOffset(_tiered_offset(node, partition, timestamp), -1)
     elif timestamp == _MAX_TIMESTAMP or timestamp >= 0:
         try:
-            found = yield from _search(call, partition, None if timestamp < 0 else timestamp, end)
+            wanted_ms = None if timestamp < 0 else timestamp
+            found = yield from _search(call, partition, wanted_ms, end)
+            # Second, so that it also covers what local retention removed during the first search.
+            found = yield from _search_remote(node, partition, wanted_ms, found)
         except KafkaError:
             _led_partition(
                 node, call, name, wanted
@@ -144,6 +151,37 @@ def _not_available(call: Call) -> KafkaError:
     """Return the retriable error for an offset that could be lower than one that was reported before."""
     is_known = call.version >= OFFSET_NOT_AVAILABLE_VERSION
     return KafkaError(ErrorCode.offset_not_available if is_known else ErrorCode.leader_not_available)
+
+
+def _tiered_offset(node: DataContext, partition: Partition, kind: int) -> int:
+    """Return the last uploaded offset (KIP-1005) or the next one to upload (KIP-1023), or -1 if there is none."""
+    topic = node.topics.get(partition.topic)
+    if topic is None or not topic.rules.tiered:
+        return -1
+    record = node.tiering.catalog.records.get(partition.topic_id)
+    pending = max(record.end(partition.index) if record is not None else 0, partition.earliest_offset)
+    if kind == _EARLIEST_PENDING_UPLOAD:
+        return pending
+    return pending - 1 if pending > partition.earliest_offset else -1
+
+
+def _search_remote(
+    node: DataContext, partition: Partition, timestamp: int | None, local: TimedOffset
+) -> Steps[TimedOffset]:
+    """Improve on the result of `_search` with the offsets that are only in the remote log."""
+    index, start, end = partition.index, partition.earliest_offset, partition.log_start_offset
+    if start == end:
+        return local
+
+    def search_log(log: RemoteLog) -> TimedOffset | None:
+        if timestamp is None:
+            return log.max_timestamp(index, start)
+        return log.offset_for_timestamp(index, timestamp, start, end)
+
+    found = yield from search_remote_log(node.tiering.reads, partition, search_log)
+    if found is None or (timestamp is None and local.timestamp > found.timestamp):
+        return local
+    return found
 
 
 def _search(call: Call, partition: Partition, timestamp: int | None, end: int) -> Steps[TimedOffset]:

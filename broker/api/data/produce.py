@@ -151,7 +151,7 @@ def _append(
                 return ProducePartitionResult(
                     part.index,
                     ErrorCode.invalid_txn_state,
-                    log_start_offset=partition.log_start_offset,
+                    log_start_offset=partition.earliest_offset,
                     error_message="non-transactional batch from a producer that has an open transaction",
                 )
             appended = _append_plain(state.view, partition, header, records, overtakes=overtakes)
@@ -231,7 +231,7 @@ def _rejected(
         result.record_errors = error.record_errors[: state.record_errors_left]
         state.record_errors_left -= len(result.record_errors)
     if partition is not None and (error.code in _WITH_LOG_START or isinstance(error, RejectedRecordsError)):
-        result.log_start_offset = partition.log_start_offset
+        result.log_start_offset = partition.earliest_offset
     if error.code in leader_hints.OF_PRODUCE:
         leader_hints.name_leader(state.view, partition, result)
     if error.retriable:
@@ -304,7 +304,7 @@ def _accepted(
         NO_ERROR,
         appended.base_offset,
         append_time_ms,
-        partition.log_start_offset,
+        partition.earliest_offset,
     )
     log = partition.log
     state.written.append((result, partition, log))

@@ -117,8 +117,10 @@ async def describe(client: AdminClient, name: str, every_setting: bool, as_json:
     if as_json:
         print_json(found)
         return
+    is_tiered = any(one.uploaded_offset is not None for one in found.partitions)
+    starts = ("log-start", "local-start", "uploaded") if is_tiered else ("log-start",)
     print_table(
-        ("partition", "leader", "replicas", "in-sync", "log-start", "last-stable", "high-watermark", "bytes"),
+        ("partition", "leader", "replicas", "in-sync", *starts, "last-stable", "high-watermark", "bytes"),
         (
             (
                 one.partition,
@@ -126,6 +128,7 @@ async def describe(client: AdminClient, name: str, every_setting: bool, as_json:
                 ",".join(map(str, one.replicas)),
                 ",".join(map(str, one.in_sync)),
                 one.log_start_offset,
+                *((one.local_start_offset, one.uploaded_offset) if is_tiered else ()),
                 one.last_stable_offset,
                 one.high_watermark,
                 one.size_bytes,

@@ -19,6 +19,8 @@ const ADVICE = {
   data_repaired: "Nothing was lost. Check the node's disk: damage that recurs means failing hardware.",
   disk_full: "Free space: delete a topic, lower its retention, or grow the volume.",
   disk_low: "Lower the retention of the largest topics, or grow the volume.",
+  remote_write_failed: "Nothing is lost, but local disks fill up until the object store works again.",
+  remote_read_failed: "Consumers of old offsets wait until the object store works again.",
   cleanup_failed: "The partition keeps growing until this is fixed. The node's log has the details.",
   node_unreachable: "Start the node. If it is gone for good, run: sealog cluster remove NODE",
   range_leaderless: "Start the nodes that hold its replicas. A majority of them must be up.",

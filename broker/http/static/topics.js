@@ -46,6 +46,10 @@ const partitionsTab = {
     ["Replicas", (one) => one.replicas.map((node) =>
       [one.in_sync.includes(node) ? badge("neutral", node) : badge("warning", `${node} out of sync`), " "])],
     ["Log start", (one) => count(one.log_start_offset), "number"],
+    ...(detail.partitions.some((one) => one.uploaded_offset !== null) ? [
+      ["Local start", (one) => count(one.local_start_offset), "number"],
+      ["Uploaded", (one) => count(one.uploaded_offset), "number"],
+    ] : []),
     ["Last stable offset", (one) => count(one.last_stable_offset), "number"],
     ["High watermark", (one) => count(one.high_watermark), "number"],
     ["Held back", (one) => heldBack(detail.summary.name, one.high_watermark && one.high_watermark - one.last_stable_offset), "number"],

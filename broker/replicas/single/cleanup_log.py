@@ -49,6 +49,10 @@ class TopicLog(CleanupLog):
         # Until an outcome is recorded under its segment, recovery needs the transaction's batches.
         return self._resolution.settled_offset(self.owner.partitions[number])
 
+    def has_older_remote_records(self, number: int) -> bool:
+        partition = self.owner.partitions[number]
+        return partition.earliest_offset < partition.log_start_offset
+
     def aborted_within(self, number: int, first: int, last: int) -> list[tuple[int, int, int]]:
         return self.owner.partitions[number].transactions.aborted_within(first, last)
 

@@ -16,6 +16,7 @@ from broker.metadata.assignment import Assignment
 from broker.metadata.topic import Topic
 from broker.replicas.single import layouts
 from broker.replicas.single.topics import Topics, storage_error
+from broker.tiering import records as tiering
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
 from storage.log.range_log import RangeLog
@@ -164,16 +165,25 @@ class TopicChanges:
 
     # -- log starts
 
-    def move_log_starts(self, topic: Topic, offsets: Mapping[int, int], done: Done) -> None:
+    def move_log_starts(
+        self, topic: Topic, offsets: Mapping[int, int], done: Done, *, local_only: bool = False
+    ) -> None:
         """Advance log starts (DeleteRecords) to `offsets`, none of which may exceed its high watermark.
 
         A log start never moves back. Aborted ranges below it are deleted afterwards, or with their segment. Errors:
         KAFKA_STORAGE_ERROR.
+
+        Args:
+            local_only: Keep the records in tiered storage.
         """
         key = keys.log_starts(topic.name)
         record = self._store.get(key)
         known: dict[int, Any] = dict(record.value) if record is not None else {}
         ops: list[Op] = []
+        if local_only:
+            offsets = tiering.uploaded_only(self._store, topic.id.bytes, offsets)
+        else:
+            ops += tiering.log_start_ops(self._store, topic.id.bytes, offsets)
         for index, offset in offsets.items():
             if offset > max(known.get(index, 0), topic.partitions[index].log_start_offset):
                 known[index] = offset
@@ -182,7 +192,10 @@ class TopicChanges:
 
         def in_force() -> None:
             for index, offset in offsets.items():
-                topic.partitions[index].advance_log_start(offset)
+                partition = topic.partitions[index]
+                if partition.has_remote_log and not local_only:
+                    partition.set_remote_start(offset)
+                partition.advance_log_start(offset)
             self.on_log_start_moved(topic)
             delete_in_batches(self._store, self._scheduler, lambda: self._aborted_below(topic, offsets))
 

@@ -105,7 +105,9 @@ class Topics:
         if name in self._by_name or name in self._creating:
             raise KafkaError(ErrorCode.topic_already_exists, f"topic {name!r} already exists")
         self.check_room(partitions, partitions)
-        return topic_settings.validate(config)
+        checked = topic_settings.validate(config)
+        topic_settings.check_tiering(checked, self.config, {})
+        return checked
 
     def check_room(self, partitions: int, added: int) -> None:
         """Check a topic's new total of `partitions`, and the `added` ones, against the topic and broker limits.

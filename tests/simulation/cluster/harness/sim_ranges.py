@@ -21,6 +21,7 @@ from broker.replicas.raft.term_tasks import TermTasks
 from storage.cleanup.compaction_rewrite import rewrite
 from storage.segment.format import CorruptLog
 from tests.simulation.cluster.harness.sim_link import RAFT, Link, RelayedTo, nothing_is_lost
+from tests.support.sim_bucket import SimBucket, SimWorkers
 from tests.support.sim_disk import SimDisk
 from tests.support.sim_loop import SimScheduler
 from tests.support.sim_node import SimClient, batch
@@ -92,6 +93,7 @@ class SimRanges:
         self.cut: set[tuple[int, int]] = set()
         self.loss = 0.0
         self.fatal: list[Exception] = []
+        self.bucket = SimBucket(seed)
         self.told: dict[int, tuple[int, ...]] = {}
         """The `--peers` list of each node that joined later."""
         self.jobs = {True: 0, False: 0}
@@ -127,6 +129,7 @@ class SimRanges:
             fatal=lambda error: self._failed(node, error),
             raft_config=RAFT,
             boot_id=f"boot-{self.disks[node].boots}",
+            remote_workers=SimWorkers(self.bucket, self.disks[node], life),
         )
         member.rpc._report = self.fatal.append  # a node must understand all that its peers send
         member.advertised = (f"sim-{node}", 9092)

@@ -1,0 +1,224 @@
+"""The blocking work that a broker hands to its workers: each job is a function of a `Bucket`.
+
+Jobs that write run in another process, so their arguments and results can be pickled.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple, TypeVar
+from uuid import UUID
+
+import msgspec
+from crc32c import crc32c
+from msgspec.structs import replace
+
+from storage.io.disk import Disk
+from storage.segment.format import CorruptLog
+from storage.tiered import commits
+from storage.tiered import manifest as layout
+from storage.tiered.manifest import Entry, Manifest, PartitionState
+from storage.tiered.reader import RemoteLog, read_document
+from storage.tiered.store import ObjectStore, StoreError
+from storage.tiered.upload import Upload, upload_segment
+from wire.errors import KafkaError
+
+T = TypeVar("T")
+
+
+class Bucket(NamedTuple):
+    """What a job works on: the object store, the node's disk, and optionally a cache of documents."""
+
+    store: ObjectStore
+    disk: Disk
+    load: Callable[[str, type[Any]], Any] | None = None
+
+    def log(self, directory: str, name: str) -> RemoteLog:
+        """Open the manifest called `name`."""
+        key = layout.manifest_key(directory, name)
+        manifest = self.load(key, Manifest) if self.load else read_document(self.store, key, Manifest)
+        return RemoteLog(self.store, manifest, self.load)
+
+
+class Failure(NamedTuple):
+    """The result of a job that failed. `damage` has the arguments of `CorruptLog` if a local file is damaged."""
+
+    message: str
+    damage: tuple[str, int, str] | None = None
+
+
+def run(job: Callable[[Bucket], T], bucket: Bucket) -> T | Failure:
+    """Run a job, and return the errors that it is expected to have."""
+    try:
+        return job(bucket)
+    except CorruptLog as error:
+        return Failure(str(error), (error.path, error.position, error.reason))
+    except (StoreError, OSError, KafkaError) as error:
+        return Failure(str(error))
+
+
+class Description(NamedTuple):
+    """What a manifest says about its topic. `Manifest` describes the fields."""
+
+    topic: str
+    topic_id: UUID
+    cluster_id: str
+    config: dict[str, str]
+    replication_factor: int
+    ranges: tuple[tuple[int, int], ...]
+
+    @property
+    def digest(self) -> int:
+        return crc32c(msgspec.json.encode(self, order="sorted"))
+
+
+class LocalPartition(NamedTuple):
+    """A partition as its leader sees it. `pending_bytes` is the size of what has not been uploaded."""
+
+    log_start_offset: int
+    high_watermark: int
+    pending_bytes: int
+
+
+class Update(NamedTuple):
+    """The input for the next version of a manifest.
+
+    Attributes:
+        base: The name of the committed manifest, or "" if there is none yet.
+        version: The version to write.
+        starts: The committed log start offsets.
+        led: The partitions that the caller leads.
+        retention: (`retention.ms`, `retention.bytes`) to apply to those partitions; negative means no limit.
+        segment: An uploaded segment to append.
+        reset: Drop the whole remote log, because tiering was switched off.
+        is_forced: Write the manifest even if it says nothing new.
+    """
+
+    description: Description
+    base: str
+    version: int
+    nonce: str
+    now_ms: int
+    starts: tuple[int, ...]
+    led: Mapping[int, LocalPartition]
+    retention: tuple[int, int] = (-1, -1)
+    segment: Entry | None = None
+    reset: bool = False
+    is_forced: bool = False
+
+
+class Staged(NamedTuple):
+    """A manifest that is ready to be committed, with each partition's start offset, end offset and size in bytes."""
+
+    name: str
+    starts: tuple[int, ...]
+    ends: tuple[int, ...]
+    sizes: tuple[int, ...]
+
+
+def upload(plan: Upload, bucket: Bucket) -> Entry:
+    commits.check_owner(bucket.store, plan.directory, plan.version)
+    return upload_segment(bucket.store, bucket.disk, plan)
+
+
+def stage_update(update: Update, bucket: Bucket) -> Staged | None:
+    """Write the next manifest, or return None if it would say nothing new."""
+    described = update.description._asdict()
+    blank = Manifest(**described, version=0, written_ms=0, partitions=())
+    base = bucket.log(blank.directory, update.base).manifest if update.base else blank
+    count = update.description.ranges[-1][1] + 1
+    if count < len(base.partitions):
+        return None  # The caller has not heard of the new partitions yet.
+    partitions = [*base.partitions, *[PartitionState()] * (count - len(base.partitions))]
+    for number, local in update.led.items():
+        if local.high_watermark > partitions[number].high_watermark:
+            partitions[number] = replace(
+                partitions[number], high_watermark=local.high_watermark, observed_ms=update.now_ms
+            )
+    manifest = replace(base, **described, version=update.version, partitions=tuple(partitions))
+    if update.reset:
+        manifest = commits.emptied(manifest)
+    else:
+        manifest = commits.with_starts(manifest, enumerate(update.starts[:count]))
+        if update.segment is not None and commits.can_append(manifest, update.segment):
+            manifest = commits.with_segment(manifest, update.segment)
+    log = RemoteLog(bucket.store, manifest, _remembering(bucket.store))
+    sizes = live_bytes(log)
+    expired = {number: _retain(log, number, sizes[number], update) for number in update.led}
+    log.manifest = manifest = commits.with_starts(manifest, expired.items())
+    if replace(manifest, version=base.version) == base and not update.is_forced:
+        return None
+    manifest = replace(manifest, written_ms=update.now_ms)
+    commits.check_owner(bucket.store, manifest.directory, update.version)
+    return Staged(
+        commits.stage(bucket.store, manifest, update.nonce),
+        tuple(state.start for state in manifest.partitions),
+        tuple(state.end for state in manifest.partitions),
+        tuple(live_bytes(log)),
+    )
+
+
+def _remembering(store: ObjectStore) -> Callable[[str, type[Any]], Any]:
+    """Return a loader that reads each page once, although every partition asks for it."""
+    known: dict[str, Any] = {}
+
+    def load(key: str, kind: type[Any]) -> Any:
+        if key not in known:
+            known[key] = read_document(store, key, kind)
+        return known[key]
+
+    return load
+
+
+def live_bytes(log: RemoteLog) -> list[int]:
+    """Return the size of each partition's live extents. Reads only the pages that contain a log start offset."""
+    states = log.manifest.partitions
+    sizes = [0] * len(states)
+
+    def add(entry: Entry, wanted: set[int] | None) -> None:
+        partly_live = set()
+        for extent in entry.extents:
+            start = states[extent.partition].start
+            if extent.end > start and (wanted is None or extent.partition in wanted):
+                if entry.level and extent.start < start:
+                    partly_live.add(extent.partition)
+                else:
+                    sizes[extent.partition] += extent.size_bytes
+        for child in log.children(entry) if partly_live else ():
+            add(child, partly_live)
+
+    for entry in log.manifest.entries:
+        add(entry, None)
+    return sizes
+
+
+def _retain(log: RemoteLog, partition: int, remote_bytes: int, update: Update) -> int:
+    """Return the log start offset under the rules of `storage.cleanup.retention`, which takes over at the local log."""
+    retention_ms, retention_bytes = update.retention
+    local = update.led[partition]
+    start = log.manifest.partitions[partition].start
+    if retention_ms < 0 and retention_bytes < 0:
+        return start
+    newer_bytes = remote_bytes + local.pending_bytes
+    for _, extent in log.segments(partition, end=local.log_start_offset):
+        newer_bytes -= extent.size_bytes
+        if not (0 <= retention_ms < update.now_ms - extent.newest_ms or 0 <= retention_bytes <= newer_bytes):
+            break
+        start = min(extent.end, local.log_start_offset)
+    return start
+
+
+def publish(directory: str, name: str, bucket: Bucket) -> None:
+    commits.publish(bucket.store, directory, name)
+
+
+def sweep(directory: str, name: str, bucket: Bucket) -> int:
+    return commits.sweep(bucket.log(directory, name), name)
+
+
+def purge(directory: str, version: int, bucket: Bucket) -> None:
+    commits.purge(bucket.store, directory, version)
+
+
+def purge_leftovers(bucket: Bucket) -> None:
+    commits.purge_leftovers(bucket.store)
