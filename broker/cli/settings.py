@@ -25,7 +25,9 @@ OTHER_VARIABLES: Final = frozenset(
 SERVICE_LINK: Final = re.compile(r".*_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?)")
 """Kubernetes sets such variables in every pod, for each Service whose name starts with "sealog"."""
 
-_SECRET_NAME: Final = re.compile(r"initial_users|secret|password|token|.*_(secret|password|token|key)")
+_SECRET_NAME: Final = re.compile(
+    r"initial_users|secret|password|token|.*_(secret|password|token|key)", re.IGNORECASE
+)
 
 _SHORTHANDS: Final = {
     "--data": ("data", "DIR", "The data directory; created if missing.  [default: sealog-data]"),

@@ -81,7 +81,8 @@ class Rules:
             max_message_bytes=min(settings.MAX_MESSAGE_BYTES.of(config, broker), settings.MAX_BATCH_BYTES),
             segment_bytes=settings.SEGMENT_BYTES.of(config, broker),
             segment_ms=settings.SEGMENT_MS.of(config, broker),
-            keyed="compact" in policy,
+            # The broker's default policy can change after the topic was checked, and remote data is never compacted.
+            keyed="compact" in policy and not tiered,
             deletes="delete" in policy,
             append_time=settings.TIMESTAMP_TYPE.of(config, broker) == "LogAppendTime",
             timestamp_before_max_ms=settings.TIMESTAMP_BEFORE_MAX_MS.of(config, broker),

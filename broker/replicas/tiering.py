@@ -43,9 +43,12 @@ class ClusterEngine:
         return self._topics.get_by_id(topic_id)
 
     def describe(self, topic: ReplicatedTopic) -> Description:
-        ranges = [self._topics.ranges[group] for group, _ in topic.groups]
-        bounds = tuple((one.first, one.last) for one in ranges)
-        return Description(topic.name, topic.id, self._cluster_id(), topic.config, ranges[0].factor, bounds)
+        lasts = [last for _, last in topic.groups]
+        bounds = tuple(zip([0, *(last + 1 for last in lasts)], lasts, strict=False))
+        # The records of a topic's ranges can go before the topic does, while a metadata snapshot is applied.
+        first = self._topics.ranges.get(topic.group_of(0))
+        factor = first.factor if first is not None else 1
+        return Description(topic.name, topic.id, self._cluster_id(), topic.config, factor, bounds)
 
     def led_logs(self, topic: ReplicatedTopic) -> Iterator[ReplicaLog]:
         logs = (self._cleanup.log_of_group(group) for group, _ in topic.groups)

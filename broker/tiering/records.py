@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from broker.config.topic_settings import REMOTE_STORAGE_ENABLE
 from broker.peers.ranges import CommitManifest
-from storage.tiered.manifest import OWNER_SHIFT, Manifest, topic_directory
+from storage.tiered.manifest import OWNER_SHIFT, Manifest, next_owner, topic_directory
 from txn import keys
 from txn.store import Delete, MetaStore, Op, Put, StoreFailed
 from wire.errors import KafkaError
@@ -44,6 +44,9 @@ class RemoteRecord(msgspec.Struct, frozen=True, kw_only=True):
     starts: list[int] = msgspec.field(default_factory=list)
     ends: list[int] = msgspec.field(default_factory=list)
     sizes: list[int] = msgspec.field(default_factory=list)
+    recovered_ends: list[int] = msgspec.field(default_factory=list)
+    """Set by an unsafe recovery: the offsets that it reuses start here. Tiering is suspended until a leader has found
+    that the bucket holds none of them."""
 
     @classmethod
     def of(cls, value: Any) -> RemoteRecord:
@@ -85,10 +88,13 @@ def is_tiered(topic_record: Mapping[str, Any]) -> bool:
 def commit(store: MetaStore, request: CommitManifest) -> None:
     """Record a manifest if it is the successor of the recorded one. Otherwise do nothing: the sender will notice."""
     topic = store.get(keys.topic(request.topic))
-    if topic is None or topic.value["id"] != request.topic_id or is_tiered(topic.value) == request.reset:
+    if topic is None or topic.value["id"] != request.topic_id:
         return
     known = stored(store, request.topic_id)
-    if not _follows(known, request):
+    if known is not None and known.recovered_ends:
+        if request.version >> OWNER_SHIFT <= known.version >> OWNER_SHIFT:
+            return
+    elif is_tiered(topic.value) == request.reset or not _follows(known, request):
         return
     record = RemoteRecord(
         topic=request.topic,
@@ -117,9 +123,27 @@ def _follows(known: RemoteRecord | None, request: CommitManifest) -> bool:
     return request.version == (known.version + 1 if known is not None else 0)
 
 
-def forget(store: MetaStore, topic_id: bytes) -> None:
-    """Delete the record of a deleted topic, whose objects are gone."""
-    _apply(store, Delete(keys.tiered(topic_id)))
+def is_deleted(store: MetaStore, record: RemoteRecord) -> bool:
+    """Whether the record's topic no longer exists."""
+    topic = store.get(keys.topic(record.topic))
+    return topic is None or topic.value["id"] != record.topic_id
+
+
+def forget(store: MetaStore, record: RemoteRecord) -> None:
+    """Delete the record of a deleted topic, unless the topic has been restored meanwhile."""
+    if is_deleted(store, record):
+        _apply(store, Delete(keys.tiered(record.topic_id)))
+
+
+def after_unsafe_recovery(record: RemoteRecord, ends: Sequence[int]) -> RemoteRecord:
+    """Suspend a remote log, because the surviving node's logs end at `ends` and its metadata may be stale."""
+    ends = [
+        min(pair)
+        for pair in zip(ends, [*record.recovered_ends, *ends[len(record.recovered_ends) :]], strict=True)
+    ]
+    return replace(
+        record, starts=[min(record.start(index), end) for index, end in enumerate(ends)], recovered_ends=ends
+    )
 
 
 def _apply(store: MetaStore, op: Put | Delete) -> None:
@@ -143,9 +167,9 @@ def log_start_ops(store: MetaStore, topic_id: bytes, offsets: Mapping[int, int])
 def uploaded_only(store: MetaStore, topic_id: bytes, offsets: Mapping[int, int]) -> dict[int, int]:
     """Return those of the requested local log start offsets below which all records are in the remote log."""
     known = stored(store, topic_id)
-    return {
-        index: offset for index, offset in offsets.items() if known is not None and offset <= known.end(index)
-    }
+    if known is None or known.recovered_ends:
+        return {}
+    return {index: offset for index, offset in offsets.items() if offset <= known.end(index)}
 
 
 def restore_op(manifest: Manifest, name: str) -> Op:
@@ -160,7 +184,7 @@ def restore_op(manifest: Manifest, name: str) -> Op:
     return RemoteRecord(
         topic=manifest.topic,
         topic_id=manifest.topic_id.bytes,
-        version=((manifest.version >> OWNER_SHIFT) + 1) << OWNER_SHIFT,
+        version=next_owner(manifest.version),
         manifest=name,
         starts=[state.start for state in manifest.partitions],
         ends=[state.end for state in manifest.partitions],

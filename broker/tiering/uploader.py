@@ -30,7 +30,6 @@ from storage.tiered import jobs
 from storage.tiered.jobs import Bucket, Failure, Update
 from storage.tiered.manifest import Entry, version_of
 from storage.tiered.upload import Upload
-from txn import keys
 from wire.errors import KafkaError
 
 logger = logging.getLogger("sealog")
@@ -164,6 +163,8 @@ class Uploader:
             return topic.rules.tiered and await self._commit(CommitManifest(topic.name, topic.id.bytes, 0))
         # The leader of partition 0 does what concerns the whole topic.
         maintains = log.partition_numbers().start == 0
+        if record.recovered_ends:
+            return maintains and await self._resume(record)
         has_more = False
         if topic.rules.tiered:
             self._apply_local_retention(topic, log, record, progress)
@@ -179,6 +180,11 @@ class Uploader:
             await self._run(partial(jobs.sweep, record.directory, record.manifest))
             progress.swept, progress.sweep_ms = record.manifest, self._next_sweep_ms(began_ms)
         return has_more
+
+    async def _resume(self, record: RemoteRecord) -> bool:
+        job = partial(jobs.resume, record.directory, record.manifest, record.version, record.recovered_ends)
+        version, staged = await self._run(job)
+        return await self._commit(CommitManifest(record.topic, record.topic_id, version, *staged))
 
     def _next_sweep_ms(self, began_ms: int) -> int:
         now_ms = self._scheduler.monotonic_ms()
@@ -213,6 +219,8 @@ class Uploader:
         is_own = record.manifest != "" and version_of(record.manifest) == record.version
         if progress.uploaded is None and topic.rules.uploads and is_own:
             progress.uploaded = await self._upload(log, record)
+            if not log.is_open:
+                return False
         is_outdated = not is_own or (maintains and record.digest != self._engine.describe(topic).digest)
         if not (progress.uploaded or checks_retention or is_outdated):
             return False
@@ -304,11 +312,16 @@ class Uploader:
         """On the controller, delete the objects of deleted topics, and then their records."""
         for topic_id, record in list(self._catalog.records.items()):
             if self._engine.topic(topic_id) is None and await self._is_deleted(record):
-                await self._run(partial(jobs.purge, record.directory, record.version))
-                logger.info("the remote log of the deleted topic %s is deleted", record.topic)
+                if record.recovered_ends:
+                    logger.warning(
+                        "%s is kept, because it may hold what the unsafe recovery lost", record.directory
+                    )
+                else:
+                    await self._run(partial(jobs.purge, record.directory, record.version))
+                    logger.info("the remote log of the deleted topic %s is deleted", record.topic)
                 self._deletions.sweep_ms = self._next_sweep_ms(self._scheduler.monotonic_ms())
                 if (store := self._engine.controller_store()) is not None:
-                    records.forget(store, record.topic_id)
+                    records.forget(store, record)
         if self._engine.controller_store() is not None and self._is_due(self._deletions.sweep_ms):
             began_ms = self._scheduler.monotonic_ms()
             await self._run(jobs.purge_leftovers)
@@ -317,10 +330,7 @@ class Uploader:
     async def _is_deleted(self, record: RemoteRecord) -> bool:
         """Whether this node is the controller, and the topic's deletion is durable."""
         store = self._engine.controller_store()
-        if store is None:
-            return False
-        topic = store.get(keys.topic(record.topic))
-        if topic is not None and topic.value["id"] == record.topic_id:
+        if store is None or not records.is_deleted(store, record):
             return False
         durable: Future[Exception | None] = Future()
         store.when_durable(store.lsn, durable.set_result)

@@ -50,6 +50,7 @@ class LocalCluster:
             return args
         peers = ",".join(f"{peer}={address}" for peer, address in self.peers.items())
         secret = str(self.folder / "cluster-secret")
+        args += ["--set", f"remote_storage.url={(self.folder / 'remote').absolute()}"]
         return [*args, "--node-id", str(node), "--peers", peers, "--cluster-secret-file", secret]
 
     def log(self, node: int) -> Path:

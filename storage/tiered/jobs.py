@@ -5,7 +5,7 @@ Jobs that write run in another process, so their arguments and results can be pi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 from uuid import UUID
 
@@ -18,7 +18,7 @@ from storage.segment.format import CorruptLog
 from storage.tiered import commits
 from storage.tiered import manifest as layout
 from storage.tiered.manifest import Entry, Manifest, PartitionState
-from storage.tiered.reader import RemoteLog, read_document
+from storage.tiered.reader import RemoteLog, is_deleted, latest_commit, read_document
 from storage.tiered.store import ObjectStore, StoreError
 from storage.tiered.upload import Upload, upload_segment
 from wire.errors import KafkaError
@@ -206,6 +206,37 @@ def _retain(log: RemoteLog, partition: int, remote_bytes: int, update: Update) -
             break
         start = min(extent.end, local.log_start_offset)
     return start
+
+
+def resume(
+    directory: str, known: str, version: int, ends: Sequence[int], bucket: Bucket
+) -> tuple[int, Staged]:
+    """After an unsafe recovery, return the newest manifest and the version at which to continue from it.
+
+    Args:
+        known: The manifest that the recovered metadata names, and `version` its version. It may be older than the
+            bucket's, and deleted, or newer and not yet published.
+        ends: Where the recovered logs ended.
+
+    Raises:
+        StoreError: The bucket has offsets that the recovered cluster has given to other records.
+    """
+    commits.check_owner(bucket.store, directory, version)
+    if is_deleted(bucket.store, directory):
+        raise StoreError("the topic was deleted before the unsafe recovery; delete it again")
+    name = max(known, latest_commit(bucket.store, directory) or "")
+    if not name:
+        return layout.next_owner(version), Staged("", (), (), ())
+    log = bucket.log(directory, name)
+    states = log.manifest.partitions
+    for partition, state in enumerate(states):
+        if partition >= len(ends) or state.end > ends[partition]:
+            raise StoreError(
+                f"the bucket has partition {partition} up to offset {state.end}, which is more than the unsafe "
+                "recovery kept, so tiering is suspended; see the runbook"
+            )
+    starts, remote_ends = tuple(state.start for state in states), tuple(state.end for state in states)
+    return layout.next_owner(version), Staged(name, starts, remote_ends, tuple(live_bytes(log)))
 
 
 def publish(directory: str, name: str, bucket: Bucket) -> None:

@@ -27,7 +27,7 @@ FORMAT_VERSION: Final = 1
 TOPICS: Final = "topics/"
 DELETED: Final = "deleted/"
 OWNER_SHIFT: Final = 32
-"""A restore increments the bits of the manifest version above this one, which fences the previous cluster."""
+"""A restore or an unsafe recovery increments the version's bits above this one, which fences the previous cluster."""
 
 T = TypeVar("T")
 
@@ -178,6 +178,11 @@ def segment_name(version: int, partition: int, offset: int, nonce: str) -> str:
 def version_of(name: str) -> int:
     """Return the version in the name of a commit, manifest, page or segment."""
     return int(name[:20])
+
+
+def next_owner(version: int) -> int:
+    """Return the version at which a cluster continues when it takes over a remote log from another one."""
+    return ((version >> OWNER_SHIFT) + 1) << OWNER_SHIFT
 
 
 def commit_key(directory: str, name: str) -> str:

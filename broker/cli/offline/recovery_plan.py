@@ -10,6 +10,7 @@ The metadata and the range logs may be from different moments, so the plan resto
 
 - `/resolved`, `/aborted` and `/log-start` do not reach beyond the end of a log, because those offsets will be
   reused.
+- A tiered topic uploads and deletes nothing until its bucket is known to hold none of those offsets.
 - A committed transaction, single or multi-producer, is aborted as a whole if one of its writes is known to be lost.
   The next coordinator decides PREPARING transactions (T1).
 - Producer ids and Raft group ids that the other nodes may have allocated are skipped.
@@ -24,6 +25,7 @@ from typing import Any, Final
 from broker.cli.offline.stopped_node import Position, Records, Replica
 from broker.metadata.node_registry import NodeRecord, NodeState
 from broker.metadata.records import FIRST_GROUP, RangeRecord
+from broker.tiering.records import RemoteRecord, after_unsafe_recovery, is_tiered
 from txn import keys
 from txn.transaction import State
 
@@ -33,6 +35,7 @@ leader epochs.
 """
 NUMBERS_BETWEEN: Final = 1_000_000
 """How many producer ids and Raft group ids are skipped, for the same reason."""
+NO_END: Final = (1 << 63) - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +127,7 @@ class Planner:
             self._range(group, record)
         self._outcomes()
         self._log_starts()
+        self._remote_logs()
         self._transactions()
         self._numbers()
         return plan
@@ -303,6 +307,26 @@ class Planner:
             self._put(
                 key, {index: min(offset, ends.get((topic, index), offset)) for index, offset in value.items()}
             )
+
+    def _remote_logs(self) -> None:
+        ends = self._ends()
+        for key, topic in self._records.items():
+            if not key.startswith(keys.TOPICS):
+                continue
+            name = key[len(keys.TOPICS) :]
+            known = self._records.get(keys.tiered(topic["id"]))
+            if known is None and not is_tiered(topic):
+                continue
+            starts = self._records.get(keys.log_starts(name), {})
+            indexes = range(topic["partitions"])
+            # The lost nodes may have begun to upload without this node hearing of it.
+            blank = RemoteRecord(
+                topic=name, topic_id=topic["id"], starts=[starts.get(index, 0) for index in indexes]
+            )
+            record = RemoteRecord.of(known) if known is not None else blank
+            # A lost range that is not replaced takes no writes, so it reuses no offset.
+            put = after_unsafe_recovery(record, [ends.get((name, index), NO_END) for index in indexes]).put()
+            self._put(put.key, put.value)
 
     # Transactions.
 

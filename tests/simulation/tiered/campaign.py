@@ -31,8 +31,12 @@ class Campaign:
             bucket.corruption_rate = self.random.choice([0.0, 0.1])
             bucket.max_delay_ms = self.random.choice([5, 100, 600])
             self._write()
+            # This transaction is durable, because of its long timeout, so it stays open through the fault.
+            producer = world.transaction("open")
+            records = world.append(self.random.randrange(PARTITIONS), producer=producer, size_bytes=40_000)
             world.advance(self.random.randrange(800))
             self.random.choice(faults)()
+            world.end(producer, records, commit=self.random.random() < 0.5)
             world.assert_bucket_matches()
         bucket.heal()
         # A leftover segment is deleted only after the log has grown past its first offset.

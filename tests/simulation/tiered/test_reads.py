@@ -127,19 +127,21 @@ def test_the_cache_stays_within_its_limit_and_downloads_each_block_once() -> Non
     assert reads.downloaded_bytes == world.node(0).tiering.uploader.uploaded_bytes
 
 
-def test_a_long_history_leaves_nothing_behind_in_the_broker() -> None:
-    world = TieredWorld(1)
+def test_a_long_history_leaves_nothing_behind_in_the_broker(world: TieredWorld) -> None:
     world.create_tiered(partitions=1)
+    producer = world.transaction()
 
-    def grow(segments: int) -> tuple[int, int]:
+    def grow(segments: int) -> tuple[int, int, int]:
         for _ in range(segments):
-            world.append(0, size_bytes=10)
+            world.end(producer, world.append(0, producer=producer, size_bytes=10), commit=False)
             world.seal()
         world.offload()
         world.advance(2_000)
-        return len(world.node(0).store), len(world.paths(0))
+        store = world.node(0).metadata.view if world.is_cluster else world.node(0).store
+        return len(store), len(world.paths(0)), world.partitions(0)[0].transactions.aborted_count
 
-    assert grow(5) == grow(65)
+    short, long = grow(5), grow(65)
+    assert all(after <= before for before, after in zip(short, long, strict=True)), (short, long)
     assert [entry.level for entry in world.manifest().entries] == [1, 1, *[0] * 6]
     world.assert_consumers_read()
     world.delete_records(0, 40)

@@ -8,7 +8,7 @@ import pytest
 from kio.schema.errors import ErrorCode
 
 from tests.support.routing_kafka import RoutingKafka
-from tests.system.compare.servers import KAFKA, SEALOGS, Servers
+from tests.system.compare.servers import KAFKA, ONE_NODE, SEALOGS, Servers
 from tests.system.compare.side import HANG_S
 
 pytestmark = pytest.mark.xdist_group("compare")
@@ -35,6 +35,8 @@ UNLISTED = ["internal.segment.bytes", "message.format.version", "nonsense", " re
 
 OTHER_DEFAULTS = {"file.delete.delay.ms": "0", "preallocate": "true", "retention.ms": "-1"}
 ONLY_SEALOG_ACCEPTS = {("segment.bytes", "1048575")}
+ONLY_ONE_NODE_ACCEPTS = {("remote.storage.enable", "true"), ("remote.storage.enable", "TRUE")}
+"""A single broker has a default object store. Kafka and a cluster refuse tiered topics until one is configured."""
 
 
 @pytest.fixture(scope="module")
@@ -134,9 +136,14 @@ def test_names_types_defaults_and_synonyms_match(
 
 
 def test_the_same_values_are_accepted_and_refused(
-    sealog: RoutingKafka, kafka_defaults: dict[str, Any], kafka_verdicts: dict[tuple[str, Any], ErrorCode]
+    sealog: RoutingKafka,
+    kafka_defaults: dict[str, Any],
+    kafka_verdicts: dict[tuple[str, Any], ErrorCode],
+    request: pytest.FixtureRequest,
 ) -> None:
     expected = kafka_verdicts | dict.fromkeys(ONLY_SEALOG_ACCEPTS, ErrorCode.none)
+    if request.node.callspec.params["sealog"] == ONE_NODE:
+        expected |= dict.fromkeys(ONLY_ONE_NODE_ACCEPTS, ErrorCode.none)
     ours = verdicts(sealog, [*kafka_defaults, *UNLISTED])
     assert {pair: code for pair, code in ours.items() if code is not expected[pair]} == {}
 
