@@ -70,6 +70,7 @@ nav:
       - raft.md
       - internals/peer-protocol.md
       - internals/request-fairness.md
+      - internals/compiled-modules.md
       - internals/tiered-storage.md
       - internals/testing.md
       - internals/performance.md

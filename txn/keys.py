@@ -80,22 +80,19 @@ def txid(transactional_id: str) -> str:
     return TXIDS + transactional_id
 
 
-@lru_cache(maxsize=4_096)  # each transaction's keys are built several times in quick succession
-def _txn_path(key: TxnKey) -> str:
-    return f"{key[0]:019d}/{key[1]:05d}/{key[2]:020d}"
-
-
+@lru_cache(maxsize=1_024)  # each transaction's keys are needed several times in quick succession
 def txn(key: TxnKey) -> str:
-    return TXNS + _txn_path(key)
+    return f"{TXNS}{key[0]:019d}/{key[1]:05d}/{key[2]:020d}"
 
 
+@lru_cache(maxsize=1_024)
 def txn_op(key: TxnKey, number: int) -> str:
-    return f"{TXN_OPS}{_txn_path(key)}/{number:06d}"
+    return f"{txn_ops(key)}{number:06d}"
 
 
 def txn_ops(key: TxnKey) -> str:
     """Return the prefix of a transaction's op records."""
-    return f"{TXN_OPS}{_txn_path(key)}/"
+    return f"{TXN_OPS}{txn(key)[len(TXNS) :]}/"
 
 
 def parse_txn(path: str) -> TxnKey:

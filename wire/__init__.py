@@ -2,3 +2,7 @@
 
 This package imports no other package of the project.
 """
+
+from wire import native
+
+native.install()

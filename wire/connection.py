@@ -4,6 +4,8 @@ Requests may be completed in any order, but their responses are released in requ
 clients match them. The caller bounds its memory use by not reading from the socket while `should_pause` is true.
 
 A request goes from WAITING to SENT, through COMPLETED if an earlier request is still waiting.
+
+This module is compiled where a C compiler exists (`wire.native`).
 """
 
 from __future__ import annotations
@@ -13,11 +15,13 @@ from collections.abc import Sequence
 from enum import Enum
 from typing import Final
 
+import cython
+from msgspec import Struct
 from typing_extensions import Buffer
 
 from wire.codec.header import ProtocolError, check_large_request, parse_request_header
 from wire.codec.oversized_records import MostBytes, OversizedRecords
-from wire.framing import LENGTH_SIZE, Allocate, FrameReader, LargeFrame, anonymous_memory
+from wire.framing import LENGTH_SIZE, Allocate, FrameReader, LargeFrame, anonymous_memory, total_bytes
 
 __all__ = ("Connection", "ProtocolError", "Request", "RequestState")
 
@@ -39,46 +43,27 @@ class RequestState(Enum):
     SENT = "sent"
 
 
-class Request:
-    """A received request. `body` is a read-only view of the message after the header."""
+# On Python 3.11, looking up an enum member takes as long as a function call.
+_WAITING, _COMPLETED, _SENT = RequestState.WAITING, RequestState.COMPLETED, RequestState.SENT
 
-    __slots__ = (
-        "answer",
-        "api_key",
-        "api_version",
-        "body",
-        "client_id",
-        "correlation",
-        "correlation_id",
-        "header_flexible",
-        "size_bytes",
-        "state",
-    )
 
-    def __init__(
-        self,
-        correlation: int,
-        api_key: int,
-        api_version: int,
-        correlation_id: int,
-        client_id: str | None,
-        header_flexible: bool,
-        body: memoryview,
-        size_bytes: int,
-    ) -> None:
-        self.correlation = correlation
-        """The request's position on its connection, from 0."""
-        self.api_key = api_key
-        self.api_version = api_version
-        self.correlation_id = correlation_id
-        """Chosen by the client, and returned in the response header."""
-        self.client_id = client_id
-        self.header_flexible = header_flexible
-        self.body = body
-        self.size_bytes = size_bytes
-        """The size on the wire: length field, header and body."""
-        self.state = RequestState.WAITING
-        self.answer: Sequence[Buffer] = ()
+class Request(Struct, eq=False):
+    """A received request."""
+
+    correlation: int
+    """The request's position on its connection, from 0."""
+    api_key: int
+    api_version: int
+    correlation_id: int
+    """Chosen by the client, and returned in the response header."""
+    client_id: str | None
+    header_flexible: bool
+    body: memoryview
+    """A read-only view of the message after the header."""
+    size_bytes: int
+    """The size on the wire: length field, header and body."""
+    state: RequestState = _WAITING
+    answer: Sequence[Buffer] = ()
 
     def release_body(self) -> None:
         """Drop the body once it is decoded, so that a long poll does not keep the receive buffer alive."""
@@ -91,8 +76,22 @@ class Request:
         )
 
 
+@cython.final
+@cython.cclass
 class Connection:
     """The protocol state of one connection. If `receive` raises, the connection must be closed."""
+
+    _reader: FrameReader
+    _most_bytes: MostBytes
+    _oversized: OversizedRecords | None  # scans the large frame that is arriving
+    _pending: deque[Request]
+    _next_correlation: cython.longlong
+    _request_bytes: cython.longlong
+    _answer_bytes: cython.longlong
+    _max_pending: cython.longlong
+    _resume_pending: cython.longlong
+    _pause_bytes: cython.longlong
+    _resume_bytes: cython.longlong
 
     def __init__(
         self,
@@ -117,9 +116,8 @@ class Connection:
         """
         self._reader = FrameReader(max_frame_bytes, allocate)
         self._most_bytes = most_bytes
-        self._oversized: OversizedRecords | None = None
-        """Scans the large frame that is arriving."""
-        self._pending: deque[Request] = deque()
+        self._oversized = None
+        self._pending = deque()
         self._next_correlation = 0
         self._request_bytes = 0
         self._answer_bytes = 0
@@ -172,7 +170,7 @@ class Connection:
             and len(self._pending) <= self._resume_pending
         )
 
-    def receive(self, data: bytes) -> list[Request]:
+    def receive(self, data: Buffer) -> list[Request]:
         """Take bytes from the peer and return the requests that they complete. `data` must not be modified later.
 
         A large request is checked as soon as its first bytes arrive.
@@ -203,6 +201,7 @@ class Connection:
         self._reader.drop()
         self._oversized = None
 
+    @cython.cfunc
     def _taken(self, frames: list[memoryview]) -> list[Request]:
         large = self._reader.large
         if large is None:
@@ -215,6 +214,7 @@ class Connection:
         requests = []
         for frame in frames:
             header = parse_request_header(frame)
+            size_bytes: cython.Py_ssize_t = len(frame) + LENGTH_SIZE
             request = Request(
                 self._next_correlation,
                 header.api_key,
@@ -223,10 +223,10 @@ class Connection:
                 header.client_id,
                 header.flexible,
                 frame[header.size_bytes :],
-                len(frame) + LENGTH_SIZE,
+                size_bytes,
             )
             self._next_correlation += 1
-            self._request_bytes += request.size_bytes
+            self._request_bytes += size_bytes
             self._pending.append(request)
             requests.append(request)
         return requests
@@ -242,29 +242,28 @@ class Connection:
             ValueError: The request is already completed, or belongs to another connection.
         """
         pending = self._pending
-        place = request.correlation - pending[0].correlation if pending else -1
-        if request.state is not RequestState.WAITING or not 0 <= place < len(pending):
+        place: cython.longlong = request.correlation - pending[0].correlation if pending else -1
+        if request.state is not _WAITING or not 0 <= place < len(pending):
             raise ValueError(f"{request!r} does not wait for an answer")
         if pending[place] is not request:
             raise ValueError(f"{request!r} is another connection's")
         if buffers is not None:
             request.answer = buffers
-            for buffer in buffers:
-                self._answer_bytes += memoryview(buffer).nbytes
-        request.release_body()
-        request.state = RequestState.COMPLETED
+            self._answer_bytes += total_bytes(buffers)
+        request.body = _NO_BODY
+        request.state = _COMPLETED
         if place:
             return []
         out: list[Buffer] = []
-        while pending and pending[0].state is RequestState.COMPLETED:
+        while pending and pending[0].state is _COMPLETED:
             first = pending.popleft()
             self._request_bytes -= first.size_bytes
             out.extend(first.answer)
             first.answer = ()
-            first.state = RequestState.SENT
+            first.state = _SENT
         return out
 
-    def note_written(self, size_bytes: int) -> None:
+    def note_written(self, size_bytes: cython.longlong) -> None:
         """Record that `size_bytes` of the buffers from `complete` have been written to the socket."""
         if not 0 <= size_bytes <= self._answer_bytes:
             raise ValueError(f"{size_bytes} bytes written of {self._answer_bytes} handed out")

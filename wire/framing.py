@@ -2,14 +2,19 @@
 
 The reader holds at most one unfinished frame. It uses memory only for bytes that have arrived, never for a length
 that the peer claims. It copies each byte at most once, and not at all if a frame arrives in one piece.
+
+This module is compiled where a C compiler exists (`wire.native`).
 """
 
 from __future__ import annotations
 
 import mmap
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
+
+import cython
+from typing_extensions import Buffer
 
 _LENGTH: Final = struct.Struct(">i")
 LENGTH_SIZE: Final = 4
@@ -29,20 +34,38 @@ def anonymous_memory(size_bytes: int) -> memoryview:
     return memoryview(mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS))
 
 
+def total_bytes(buffers: Iterable[Buffer]) -> cython.Py_ssize_t:
+    """Return the combined size of `buffers`."""
+    total: cython.Py_ssize_t = 0
+    for buffer in buffers:
+        if isinstance(buffer, bytes):
+            total += len(buffer)
+        elif isinstance(buffer, memoryview):
+            total += buffer.nbytes
+        else:
+            total += memoryview(buffer).nbytes
+    return total
+
+
+@cython.final
+@cython.cclass
 class FrameReader:
     """Splits a byte stream into frames. Does no I/O."""
 
-    __slots__ = ("_allocate", "_broken", "_frame", "_large", "_length", "_max_frame_bytes", "_prefix")
+    _max_frame_bytes: cython.longlong
+    _allocate: Allocate
+    _prefix: bytes  # the first bytes of an unfinished frame's length field
+    _frame: bytearray | None  # the bytes of an unfinished frame, once its length is known
+    _large: LargeFrame | None  # the unfinished frame, if it is larger than `LARGE_FRAME_BYTES`
+    _length: cython.Py_ssize_t
+    _broken: cython.bint
 
     def __init__(self, max_frame_bytes: int, allocate: Allocate = anonymous_memory) -> None:
         self._max_frame_bytes = max_frame_bytes
         self._allocate = allocate
         self._prefix = b""
-        """The first bytes of an unfinished frame's length field."""
-        self._frame: bytearray | None = None
-        """The bytes of an unfinished frame, once its length is known."""
-        self._large: LargeFrame | None = None
-        """The unfinished frame, if it is larger than `LARGE_FRAME_BYTES`."""
+        self._frame = None
+        self._large = None
         self._length = 0
         self._broken = False
 
@@ -61,7 +84,7 @@ class FrameReader:
         """The large frame that is arriving."""
         return self._large
 
-    def feed(self, data: bytes) -> list[memoryview]:
+    def feed(self, data: Buffer) -> list[memoryview]:
         """Take the next bytes of the stream and return the frames that they complete, without their length fields.
 
         The frames may be views of `data`, so the caller must not modify it.
@@ -73,16 +96,16 @@ class FrameReader:
             raise FrameError("the stream is broken")
         frames: list[memoryview] = []
         view = memoryview(data)
-        end = len(view)
-        position = 0
+        end: cython.Py_ssize_t = len(view)
+        position: cython.Py_ssize_t = 0
         if self._large is not None or self._frame is not None or self._prefix:
             position = self._resume(view, frames)
             if self._large is not None or self._frame is not None:
                 return frames
         while end - position >= LENGTH_SIZE:
-            length = self._checked_length(view, position)
+            length: cython.Py_ssize_t = self._checked_length(view, position)
             position += LENGTH_SIZE
-            stop = position + length
+            stop: cython.Py_ssize_t = position + length
             if stop > end:
                 self._begin(length)
                 self._resume(view[position:], frames)
@@ -146,8 +169,9 @@ class FrameReader:
         frames.append(memoryview(frame).toreadonly())
         return stop
 
-    def _checked_length(self, data: bytes | memoryview, position: int) -> int:
-        length: int = _LENGTH.unpack_from(data, position)[0]
+    @cython.cfunc
+    def _checked_length(self, data: bytes | memoryview, position: cython.Py_ssize_t) -> cython.Py_ssize_t:
+        length: cython.Py_ssize_t = _LENGTH.unpack_from(data, position)[0]
         if 0 <= length <= self._max_frame_bytes:
             return length
         self._broken = True

@@ -10,6 +10,7 @@ from typing import Final
 _INT16: Final = struct.Struct(">h")
 _INT32: Final = struct.Struct(">i")
 _INT32_PAIR: Final = struct.Struct(">ii")
+_ONE_BYTE: Final = {value: bytes((value,)) for value in range(0x80)}
 _MAX_STRING_BYTES: Final = 0x7FFF
 _MAX_UNSIGNED_VARINT: Final = 0x7FFFFFFF
 
@@ -50,7 +51,7 @@ def read_unsigned_varint(data: bytes | memoryview, position: int) -> tuple[int, 
 def pack_unsigned_varint(value: int) -> bytes:
     """An unsigned varint, seven bits a byte, lowest first."""
     if value < 0x80:
-        return bytes((value,))
+        return _ONE_BYTE[value]
     if value < 0x4000:
         return bytes((value & 0x7F | 0x80, value >> 7))
     out = bytearray()

@@ -14,6 +14,7 @@ from bench.figures import (
     commits,
     failover,
     fetch_sealed,
+    floor,
     many_topics,
     profile,
     ranges,
@@ -30,6 +31,7 @@ FIGURES: dict[str, ModuleType] = {
     "commits": commits,
     "failover": failover,
     "profile": profile,
+    "floor": floor,
     "restart": restart,
     "bystander": bystander,
 }

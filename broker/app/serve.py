@@ -13,7 +13,7 @@ from pathlib import Path
 
 import uvloop
 
-from broker.app.allocator import keep_freed_memory
+from broker.app.allocator import keep_freed_memory, tune_garbage_collector
 from broker.app.compaction_process import CompactionProcess
 from broker.app.event_loop import LoopScheduler
 from broker.app.node import Node
@@ -24,7 +24,7 @@ from broker.config.broker_config import BrokerConfig
 from broker.http.listener import bind
 from broker.net.server import Server, raise_open_file_limit
 from storage.io.real_disk import RealDisk, boot_id
-from wire.records import native
+from wire import native
 
 log = logging.getLogger("sealog")
 
@@ -33,8 +33,9 @@ def serve(config: BrokerConfig) -> None:
     """Run until SIGTERM or SIGINT; then stop cleanly."""
     raise_open_file_limit()
     keep_freed_memory()
-    if not native.IS_COMPILED:
-        log.warning(native.SLOW_WARNING)
+    tune_garbage_collector()
+    if warning := native.slowness_warning():
+        log.warning(warning)
     admin_socket = bind(config.admin_listen)
     if config.peers:
         # Imported here, so that a single broker starts faster.

@@ -40,6 +40,7 @@ _BYTE_QUOTAS: Final[dict[int, QuotaKind]] = {
     ApiKey.FETCH: QuotaKind.FETCH_BYTES,
 }
 _UNTHROTTLED: Final = frozenset({ApiKey.API_VERSIONS, ApiKey.SASL_HANDSHAKE, ApiKey.SASL_AUTHENTICATE})
+_SEALOG_CLUSTER: Final = ApiKey.SEALOG_CLUSTER  # looking up an enum member is slow
 
 T = TypeVar("T")
 Handler = Callable[[Any, Call, Any], None]
@@ -89,7 +90,7 @@ class Gate:
                 self._charge(QuotaKind.PRODUCE_BYTES, call, call.size_bytes)
             call.rewrites = (self._throttle,)
         is_restricted = access.authorizer.enabled and access.authorizer.restricts(call.caller)
-        if is_restricted or access.audit.sink is not None or call.api_key == ApiKey.SEALOG_CLUSTER:
+        if is_restricted or access.audit.sink is not None or call.api_key == _SEALOG_CLUSTER:
             call.run(self._guard(handler, call, request, is_restricted))
         else:
             handler(self._node, call, request)

@@ -25,7 +25,7 @@ from broker.net.tls_stream import TlsStream
 from broker.net.workers import Workers
 from broker.security.caller import ANONYMOUS, Caller, normalize_host
 from storage.io.clock import Timer
-from wire.framing import FrameError
+from wire.framing import FrameError, total_bytes
 
 if TYPE_CHECKING:
     from broker.net.session import RequestTarget
@@ -250,9 +250,9 @@ class ClientProtocol(asyncio.Protocol):
     # Called by the session.
 
     def write(self, buffers: Sequence[Buffer]) -> None:
-        self._unsent_bytes += sum(memoryview(buffer).nbytes for buffer in buffers)
+        self._unsent_bytes += total_bytes(buffers)
         if self._tls is None:
-            self._transport.writelines(cast(Sequence[memoryview], buffers))
+            self._transport.writelines(cast("Sequence[memoryview]", buffers))
         else:
             self._transport.write(self._tls.encrypt(buffers))
         self._report_written()

@@ -15,7 +15,7 @@ import logging
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 from uuid import UUID
 
 from typing_extensions import Buffer
@@ -44,6 +44,9 @@ NEARLY_SENT_BYTES = 1 << 20
 REQUEST_COST_US = 40
 LONG_POLLS = frozenset({ApiKey.FETCH, ApiKey.JOIN_GROUP, ApiKey.SYNC_GROUP, ApiKey.TXN_OFFSET_COMMIT})
 """Requests that may wait for other clients. Later requests on the connection do not wait for their responses."""
+_PRODUCE, _API_VERSIONS = ApiKey.PRODUCE, ApiKey.API_VERSIONS  # looking up an enum member is slow
+
+T = TypeVar("T")
 
 
 class Transport(Protocol):
@@ -163,7 +166,7 @@ class Session:
 
     def received(self, data: bytes) -> None:
         """Process bytes from the socket. The buffer must not be modified afterwards."""
-        self._take(lambda: self._connection.receive(data))
+        self._take(self._connection.receive, data)
 
     @property
     def unwanted_bytes(self) -> int:
@@ -172,7 +175,7 @@ class Session:
 
     def passed_over(self, size: int) -> None:
         """Report that `size` unwanted bytes were discarded without being read."""
-        self._take(lambda: self._connection.pass_over(size))
+        self._take(self._connection.pass_over, size)
 
     def _most_bytes(self, topic: str | UUID) -> int:
         """Return the size above which a batch for this topic is always rejected."""
@@ -181,9 +184,9 @@ class Session:
         # An unknown topic gets the default limit, because it may be auto-created before the request is complete.
         return found.rules.max_message_bytes if found is not None else self._node.config.message_max_bytes
 
-    def _take(self, receive: Callable[[], list[Request]]) -> None:
+    def _take(self, receive: Callable[[T], list[Request]], argument: T) -> None:
         try:
-            requests = receive()
+            requests = receive(argument)
         except (FrameError, ProtocolError) as error:
             self.close(str(error))
             return
@@ -224,7 +227,8 @@ class Session:
         self._read_on()
         if self._queued and not self._connection.holds_enough:
             self._node.scheduler.call_soon(self._work)
-        self._maybe_resume()
+        if not self._reading:
+            self._maybe_resume()
 
     def lost(self) -> None:
         """Report that the connection is gone, and abandon its calls."""
@@ -263,7 +267,7 @@ class Session:
             except ProtocolError as error:
                 self.close(str(error))
                 return
-        if key == ApiKey.API_VERSIONS and version > APIS[key].max_version:
+        if key == _API_VERSIONS and version > APIS[key].max_version:
             self._deliver(request, [codec.unsupported_api_versions(request.correlation_id)])
             return
         call = Call(
@@ -278,7 +282,7 @@ class Session:
             request.size_bytes,
             self._read_ahead,
             self._first_sequences,
-            stats=self._request_stats[key],
+            self._request_stats[key],
         )
         call.login = self._login
         self._calls[call] = request
@@ -299,17 +303,15 @@ class Session:
         except TooManyItemsError:
             call.run(self._decode_in_worker(call, request))
             return
-        if call.api_key != ApiKey.PRODUCE:  # mostly records, which the handler accounts for
+        if call.api_key != _PRODUCE:  # mostly records, which the handler accounts for
             call.meter.spent_us += request.size_bytes // 2
-        self._handle(call, request, message)
+        request.release_body()
+        self._gate.handle(self._handlers[call.api_key], call, message)
 
     def _decode_in_worker(self, call: Call, request: Request) -> Steps[None]:
         message = yield from call.in_worker(
             partial(codec.decode_request, call.api_key, call.version, request.body)
         )
-        self._handle(call, request, message)
-
-    def _handle(self, call: Call, request: Request, message: Any) -> None:
         request.release_body()
         self._gate.handle(self._handlers[call.api_key], call, message)
 

@@ -1,7 +1,7 @@
 """A latency histogram that is cheap enough for the request path.
 
 It has no lock and no labels, because only the event loop's thread uses it. `broker.http.metrics` converts it to
-Prometheus's format when the node is scraped.
+Prometheus's format when the node is scraped. This module is compiled where a C compiler exists (`wire.native`).
 """
 
 from __future__ import annotations
@@ -9,6 +9,8 @@ from __future__ import annotations
 from bisect import bisect_left
 from time import perf_counter
 from typing import Final
+
+import cython
 
 stopwatch: Final = perf_counter
 """Seconds, for latencies only: the scheduler's clock is too coarse for them. No decision may depend on it."""
@@ -33,10 +35,12 @@ BOUNDS_S: Final = (
 """Inclusive upper bounds of the buckets, in seconds. One more bucket takes everything above."""
 
 
+@cython.cclass
 class Histogram:
     """Counts durations by bucket. `counts` is not cumulative."""
 
-    __slots__ = ("counts", "sum_s")
+    counts = cython.declare(list, visibility="readonly")
+    sum_s = cython.declare(cython.double, visibility="readonly")
 
     def __init__(self) -> None:
         self.counts = [0] * (len(BOUNDS_S) + 1)

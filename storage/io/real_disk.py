@@ -23,6 +23,7 @@ from typing_extensions import Buffer
 from storage.io.disk import File, FlushDone
 from storage.io.histogram import Histogram, stopwatch
 from storage.io.kernel_flush import KernelFlush, Unsupported
+from wire.framing import total_bytes
 
 log = logging.getLogger(__name__)
 
@@ -95,7 +96,7 @@ class RealFile:
         total = 0
         for start in range(0, len(buffers), IOV_MAX):
             chunk = buffers[start : start + IOV_MAX] if len(buffers) > IOV_MAX else buffers
-            expected = sum(memoryview(buffer).nbytes for buffer in chunk)
+            expected = total_bytes(chunk)
             written = os.pwritev(self._fd, chunk, position + total)
             if written < expected:
                 self._write_rest(chunk, position + total, written, expected)

@@ -22,7 +22,7 @@ JOIN_BELOW_BYTES: Final = 4096
 ASSIGNED_BYTES: Final = 16
 """The size of the batch prefix that is rewritten when offsets are assigned."""
 
-Queued = tuple[bytes, memoryview, int, int, int, int, int]
+Queued = tuple[bytes, bytes | memoryview, int, int, int, int, int]
 """(rewritten prefix, rest of the batch, size, base offset, end offset, txn_seq, max timestamp)"""
 
 

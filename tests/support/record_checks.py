@@ -10,9 +10,10 @@ from aiokafka.record.util import decode_varint_py as decode_varint
 
 from broker.config.broker_config import BrokerConfig
 from broker.metadata.topic import Rules
+from tests.support.compiled import interpreted
 from wire.errors import KafkaError
-from wire.records import native, walker
-from wire.records.batch import BATCH_HEADER_SIZE, check_crc, parse_header
+from wire.records import walker
+from wire.records.batch import BATCH_HEADER_SIZE, TRANSACTIONAL_BIT, check_crc, parse_header
 from wire.records.compression import decompress
 from wire.records.encoding import Record, iterate_records
 from wire.records.validation import validate_batch
@@ -45,11 +46,27 @@ def check_walkers_agree(data: bytes) -> None:
     """
     count, records = data[0] if data else 0, data[1:]
     for base_timestamp in (1000, (1 << 63) - 2, -(1 << 63) + 1):
-        assert trace(native, records, count, base_timestamp) == trace(walker, records, count, base_timestamp)
+        expected = trace(interpreted(walker.__name__), records, count, base_timestamp)
+        assert trace(walker, records, count, base_timestamp) == expected
+
+
+def check_shortcut(data: bytes) -> None:
+    """Both forms of `accept_plain_batch` accept only what the full validation accepts unchanged, and all of that."""
+    strict = replace(RULES, keyed=True, timestamp_before_max_ms=NOW_MS - 1001, max_message_bytes=700)
+    for rules in (RULES, strict):
+        view = memoryview(data)  # only `bytes` take the shortcut
+        try:
+            header, stored = validate_batch(view, rules, NOW_MS, True)
+            expected = header if stored is view and not header.attributes & ~TRANSACTIONAL_BIT else None
+        except KafkaError:
+            expected = None
+        for form in (walker, interpreted(walker.__name__)):
+            assert form.accept_plain_batch(data, rules, NOW_MS) == expected
 
 
 def check_validation(data: bytes) -> None:
     """A batch is rejected, or it is stored in a form that a client library reads just as the broker does."""
+    check_shortcut(data)
     for rules in (RULES, replace(RULES, compression_type="lz4")):
         try:
             header, stored = validate_batch(data, rules, NOW_MS, True)

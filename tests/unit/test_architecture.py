@@ -41,6 +41,7 @@ EDGE = {
     "broker/cli/security/init.py",
     "broker/cli/security/users.py",
     "broker/security/oauth.py",
+    "wire/native.py",
     "wire/client/connection.py",
     "wire/client/sasl.py",
     "broker/net/server.py",

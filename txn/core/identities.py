@@ -5,7 +5,6 @@ Source: KIP-98, KIP-360. The injected metadata store does all I/O.
 
 from __future__ import annotations
 
-import contextlib
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -396,15 +395,22 @@ def _identity(held: TransactionalId, kept: Transaction | None) -> Identity:
     return Identity(held.producer_id, held.epoch, ongoing)
 
 
-@contextlib.contextmanager
-def refusals(reply: Callable[[KafkaError], None]) -> Iterator[None]:
+class refusals:  # a class, because `contextlib.contextmanager` takes three times as long
     """Pass a KafkaError raised in the block to `reply`. A StoreFailed becomes COORDINATOR_NOT_AVAILABLE."""
-    try:
-        yield
-    except KafkaError as refused:
-        reply(refused)
-    except StoreFailed as failure:
-        reply(unavailable(failure))
+
+    __slots__ = ("_reply",)
+
+    def __init__(self, reply: Callable[[KafkaError], None]) -> None:
+        self._reply = reply
+
+    def __enter__(self) -> None:
+        return
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        if error is None or not isinstance(error, KafkaError | StoreFailed):
+            return False
+        self._reply(error if isinstance(error, KafkaError) else unavailable(error))
+        return True
 
 
 def unavailable(error: Exception) -> KafkaError:

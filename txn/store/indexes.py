@@ -85,7 +85,7 @@ class SecondaryIndex:
         old_key, new_key = change.old_key, change.new_key
         if old_key == new_key:
             return
-        key = change.effect.key
+        key = change.effect[0]
         if old_key is not None:
             self._entries.remove((old_key, key))
             del self._by_key[key]
@@ -98,7 +98,7 @@ class SecondaryIndex:
     def revert(self, change: IndexChange) -> None:
         """Undo the most recently applied change."""
         key, old, new = change.effect
-        self.apply(IndexChange(self, Effect(key, new, old), change.new_key, change.old_key))
+        self.apply(IndexChange(self, (key, new, old), change.new_key, change.old_key))
 
     def scan(self, low: IndexKey | None, high: IndexKey | None) -> Iterator[tuple[IndexKey, str]]:
         """Yield the entries with low <= index key < high, in order.

@@ -33,6 +33,7 @@ class LogState(Enum):
     CLOSED = "closed"
 
 
+_OPEN, _CLOSING = LogState.OPEN, LogState.CLOSING  # looking up an enum member is slow
 _TRANSITIONS = {
     LogState.OPEN: {LogState.CLOSING, LogState.FAILED},
     LogState.CLOSING: {LogState.CLOSED, LogState.FAILED},
@@ -129,7 +130,7 @@ class Log:
 
     def begin(self) -> int:
         """Return the lsn of the next batch. Raises `StoreFailed` if the log is closed or has failed."""
-        if self._state is not LogState.OPEN:
+        if self._state is not _OPEN:
             raise self._failure or StoreFailed("the store is closed")
         return self._appended_lsn + 1
 
@@ -233,7 +234,7 @@ class Log:
 
     def _run_pending(self) -> None:
         self._run_scheduled = False
-        if self._state is LogState.OPEN:
+        if self._state is _OPEN:
             before = self.written_bytes
             try:
                 self._write()
@@ -244,7 +245,7 @@ class Log:
             self._arm_timers()
             if self.after_write is not None and self.written_bytes > before:
                 self.after_write()
-        if self._state is not LogState.CLOSING:
+        if self._state is not _CLOSING:
             self._notify()
 
     def _append(self, kind: int, lsn: int, payload: bytes) -> None:

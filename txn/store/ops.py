@@ -78,9 +78,5 @@ class Applied(Struct, frozen=True):
     keys: tuple[str, ...]
 
 
-class Effect(NamedTuple):
-    """The net change that a batch makes to one key. A batch has at most one effect per key."""
-
-    key: str
-    old: Record | None
-    new: Record | None
+Effect: TypeAlias = tuple[str, Record | None, Record | None]
+"""(key, old record, new record): the net change that a batch makes to one key."""

@@ -26,7 +26,7 @@ class Settled:
             for key, old, _ in batch.effects:
                 self._before.setdefault(key, old)
             for change in batch.index_changes:
-                self._index_before.setdefault((change.owner.name, change.effect.key), change.old_key)
+                self._index_before.setdefault((change.owner.name, change.effect[0]), change.old_key)
 
     def of_key(self, key: str) -> Snapshot:
         record = self._get(key)

@@ -14,7 +14,8 @@ from sortedcontainers import SortedList
 
 T = TypeVar("T")
 
-MAX_BUFFERED = 128
+MAX_BUFFERED = 512
+"""Enough for the records of a few hundred transactions, which are deleted again within moments."""
 
 
 class LazySortedSet(Generic[T]):

@@ -72,6 +72,7 @@ class State:
             by_prefix.setdefault(index.prefix, []).append(index)
             index.rebuild(self._records)
         self._indexes_by_prefix = tuple(by_prefix.items())
+        self._indexed_prefixes = tuple(by_prefix)
         self._plans = 0
         self._view: FrozenView | None = None
 
@@ -148,15 +149,17 @@ class State:
         self, lsn: int, next_sequence: int, written: dict[str, Record | None], assigned: tuple[str, ...]
     ) -> Batch:
         records = self._records
-        effects = []
+        effects: list[Effect] = []
         index_changes: list[IndexChange] = []
         self._plans += 1
         for key, new in written.items():
             old = records.get(key)
             if new is None and old is None:
                 continue
-            effect = _new(Effect, (key, old, new))
+            effect = key, old, new
             effects.append(effect)
+            if not key.startswith(self._indexed_prefixes):
+                continue
             for prefix, indexes in self._indexes_by_prefix:
                 if key.startswith(prefix):
                     for index in indexes:

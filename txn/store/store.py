@@ -209,7 +209,7 @@ class MetaStore:
         if not lazily:
             journal.hurry()
         state.commit(batch)
-        if self._immediate_watches:
+        if self._immediate_watches is not None:
             self._immediate_watches.publish(batch.lsn, batch.effects, batch.index_changes)
         return Applied(batch.lsn, batch.assigned)
 
@@ -222,7 +222,7 @@ class MetaStore:
             else:
                 puts += (key, new.value)
         try:
-            payload = self._packer.pack([batch.next_sequence, puts, deletes])
+            payload: bytes = self._packer.pack([batch.next_sequence, puts, deletes])
         except (TypeError, ValueError, OverflowError) as error:
             raise InvalidOperation(f"a key or value that is not plain msgpack data: {error}") from error
         if len(payload) > self._options.max_batch_bytes:
@@ -235,7 +235,7 @@ class MetaStore:
                 if size > self._options.max_value_bytes:
                     limit = self._options.max_value_bytes
                     raise LimitExceeded(f"{key}: a value of {size} bytes, the limit is {limit}")
-        return bytes(payload)
+        return payload
 
     # -- durability: flushed for a local store, committed for a replicated one
 

@@ -179,6 +179,8 @@ class Watches:
         by_key, by_prefix, lengths = self._by_key, self._by_prefix, self._prefix_lengths
         of_any = lengths.get("", ())
         for key, old, new in effects:
+            if not (of_any or key[:_HEAD] in lengths or key in by_key):
+                continue
             watching = list(by_key.get(key, ()))
             for length in of_any:
                 if length > len(key):

@@ -3,7 +3,7 @@
 Decoding raises MalformedRequest for anything that is not a message of the given version. It ignores unknown tagged
 fields and never allocates by a number that it has read. Encoding returns whole frames, with length field and header.
 
-Produce and Fetch responses have faster encoders in `wire.codec.produce_codec` and `wire.codec.fetch_codec`.
+The most frequent messages have faster codecs in `wire.codec.produce_codec`, `fetch_codec` and `end_txn_codec`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from wire.apis import APIS, MAX_ITEMS, ApiKey
 from wire.codec import large_produce
 from wire.codec.building import build, build_request, timestamp_ms, to_ms
 from wire.codec.guard import Body, Guard, guard_for
-from wire.codec.guard_produce import produce_guard
+from wire.codec.produce_codec import ProduceDecoder
 from wire.codec.schema import Kind, UnknownMessage, message_class, message_module
 from wire.codec.writer import writer_for
 from wire.errors import ErrorCode, MalformedRequest
@@ -57,6 +57,10 @@ _UNSUPPORTED_API_VERSIONS: Final = struct.Struct(">iihihhh")
 # What kio raises for values that the guard lets pass: nulls, UTF-8, booleans, durations out of range.
 _DECODE_ERRORS: Final = (SerialError, ValueError, OverflowError)
 
+_PRODUCE: Final = ApiKey.PRODUCE
+_PRIVATE_APIS: Final = frozenset(key for key, spec in APIS.items() if spec.is_private)
+_produce_decoder: Final = cache(ProduceDecoder)
+
 _Read = Callable[[Body, int], tuple[Any, int]]
 
 
@@ -74,12 +78,17 @@ def decode_request(api_key: int, version: int, body: Body, max_items: int = MAX_
         TooManyItemsError: The request has more than `max_items` array items and tagged fields.
         MalformedRequest: The body is not a request of this API and version.
     """
-    if len(body) > LARGE_FRAME_BYTES and api_key == ApiKey.PRODUCE:
-        try:
-            return large_produce.decode(version, body, max_items)
-        except _DECODE_ERRORS as error:
-            raise MalformedRequest(f"{type(error).__name__}: {error}") from None
-    if APIS[api_key].is_private:
+    if api_key == _PRODUCE:
+        if len(body) > LARGE_FRAME_BYTES:
+            try:
+                return large_produce.decode(version, body, max_items)
+            except _DECODE_ERRORS as error:
+                raise MalformedRequest(f"{type(error).__name__}: {error}") from None
+        # A larger request is for a worker thread, in which the generic decoder lets the event loop run in between.
+        request = _produce_decoder(version).decode(body, min(max_items, INLINE_ITEMS))
+        if request is not None:
+            return request
+    elif api_key in _PRIVATE_APIS:
         return private_api.decode_request(api_key, body)
     return _decode(_decoder(api_key, version, "request", max_items), body)
 
@@ -102,10 +111,7 @@ def decode_response(api_key: int, version: int, frame: Body) -> tuple[int, Any]:
 @cache
 def _decoder(api_key: int, version: int, kind: Kind, max_items: int = MAX_ITEMS) -> tuple[Guard, _Read]:
     entity = message_class(api_key, version, kind)
-    guard = guard_for(entity, max_items)
-    if api_key == ApiKey.PRODUCE and kind == "request":
-        guard = produce_guard(version, guard)
-    return guard, entity_reader(entity)
+    return guard_for(entity, max_items), entity_reader(entity)
 
 
 def _decode(decoder: tuple[Guard, _Read], body: Body) -> Any:

@@ -19,6 +19,7 @@ from msgspec import Struct
 from typing_extensions import Buffer
 
 from wire.errors import NO_ERROR, ErrorCode
+from wire.framing import total_bytes
 from wire.packing import (
     NodeEndpoint,
     pack_array_length,
@@ -112,9 +113,7 @@ def encode_fetch_response(
         chunk += pack_array_length(len(topic.partitions), flexible)
         for result in topic.partitions:
             records = result.records
-            records_bytes = 0
-            for record_buffer in records:
-                records_bytes += memoryview(record_buffer).nbytes
+            records_bytes = total_bytes(records)
             chunk += _pack_partition(version, result, records_bytes)
             if records_bytes:
                 buffers += records

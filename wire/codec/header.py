@@ -1,5 +1,7 @@
 """Parsing of request headers. Nothing is allocated for a length that the peer claims.
 
+This module is compiled where a C compiler exists (`wire.native`).
+
 Source: Kafka's RequestHeader, versions 1 and 2. The client id is a non-compact string in both (KIP-511).
 """
 
@@ -8,6 +10,7 @@ from __future__ import annotations
 import struct
 from typing import Final
 
+import cython
 from msgspec import Struct
 
 from wire.apis import APIS, ApiKey
@@ -17,6 +20,12 @@ from wire.packing import VarintTooLong, read_unsigned_varint
 _FIXED: Final = struct.Struct(">hhih")
 _MAX_HEADER_TAGS: Final = 64
 _API: Final = struct.Struct(">hh")
+_IS_FLEXIBLE: Final = {
+    (int(spec.key), version): spec.is_flexible(version)
+    for spec in APIS.values()
+    for version in range(spec.min_served, spec.max_version + 1)
+}
+"""Has an entry for each (API key, version) that is served."""
 MAX_OTHER_REQUEST_BYTES: Final = 16 << 20
 """The size limit for requests other than Produce. It bounds the cost of decoding one."""
 
@@ -43,26 +52,29 @@ def parse_request_header(frame: memoryview) -> RequestHeader:
     Raises:
         ProtocolError: The header is malformed, or its API or version is not supported.
     """
+    client_id_size: cython.Py_ssize_t
     try:
         api_key, api_version, correlation_id, client_id_size = _FIXED.unpack_from(frame)
     except struct.error:
         raise ProtocolError(f"a request of {len(frame)} bytes") from None
-    spec = APIS.get(api_key)
-    if spec is None:
-        raise ProtocolError(f"unknown API key {api_key}")
-    if not spec.serves(api_version) and (api_key != ApiKey.API_VERSIONS or api_version < 0):
-        raise ProtocolError(f"{spec.name} version {api_version} is not served")
-    position = _FIXED.size
+    flexible = _IS_FLEXIBLE.get((api_key, api_version))
+    if flexible is None:
+        spec = APIS.get(api_key)
+        if spec is None:
+            raise ProtocolError(f"unknown API key {api_key}")
+        if api_key != ApiKey.API_VERSIONS or api_version < 0:
+            raise ProtocolError(f"{spec.name} version {api_version} is not served")
+        flexible = spec.is_flexible(api_version)
+    position: cython.Py_ssize_t = _FIXED.size
     client_id = None
     if client_id_size >= 0:
-        stop = position + client_id_size
+        stop: cython.Py_ssize_t = position + client_id_size
         if stop > len(frame):
             raise ProtocolError("the client id is cut off")
         client_id = str(frame[position:stop], "utf-8", "replace")
         position = stop
     elif client_id_size != -1:
         raise ProtocolError(f"a client id of {client_id_size} bytes")
-    flexible = spec.is_flexible(api_version)
     if flexible:
         try:
             if frame[position]:

@@ -1,17 +1,26 @@
-"""A hand-written encoder for Produce responses, versions 3 to 13. Its output equals the generated schema's.
+# cython: boundscheck=True, wraparound=False
+"""A hand-written decoder for Produce requests and an encoder for their responses, versions 3 to 13.
 
-Source: Kafka's ProduceResponse message; KIP-467 (record errors), KIP-951 (current leader), KIP-516 (topic ids).
+The results equal those of the generic codec. This module is compiled where a C compiler exists (`wire.native`).
+
+Source: Kafka's ProduceRequest and ProduceResponse messages; KIP-467 (record errors), KIP-482 (compact types), KIP-951
+(current leader), KIP-516 (topic ids).
 """
 
 from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from typing import Final
+from datetime import timedelta
+from functools import lru_cache
+from typing import Any, Final
 from uuid import UUID
 
+import cython
 from msgspec import Struct
 
+from wire.apis import ApiKey
+from wire.codec.schema import message_class
 from wire.errors import NO_ERROR, ErrorCode
 from wire.packing import (
     NodeEndpoint,
@@ -28,14 +37,172 @@ FIRST_WITH_TOPIC_ID: Final = 13
 
 _NO_TOPIC_ID: Final = bytes(16)
 _INT32: Final = struct.Struct(">i")
-_HEADER: Final = struct.Struct(">ii")
-_FLEXIBLE_HEADER: Final = struct.Struct(">iib")
 # Partition, error, base offset, log append time, and from version 5 the log start offset.
 _PARTITION_V3: Final = struct.Struct(">ihqq")
 _PARTITION_V5: Final = struct.Struct(">ihqqq")
-# What nearly every answer has of the rest: no record errors, no message, no tagged fields.
+# The usual remainder of a partition's result: no record errors, no message, no tagged fields.
 _PLAIN_REST_V8: Final = struct.pack(">ih", 0, -1)
 _PLAIN_REST_V9: Final = bytes((1, 0, 0))
+
+_new: Final = object.__new__
+_set: Final = object.__setattr__
+
+
+class _UnusualRequestError(Exception):
+    """The request is left to the generic decoder."""
+
+
+@cython.final
+@cython.cclass
+class _Cursor:
+    """Reads the fields of one request. Each method raises `_UnusualRequestError` at the end of the data."""
+
+    _source: bytes | memoryview
+    _data: cython.const[cython.uchar][::1]
+    _position: cython.Py_ssize_t
+    _left: cython.Py_ssize_t
+    _items_left: cython.longlong
+    _flexible: cython.bint
+
+    def __init__(self, body: bytes | memoryview, flexible: cython.bint, max_items: cython.longlong) -> None:
+        self._source = body
+        self._data = body
+        self._position = 0
+        self._left = len(body)
+        self._items_left = max_items
+        self._flexible = flexible
+
+    @cython.cfunc
+    def _skip(self, size: cython.longlong) -> cython.Py_ssize_t:
+        """Move past `size` bytes and return the position of the first."""
+        if not 0 <= size <= self._left:
+            raise _UnusualRequestError
+        self._left -= size
+        self._position += size
+        return self._position - size
+
+    @cython.cfunc
+    def integer(self, size: cython.int) -> cython.longlong:
+        """Read a big-endian signed integer of up to 4 bytes."""
+        start: cython.Py_ssize_t = self._skip(size)
+        value: cython.longlong = self._data[start]
+        if value > 127:
+            value -= 256
+        at: cython.Py_ssize_t
+        for at in range(start + 1, start + size):
+            value = value * 256 + self._data[at]
+        return value
+
+    @cython.cfunc
+    def _length(self, size: cython.int) -> cython.longlong:
+        """Read a length, or -1 for null. It has `size` bytes, unless the version is flexible."""
+        if not self._flexible:
+            return self.integer(size)
+        value: cython.longlong = 0
+        shift: cython.int
+        for shift in range(0, 28, 7):
+            byte: cython.longlong = self._data[self._skip(1)]
+            value |= (byte & 0x7F) << shift
+            if byte < 0x80:
+                return value - 1
+        raise _UnusualRequestError
+
+    @cython.cfunc
+    def array_length(self) -> cython.longlong:
+        count: cython.longlong = self._length(4)
+        if not 0 <= count <= self._items_left:
+            raise _UnusualRequestError
+        self._items_left -= count
+        return count
+
+    @cython.cfunc
+    def copy(self, size: cython.longlong) -> bytes:
+        start: cython.Py_ssize_t = self._skip(size)
+        return bytes(self._source[start : start + size])
+
+    @cython.cfunc
+    def nullable_bytes(self) -> bytes | None:
+        size: cython.longlong = self._length(4)
+        return None if size == -1 else self.copy(size)
+
+    @cython.cfunc
+    def nullable_string(self) -> str | None:
+        size: cython.longlong = self._length(2)
+        if size > 0x7FFF:
+            raise _UnusualRequestError
+        return None if size == -1 else self.copy(size).decode("utf-8")
+
+    @cython.cfunc
+    def end_of_struct(self) -> cython.int:
+        if self._flexible and self._data[self._skip(1)] != 0:  # the number of tagged fields
+            raise _UnusualRequestError
+        return 0
+
+
+@cython.final
+@cython.cclass
+class ProduceDecoder:
+    """Decodes the Produce requests of one version into kio's dataclasses, if they are as clients usually send them.
+
+    kio's dataclasses are frozen, and their `__init__` is slow, so their slots are set directly.
+    """
+
+    _flexible: cython.bint
+    _by_id: cython.bint
+    _request_class: Any
+    _topic_class: Any
+    _partition_class: Any
+
+    def __init__(self, version: cython.int) -> None:
+        self._flexible = version >= FIRST_FLEXIBLE
+        self._by_id = version >= FIRST_WITH_TOPIC_ID
+        self._request_class = message_class(ApiKey.PRODUCE, version, "request")
+        self._topic_class = message_class(ApiKey.PRODUCE, version, "request", "TopicProduceData")
+        self._partition_class = message_class(ApiKey.PRODUCE, version, "request", "PartitionProduceData")
+
+    def decode(self, body: bytes | memoryview, max_items: cython.longlong) -> Any:
+        """Return the request, or None if the generic decoder must decide.
+
+        That is the case for tagged fields, for more than `max_items` topics and partitions, and for anything malformed.
+        """
+        cursor: _Cursor = _Cursor(body, self._flexible, max_items)
+        request = _new(self._request_class)
+        try:
+            _set(request, "transactional_id", cursor.nullable_string())
+            _set(request, "acks", cursor.integer(2))
+            _set(request, "timeout", timedelta(0, 0, cursor.integer(4) * 1000))
+            _set(request, "topic_data", tuple([self._topic(cursor) for _ in range(cursor.array_length())]))
+            cursor.end_of_struct()
+        except (_UnusualRequestError, UnicodeDecodeError):
+            return None
+        return None if cursor._left else request
+
+    @cython.cfunc
+    def _topic(self, cursor: _Cursor) -> Any:
+        topic = _new(self._topic_class)
+        if self._by_id:
+            topic_id = cursor.copy(16)
+            _set(topic, "topic_id", None if topic_id == _NO_TOPIC_ID else _uuid(topic_id))
+        else:
+            name = cursor.nullable_string()
+            if name is None:
+                raise _UnusualRequestError
+            _set(topic, "name", name)
+        partitions = []
+        for _ in range(cursor.array_length()):
+            partition = _new(self._partition_class)
+            _set(partition, "index", cursor.integer(4))
+            _set(partition, "records", cursor.nullable_bytes())
+            cursor.end_of_struct()
+            partitions.append(partition)
+        _set(topic, "partition_data", tuple(partitions))
+        cursor.end_of_struct()
+        return topic
+
+
+@lru_cache(maxsize=1024)
+def _uuid(encoded: bytes) -> UUID:
+    return UUID(bytes=encoded)
 
 
 class ProducePartitionResult(Struct):
@@ -63,43 +230,39 @@ class ProduceTopicResult(Struct):
 
 
 def encode_produce_response(
-    version: int,
-    correlation_id: int,
+    version: cython.int,
+    correlation_id: cython.int,
     topics: Sequence[ProduceTopicResult],
     *,
-    throttle_time_ms: int = 0,
+    throttle_time_ms: cython.int = 0,
     node_endpoints: Sequence[NodeEndpoint] = (),
 ) -> bytes:
-    """A whole response frame, length prefix and header included."""
-    flexible = version >= FIRST_FLEXIBLE
-    out = bytearray(
-        _FLEXIBLE_HEADER.pack(0, correlation_id, 0) if flexible else _HEADER.pack(0, correlation_id)
-    )
-    out += pack_array_length(len(topics), flexible)
+    """Return a whole response frame, with its length field and header."""
+    flexible: cython.bint = version >= FIRST_FLEXIBLE
+    no_tagged_fields = b"\0" if flexible else b""
+    parts = [_INT32.pack(correlation_id), no_tagged_fields, pack_array_length(len(topics), flexible)]
     for topic in topics:
         if version >= FIRST_WITH_TOPIC_ID:
-            out += topic.topic_id.bytes if topic.topic_id is not None else _NO_TOPIC_ID
+            parts.append(topic.topic_id.bytes if topic.topic_id is not None else _NO_TOPIC_ID)
         else:
-            out += pack_string(topic.name, flexible)
-        out += pack_array_length(len(topic.partitions), flexible)
-        for result in topic.partitions:
-            out += _pack_partition(version, result)
-        if flexible:
-            out += b"\0"
-    out += _INT32.pack(throttle_time_ms)
-    if flexible:
-        if node_endpoints and version >= FIRST_WITH_LEADER:
-            out += pack_tagged_fields([(0, pack_node_endpoints(node_endpoints))])
-        else:
-            out += b"\0"
-    _INT32.pack_into(out, 0, len(out) - _INT32.size)
-    return bytes(out)
+            parts.append(pack_string(topic.name, flexible))
+        parts.append(pack_array_length(len(topic.partitions), flexible))
+        parts += [_pack_partition(version, result) for result in topic.partitions]
+        parts.append(no_tagged_fields)
+    parts.append(_INT32.pack(throttle_time_ms))
+    if node_endpoints and version >= FIRST_WITH_LEADER:
+        parts.append(pack_tagged_fields([(0, pack_node_endpoints(node_endpoints))]))
+    else:
+        parts.append(no_tagged_fields)
+    frame = b"".join(parts)
+    return _INT32.pack(len(frame)) + frame
 
 
-def _pack_partition(version: int, result: ProducePartitionResult) -> bytes:
+@cython.cfunc
+def _pack_partition(version: cython.int, result: ProducePartitionResult) -> bytes:
     if version < 5:
         return _PARTITION_V3.pack(result.partition, result.error, result.base_offset, result.log_append_time)
-    fixed = _PARTITION_V5.pack(
+    fixed: bytes = _PARTITION_V5.pack(
         result.partition, result.error, result.base_offset, result.log_append_time, result.log_start_offset
     )
     if version < 8:

@@ -43,6 +43,7 @@ NO_TIMESTAMP: Final = -1
 _HEADER: Final = struct.Struct(">qiibIhiqqqhii")
 _PREFIX: Final = struct.Struct(">qii")
 _MAGIC_AT: Final = 16
+_COPY_BELOW_BYTES: Final = 4096
 _CRC: Final = struct.Struct(">I")
 
 # The one record of a control batch: length, attributes, timestamp delta, offset delta, then key (version 0,
@@ -224,13 +225,13 @@ def _invalid(message: str) -> KafkaError:
     return KafkaError(ErrorCode.invalid_record, message)
 
 
-def assign(batch: Buffer, base_offset: int, leader_epoch: int) -> tuple[bytes, memoryview]:
-    """Set a batch's base offset and leader epoch without copying it. The CRC does not cover these fields.
+def assign(batch: Buffer, base_offset: int, leader_epoch: int) -> tuple[bytes, bytes | memoryview]:
+    """Set a batch's base offset and leader epoch. The CRC does not cover these fields.
 
-    Returns the new first 16 bytes and a view of the rest.
+    Returns the new first 16 bytes and the rest. The rest is a view, unless a copy is cheaper.
     """
-    view = memoryview(batch)
-    return _PREFIX.pack(base_offset, len(view) - LOG_OVERHEAD, leader_epoch), view[_MAGIC_AT:]
+    data = batch if type(batch) is bytes and len(batch) < _COPY_BELOW_BYTES else memoryview(batch)
+    return _PREFIX.pack(base_offset, len(data) - LOG_OVERHEAD, leader_epoch), data[_MAGIC_AT:]
 
 
 def rewrite_batch(header: BatchHeader, records: Buffer, *, attributes: int, max_timestamp: int) -> bytes:

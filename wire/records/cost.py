@@ -38,7 +38,10 @@ class Meter:
     def charge_reading(self, header: BatchHeader) -> None:
         """Account for checking, decompressing and walking a batch. Raises TooExpensiveError."""
         rate = _READ_BYTES_PER_US.get(header.attributes & COMPRESSION_MASK, _FAST_CODEC_BYTES_PER_US)
-        self.charge(header.size_bytes // rate + header.record_count // 2)
+        cost_us = header.size_bytes // rate + header.record_count // 2
+        if cost_us > INLINE_COST_US:
+            raise TooExpensiveError
+        self.spent_us += cost_us
 
     def charge_compressing(self, compression: int, level: int | None, size_bytes: int) -> None:
         """Account for compressing `size_bytes`. Raises TooExpensiveError, always for a level other than the default."""

@@ -26,7 +26,7 @@ from wire.records.batch import (
 )
 from wire.records.compression import compress, decompress_view
 from wire.records.cost import MAX_DECOMPRESSED_BYTES
-from wire.records.native import MalformedRecordError, RecordWalker
+from wire.records.walker import MalformedRecordError, RecordWalker
 
 DEFAULT_MAX_BYTES: Final = MAX_DECOMPRESSED_BYTES
 

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import BATCH_HEADER_SIZE, COMPRESSION_NONE, NO_TIMESTAMP, BatchHeader, parse_header
 from wire.records.cost import Meter, decompress_metered
-from wire.records.native import MalformedRecordError, RecordWalker
+from wire.records.walker import MalformedRecordError, RecordWalker
 
 _INT64_MIN: Final = -(1 << 63)
 _INT64_MAX: Final = (1 << 63) - 1

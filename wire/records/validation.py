@@ -33,10 +33,13 @@ from wire.records.cost import (
     TooExpensiveError,
     decompress_metered,
 )
-from wire.records.native import MalformedRecordError, RecordWalker
+from wire.records.walker import MalformedRecordError, RecordWalker, accept_plain_batch
 
 MAX_RECORD_ERRORS: Final = 1_000
 """Validation of a batch stops after this many rejected records."""
+
+SHORTCUT_BYTES: Final = 32 << 10
+"""Batches up to this size try `accept_plain_batch` first. For larger ones, the saving is negligible."""
 
 _INT64_MIN: Final = -(1 << 63)
 _INT64_MAX: Final = (1 << 63) - 1
@@ -97,6 +100,15 @@ def validate_batch(
         KafkaError: MESSAGE_TOO_LARGE, and the errors of `validate_produced`.
         TooExpensiveError: `meter` is given and the batch is too large for the event loop.
     """
+    if (
+        type(batch) is bytes
+        and len(batch) <= SHORTCUT_BYTES
+        and not (rules.append_time or CODECS.get(rules.compression_type))
+        and (header := accept_plain_batch(batch, rules, now_ms)) is not None
+    ):
+        if meter is not None:
+            meter.charge_reading(header)
+        return header, batch
     header = validate_produced(
         batch,
         allow_zstd=allow_zstd,

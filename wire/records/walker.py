@@ -1,8 +1,7 @@
-# cython: language_level=3, boundscheck=True, wraparound=False, auto_pickle=False, show_performance_hints=False
+# cython: boundscheck=True, wraparound=False
 """The record walker: the one parser for the records inside a batch.
 
-This file is plain Python with Cython annotations. `setup.py` compiles it where a C compiler exists; otherwise it runs
-interpreted, with the same results. Import `RecordWalker` from `wire.records.native`, which picks the compiled form.
+This module is compiled where a C compiler exists (`wire.native`).
 
 The input comes from clients, so bounds checks stay on and there is no pointer arithmetic. Python integers do not
 overflow and C integers do, so every operation here is written to stay within 64 bits.
@@ -14,9 +13,15 @@ Record layout (Kafka's DefaultRecord; all numbers except the attributes are zigz
 
 from __future__ import annotations
 
+from typing import Any
+
 import cython
+from crc32c import crc32c
+
+from wire.records.batch import BATCH_HEADER_SIZE, CRC_START, TRANSACTIONAL_BIT, BatchHeader
 
 INT64_MAX = cython.declare(cython.longlong, 0x7FFFFFFFFFFFFFFF)
+UINT32_MAX = cython.declare(cython.longlong, 0xFFFFFFFF)
 RELEASE_GIL_BYTES = cython.declare(cython.Py_ssize_t, 1 << 20)
 """Longer walks release the GIL. Short ones keep it, because getting it back can take longer than the walk."""
 
@@ -57,22 +62,24 @@ class RecordWalker:
     _count: cython.longlong
     _base_timestamp: cython.longlong
     _position: cython.Py_ssize_t
-    _limit: (
-        cython.Py_ssize_t
-    )  # reads stop here: the end of the current record, or of the data between records
+    _limit: cython.Py_ssize_t  # the end of the current record; between records, the end of the data
     _value: cython.longlong  # the number or length that was read last
     _key_start: cython.Py_ssize_t
 
     def __init__(
-        self, data: bytes | memoryview, count: cython.longlong, base_timestamp: cython.longlong
+        self,
+        data: bytes | memoryview,
+        count: cython.longlong,
+        base_timestamp: cython.longlong,
+        start: cython.Py_ssize_t = 0,
     ) -> None:
-        """Start before the first of `count` records in `data`."""
+        """Start before the first of `count` records, which begins at position `start` of `data`."""
         self._source = data
         self._data = data
         self._size = self._limit = len(data)
         self._count = count
         self._base_timestamp = base_timestamp
-        self._position = self._key_start = 0
+        self._position = self._key_start = start
         self.index = self.offset_delta = self.timestamp = -1
         self.max_timestamp = self.max_timestamp_delta = -1
         self.is_sequential = True
@@ -274,3 +281,68 @@ class RecordWalker:
         magnitude: cython.longlong = encoded >> 1
         self._value = ~magnitude if encoded & 1 else magnitude
         return 0
+
+
+def accept_plain_batch(batch: bytes, rules: Any, now_ms: cython.longlong) -> BatchHeader | None:
+    """Return the header of an uncompressed batch that `wire.records.validation` would accept unchanged.
+
+    This is the shortcut for the common case. For any other batch it returns None, and the full validation decides.
+
+    Args:
+        rules: `wire.records.validation.RecordRules` that neither set the append time nor ask for compression.
+    """
+    size: cython.Py_ssize_t = len(batch)
+    if size <= BATCH_HEADER_SIZE or size > rules.max_message_bytes:
+        return None
+    # The positions are those of the fields of `BatchHeader`.
+    attributes: cython.longlong = _signed(batch, 21, 2)
+    producer_id: cython.longlong = _signed(batch, 43, 8)
+    epoch: cython.longlong = _signed(batch, 51, 2)
+    sequence: cython.longlong = _signed(batch, 53, 4)
+    count: cython.longlong = _signed(batch, 57, 4)
+    crc: cython.longlong = _signed(batch, 17, 4) & UINT32_MAX
+    if producer_id >= 0:
+        if epoch < 0 or sequence < 0 or (attributes != 0 and attributes != TRANSACTIONAL_BIT):
+            return None
+    elif producer_id != -1 or attributes != 0:
+        return None
+    if (
+        _signed(batch, 0, 8) != 0
+        or _signed(batch, 8, 4) != size - 12
+        or _signed(batch, 16, 1) != 2
+        or count <= 0
+        or _signed(batch, 23, 4) != count - 1
+        or crc != crc32c(batch[CRC_START:])
+    ):
+        return None
+
+    base_timestamp: cython.longlong = _signed(batch, 27, 8)
+    before_ms: cython.longlong = rules.timestamp_before_max_ms
+    after_ms: cython.longlong = rules.timestamp_after_max_ms
+    latest: cython.longlong = now_ms + after_ms if after_ms < INT64_MAX - now_ms else INT64_MAX
+    walker: RecordWalker = RecordWalker(batch, count, base_timestamp, BATCH_HEADER_SIZE)
+    try:
+        if walker._find_violation(rules.keyed, now_ms - before_ms, latest):
+            return None
+    except MalformedRecordError:
+        return None
+    if not walker.is_sequential or walker.max_timestamp != _signed(batch, 35, 8):
+        return None
+    # fmt: off
+    return BatchHeader(
+        0, size, _signed(batch, 12, 4), 2, crc, attributes, count - 1,
+        base_timestamp, walker.max_timestamp, producer_id, epoch, sequence, count,
+    )
+    # fmt: on
+
+
+@cython.cfunc
+def _signed(data: bytes, position: cython.Py_ssize_t, size: cython.Py_ssize_t) -> cython.longlong:
+    """Read a big-endian signed integer of up to 8 bytes."""
+    byte: cython.longlong = data[position]
+    value: cython.longlong = byte - 256 if byte > 127 else byte
+    at: cython.Py_ssize_t
+    for at in range(position + 1, position + size):
+        byte = data[at]
+        value = value * 256 + byte
+    return value

@@ -58,20 +58,22 @@ def handle(node: DataContext, call: Call, request: ProduceRequest) -> Steps[None
         results: list[ProducePartitionResult] = []
         key: Any = data.topic_id if by_id else data.name
         state.results.append(ProduceTopicResult("" if by_id else key, key if by_id else None, results))
+        topic = find_topic(key)
         for part in data.partition_data:
             if meter.spent_us >= BUDGET_US:
                 yield from _pause(node, state)
+                topic = find_topic(key)
             meter.spent_us += PARTITION_COST_US
             if not has_valid_acks:
                 results.append(ProducePartitionResult(part.index, ErrorCode.invalid_required_acks))
                 continue
-            topic = find_topic(key)
             result = _append(node, state, topic, key, part, None)
             if result is None:
                 assert topic is not None
                 validated = yield from _validate_in_worker(state, topic, part)
                 _resumed(node, state)
-                result = _append(node, state, find_topic(key), key, part, validated)
+                topic = find_topic(key)
+                result = _append(node, state, topic, key, part, validated)
                 assert result is not None
             results.append(result)
         state.entities += 1 + len(results)
@@ -233,7 +235,7 @@ def _rejected(
     if partition is not None and (error.code in _WITH_LOG_START or isinstance(error, RejectedRecordsError)):
         result.log_start_offset = partition.earliest_offset
     if error.code in leader_hints.OF_PRODUCE:
-        leader_hints.name_leader(state.view, partition, result)
+        state.name_leader(partition, result)
     if error.retriable:
         retried_batches.remember(state.call, key, part.index, part.records)
     return result

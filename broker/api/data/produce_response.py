@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 
 from broker.api.context import DataContext
@@ -35,6 +34,7 @@ class ProduceState:
         "now_ms",
         "paused_at",
         "record_errors_left",
+        "redirected",
         "replica_waits",
         "results",
         "transactional",
@@ -52,13 +52,13 @@ class ProduceState:
         self.now_ms = now_ms
         self.results: list[ProduceTopicResult] = []
         self.admitted: dict[tuple[int, int], Transaction] = {}
-        """By (producer id, epoch): the transaction that the request's batches are of."""
+        """The transaction that the request's batches belong to, by (producer id, epoch)."""
         self.durable_at: dict[SequencedRange, int] = {}
         self.replica_waits: dict[SequencedRange, ReplicaWait] = {}
         """The logs whose `min.insync.replicas` asks for more than a commit."""
         self.transactional: set[SequencedRange] = set()
         self.needs_record = False
-        """That its transaction is open must survive a kill of this process as the batch does (design D2)."""
+        """The transaction's OPEN record must survive a process crash, as the batch does (D2)."""
         self.durable = False
         """The request belongs to a durable transaction: the response waits for a flush, whatever `acks` says."""
         self.failed: dict[SequencedRange, Exception] = {}
@@ -68,6 +68,14 @@ class ProduceState:
         self.record_errors_left = MAX_RECORD_ERRORS
         self.entities = 0
         """The number of topics and partitions in the response."""
+        self.redirected: list[ProducePartitionResult] = []
+        """The results that name another leader, whose address the response must carry (KIP-951)."""
+
+    def name_leader(self, partition: Partition | None, result: ProducePartitionResult) -> None:
+        """Add the partition's current leader to a failed result, if it is known."""
+        leader_hints.name_leader(self.view, partition, result)
+        if result.leader_id != NO_NODE:
+            self.redirected.append(result)
 
 
 def finish(node: DataContext, state: ProduceState) -> None:
@@ -83,65 +91,56 @@ def finish(node: DataContext, state: ProduceState) -> None:
 
 def _wait(node: DataContext, state: ProduceState, acks: int) -> None:
     state.waiting = 1
-
-    def arrived(log: SequencedRange | None = None, error: Exception | None = None) -> None:
-        if log is not None and error is not None:
-            state.failed[log] = error
-        state.waiting -= 1
-        if not state.waiting:
-            _answer(state)
-
-    def for_log(log: SequencedRange) -> Callable[[Exception | None], None]:
-        return lambda error: arrived(log, error)
-
-    def committed(log: SequencedRange, error: Exception | None) -> None:
-        if error is None and log in state.replica_waits:
-            state.replica_waits[log](for_log(log))
-        else:
-            arrived(log, error)
-
     for log, lsn in state.paused_at:
         if log.was_rolled_back(lsn):
             state.failed[log] = KafkaError(ErrorCode.not_leader_or_follower, "the batch was not replicated")
     for log, lsn in state.durable_at.items():
         if lsn and (acks == -1 or state.durable):
             state.waiting += 1
-            log.when_durable(lsn, partial(committed, log))
+            log.when_durable(lsn, partial(_committed, state, log))
         elif lsn:
             log.request_flush()
         if log in state.transactional:
             state.waiting += 1
-            log.when_replicated(for_log(log))
+            log.when_replicated(partial(_arrived, state, log))
         elif acks == 1:
             state.waiting += 1
-            log.when_written(for_log(log))
-
-    def recorded(error: Exception | None) -> None:
-        if error is not None and state.durable:
-            # Without its record in the metadata store, the transaction would not survive a restart.
-            for log in state.transactional:
-                state.failed.setdefault(log, error)
-        arrived()
-
+            log.when_written(partial(_arrived, state, log))
     if state.needs_record:
         state.waiting += 1
-        node.coordinator.admission.when_recorded(state.durable, recorded)
-    arrived()
+        node.coordinator.admission.when_recorded(state.durable, partial(_recorded, state))
+    _arrived(state, None, None)
 
 
-def _answer(state: ProduceState) -> None:
+def _committed(state: ProduceState, log: SequencedRange, error: Exception | None) -> None:
+    if error is None and log in state.replica_waits:
+        state.replica_waits[log](partial(_arrived, state, log))
+    else:
+        _arrived(state, log, error)
+
+
+def _recorded(state: ProduceState, error: Exception | None) -> None:
+    if error is not None and state.durable:
+        # Without its record in the metadata store, the transaction would not survive a restart.
+        for log in state.transactional:
+            state.failed.setdefault(log, error)
+    _arrived(state, None, None)
+
+
+def _arrived(state: ProduceState, log: SequencedRange | None, error: Exception | None) -> None:
+    """End one of the request's waits, and respond after the last."""
+    if error is not None and log is not None:
+        state.failed[log] = error
+    state.waiting -= 1
+    if state.waiting:
+        return
     if state.failed:
         _mark_failed(state)
     call = state.call
-    hinted = [one for topic in state.results for one in topic.partitions if one.leader_id != NO_NODE]
-    endpoints = (
-        leader_hints.endpoints(on_listener(state.view.brokers(), call.caller.listener), hinted)
-        if hinted
-        else ()
-    )
-    encode = partial(
-        encode_produce_response, call.version, call.correlation_id, state.results, node_endpoints=endpoints
-    )
+    encode = partial(encode_produce_response, call.version, call.correlation_id, state.results)
+    if state.redirected:
+        brokers = on_listener(state.view.brokers(), call.caller.listener)
+        encode = partial(encode, node_endpoints=leader_hints.endpoints(brokers, state.redirected))
     call.answer_encoded(encode, state.entities + MAX_RECORD_ERRORS - state.record_errors_left)
 
 
@@ -155,7 +154,7 @@ def _mark_failed(state: ProduceState) -> None:
             state.call.stats.errors[result.error] += 1
             result.base_offset = result.log_append_time = result.log_start_offset = -1
             if result.error in leader_hints.OF_PRODUCE:
-                leader_hints.name_leader(state.view, partition, result)
+                state.name_leader(partition, result)
 
 
 def _answer_acks_0(state: ProduceState) -> None:

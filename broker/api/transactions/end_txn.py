@@ -6,7 +6,8 @@ from broker.api.context import CoordinatorContext
 from broker.api.transactions.txn_errors import code_for
 from broker.net.call import Call
 from txn.core.identities import Identity
-from wire.errors import ErrorCode, KafkaError
+from wire.codec.end_txn_codec import encode_end_txn_success
+from wire.errors import KafkaError
 from wire.request_types import EndTxnRequest
 
 BUMP_VERSION = 5
@@ -15,8 +16,8 @@ BUMP_VERSION = 5
 def handle(node: CoordinatorContext, call: Call, request: EndTxnRequest) -> None:
     def reply(result: Identity | KafkaError) -> None:
         if isinstance(result, Identity):
-            call.answer(
-                error_code=ErrorCode.none, producer_id=result.producer_id, producer_epoch=result.epoch
+            call.answer_raw(
+                [encode_end_txn_success(call.version, call.correlation_id, result.producer_id, result.epoch)]
             )
         else:
             call.answer(error_code=code_for(call, result.code), producer_id=-1, producer_epoch=-1)

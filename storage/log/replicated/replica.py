@@ -495,5 +495,5 @@ class RangeReplica(NumberedChain):
         super().close()
 
 
-def _has_producer(rest: memoryview) -> bool:
+def _has_producer(rest: bytes | memoryview) -> bool:
     return not rest[_PRODUCER_ID_AT] & 0x80

@@ -17,6 +17,7 @@ from broker.config.broker_config import BrokerConfig
 from broker.metadata.data_directory import ForeignDataDirectory
 from storage.segment.format import CorruptLog
 from tests.support.sim_admin import delete_records
+from tests.support.sim_bucket import SimBucket
 from tests.support.sim_disk import SimDisk
 from tests.support.sim_groups import Member, commit_offsets, committed
 from tests.support.sim_layout import seal
@@ -80,6 +81,7 @@ class FolderNode(SimNode):
         self.config = BrokerConfig(**SETTINGS | settings)
         self._random = random.Random(1)
         self._seed = 1
+        self.bucket = SimBucket(1)
         self.boot_id = boot
         self.node: Node
         self.report: StartReport

@@ -16,6 +16,7 @@ from storage.segment.format import CorruptLog
 from storage.segment.segment_file import Segment
 from tests.simulation.fuzz import cluster_targets, data_folder, random_requests, sessions
 from tests.simulation.fuzz.target import Seeded, Target
+from tests.support.produce_checks import check_produce_decoder
 from tests.support.record_checks import check_validation, check_walkers_agree
 from tests.support.sim_disk import SimDisk
 from txn.store import CorruptStore, UnknownFormat
@@ -23,7 +24,7 @@ from txn.store.files import Folder
 from txn.store.loading import load
 from wire import codec
 from wire.admin import private_api
-from wire.apis import APIS
+from wire.apis import APIS, ApiKey
 from wire.codec.header import parse_request_header
 from wire.connection import Connection, ProtocolError
 from wire.errors import KafkaError, MalformedRequest
@@ -93,6 +94,21 @@ def _check_request(data: bytes) -> None:
     decoded = codec.decode_request(header.api_key, header.api_version, body)
     # A quota value may be NaN, which is not equal to itself.
     assert decoded == message or repr(decoded) == repr(message)
+
+
+def _produce_bodies() -> list[bytes]:
+    """The version in one byte, then the body of a Produce request."""
+    frames = [memoryview(frame)[4:] for frame in _frames()]
+    return [
+        bytes([header.api_version]) + frame[header.size_bytes :]
+        for frame in frames
+        if frame[:2] == b"\0\0" and (header := parse_request_header(frame))
+    ]
+
+
+def _check_produce(data: bytes) -> None:
+    if data and APIS[ApiKey.PRODUCE].serves(data[0]):
+        check_produce_decoder(data[0], data[1:])
 
 
 # -- batches
@@ -238,6 +254,7 @@ TARGETS: dict[str, Target] = {
     for target in (
         Target("frames", _frames, _check_frames),
         Target("requests", _frames, _check_request),
+        Target("produce", _produce_bodies, _check_produce),
         Target("batch", _batches, _check_batch),
         Target("sealed-batch", _batches, _check_sealed_batch),
         Target("records", _batches, _check_records),

@@ -13,6 +13,7 @@ from tests.simulation.fuzz.targets import TARGETS
 SEEDS = {
     "frames": 400,
     "requests": 8_000,
+    "produce": 5_000,
     "batch": 8_000,
     "sealed-batch": 8_000,
     "records": 3_000,

@@ -1,8 +1,8 @@
 """`./run counts`: counts the bytecode instructions that the broker executes per operation.
 
-Brokers run in virtual time, so for a given minor version of Python the counts are the same on every machine and
-under any
-load. Python code in libraries is counted; C code and the kernel are not.
+Brokers run in virtual time, so for a given minor version of Python the counts are the same on every machine and under
+any load. Python code in libraries is counted. C code, the kernel and the modules that `wire.native` lists are not, even
+if those run interpreted.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from typing import Any
 
 from tests.simulation.actors.actor import fetch_fields, produce_fields
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
+from tests.support import compiled
 from tests.support.sim_node import SimNode, batch
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
-from wire.records import walker
 
 ROOT = Path(__file__).resolve().parents[3]
 TABLE = Path(__file__).with_suffix(".json")
@@ -127,9 +127,12 @@ def count(
     def called(frame: FrameType, *_: object) -> Any:
         code = frame.f_code
         file, key = code.co_filename, id(code)
-        by_the_broker = frame.f_back is not None and frame.f_back.f_trace_opcodes
-        if file == walker.__file__:  # normally compiled, and then invisible to the tracer
+        if file in compiled.SOURCES:
             return None
+        caller = frame.f_back
+        while caller is not None and caller.f_code.co_filename in compiled.SOURCES:
+            caller = caller.f_back
+        by_the_broker = caller is not None and caller.f_trace_opcodes
         if not (file.startswith(_BROKER) or (by_the_broker and not file.startswith(_TESTS))):
             return None
 

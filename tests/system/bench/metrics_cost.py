@@ -16,15 +16,12 @@ from pathlib import Path
 from typing import NamedTuple
 from unittest.mock import patch
 
-from storage.io.histogram import Histogram
 from storage.io.real_disk import RealDisk
 from tests.support.sim_disk import SimDisk
 from tests.system.bench.counts import OPERATIONS, ROOT, WARM_UP, count
 
 TIMES = 20
-METRICS_FILES = tuple(
-    str(ROOT / one) for one in ("broker/monitoring/", "storage/io/histogram.py", "txn/core/stats.py")
-)
+METRICS_FILES = tuple(str(ROOT / one) for one in ("broker/monitoring/", "txn/core/stats.py"))
 METRICS_LINE = re.compile(r"stopwatch\(\)|\.observe\(|stats\b|\.(bytes_in|bytes_out|records_in)\b")
 """Matches the lines elsewhere that read the stopwatch or update a counter. The whole line counts."""
 
@@ -55,7 +52,7 @@ def per_flush() -> int:
     (end,) = [one for one in start.co_consts if getattr(one, "co_name", "") == "ended"]
     return sum(
         instruction.positions.lineno in metrics_lines(code.co_filename)
-        for code in (start, end, Histogram.observe.__code__)
+        for code in (start, end)
         for instruction in dis.get_instructions(code)
     )
 

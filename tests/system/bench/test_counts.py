@@ -8,6 +8,7 @@ from broker.api.data import produce
 from tests.support.left_out import leave_out
 from tests.system.bench.counts import OPERATIONS, PYTHON, TIMES, count, recorded
 from tests.system.bench.metrics_cost import measure
+from wire.records.batch import validate_produced
 
 JUMP = 0.05
 
@@ -26,7 +27,8 @@ def test_instruction_counts_match_the_recorded_ones(name: str) -> None:
 
 
 def test_a_batch_that_is_checked_twice_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    twice = eval("lambda *a, **k: [once(*a, **k), once(*a, **k)][0]", {"once": produce.validate_batch})
+    checks = {"first": validate_produced, "second": produce.validate_batch}
+    twice = eval("lambda batch, *rest: [first(batch), second(batch, *rest)][1]", checks)
     monkeypatch.setattr(produce, "validate_batch", twice)  # built with eval, because test code is not counted
     with pytest.raises(AssertionError, match="says where they go"):
         hold_to_the_record("transaction, 50 partitions")

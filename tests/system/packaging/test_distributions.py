@@ -23,7 +23,7 @@ from tests.system.operations.site import Site, http
 pytestmark = pytest.mark.xdist_group("distributions")
 
 PROJECT = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())
-ISOLATED = {"PYTHONPATH": "", "PYTEST_ADDOPTS": ""}
+ISOLATED = {"PYTHONPATH": "", "PYTEST_ADDOPTS": "", "SEALOG_INTERPRETED": ""}
 
 
 def run(*command: object, cwd: Path, **environment: str) -> str:
@@ -41,7 +41,7 @@ def run(*command: object, cwd: Path, **environment: str) -> str:
 @pytest.fixture(scope="module")
 def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Build the sdist from a copy of the sources, and the wheel from that sdist."""
-    require_program("gcc", "compiles the record walker")
+    require_program("gcc", "compiles the modules on the request path")
     source = tmp_path_factory.mktemp("source")
     for pattern in [*PROJECT["tool"]["setuptools"]["packages"]["find"]["include"], "deploy"]:
         name = pattern.rstrip("*")
@@ -66,7 +66,7 @@ class InstalledBroker(ServerProcess):
 
 
 def assert_works(environment: Path) -> None:
-    located = "import wire.records.native as n; print(n.__file__, n.IS_COMPILED)"
+    located = "import wire.native as n; print(n.__file__, all(map(n.is_compiled, n.MODULES)))"
     path, is_compiled = run(environment / "bin/python", "-P", "-c", located, cwd=environment).split()
     assert Path(path).is_relative_to(environment)
     assert is_compiled == "True"

@@ -12,22 +12,22 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+from tests.support import compiled
 from tests.support.sim_node import SimClient, SimNode, batch
 from tests.support.sim_producer import Producer, create_topic, fetch_fields, produce_fields
 from wire import codec
 from wire.apis import ApiKey
 from wire.codec.building import build_request
 from wire.errors import ErrorCode
-from wire.records import walker
 
 ROOT = Path(__file__).resolve().parents[4]
 OURS = tuple(str(ROOT / package) + "/" for package in ("wire", "storage", "txn", "broker"))
 
 TABLE = {
-    "plain record": 170,
-    "transaction of 1 partition": 549,
-    "transaction of 10 partitions": 1138,
-    "fetch of 60 batches": 589,
+    "plain record": 120,
+    "transaction of 1 partition": 457,
+    "transaction of 10 partitions": 965,
+    "fetch of 60 batches": 583,
 }
 """Calls per operation."""
 JUMP = 1.10
@@ -41,8 +41,7 @@ class Counter:
 
     def _event(self, frame: FrameType, event: str, _: Any) -> None:
         if event in ("call", "c_call") and frame.f_code.co_filename.startswith(OURS):
-            # The walker is normally compiled, and then invisible to the profiler.
-            self.calls += frame.f_code.co_filename != walker.__file__
+            self.calls += frame.f_code.co_filename not in compiled.SOURCES
 
     def start(self) -> None:
         sys.setprofile(self._event)

@@ -11,11 +11,11 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from tests.support.produce_checks import check_produce_decoder
 from tests.unit.wire.strategies import encode_with_extra_tags, entities, served_versions
 from wire.apis import APIS, ApiKey
-from wire.codec import MalformedRequest, build_request, decode_request, encode_request, guard
+from wire.codec import MalformedRequest, build_request, decode_request, encode_request
 from wire.codec.guard import guard_for
-from wire.codec.guard_produce import produce_guard
 from wire.codec.schema import fields_of, message_class
 
 FLEXIBLE = [api for api in served_versions() if APIS[api[0]].is_flexible(api[1])]
@@ -170,39 +170,22 @@ def test_known_tagged_fields_must_have_the_size_they_claim() -> None:
 
 @given(st.data())
 @settings(max_examples=100, suppress_health_check=[HealthCheck.too_slow])
-def test_the_shortcut_for_produce_agrees_with_the_general_guard(data: st.DataObject) -> None:
-    """The general guard accepts every body that the fast path accepts, including damaged ones."""
+def test_the_produce_decoder_agrees_with_the_generic_one(data: st.DataObject) -> None:
     version = data.draw(st.sampled_from(PRODUCE_VERSIONS))
-    cls = message_class(ApiKey.PRODUCE, version, "request")
-    general = guard_for(cls)
-    asked = []
-
-    def general_spy(body: guard.Body) -> guard.Body:
-        asked.append(body)
-        return general(body)
-
-    shortcut = produce_guard(version, general_spy)
-    body = body_of(ApiKey.PRODUCE, version, data.draw(entities(cls)))
-    shortcut(body)
-    assert not asked, "a plain request did not take the shortcut"
+    message = data.draw(entities(message_class(ApiKey.PRODUCE, version, "request")))
+    body = body_of(ApiKey.PRODUCE, version, message)
+    assert check_produce_decoder(version, body), "a plain request was left to the generic decoder"
     chance = random.Random(data.draw(st.integers(0, 2**32)))
     for _ in range(30):
         damaged = bytearray(body)
         start = chance.randrange(len(damaged) + 1)
         damaged[start : start + chance.randint(0, 5)] = chance.choice(MUTATIONS)
-        asked.clear()
-        try:
-            shortcut(bytes(damaged))
-        except MalformedRequest:
-            assert asked
-            continue
-        if not asked:
-            assert general(bytes(damaged)) == damaged
+        check_produce_decoder(version, bytes(damaged))
 
 
 @pytest.mark.parametrize("version", PRODUCE_VERSIONS)
 @pytest.mark.parametrize("topics", [1, 126, 127, 200])
-def test_large_produce_requests_use_the_general_guard(version: int, topics: int) -> None:
+def test_produce_requests_with_long_fields_and_many_topics_are_decoded(version: int, topics: int) -> None:
     message = build_request(
         ApiKey.PRODUCE,
         version,

@@ -220,11 +220,17 @@ def test_assigning_keeps_everything_else(base_offset: int, leader_epoch: int) ->
     batch = build_batch(THREE, producer_id=4, producer_epoch=1, base_sequence=0)
     prefix, rest = assign(batch, base_offset, leader_epoch)
     assert len(prefix) == 16
-    assert rest.obj is batch, "a copy was made"
     assigned = prefix + rest
     before, after = parse_header(batch), parse_header(assigned)
     assert after == replace(before, base_offset=base_offset, leader_epoch=leader_epoch)
     check_crc(assigned, after)
+
+
+def test_assigning_does_not_copy_a_large_batch() -> None:
+    batch = build_batch([Record(None, bytes(5_000))])
+    prefix, rest = assign(batch, 7, 1)
+    assert rest.obj is batch
+    assert parse_header(prefix + rest).base_offset == 7
 
 
 def test_control_batch_matches_the_bytes_tested_with_clients() -> None:

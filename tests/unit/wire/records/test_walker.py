@@ -1,38 +1,25 @@
-"""The record walker in both forms, and the choice between them."""
+"""The record walker in both forms."""
 
 from __future__ import annotations
 
-import os
-import shutil
-import subprocess
-import sys
-from importlib import import_module
-from pathlib import Path
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.support.compiled import interpreted
 from tests.support.record_checks import check_walkers_agree
-from tests.support.toolchains import missing_toolchain
-from wire.records import native, walker
+from tests.support.toolchains import require_compiled
+from wire.records import walker
 from wire.records.encoding import write_varint
 
 INT64 = st.integers(-(2**63), 2**63 - 1)
 
 
-def compiled() -> Any:
-    if not native.IS_COMPILED:
-        missing_toolchain(
-            "compiled record walker", "run `python setup.py build_ext --inplace` with a C compiler"
-        )
-    return import_module(native.COMPILED_MODULE)
-
-
 @pytest.fixture(params=["interpreted", "compiled"], scope="module")
 def form(request: pytest.FixtureRequest) -> Any:
-    return walker if request.param == "interpreted" else compiled()
+    return (interpreted if request.param == "interpreted" else require_compiled)(walker.__name__)
 
 
 def varint(value: int) -> bytes:
@@ -107,22 +94,5 @@ def test_an_error_is_reported_from_a_walk_without_the_gil(form: Any) -> None:
 
 @given(st.lists(st.lists(st.sampled_from([0, 0, 1, 1, 2, 3, 4, 0x7F, 0x80, 0xFF]), max_size=14), max_size=3))
 def test_both_forms_agree_on_arbitrary_records(bodies: list[list[int]]) -> None:
-    compiled()
+    require_compiled(walker.__name__)
     check_walkers_agree(bytes([len(bodies)]) + b"".join(record(bytes(body)) for body in bodies))
-
-
-def test_a_build_is_not_used_after_its_source_has_changed(tmp_path: Path) -> None:
-    compiled()
-    shutil.copytree(Path(walker.__file__).parents[1], tmp_path / "wire")
-
-    def module_in_use() -> str:
-        program = "from wire.records.native import RecordWalker; print(RecordWalker.__module__)"
-        environment = os.environ | {"PYTHONPATH": str(tmp_path)}
-        return subprocess.check_output(
-            [sys.executable, "-c", program], cwd=tmp_path, env=environment, text=True
-        )
-
-    assert module_in_use().strip() == native.COMPILED_MODULE
-    with (tmp_path / "wire/records/walker.py").open("a") as source:
-        source.write("# edited\n")
-    assert module_in_use().strip() == "wire.records.walker"
