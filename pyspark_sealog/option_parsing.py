@@ -52,8 +52,11 @@ SOURCE_OPTIONS: Final = (
     "maxOffsetsPerTrigger",
     "minOffsetsPerTrigger",
     "maxTriggerDelay",
+    "remoteStorage",
     *COLUMN_OPTIONS,
 )
+STORE_OPTION_PREFIX: Final = "remoteStorage."
+"""Options with this prefix go to the object store's client, which checks their names."""
 SINK_OPTIONS: Final = ("topic", "sinkId", "batchId")
 SECURITY_OPTIONS: Final = (
     "kafka.security.protocol",
@@ -170,7 +173,9 @@ class Options:
                 raise OptionError(f"option {name} is not supported: {advice}")
         valid = {name.lower(): name for name in (*known, *SPARK_OPTIONS)}
         for name in self._values:
-            if name not in valid:
+            if name not in valid and not (
+                name.startswith(STORE_OPTION_PREFIX.lower()) and "remotestorage" in valid
+            ):
                 similar = difflib.get_close_matches(name, valid, 1)
                 hint = (
                     f"did you mean {valid[similar[0]]}?" if similar else "see docs/reference/spark-options.md"
@@ -183,6 +188,14 @@ class Options:
     def get(self, name: str) -> str | None:
         """Return the value as given, or None."""
         return self._values.get(name.lower())
+
+    def with_prefix(self, prefix: str) -> dict[str, str]:
+        """Return the options whose names start with `prefix`, by the rest of their names in lower case."""
+        return {
+            name[len(prefix) :]: value
+            for name, value in self._values.items()
+            if name.startswith(prefix.lower())
+        }
 
     def names(self, name: str) -> tuple[str, ...]:
         """Return the items of a comma-separated list, without blanks."""

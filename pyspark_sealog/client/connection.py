@@ -24,7 +24,7 @@ from wire.errors import KafkaError
 _VERSIONS: Final = {
     ApiKey.PRODUCE: PRODUCE_VERSION,
     ApiKey.FETCH: FETCH_VERSION,
-    ApiKey.LIST_OFFSETS: 7,
+    ApiKey.LIST_OFFSETS: 9,
     ApiKey.METADATA: 12,
     ApiKey.INIT_PRODUCER_ID: 4,
     ApiKey.FIND_COORDINATOR: 4,

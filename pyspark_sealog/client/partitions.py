@@ -9,6 +9,8 @@ EARLIEST: Final = -2
 """Stands for the log start offset, in ListOffsets and in the Kafka connector's options."""
 LATEST: Final = -1
 """Stands for the end offset: the last stable offset under read_committed, otherwise the high watermark."""
+LATEST_TIERED: Final = -5
+"""In ListOffsets, stands for the last offset in the object store, or -1 if there is none (KIP-1005)."""
 
 
 class TopicPartition(NamedTuple):

@@ -59,7 +59,7 @@ class ClientSettings:
         return ",".join(f"{host}:{port}" for host, port in self.servers)
 
 
-def client_settings(given: Mapping[str, str]) -> ClientSettings:
+def client_settings(given: Mapping[str, str], *, need_servers: bool = True) -> ClientSettings:
     """Parse the `kafka.*` options among the options of a source or sink.
 
     Raises:
@@ -71,7 +71,7 @@ def client_settings(given: Mapping[str, str]) -> ClientSettings:
         return options.integer(name, default, minimum=minimum, maximum=_INT32_MAX)
 
     servers = tuple(map(_address, options.names("kafka.bootstrap.servers")))
-    if not servers:
+    if need_servers and not servers:
         raise OptionError("option kafka.bootstrap.servers is required: give HOST:PORT of one or more brokers")
     return ClientSettings(
         servers=servers,

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 
 import pyarrow as pa
 from pyspark.sql.datasource import DataSourceReader, InputPartition
 
-from pyspark_sealog.client.cluster import Cluster
 from pyspark_sealog.client.partitions import EARLIEST, LATEST
 from pyspark_sealog.source.columns import BatchBuilder
+from pyspark_sealog.source.logs import bucket_directories, open_log
 from pyspark_sealog.source.offsets import split_ranges
 from pyspark_sealog.source.options import SourceOptions
 from pyspark_sealog.source.planning import find_partitions, readable_ranges, resolve
@@ -29,24 +30,29 @@ class BatchReader(DataSourceReader):
 
     def partitions(self) -> Sequence[InputPartition]:
         options = self._options
-        with Cluster(options.client) as cluster:
-            parts = find_partitions(cluster, options, must_exist=True)
-            start = resolve(cluster, options, parts, options.starting, "starting")
-            end = resolve(cluster, options, parts, options.ending, "ending")
+        with closing(open_log(options)) as log:
+            parts = find_partitions(log, options, must_exist=True)
+            start = resolve(log, options, parts, options.starting, "starting")
+            end = resolve(log, options, parts, options.ending, "ending")
             # Retention may advance the log start at any moment, which is no loss for a query that starts there.
             start = {
                 part: offset for part, offset in start.items() if not options.starting.is_at(part, EARLIEST)
             }
-            ranges = {whole.part: whole for whole in readable_ranges(cluster, options, start, end)}
-        pieces = split_ranges(
-            list(ranges.values()), options.min_partitions, options.max_records_per_partition
-        )
+            ranges = {whole.part: whole for whole in readable_ranges(log, options, start, end)}
+            pieces = split_ranges(
+                list(ranges.values()), options.min_partitions, options.max_records_per_partition
+            )
+            if not options.snapshot:
+                pieces += [whole for whole in ranges.values() if not len(whole)]
+            directories = bucket_directories(log, options, pieces)
         if options.snapshot:
-            return [RangePartition(piece) for piece in pieces] or [RangePartition(None)]
-        pieces += [whole for whole in ranges.values() if not len(whole)]
+            return [RangePartition(piece, directories.get(piece)) for piece in pieces] or [
+                RangePartition(None)
+            ]
         return [
             RangePartition(
                 piece,
+                directories.get(piece),
                 from_log_start=options.starting.is_at(piece.part, EARLIEST),
                 to_log_end=options.ending.is_at(piece.part, LATEST) and piece.end == ranges[piece.part].end,
             )

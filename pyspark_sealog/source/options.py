@@ -5,14 +5,20 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from pyspark_sealog.client.partitions import EARLIEST, LATEST, TopicPartition
 from pyspark_sealog.client.settings import ClientSettings, client_settings
 from pyspark_sealog.errors import OptionError
 from pyspark_sealog.formats.registry import RegistrySettings, registry_settings
-from pyspark_sealog.option_parsing import SEGMENT_OPTIONS, SOURCE_OPTIONS, USE_FROM_JSON, Options
+from pyspark_sealog.option_parsing import (
+    SEGMENT_OPTIONS,
+    SOURCE_OPTIONS,
+    STORE_OPTION_PREFIX,
+    USE_FROM_JSON,
+    Options,
+)
 
 _BATCH_ONLY: Final = ("endingOffsets", "endingTimestamp", "endingOffsetsByTimestamp")
 _SECONDS_PER_UNIT: Final = {"": 0.001, "ms": 0.001, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
@@ -67,10 +73,21 @@ class ColumnOptions:
 
 
 @dataclass(frozen=True, slots=True)
+class BucketOptions:
+    """The object store that holds the history of tiered topics."""
+
+    url: str
+    store_options: Mapping[str, str] = field(repr=False)
+    timeout_s: float
+
+
+@dataclass(frozen=True, slots=True)
 class SourceOptions:
-    """The parsed options of a source that reads from a broker. A limit of 0 means no limit."""
+    """The parsed options of a source that reads from brokers, an object store or both. A limit of 0 means no limit."""
 
     client: ClientSettings
+    """It lists no servers if the query reads only the object store."""
+    bucket: BucketOptions | None
     topics: tuple[str, ...]
     pattern: str | None
     assigned: tuple[TopicPartition, ...]
@@ -87,6 +104,11 @@ class SourceOptions:
     min_offsets_per_trigger: int
     max_trigger_delay_s: float
     columns: ColumnOptions
+
+    @property
+    def location(self) -> str:
+        """Where topics are looked up, for messages."""
+        return self.bucket.url if self.bucket and not self.client.servers else self.client.servers_text
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +133,8 @@ def source_options(given: Mapping[str, str], *, streaming: bool | None) -> Sourc
     Raises:
         OptionError: An option is unknown, missing, invalid or in conflict with another one.
     """
-    options, client = Options(given), client_settings(given)
+    options = Options(given)
+    client = client_settings(given, need_servers="remoteStorage" not in options)
     for name in _BATCH_ONLY:
         if streaming and name in options:
             raise OptionError(f"option {name} is only valid for batch queries")
@@ -128,6 +151,7 @@ def source_options(given: Mapping[str, str], *, streaming: bool | None) -> Sourc
         raise OptionError("option minOffsetsPerTrigger is greater than maxOffsetsPerTrigger")
     return SourceOptions(
         client=client,
+        bucket=_bucket_options(options, client),
         topics=options.names("subscribe"),
         pattern=_pattern(options),
         assigned=_assigned(options),
@@ -202,6 +226,19 @@ def _format_options(options: Options, side: str) -> FormatOptions:
         subject = f"{topics.pop()}-{side}"
     version = options.integer(f"{side}SchemaVersion", 0, minimum=1)
     return FormatOptions(name, subject, str(version or "latest"), options.get(f"{side}Message"))
+
+
+def _bucket_options(options: Options, client: ClientSettings) -> BucketOptions | None:
+    url, store_options = options.get("remoteStorage"), options.with_prefix(STORE_OPTION_PREFIX)
+    if url is None:
+        if store_options:
+            raise OptionError(
+                f"option {STORE_OPTION_PREFIX}{min(store_options)} needs the option remoteStorage"
+            )
+        return None
+    if not url.strip():
+        raise OptionError("option remoteStorage is empty: give the brokers' remote_storage.url")
+    return BucketOptions(url.strip(), store_options, client.api_timeout_s)
 
 
 def _check_subscription(options: Options) -> None:

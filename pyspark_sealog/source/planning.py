@@ -6,16 +6,16 @@ import logging
 import re
 from collections.abc import Iterable, Mapping
 
-from pyspark_sealog.client.cluster import Cluster
 from pyspark_sealog.client.partitions import EARLIEST, LATEST, OffsetRange, TopicPartition
 from pyspark_sealog.errors import DataLossError, OptionError, UnknownTopicError
+from pyspark_sealog.source.logs import Log
 from pyspark_sealog.source.offsets import Offsets
 from pyspark_sealog.source.options import Boundary, SourceOptions
 
-_log = logging.getLogger(__name__)
+_logger = logging.getLogger(__name__)
 
 
-def find_partitions(cluster: Cluster, options: SourceOptions, *, must_exist: bool) -> list[TopicPartition]:
+def find_partitions(log: Log, options: SourceOptions, *, must_exist: bool) -> list[TopicPartition]:
     """Return the existing partitions that the query subscribes to, sorted.
 
     Raises:
@@ -23,18 +23,18 @@ def find_partitions(cluster: Cluster, options: SourceOptions, *, must_exist: boo
     """
     names = [*options.topics, *(part.topic for part in options.assigned)]
     if options.pattern is not None:
-        names = [name for name in cluster.topic_names() if re.fullmatch(options.pattern, name)]
-    topics = cluster.describe_topics(names)
+        names = [name for name in log.topic_names() if re.fullmatch(options.pattern, name)]
+    topics = log.describe_topics(names)
     parts = {TopicPartition(name, index) for name, info in topics.items() for index in range(info.partitions)}
     missing = [*(set(options.topics) - set(topics)), *(set(options.assigned) - parts)]
     if missing and must_exist:
         kind = "partition" if options.assigned else "topic"
-        raise UnknownTopicError(f"{kind} {_listed(missing)} does not exist at {options.client.servers_text}")
+        raise UnknownTopicError(f"{kind} {_listed(missing)} does not exist at {options.location}")
     return sorted(parts.intersection(options.assigned) if options.assigned else parts)
 
 
 def resolve(
-    cluster: Cluster, options: SourceOptions, parts: list[TopicPartition], boundary: Boundary, side: str
+    log: Log, options: SourceOptions, parts: list[TopicPartition], boundary: Boundary, side: str
 ) -> Offsets:
     """Convert a boundary to one offset per partition. `side` is "starting" or "ending".
 
@@ -42,16 +42,16 @@ def resolve(
         OptionError: The boundary lists other partitions than `parts`, or no record matches a starting timestamp.
     """
     if boundary.time_ms is not None:
-        return _by_time(cluster, options, dict.fromkeys(parts, boundary.time_ms), side)
+        return _by_time(log, options, dict.fromkeys(parts, boundary.time_ms), side)
     if boundary.times_ms is not None:
         _check_partitions(parts, boundary.times_ms, f"{side}OffsetsByTimestamp")
-        return _by_time(cluster, options, boundary.times_ms, side)
+        return _by_time(log, options, boundary.times_ms, side)
     if boundary.offsets is not None:
         _check_partitions(parts, boundary.offsets, f"{side}Offsets")
         sentinels = {part: offset for part, offset in boundary.offsets.items() if offset < 0}
-        return dict(boundary.offsets) | cluster.list_offsets(sentinels)
+        return dict(boundary.offsets) | log.list_offsets(sentinels)
     assert boundary.offset is not None
-    return cluster.list_offsets(dict.fromkeys(parts, boundary.offset))
+    return log.list_offsets(dict.fromkeys(parts, boundary.offset))
 
 
 def _check_partitions(parts: list[TopicPartition], listed: Iterable[TopicPartition], option: str) -> None:
@@ -66,22 +66,18 @@ def _check_partitions(parts: list[TopicPartition], listed: Iterable[TopicPartiti
         )
 
 
-def _by_time(
-    cluster: Cluster, options: SourceOptions, times_ms: Mapping[TopicPartition, int], side: str
-) -> Offsets:
-    offsets = cluster.list_offsets(times_ms)
+def _by_time(log: Log, options: SourceOptions, times_ms: Mapping[TopicPartition, int], side: str) -> Offsets:
+    offsets = log.list_offsets(times_ms)
     unmatched = [part for part, offset in offsets.items() if offset < 0]
     if unmatched and side == "starting" and not options.late_start_is_latest:
         raise OptionError(
             f"{_listed(unmatched)} has no record at or after the starting timestamp; "
             "set startingOffsetsByTimestampStrategy=latest to start at the end instead"
         )
-    return offsets | cluster.list_offsets(dict.fromkeys(unmatched, LATEST))
+    return offsets | log.list_offsets(dict.fromkeys(unmatched, LATEST))
 
 
-def readable_ranges(
-    cluster: Cluster, options: SourceOptions, start: Offsets, end: Offsets
-) -> list[OffsetRange]:
+def readable_ranges(log: Log, options: SourceOptions, start: Offsets, end: Offsets) -> list[OffsetRange]:
     """Return one range per partition, possibly empty, cut to the records that still exist.
 
     A partition that is missing from `start` is new, and is read from its log start.
@@ -89,14 +85,14 @@ def readable_ranges(
     Raises:
         DataLossError: Records or partitions are gone, and `failOnDataLoss` is true.
     """
-    topics = cluster.describe_topics(part.topic for part in end)
+    topics = log.describe_topics(part.topic for part in end)
     present = [
         part for part in end if part.topic in topics and part.partition < topics[part.topic].partitions
     ]
     if gone := {*start, *end} - set(present):
         report_data_loss(options, f"{_listed(gone)} no longer exists or is no longer subscribed")
-    earliest = cluster.list_offsets(dict.fromkeys(present, EARLIEST))
-    latest = cluster.list_offsets(dict.fromkeys(present, LATEST))
+    earliest = log.list_offsets(dict.fromkeys(present, EARLIEST))
+    latest = log.list_offsets(dict.fromkeys(present, LATEST))
     ranges = []
     for part in present:
         stop = end[part]
@@ -122,7 +118,7 @@ def report_data_loss(options: SourceOptions, problem: str) -> None:
     """Raise DataLossError, or only log a warning if `failOnDataLoss` is false."""
     if options.fail_on_data_loss:
         raise DataLossError(f"{problem}. Set failOnDataLoss=false to continue with the remaining records")
-    _log.warning("data loss (failOnDataLoss=false): %s", problem)
+    _logger.warning("data loss (failOnDataLoss=false): %s", problem)
 
 
 def _listed(items: Iterable[object]) -> str:

@@ -16,9 +16,9 @@ from pyspark.sql.streaming.datasource import (
     SupportsTriggerAvailableNow,
 )
 
-from pyspark_sealog.client.cluster import Cluster
 from pyspark_sealog.client.partitions import EARLIEST, LATEST
 from pyspark_sealog.source.columns import BatchBuilder
+from pyspark_sealog.source.logs import Log, bucket_directories, open_log
 from pyspark_sealog.source.offsets import (
     START_PREFIX,
     JsonOffsets,
@@ -49,15 +49,15 @@ class StreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._final_offsets: Offsets | None = None
         """Where the query ends under `Trigger.AvailableNow`."""
         self._last_batch_at = time.monotonic()
-        self._client: Cluster | None = None
+        self._client: Log | None = None
         """Stays open, because Spark polls `latestOffset` many times per second."""
 
     def __getstate__(self) -> dict[str, Any]:
         return self.__dict__ | {"_client": None}
 
-    def _cluster(self) -> Cluster:
+    def _log(self) -> Log:
         if self._client is None:
-            self._client = Cluster(self._options.client)
+            self._client = open_log(self._options)
         return self._client
 
     def stop(self) -> None:
@@ -83,9 +83,9 @@ class StreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             end = self._batch_end(begin, limit)
             # Spark starts a batch whenever the JSON changes, so keep it as it is while there is nothing to read.
             return start if end == begin else to_json(end)
-        options, cluster = self._options, self._cluster()
-        parts = find_partitions(cluster, options, must_exist=True)
-        begin = resolve(cluster, options, parts, options.starting, "starting")
+        options, log = self._options, self._log()
+        parts = find_partitions(log, options, must_exist=True)
+        begin = resolve(log, options, parts, options.starting, "starting")
         if self._final_offsets is not None:
             self.prepareForTriggerAvailableNow()  # Otherwise `latest` could lie after the final offsets.
         nonzero = {part: offset for part, offset in begin.items() if offset}
@@ -95,7 +95,7 @@ class StreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         end = self._end_offsets() if self._final_offsets is None else self._final_offsets
         if not isinstance(limit, ReadAllAvailable):
             new_parts = [part for part in end if part not in begin]
-            first = begin | self._cluster().list_offsets(dict.fromkeys(new_parts, EARLIEST))
+            first = begin | self._log().list_offsets(dict.fromkeys(new_parts, EARLIEST))
             if self._final_offsets is None and self._should_wait(first, end):
                 return begin
             if isinstance(limit, ReadMaxRows):
@@ -111,8 +111,8 @@ class StreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
     def _end_offsets(self) -> Offsets:
         # A deleted topic is left out here. `partitions` then reports it as `failOnDataLoss` asks.
-        parts = find_partitions(self._cluster(), self._options, must_exist=False)
-        return self._cluster().list_offsets(dict.fromkeys(parts, LATEST))
+        parts = find_partitions(self._log(), self._options, must_exist=False)
+        return self._log().list_offsets(dict.fromkeys(parts, LATEST))
 
     def reportLatestOffset(self) -> JsonOffsets | None:
         """Return the topics' end offsets, which Spark shows as `latestOffset` in the query's progress."""
@@ -123,9 +123,10 @@ class StreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         begin = (
             dict.fromkeys(stop, 0) | from_json(end, START_PREFIX) if start == _INITIAL else from_json(start)
         )
-        ranges = readable_ranges(self._cluster(), self._options, begin, stop)
+        ranges = readable_ranges(self._log(), self._options, begin, stop)
         pieces = split_ranges(ranges, self._options.min_partitions, self._options.max_records_per_partition)
-        return [RangePartition(piece) for piece in pieces]
+        directories = bucket_directories(self._log(), self._options, pieces)
+        return [RangePartition(piece, directories.get(piece)) for piece in pieces]
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         return read_partition(self._options, self._builder, partition)

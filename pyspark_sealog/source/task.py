@@ -1,4 +1,4 @@
-"""The executor side of the source: one task fetches one offset range and yields Arrow batches.
+"""The executor side of the source: one task reads one offset range and yields Arrow batches.
 
 A task yields every record of its range that the isolation level allows, once and in offset order, or it raises.
 """
@@ -6,7 +6,8 @@ A task yields every record of its range that the isolation level allows, once an
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
+from contextlib import closing
 from dataclasses import replace
 
 import pyarrow as pa
@@ -16,8 +17,10 @@ from pyspark_sealog.client.cluster import Cluster
 from pyspark_sealog.client.connection import Connection
 from pyspark_sealog.client.decode import Records, decode, split_batches
 from pyspark_sealog.client.partitions import EARLIEST, LATEST, OffsetRange, TopicPartition
+from pyspark_sealog.client.settings import READ_COMMITTED
 from pyspark_sealog.errors import SealogError, UnknownTopicError
 from pyspark_sealog.source.columns import BatchBuilder
+from pyspark_sealog.source.logs import Log, open_log
 from pyspark_sealog.source.options import SourceOptions
 from pyspark_sealog.source.planning import report_data_loss
 from pyspark_sealog.worker_gc import freeze_imported_objects
@@ -30,15 +33,22 @@ class RangePartition(InputPartition):
 
     Args:
         range_: The offsets to read, or None if the query has no input.
+        directory: The topic's directory in the object store, if the range starts with records that are there.
         from_log_start: The query starts at `earliest`, so records deleted before the task starts are not data loss.
         to_log_end: Read to the partition's end as of the task's start, instead of `range_.end`.
     """
 
     def __init__(
-        self, range_: OffsetRange | None, *, from_log_start: bool = False, to_log_end: bool = False
+        self,
+        range_: OffsetRange | None,
+        directory: str | None = None,
+        *,
+        from_log_start: bool = False,
+        to_log_end: bool = False,
     ) -> None:
         super().__init__(range_)
         self.range = range_
+        self.directory = directory
         self.from_log_start = from_log_start
         self.to_log_end = to_log_end
 
@@ -50,15 +60,15 @@ def read_partition(
 
     Raises:
         DataLossError: Records were deleted before the task read them, and `failOnDataLoss` is true.
-        SealogError: Retries timed out, or a record cannot be decoded.
+        SealogError: Retries timed out, an object in the store is damaged, or a record cannot be decoded.
         KafkaError: The broker refused a request, or a batch is corrupt.
     """
     freeze_imported_objects()
     assert isinstance(partition, RangePartition)
     if partition.range is None:
         return
-    with Cluster(options.client) as cluster:
-        reader = _RangeReader(cluster, options, with_headers=builder.needs_headers)
+    with closing(open_log(options)) as log:
+        reader = _RangeReader(log, options, partition.directory, with_headers=builder.needs_headers)
         try:
             for records in reader.read(reader.resolve(partition)):
                 yield from builder.build(partition.range.part, records)
@@ -67,14 +77,15 @@ def read_partition(
 
 
 class _RangeReader:
-    """Fetches one range of offsets from the partition's leader."""
+    """Reads a range from the object store as far as that has it, and the rest from the partition's leader."""
 
-    def __init__(self, cluster: Cluster, options: SourceOptions, *, with_headers: bool) -> None:
-        self._cluster = cluster
+    def __init__(
+        self, log: Log, options: SourceOptions, directory: str | None, *, with_headers: bool
+    ) -> None:
+        self._log = log
         self._options = options
+        self._directory = directory
         self._with_headers = with_headers
-        self._prefetched: tuple[Connection, int] | None = None
-        """The connection and correlation id of a Fetch for the next position."""
 
     def resolve(self, partition: RangePartition) -> OffsetRange:
         """Return the partition's range with its open ends set to the log's current offsets."""
@@ -88,9 +99,55 @@ class _RangeReader:
         return OffsetRange(wanted.part, min(start, end), end)
 
     def _offset(self, part: TopicPartition, sentinel: int) -> int:
-        return self._cluster.list_offsets({part: sentinel})[part]
+        return self._log.list_offsets({part: sentinel})[part]
 
     def read(self, wanted: OffsetRange) -> Iterator[Records]:
+        position = yield from self._read_history(wanted)
+        if isinstance(self._log, Cluster):
+            fetcher = _Fetcher(self._log, with_headers=self._with_headers)
+            position = yield from fetcher.read(replace(wanted, start=position))
+        if position < wanted.end:
+            self._log.close()  # Discards what it has cached.
+            yield from self._recover_out_of_range(replace(wanted, start=position))
+
+    def _read_history(self, wanted: OffsetRange) -> Generator[Records, None, int]:
+        """Yield the records that the object store has, and return the offset that follows them."""
+        position = wanted.start
+        # The store learns of DeleteRecords later than the brokers do.
+        if self._directory is None or not len(wanted) or position < self._offset(wanted.part, EARLIEST):
+            return position
+        from pyspark_sealog.source.bucket import Bucket
+
+        assert self._options.bucket is not None
+        committed = self._options.client.isolation_level == READ_COMMITTED
+        for chunk in Bucket(self._options.bucket).read(self._directory, wanted, committed=committed):
+            yield from decode(chunk.batches, chunk.start, chunk.end, with_headers=self._with_headers)
+            position = chunk.end
+        return position
+
+    def _recover_out_of_range(self, remaining: OffsetRange) -> Iterator[Records]:
+        part, position = remaining.part, remaining.start
+        log_start = self._offset(part, EARLIEST)
+        if position >= log_start:
+            report_data_loss(
+                self._options, f"{part} ends before offset {position}; it may have been recreated"
+            )
+            return
+        report_data_loss(self._options, f"{part}: offsets {position} to {log_start - 1} were deleted")
+        yield from self.read(replace(remaining, start=min(log_start, remaining.end)))
+
+
+class _Fetcher:
+    """Fetches a range from the partition's leader."""
+
+    def __init__(self, cluster: Cluster, *, with_headers: bool) -> None:
+        self._cluster = cluster
+        self._with_headers = with_headers
+        self._prefetched: tuple[Connection, int] | None = None
+        """The connection and correlation id of a Fetch for the next position."""
+
+    def read(self, wanted: OffsetRange) -> Generator[Records, None, int]:
+        """Yield the records, and return the next offset. That lies within the range if it was out of range."""
         settings, part, position = self._cluster.settings, wanted.part, wanted.start
         progress_at = time.monotonic()
         while position < wanted.end:
@@ -99,8 +156,7 @@ class _RangeReader:
             except KafkaError as error:
                 if error.code is not ErrorCode.offset_out_of_range:
                     raise
-                yield from self._recover_out_of_range(replace(wanted, start=position))
-                return
+                break
             batches = split_batches(data, check_crcs=settings.check_crcs)
             if not batches or batches[-1].header.last_offset < position:
                 if time.monotonic() - progress_at > settings.api_timeout_s:
@@ -114,17 +170,7 @@ class _RangeReader:
                 self._prefetch(part, position)
             yield from decode(batches, first, wanted.end, with_headers=self._with_headers)
             progress_at = time.monotonic()
-
-    def _recover_out_of_range(self, remaining: OffsetRange) -> Iterator[Records]:
-        part, position = remaining.part, remaining.start
-        log_start = self._offset(part, EARLIEST)
-        if position >= log_start:
-            report_data_loss(
-                self._options, f"{part} ends before offset {position}; it may have been recreated"
-            )
-            return
-        report_data_loss(self._options, f"{part}: offsets {position} to {log_start - 1} were deleted")
-        yield from self.read(replace(remaining, start=min(log_start, remaining.end)))
+        return position
 
     def _prefetch(self, part: TopicPartition, position: int) -> None:
         """Request the next records now, so that the broker works while this task decodes."""
