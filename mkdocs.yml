@@ -48,6 +48,7 @@ nav:
       - operations/broker.md
       - operations/cluster.md
       - operations/deployment.md
+      - operations/backup.md
       - operations/upgrading.md
       - operations/tiered-storage.md
       - operations/security.md

@@ -81,6 +81,8 @@ class ApiKey(IntEnum):
     """Not Kafka's: `wire.admin.cluster`."""
     SEALOG_INSPECT = 20_010
     """Not Kafka's: `wire.admin.inspection`."""
+    SEALOG_RESTORE = 20_011
+    """Not Kafka's: `wire.admin.restore`."""
 
 
 class ApiSpec(NamedTuple):
@@ -195,6 +197,7 @@ _SPECS: Final = (
     _spec(ApiKey.SEALOG_LAYOUT, "SealogLayout", 0, 0, _NEVER),
     _spec(ApiKey.SEALOG_CLUSTER, "SealogCluster", 0, 0, _NEVER),
     _spec(ApiKey.SEALOG_INSPECT, "SealogInspect", 0, 0, _NEVER),
+    _spec(ApiKey.SEALOG_RESTORE, "SealogRestore", 0, 0, _NEVER),
 )
 
 APIS: Final[Mapping[int, ApiSpec]] = MappingProxyType({spec.key: spec for spec in _SPECS})

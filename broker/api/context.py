@@ -21,6 +21,7 @@ from broker.metadata.assignment import Assignment
 from broker.metadata.cluster_view import ClusterView
 from broker.metadata.layout_policy import Decision
 from broker.metadata.reassignments import Progress, Targets
+from broker.metadata.restored import Restored
 from broker.metadata.topic import TopicView
 from broker.monitoring.monitor import Monitor
 from broker.net.fetch_session_cache import FetchSessionCache
@@ -209,6 +210,7 @@ class TopicAdmin(TopicLookup, Protocol):
         done: Callable[[TopicView | KafkaError], None],
         replication_factor: int = -1,
         assignment: Assignment = (),
+        restored: Restored | None = None,
     ) -> None: ...
 
     def create_or_join(
@@ -299,6 +301,9 @@ class AdminContext(CoordinatorContext, Protocol):
 
     @property
     def partition_placement(self) -> PartitionPlacement: ...
+
+    @property
+    def tiering(self) -> Tiering: ...
 
     def settings_of(self, name: str) -> tuple[Level, str]: ...
 

@@ -26,6 +26,7 @@ from broker.api.admin import (
     layout,
     list_config_resources,
     reassignments,
+    restore,
 )
 from broker.api.data import delete_records, fetch, list_offsets, metadata, offset_for_leader_epoch, produce
 from broker.api.groups import (
@@ -78,6 +79,7 @@ from broker.security.permissions import (
     PUBLIC,
     QUOTA_ENTRIES,
     READ,
+    RESTORE_API,
     TOPIC,
     TRANSACTIONAL_ID,
     WRITE,
@@ -288,6 +290,7 @@ API_TABLE: Final[Mapping[int, Api]] = {
     ApiKey.SEALOG_INSPECT: Api(inspection.handle, INSPECT_API, on_any_node=True),
     ApiKey.SEALOG_LAYOUT: Api(layout.handle, LAYOUT_API),
     ApiKey.SEALOG_CLUSTER: Api(cluster.handle, CLUSTER_API),
+    ApiKey.SEALOG_RESTORE: Api(restore.handle, RESTORE_API),
 }
 
 HANDLERS: Final[Mapping[int, Handler]] = {key: api.handler for key, api in API_TABLE.items()}

@@ -500,6 +500,7 @@ class ClusterNode:
             self.topics,
             self.view,
             topic_access=self.access.authorizer,
+            tiering=self.tiering,
             members=self.membership.voters,
             peer_address=self.membership.peer_address,
             transfer_leadership=self.leaderships.request_transfer,

@@ -23,6 +23,7 @@ LAZY_COMMANDS = {
     "dump": ("broker.cli.dump.command", "dump"),
     "multi-producer": ("broker.cli.multi_producer_commands", "multi_producer"),
     "group": ("broker.cli.admin.group", "group"),
+    "restore": ("broker.cli.admin.restore", "restore"),
     "topic": ("broker.cli.admin.topic", "topic"),
     "txn": ("broker.cli.admin.txn", "txn"),
     "layout": ("broker.cli.layout_commands", "layout"),

@@ -49,6 +49,7 @@ from broker.replicas.transactions.outcomes import RECOVERED_TERM
 from broker.replicas.transactions.participants import Participants
 from broker.replicas.transactions.resolution import ClusterResolution
 from broker.replicas.view import RangesView
+from broker.tiering.service import Tiering
 from raftish.net.rpc import Respond
 from storage.io.clock import Periodic
 from txn import keys
@@ -97,6 +98,7 @@ class Controller(StoreServices):
         confirm: Callable[[Callable[[Exception | None], None]], None],
         loss_term: int,
         topic_access: TopicAccess,
+        tiering: Tiering,
     ) -> None:
         """`topics` must contain every topic in `store`. `loss_term` is `Raft.loss_term` of the metadata group, and
         `confirm` is `MetadataGroup.confirm`.
@@ -107,6 +109,7 @@ class Controller(StoreServices):
         self.store = store
         self.term = term
         self.cluster = view
+        self.tiering = tiering
         self.topics = self.changes = ControllerTopics(
             store, scheduler, topics, view, self.node_views, new_uuid
         )

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 from uuid import UUID
 
@@ -16,6 +16,7 @@ from broker.config import topic_names, topic_settings
 from broker.metadata.assignment import Assignment, assign, assigned_ranges, split_evenly
 from broker.metadata.placement import NodeView, Usage
 from broker.metadata.records import FIRST_GROUP, RangeRecord
+from broker.metadata.restored import REPORT_FIELD, Restored
 from broker.replicas.single.topics import storage_error
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from broker.replicas.view import RangesView
@@ -119,6 +120,7 @@ class ControllerTopics:
         done: Created,
         replication_factor: int = -1,
         assignment: Assignment = (),
+        restored: Restored | None = None,
     ) -> None:
         """Create a topic, and call `done` when it is committed and has leaders, or with the error.
 
@@ -126,14 +128,14 @@ class ControllerTopics:
         """
         try:
             checked = self.check_new(name, partitions, config)
-            topic_id = self._new_uuid()
+            topic_id = restored.topic_id if restored else self._new_uuid()
+            record = {"id": topic_id.bytes, "partitions": partitions, "config": checked}
+            if restored:
+                record[REPORT_FIELD] = restored.report
             ops: list[Op] = [
-                Put(
-                    keys.topic(name),
-                    {"id": topic_id.bytes, "partitions": partitions, "config": checked},
-                    ABSENT,
-                ),
-                *self._range_ops(name, topic_id, 0, partitions, replication_factor, assignment),
+                Put(keys.topic(name), record, ABSENT),
+                *self._range_ops(name, topic_id, 0, partitions, replication_factor, assignment, restored),
+                *(restored.ops if restored else ()),
             ]
             lsn = self._store.apply(ops).lsn
         except KafkaError as refused:
@@ -163,7 +165,14 @@ class ControllerTopics:
             self.create(name, partitions, {}, done)
 
     def _range_ops(
-        self, name: str, topic_id: UUID, first: int, count: int, factor: int, assignment: Assignment
+        self,
+        name: str,
+        topic_id: UUID,
+        first: int,
+        count: int,
+        factor: int,
+        assignment: Assignment,
+        restored: Restored | None = None,
     ) -> Iterator[Op]:
         """Yield the records of the ranges that hold `count` new partitions. Raises KafkaError, StoreFailed."""
         placed = assigned_ranges(first, assignment) if assignment else self._place(first, count, factor)
@@ -173,6 +182,8 @@ class ControllerTopics:
             record = RangeRecord(
                 name, topic_id.bytes, begin, end, replicas, now_ms, assigned=bool(assignment)
             )
+            if restored and any(offsets := restored.start_offsets[begin : end + 1]):
+                record = replace(record, start_offsets=tuple(offsets))
             self._uncommitted.append((group, record))
             self._count_uncommitted(record, 1)
             yield Put(keys.replicated_range(group), record.value(), ABSENT)

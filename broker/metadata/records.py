@@ -54,13 +54,18 @@ class RangeRecord:
     """An unsafe recovery found no replica. The group never has a leader again, and its records are lost."""
     assigned: bool = False
     """A client chose the replicas. They are not moved for balance, and the first one is the preferred leader."""
+    start_offsets: tuple[int, ...] = ()
+    """For a range of a restored topic, the offset at which each partition's log begins. Empty if all begin at 0."""
 
     @classmethod
     def of(cls, value: Any) -> RangeRecord:
         return cls(**{key: _frozen(one) for key, one in value.items()})
 
     def value(self) -> dict[str, Any]:
-        return {key: _plain(one) for key, one in asdict(self).items()}
+        value = {key: _plain(one) for key, one in asdict(self).items()}
+        if not self.start_offsets:
+            del value["start_offsets"]  # Nodes of earlier releases refuse unknown fields.
+        return value
 
     def ordered(self, nodes: Collection[int]) -> tuple[int, ...]:
         """Sort nodes as `replicas` lists them, which is the order that clients see. Others come last."""

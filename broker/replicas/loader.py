@@ -11,7 +11,7 @@ from typing import Final, Protocol
 from broker.metadata.fatal import Fatal
 from broker.metadata.node_marker import make_dir_durable
 from broker.metadata.records import RangeRecord, directory, first_segment
-from broker.replicas.child_bootstrap import ChildBootstrap
+from broker.replicas.child_bootstrap import ChildBootstrap, new_range
 from broker.replicas.hosted import HostedReplica, Stage
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.range_group import RangeGroup
@@ -24,10 +24,12 @@ from storage.cleanup.replica_compaction import ReplicaCompaction
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
 from storage.io.disk_guard import DiskGuard
-from storage.log.replicated.ancestry import is_whole
+from storage.log.replicated import ancestry
+from storage.log.replicated.ancestry import Ancestry, is_whole
 from storage.log.replicated.install_snapshot import is_taking_over
 from storage.log.replicated.log_start import SegmentDeleter
 from storage.log.replicated.replica import RangeReplica
+from storage.log.replicated.replica_child import complete_child
 from storage.recovery.replica_recovery import create_replica, open_replica
 from storage.segment.cache import SegmentCache
 from storage.segment.files import delete_files
@@ -152,6 +154,9 @@ class ReplicaLoader:
                 self._on_files_missing(hosted)
             return
         # The replica is new, or returns to this node. An earlier attempt to create it may have left partial files.
+        if record.start_offsets:
+            self._create_restored(hosted)
+            return
         delete_files(self._disk, folder)
         create_replica(
             self._disk,
@@ -168,6 +173,22 @@ class ReplicaLoader:
             config=self._log_config(record),
             cache=self._owner.cache,
         )
+
+    def _create_restored(self, hosted: HostedReplica) -> None:
+        """Create a replica whose log does not begin at offset 0.
+
+        It is laid out like a child whose inherited segments are all gone, so its directory records the offsets.
+        """
+        record = hosted.record
+        new = new_range(hosted.number, record)
+        before = Ancestry((), dict(enumerate(record.start_offsets, record.first)), ())
+        try:
+            ancestry.begin(self._disk, new.directory)
+            complete_child(
+                self._disk, new, before, self._log_config(record), partial(self._on_child_created, hosted)
+            )
+        except OSError as error:
+            self._scheduler.call_soon(self._on_child_created, hosted, error)
 
     def _open_child(self, hosted: HostedReplica) -> None:
         """Open or bootstrap the child of a split or merge. An incomplete directory is not reused."""

@@ -20,7 +20,7 @@ from broker.security.screening import (
     topic_items,
 )
 from wire.acls import CLUSTER_NAME, Operation, ResourceType
-from wire.admin import cluster, inspection, layouts, multi_producer
+from wire.admin import cluster, inspection, layouts, multi_producer, restore
 from wire.admin.private_answer import Answer
 from wire.errors import ErrorCode
 
@@ -93,6 +93,10 @@ def cluster_needs(request: cluster.Request) -> Needs:
     yield DESCRIBE if isinstance(request, cluster.Status) else ALTER, CLUSTER, CLUSTER_NAME
 
 
+def restore_needs(request: restore.Request) -> Needs:
+    yield ALTER, CLUSTER, CLUSTER_NAME
+
+
 def inspection_needs(request: inspection.Request) -> Needs:
     if isinstance(request, inspection.DescribePartition):
         yield READ, TOPIC, request.topic
@@ -154,6 +158,7 @@ INSPECT_API: Final = own_api(
 LAYOUT_API: Final = own_api(
     "Describe on the topic; Alter to change it", layout_needs, reads=(layouts.Describe,)
 )
+RESTORE_API: Final = own_api("Alter on the cluster", restore_needs, reads=(restore.ListBackups,))
 CLUSTER_API: Final = own_api(
     "Describe on the cluster, and on each topic to see its name; Alter to add, drain or remove a node",
     cluster_needs,

@@ -44,7 +44,7 @@ class Tiering:
         config: BrokerConfig,
         new_uuid: Callable[[], UUID],
     ) -> None:
-        workers = workers or _NoStore(scheduler)
+        self.workers = workers = workers or _NoStore(scheduler)
         self._engine = engine
         self._node = f"node {config.node_id}"
         self.catalog = Catalog(engine.topic)

@@ -11,24 +11,28 @@ from typing import Any, Final
 
 import msgspec
 
-from wire.admin import cluster, inspection, layouts, multi_producer
+from wire.admin import cluster, inspection, layouts, multi_producer, restore
 from wire.apis import ApiKey
 from wire.errors import MalformedRequest
 
-Request = multi_producer.Request | layouts.Request | cluster.Request | inspection.Request
-Response = multi_producer.Response | layouts.Response | cluster.Response | inspection.Response
+Request = multi_producer.Request | layouts.Request | cluster.Request | inspection.Request | restore.Request
+Response = (
+    multi_producer.Response | layouts.Response | cluster.Response | inspection.Response | restore.Response
+)
 
 _REQUESTS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
     ApiKey.SEALOG_MULTI_PRODUCER: msgspec.msgpack.Decoder(multi_producer.Request),
     ApiKey.SEALOG_LAYOUT: msgspec.msgpack.Decoder(layouts.Request),
     ApiKey.SEALOG_CLUSTER: msgspec.msgpack.Decoder(cluster.Request),
     ApiKey.SEALOG_INSPECT: msgspec.msgpack.Decoder(inspection.Request),
+    ApiKey.SEALOG_RESTORE: msgspec.msgpack.Decoder(restore.Request),
 }
 _RESPONSES: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
     ApiKey.SEALOG_MULTI_PRODUCER: msgspec.msgpack.Decoder(multi_producer.Response),
     ApiKey.SEALOG_LAYOUT: msgspec.msgpack.Decoder(layouts.Response),
     ApiKey.SEALOG_CLUSTER: msgspec.msgpack.Decoder(cluster.Response),
     ApiKey.SEALOG_INSPECT: msgspec.msgpack.Decoder(inspection.Response),
+    ApiKey.SEALOG_RESTORE: msgspec.msgpack.Decoder(restore.Response),
 }
 _ENCODER: Final = msgspec.msgpack.Encoder()
 _REQUEST_HEADER: Final = struct.Struct(">ihhih")

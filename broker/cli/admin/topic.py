@@ -37,7 +37,8 @@ PAGE_RECORDS: Final = 5_000
 POLL_S: Final = 0.2
 
 
-def _settings(_context: click.Context, _option: click.Parameter, pairs: Sequence[str]) -> dict[str, str]:
+def parse_settings(_context: click.Context, _option: click.Parameter, pairs: Sequence[str]) -> dict[str, str]:
+    """The Click callback of a repeatable NAME=VALUE option."""
     for pair in pairs:
         if "=" not in pair:
             raise click.BadParameter(f"{pair!r} is not NAME=VALUE")
@@ -60,7 +61,7 @@ def topic() -> None:
 @click.option("-p", "--partitions", type=_count, help="[default: the broker's num_partitions]")
 @click.option("-r", "--replicas", type=_count, help="[default: the broker's default_replication_factor]")
 @click.option(
-    "-c", "--config", multiple=True, metavar="NAME=VALUE", callback=_settings, help="A topic setting."
+    "-c", "--config", multiple=True, metavar="NAME=VALUE", callback=parse_settings, help="A topic setting."
 )
 @json_option
 @admin_command
@@ -148,7 +149,7 @@ async def describe(client: AdminClient, name: str, every_setting: bool, as_json:
 @topic.command()
 @click.argument("name")
 @click.option(
-    "--set", "values", multiple=True, metavar="NAME=VALUE", callback=_settings, help="Change a setting."
+    "--set", "values", multiple=True, metavar="NAME=VALUE", callback=parse_settings, help="Change a setting."
 )
 @click.option("--unset", multiple=True, metavar="NAME", help="Restore a setting's default.")
 @click.option("-p", "--partitions", type=_count, help="Grow to this many. Keys then map to other partitions.")

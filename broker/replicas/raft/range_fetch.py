@@ -79,7 +79,8 @@ class SegmentSource:
             for segment in replica.segments
             if segment.state == "SEALED" and (not request.ancestors_only or replica.is_ancestor(segment))
         )
-        respond(SegmentList(files, replica.ancestry.packed() if replica.ancestry.lasts else None))
+        ancestry = replica.ancestry
+        respond(SegmentList(files, ancestry.packed() if ancestry.lasts or ancestry.ends else None))
 
     def _read_chunk(self, peer: int, request: SegmentChunkRequest, respond: Respond[Chunk]) -> None:
         replica = self._open_replica(request.group)

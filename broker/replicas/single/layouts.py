@@ -35,6 +35,7 @@ def segments_of(layout: Layout) -> list[SegmentInfo]:
             record["last"],
             record["state"],
             tuple(record["parents"]),
+            start_offsets=record.get("start_offsets"),
             end_offsets=record["end_offsets"],
             generation=record["generation"],
         )
@@ -192,4 +193,5 @@ def _record(info: SegmentInfo) -> dict[str, Any]:
         "generation": 0,
         "cleaned_ms": None,
         "tombstones": False,
+        **({"start_offsets": dict(info.start_offsets)} if info.start_offsets else {}),
     }

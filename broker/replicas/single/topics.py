@@ -14,6 +14,7 @@ from uuid import UUID
 from broker.config import topic_names, topic_settings
 from broker.config.broker_config import BrokerConfig
 from broker.metadata.assignment import Assignment
+from broker.metadata.restored import REPORT_FIELD, Restored
 from broker.metadata.topic import Rules, Topic
 from broker.replicas.single import layouts
 from broker.replicas.single.layout_store import LayoutStore
@@ -138,6 +139,7 @@ class Topics:
         done: Created,
         replication_factor: int = -1,
         assignment: Assignment = (),
+        restored: Restored | None = None,
     ) -> None:
         """Create a topic with one range. `done` gets the topic once it is durable, or an error.
 
@@ -145,7 +147,7 @@ class Topics:
         """
         try:
             checked = self.check_new(name, partitions, config)
-            topic_id = self._new_uuid()
+            topic_id = restored.topic_id if restored else self._new_uuid()
             segment_id = self.allocate_segment_id()
         except KafkaError as refused:
             done(refused)
@@ -155,14 +157,16 @@ class Topics:
             return
         self._creating[name] = [done]
         self._partition_count += partitions
+        start_offsets = dict(enumerate(restored.start_offsets)) if restored else None
+        first = SegmentInfo(segment_id, 0, partitions - 1, "ACTIVE", start_offsets=start_offsets)
 
         def made(log: RangeLog | None, error: OSError | None) -> None:
             if log is None:
                 self._created(name, partitions, storage_error(f"topic {name!r}", error))
             else:
-                self._publish_new(name, topic_id, segment_id, checked, log)
+                self._publish_new(name, topic_id, first, checked, log, restored)
 
-        self.create_range(name, topic_id, checked, 0, partitions - 1, segment_id, made)
+        self.create_range(name, topic_id, checked, 0, partitions - 1, segment_id, made, start_offsets)
 
     def create_or_join(self, name: str, partitions: int, done: Created) -> None:
         """Create a topic with default settings, or share the result of a creation that is in progress."""
@@ -176,18 +180,23 @@ class Topics:
         self,
         name: str,
         topic_id: UUID,
-        segment_id: int,
+        first: SegmentInfo,
         config: dict[str, str],
         log: RangeLog,
+        restored: Restored | None,
     ) -> None:
         """Write the topic's records, now that its first segment file is durable."""
         partitions = log.last + 1
         record = {"id": topic_id.bytes, "partitions": partitions, "config": config}
-        layout = layouts.new_layout(SegmentInfo(segment_id, 0, log.last, "ACTIVE"))
+        if restored:
+            record[REPORT_FIELD] = restored.report
+        ops: list[Op] = [
+            Put(keys.topic(name), record, ABSENT),
+            Put(keys.layout(name), layouts.new_layout(first), ABSENT),
+            *(restored.ops if restored else ()),
+        ]
         try:
-            lsn = self._store.apply(
-                [Put(keys.topic(name), record, ABSENT), Put(keys.layout(name), layout, ABSENT)]
-            ).lsn
+            lsn = self._store.apply(ops).lsn
         except StoreFailed as failure:
             self._created(name, partitions, storage_error(f"topic {name!r}", failure))
             return
@@ -221,6 +230,7 @@ class Topics:
         last: int,
         segment_id: int,
         made: Callable[[RangeLog | None, OSError | None], None],
+        start_offsets: Mapping[int, int] | None = None,
     ) -> None:
         """Create the log of a new range, and call `made` when its file is durable. The layout is not changed."""
         create_range(
@@ -230,6 +240,7 @@ class Topics:
             first=first,
             last=last,
             segment_id=segment_id,
+            start_offsets=start_offsets,
             **self._log_arguments(name, topic_id, config),
         )
 

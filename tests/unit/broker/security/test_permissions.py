@@ -12,7 +12,7 @@ from tests.support.sim_node import batch
 from tests.unit.broker.api import test_fairness as fairness
 from tests.unit.broker.security.world import ADDRESS, World
 from wire import codec
-from wire.admin import cluster, layouts, multi_producer
+from wire.admin import cluster, layouts, multi_producer, restore
 from wire.apis import APIS, ApiKey
 from wire.codec.schema import message_class
 from wire.errors import ErrorCode
@@ -196,6 +196,8 @@ OFFSET = multi_producer.Offset("other-group", "own-topic", 0, 0)
     [
         (ApiKey.SEALOG_CLUSTER, cluster.Status(), None),
         (ApiKey.SEALOG_CLUSTER, cluster.Remove(node=1), "cluster"),
+        (ApiKey.SEALOG_RESTORE, restore.ListBackups(), "cluster"),
+        (ApiKey.SEALOG_RESTORE, restore.Restore(topic="own-topic", topic_id=UUID(int=1)), "cluster"),
         (ApiKey.SEALOG_LAYOUT, layouts.Describe(topic="own-topic"), None),
         (ApiKey.SEALOG_LAYOUT, layouts.Describe(topic="other-topic"), "topic"),
         (ApiKey.SEALOG_LAYOUT, layouts.Seal(topic="own-topic", partition=0), "topic"),
