@@ -66,7 +66,7 @@ class MinioProcess(ServerProcess):
 
     start_timeout_s = 120.0
 
-    def __init__(self, data: Path) -> None:
+    def __init__(self, data: Path, *, niceness: int = 0) -> None:
         settings = {
             "MINIO_ROOT_USER": _USER,
             "MINIO_ROOT_PASSWORD": _PASSWORD,
@@ -76,6 +76,7 @@ class MinioProcess(ServerProcess):
         }
         super().__init__(data, env=settings)
         self._program = install()
+        self._niceness = niceness
         (data / BUCKET).mkdir(parents=True, exist_ok=True)
 
     @property
@@ -89,6 +90,16 @@ class MinioProcess(ServerProcess):
             "AWS_SECRET_ACCESS_KEY": _PASSWORD,
         }
 
+    @property
+    def client_options(self) -> dict[str, str]:
+        """The same as `client_env`, as options of `storage.tiered.urls.open_store`."""
+        return {
+            "endpoint": f"http://{self.address}",
+            "region": "us-east-1",
+            "access_key_id": _USER,
+            "secret_access_key": _PASSWORD,
+        }
+
     def url(self, prefix: str) -> str:
         """Return the URL of a prefix in the bucket."""
         return f"s3://{BUCKET}/{prefix}"
@@ -96,7 +107,7 @@ class MinioProcess(ServerProcess):
     def command(self) -> Sequence[str]:
         # Without --certs-dir, MinIO creates ~/.minio.
         options = ("--quiet", "--address", self.address, "--certs-dir", f"{self.data}-certs")
-        return [str(self._program), "server", *options, str(self.data)]
+        return ["nice", "-n", str(self._niceness), str(self._program), "server", *options, str(self.data)]
 
     def is_ready(self) -> bool:
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=5)
