@@ -20,6 +20,7 @@ from bench.figures import (
     ranges,
     restart,
     splits,
+    tiered,
 )
 
 FIGURES: dict[str, ModuleType] = {
@@ -34,4 +35,5 @@ FIGURES: dict[str, ModuleType] = {
     "floor": floor,
     "restart": restart,
     "bystander": bystander,
+    "tiered": tiered,
 }

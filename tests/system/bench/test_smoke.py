@@ -33,6 +33,9 @@ BESIDE_KAFKA = ("end-to-end", "bulk") if os.environ.get(SOAK_VARIABLE) == "1" el
 IN_TESTS_SPARK = "spark"
 """This workload is tested with the Spark tests, where it can share their session."""
 
+IN_TESTS_TIERED = "tiered"
+"""This figure stops its Spark session, so tests/system/tiered/ tests it in a process of its own."""
+
 SLOW = {
     "pipeline",
     "growth",
@@ -100,7 +103,7 @@ def test_workload_runs_at_its_smallest_size(
     assert {"QUICK", "FULL"} <= set(vars(workload))
 
 
-@pytest.mark.parametrize("name", cases(FIGURES))
+@pytest.mark.parametrize("name", cases(name for name in FIGURES if name != IN_TESTS_TIERED))
 def test_figure_runs_at_its_smallest_size(
     name: str, tmp_path: Path, share: Callable[[ModuleType], None]
 ) -> None:
