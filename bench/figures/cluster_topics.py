@@ -24,8 +24,7 @@ FULL = {"topic_counts": (0, 1_000, 5_000), "idle_s": 60.0}
 PARTITIONS: Final = 3
 TOPICS_PER_REQUEST: Final = 100
 TIMEOUT_S: Final = 600.0
-POLL_S: Final = 1.0
-"""Listing thousands of ranges is work for the controller, so it must not be asked often."""
+POLL_S: Final = 0.5
 
 
 def run(folder: Path, *, topic_counts: Sequence[int], idle_s: float) -> Result:
@@ -114,6 +113,7 @@ def _wait_for_ranges(
     deadline = time.monotonic() + TIMEOUT_S
     problem = "the ranges have not reached the expected state"
     while time.monotonic() < deadline:
+        asked = time.monotonic()
         try:
             with ClusterClient(cluster.nodes[node].address, timeout_s=30) as client:
                 ranges = client.status().ranges
@@ -122,5 +122,6 @@ def _wait_for_ranges(
         else:
             if condition(ranges):
                 return ranges
-        time.sleep(POLL_S)
+        # Listing thousands of ranges is work for the node, and must not take most of its time.
+        time.sleep(POLL_S + 3 * (time.monotonic() - asked))
     raise TimeoutError(f"{problem}\n{cluster.logs()}")

@@ -17,6 +17,7 @@ from pathlib import Path
 from broker.app.cluster_node import ClusterNode
 from broker.app.compaction_process import CompactionProcess
 from broker.app.event_loop import LoopScheduler
+from broker.app.heap_freezer import CHECK_INTERVAL_MS, HeapFreezer
 from broker.app.observability import Observability
 from broker.app.remote_workers import RemoteWorkers
 from broker.app.security import NodeSecurity
@@ -30,6 +31,7 @@ from raftish.core.config import Config
 from raftish.core.messages import Message
 from raftish.net.datagram import Beat
 from raftish.net.transport import Address, PeerTls, Transport
+from storage.io.clock import Periodic
 from storage.io.real_disk import RealDisk, boot_id
 
 log = logging.getLogger("sealog")
@@ -184,7 +186,9 @@ async def serve_cluster(config: BrokerConfig, admin_socket: socket.socket | None
         gc.collect()
         gc.freeze()
         gc.enable()
+        freezes = Periodic(runtime.scheduler, CHECK_INTERVAL_MS, HeapFreezer(member.host).check)
         await runtime.stop.wait()
+        freezes.close()
         log.info("stopping")
         observability.stopping()
         if not runtime.failure:

@@ -20,6 +20,9 @@ log = logging.getLogger("sealog")
 
 END_OF_TIME_MS: Final = 1 << 62
 """A time at which every cooldown is over."""
+PASS_COST_FACTOR: Final = 10
+"""With very many ranges, passes are skipped so that they take at most a tenth of the time."""
+MAX_PASS_INTERVAL_MS: Final = 5_000
 
 
 class PlacementContext(Protocol):
@@ -71,12 +74,20 @@ class PlacementDriver:
         self._settled_ranges: Sequence[RangeView] | None = None
         self._settled_inputs: tuple[list[NodeView], Policy] | None = None
         """With `_settled_ranges`: the last state that needs no move, now or after any cooldown."""
-        self._periodic = Periodic(scheduler, interval_ms, self.reconcile)
+        self._next_pass_ms = 0
+        self._periodic = Periodic(scheduler, interval_ms, self._tick)
         self.plan = Plan()
         """The plan of the last pass, for operators."""
 
     def close(self) -> None:
         self._periodic.close()
+
+    def _tick(self) -> None:
+        began_ms = self._scheduler.monotonic_ms()
+        if began_ms >= self._next_pass_ms:
+            self.reconcile()
+            cost_ms = self._scheduler.monotonic_ms() - began_ms
+            self._next_pass_ms = began_ms + min(cost_ms * PASS_COST_FACTOR, MAX_PASS_INTERVAL_MS)
 
     def reconcile(self) -> None:
         """Run one pass. May also be called when something has changed."""

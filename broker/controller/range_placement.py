@@ -20,6 +20,8 @@ from txn.store import MetaStore
 REPLICA_MOVES: Final = 4
 """The number of concurrent replica moves. Each copies a whole log, in competition with clients for the leader's disk
 and network. A few at a time keep several leaders busy."""
+MAX_LEADER_MOVES: Final = 100
+"""One pass moves the leaders of up to 2 % of the ranges, and never more than this."""
 
 
 class RangePlacement:
@@ -57,7 +59,8 @@ class RangePlacement:
 
     def _policy(self) -> Policy:
         """The policy needs no replication factor, because each range has its own."""
-        return Policy(max_replica_moves=REPLICA_MOVES)
+        leader_moves = min(max(len(self._ranges) // 50, Policy().max_leader_moves), MAX_LEADER_MOVES)
+        return Policy(max_leader_moves=leader_moves, max_replica_moves=REPLICA_MOVES)
 
     def in_charge(self) -> bool:
         return True

@@ -16,10 +16,10 @@ replicas.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Final, Literal
 
 from broker.metadata.placement_cost import NOTHING, Cost, Costs, racks_of
 
@@ -29,6 +29,9 @@ its replicas in any case. "away" means down."""
 
 
 GIVING_UP: tuple[State, ...] = ("draining", "leaving")
+
+LEADER_IMBALANCE: Final = 0.05
+"""Leaders are not moved for a difference below this fraction, like Kafka's `leader.imbalance.per.broker.percentage`."""
 
 
 class NoPlace(Exception):
@@ -295,39 +298,39 @@ class _Decision:
         return self.now_ms - self.nodes[node_id].since_ms >= self.policy.return_cooldown_ms
 
     def _spread_leaders(self) -> None:
-        """Move leaderships to nodes that lead at least two fewer ranges, until no such move is left or allowed."""
+        """Move leaderships to nodes that lead fewer ranges, until no such move is left or allowed."""
+        # Ranges that are placed alike allow the same moves, so only the first of each kind needs to be examined.
+        alike: defaultdict[object, deque[tuple[int, RangeView]]] = defaultdict(deque)
+        leaderless = 0
+        for position, one in enumerate(self.ranges):
+            if not one.is_metadata and one.preferred_leader is None and self._is_stable(one):
+                alike[one.leader, one.replicas, one.current].append((position, one))
+            leaderless += one.leader is None
         while self._room_for_leaders():
-            leaderships = [self.led[node] for node in self.up]
-            widest_possible = max(leaderships, default=0) - min(leaderships, default=0)
-            if widest_possible < 2:
+            choices = [
+                (-found[0], queue[0][0], found[1], queue)
+                for queue in alike.values()
+                if queue and (found := self._lighter(queue[0][1], leaderless)) is not None
+            ]
+            if not choices:
                 return
-            widest: tuple[int, RangeView, int] | None = None
-            for one in self.ranges:
-                found = self._lighter(one)
-                if found is not None and (widest is None or found[0] > widest[0]):
-                    widest = found[0], one, found[1]
-                    if found[0] == widest_possible:
-                        break
-            if widest is None:
-                return
-            _, one, target = widest
+            _, _, target, queue = min(choices)
+            _, one = queue.popleft()
             assert one.leader is not None
             source = one.leader
             counts = f"node {source} leads {self.led[source]} ranges, node {target} leads {self.led[target]}"
             self._move(MoveLeader(one.name, source, target, counts))
 
-    def _lighter(self, one: RangeView) -> tuple[int, int] | None:
-        """Return (gap in leaderships, node) for the replica that should lead this range for balance, if any."""
-        if (
-            one.is_metadata
-            or one.preferred_leader is not None
-            or one.leader is None
-            or not self._is_stable(one)
-        ):
-            return None
+    def _lighter(self, one: RangeView, leaderless: int) -> tuple[int, int] | None:
+        """Return (gap in leaderships, node) for the replica that should lead this range for balance, if any.
+
+        A gap is tolerated if it is within `LEADER_IMBALANCE`, or if the elections of `leaderless` ranges may close it.
+        """
+        assert one.leader is not None
+        led = self.led[one.leader]
         for target in self._successors(one):
-            gap = self.led[one.leader] - self.led[target]
-            if gap >= 2 and self._is_warm(target):
+            gap = led - self.led[target]
+            if gap >= max(2, led * LEADER_IMBALANCE) + leaderless and self._is_warm(target):
                 return gap, target
         return None
 

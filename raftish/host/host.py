@@ -48,6 +48,8 @@ class Host:
         self.scheduler = scheduler
         self.hard_states = hard_states
         self.groups: dict[int, Group] = {}
+        self.groups_added = 0
+        """How many replicas have been started, including those that were removed since."""
         self.incarnation = int(jitter() * 2**53)
         """Sent with every node heartbeat. When it changes, the peers wake the groups that they share with this node."""
         self.on_activity: Callable[[int], None] = lambda number: None
@@ -109,6 +111,7 @@ class Host:
             liveness=self._liveness if may_quiesce else None,
         )
         group = self.groups[number] = Group(self, number, raft, log, machine)
+        self.groups_added += 1
         self.wake(group)
         return group
 

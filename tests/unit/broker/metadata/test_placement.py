@@ -168,6 +168,19 @@ def test_plan_lines_explain_moves_and_waits():
     ]
 
 
+def test_leaders_are_not_moved_for_a_small_imbalance_or_one_that_elections_may_close():
+    def moves(led, leaderless=0):
+        views = ranges(*["123"] * led[0], *["231"] * led[1], *["312"] * led[2])
+        views += [RangeView(f"new {number}", (1, 2, 3)) for number in range(leaderless)]
+        return len(decide(nodes(*UP3), views, POLICY, LATE_MS).moves)
+
+    assert moves((100, 96, 96)) == 0
+    assert moves((100, 95, 96)) == 1
+    assert moves((3, 1, 2)) == 1
+    assert moves((3, 1, 2), leaderless=1) == 0
+    assert moves((6, 1, 2), leaderless=1) == 2
+
+
 def usage(views):
     found = Usage()
     for one in views:
