@@ -41,6 +41,8 @@ log = logging.getLogger("sealog")
 
 CAMPAIGN_DELAYS_MS: Final = (0, 40, 120, 300)
 """When the preferred leader of a new range campaigns. It repeats, because the other replicas may not exist yet."""
+PREFERRED_LEADER_TIMEOUTS: Final = 3
+"""The other replicas of a new topic wait this many more election timeouts, since that node may have many to create."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -325,6 +327,8 @@ class ReplicaLoader:
         if is_new and hosted.record.replicas[0] == self._node_id:
             for delay_ms in CAMPAIGN_DELAYS_MS:
                 self._scheduler.call_later(delay_ms, self._campaign, hosted)
+        elif is_new and not hosted.record.parents:
+            joined.raft.postpone_election(PREFERRED_LEADER_TIMEOUTS * joined.raft.config.election_timeout_ms)
         assert joined is hosted.range.group
 
     def _attach_cleanup(self, hosted: HostedReplica, replica: RangeReplica) -> None:

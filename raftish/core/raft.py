@@ -175,6 +175,10 @@ class Raft:
             return self.following.quiescence.is_quiescent
         return leadership.quiescence.is_quiescent and not leadership.barriers
 
+    def is_election_due(self, now_ms: float) -> bool:
+        """Whether the election timer has expired. The driver may then put off the next `tick`."""
+        return now_ms >= self._timeout_at_ms and self.leadership is None and not self.is_quiescent
+
     # Inputs.
 
     def tick(self, now_ms: float) -> bool:
@@ -265,6 +269,10 @@ class Raft:
         self._advance_clock(now_ms)
         if self.leader is None and self.role in (Role.FOLLOWER, Role.PRE_CANDIDATE) and self._is_electable():
             self._start_pre_vote()
+
+    def postpone_election(self, delay_ms: float) -> None:
+        """Extend the running election timer, so that another replica can campaign first."""
+        self._timeout_at_ms += delay_ms
 
     def node_lost(self, node: int, now_ms: float) -> None:
         """Report that `node` has sent no node heartbeat for an election timeout."""

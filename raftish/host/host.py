@@ -20,6 +20,7 @@ from raftish.core.liveness import NodeLiveness
 from raftish.core.membership import Membership
 from raftish.core.messages import Heartbeat, HeartbeatResponse, Message
 from raftish.core.raft import Raft
+from raftish.host.elections import ElectionQueue
 from raftish.host.group import Group, GroupFailed
 from raftish.host.interfaces import GroupLog, HardStates, LogMachine, Machine, Network, Scheduler
 from raftish.net.datagram import Beat
@@ -61,9 +62,10 @@ class Host:
         self._woken: dict[Group, None] = {}
         """The groups that may have output."""
         self._ticking: dict[Group, None] = {}
-        """The groups that are not quiescent."""
+        """The groups that are neither quiescent nor waiting for their turn to campaign."""
         self._rechecks: dict[Group, None] = {}
         """The quiescent leaders that miss a follower on a reachable node, in the order of their turns."""
+        self._elections = ElectionQueue(config.election_timeout_ms / 2)
         self._liveness = NodeLiveness(config.election_timeout_ms)
         self._peers: dict[int, None] = {}
         """The nodes that get node heartbeats."""
@@ -135,7 +137,7 @@ class Host:
     @property
     def awake_groups(self) -> int:
         """The number of groups that are not quiescent."""
-        return len(self._ticking)
+        return len(self._ticking) + len(self._elections)
 
     def close(self) -> None:
         self._closed = True
@@ -228,9 +230,24 @@ class Host:
         if beat != self._last_beat:
             self._last_beat = beat
             self._begin_heartbeat_interval(now_ms)
-        for group in self._ticking:
+        self._tick_groups(now_ms)
+
+    def _tick_groups(self, now_ms: float) -> None:
+        for group in self._elections.take_admitted(now_ms):
             if group.raft.tick(now_ms):
                 self.wake(group)
+            self._schedule(group)
+        waiting = []
+        for group in self._ticking:
+            raft = group.raft
+            # A group that never quiesces, such as that of the metadata, does not queue behind the others.
+            is_limited = raft.liveness is not None and raft.is_election_due(now_ms)
+            if is_limited and not self._elections.admit(group, now_ms):
+                waiting.append(group)
+            elif raft.tick(now_ms):
+                self.wake(group)
+        for group in waiting:
+            del self._ticking[group]
 
     def _process_groups(self) -> None:
         self._processing_is_due = False

@@ -10,7 +10,8 @@ from raftish.core.config import Config
 from raftish.core.entries import HardState, Kind
 from raftish.core.membership import Change, Membership, Step
 from raftish.core.messages import Heartbeat, HeartbeatResponse
-from raftish.core.raft import NotLeader
+from raftish.core.raft import NotLeader, Role
+from raftish.host import elections
 from raftish.host.group import LINGER_MS, MAX_LINGERING_BYTES, GroupFailed, InDoubt, Lost
 from raftish.host.host import Host
 from raftish.net.codec import decode, encode
@@ -134,7 +135,8 @@ def test_groups_elect_commit_and_apply():
         ]
 
 
-def test_the_hard_states_of_all_groups_share_flushes():
+def test_the_hard_states_of_all_groups_share_flushes(monkeypatch):
+    monkeypatch.setattr(elections, "MAX_CONCURRENT_ELECTIONS", 1_000)
     """When a leader fails, a hundred elections cost each node only two or three flushes."""
     cluster = Cluster(groups=100)
     for host in cluster.hosts.values():
@@ -295,6 +297,25 @@ def test_failed_flush_stops_the_group_only_on_that_node():
     cluster.run_until(lambda: cluster.leader(0) is not None)
     assert cluster.leader(0).raft.node_id != node
     assert cluster.hosts[node].groups[1].failure is None
+
+
+def test_elections_after_a_node_failure_take_turns(monkeypatch):
+    cluster = Cluster(groups=60).elect()
+    cluster.scheduler.advance(1000)
+    monkeypatch.setattr(elections, "MAX_CONCURRENT_ELECTIONS", 1)
+    dead = cluster.leader(0).raft.node_id
+    cluster.power_cut(dead)
+    survivors = [cluster.hosts[node] for node in cluster.names if node != dead]
+    most = 0
+
+    def all_have_leaders():
+        nonlocal most
+        roles = [[group.raft.role for group in host.groups.values()] for host in survivors]
+        most = max(most, *(one.count(Role.PRE_CANDIDATE) + one.count(Role.CANDIDATE) for one in roles))
+        return sum(one.count(Role.LEADER) for one in roles) == 60
+
+    cluster.run_until(all_have_leaders)
+    assert most == 1
 
 
 def test_removed_group_receives_no_messages():
