@@ -50,7 +50,7 @@ def own_broker(tmp_path: Path) -> Iterator[BrokerProcess]:
         yield server
 
 
-@pytest.fixture(scope="module", params=["one node", "three nodes"])
+@pytest.fixture(scope="package", params=["one node", "three nodes"])
 def spark_bootstrap(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[str]:

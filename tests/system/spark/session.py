@@ -15,12 +15,17 @@ from tests.support.broker_process import CHECKOUT
 
 T = TypeVar("T")
 _CONF = Path(__file__).parent / "conf"
+_JAVA_OPTIONS = (
+    "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:+UnlockDiagnosticVMOptions -XX:-BytecodeVerificationRemote"
+)
+"""These JVMs spend most of their short lives loading classes."""
 
 
 def spark_environment() -> dict[str, str]:
     """Return the environment of a process that starts Spark with the settings in conf/."""
     path = [str(_CONF), str(CHECKOUT), *filter(None, [os.environ.get("PYTHONPATH")])]
     return os.environ | {
+        "JAVA_TOOL_OPTIONS": f"{_JAVA_OPTIONS} {os.environ.get('JAVA_TOOL_OPTIONS', '')}",
         "SPARK_CONF_DIR": str(_CONF),
         "SPARK_LOCAL_IP": "127.0.0.1",
         "PYSPARK_PYTHON": sys.executable,

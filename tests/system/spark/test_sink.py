@@ -37,7 +37,7 @@ def source_and_target(topics: Topics) -> tuple[str, str]:
     return source, target
 
 
-def test_a_replay_is_skipped_but_new_rows_under_a_restored_checkpoint_are_not_dropped(
+def test_a_replay_is_skipped(
     spark: SparkSession,
     broker: BrokerProcess,
     topics: Topics,
@@ -47,15 +47,29 @@ def test_a_replay_is_skipped_but_new_rows_under_a_restored_checkpoint_are_not_dr
     source, target = source_and_target
     checkpoint = tmp_path / "checkpoint"
     # The random key makes the rows differ on every run, so only Spark's offset log can identify the replay.
-    frame = stream(spark, broker.address, source, per_batch=1_000).selectExpr("uuid() AS key", "value")
+    frame = stream(spark, broker.address, source, tasks=1).selectExpr("uuid() AS key", "value")
     with batches_stay_atomic(broker.address, target):
         run(frame, broker.address, target, tmp_path)
         # A crash between the sink's commit and Spark's own leaves the batch without a commit file.
         for path in (checkpoint / "commits").iterdir():
             path.unlink()
         run(frame, broker.address, target, tmp_path)
-        assert topics.numbers(target) == [*range(100)]
+    assert topics.numbers(target) == [*range(100)]
 
+
+@pytest.mark.soak
+def test_new_rows_under_a_restored_checkpoint_are_not_dropped(
+    spark: SparkSession,
+    broker: BrokerProcess,
+    topics: Topics,
+    source_and_target: tuple[str, str],
+    tmp_path: Path,
+) -> None:
+    source, target = source_and_target
+    checkpoint = tmp_path / "checkpoint"
+    frame = stream(spark, broker.address, source, per_batch=1_000).selectExpr("uuid() AS key", "value")
+    with batches_stay_atomic(broker.address, target):
+        run(frame, broker.address, target, tmp_path)
         shutil.copytree(checkpoint, tmp_path / "backup")
         topics.append_numbers(source, range(100, 200))
         run(frame, broker.address, target, tmp_path)

@@ -102,11 +102,11 @@ def test_a_driver_killed_during_a_commit_is_restarted_with_another_number_of_tas
     topics.append_numbers(source, range(100, 200))
     spark.dataSource.register(FaultySource)
     with batches_stay_atomic(broker.address, target):
-        driver = Driver(tmp_path, [query(broker, source, target, tmp_path, fault)])
+        driver = Driver(tmp_path, [query(broker, source, target, tmp_path, fault, tasks=1)])
         assert not driver.wait(), driver.tail()
         assert (tmp_path / "fault").exists(), driver.tail()
         assert topics.numbers(target) == [*range(visible)]
-        run(stream(spark, broker.address, source, tasks=3), broker.address, target, tmp_path)
+        run(stream(spark, broker.address, source, tasks=2), broker.address, target, tmp_path)
     assert topics.numbers(target) == [*range(200)]
 
 

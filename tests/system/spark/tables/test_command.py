@@ -90,7 +90,7 @@ def test_each_record_is_written_once_although_the_job_and_the_brokers_are_killed
 
 @pytest.mark.soak
 @pytest.mark.timeout(1_200)
-def test_the_job_runs_on_a_standalone_master(topics: Topics, tmp_path: Path) -> None:
+def test_the_job_runs_on_a_standalone_master_with_default_settings(topics: Topics, tmp_path: Path) -> None:
     bootstrap, topic = topics.settings.servers_text, topics.create(2)
     transact(bootstrap, topic, [(n % 2, b"%d" % n, b"value") for n in range(10)])
     with standalone(tmp_path) as master:
@@ -107,8 +107,10 @@ def test_the_job_runs_on_a_standalone_master(topics: Topics, tmp_path: Path) -> 
             ),
             *("--format", TABLE_FORMAT, "--bootstrap-server", bootstrap, "--master", master),
             *("--conf", f"spark.jars={table_jars()}", "--conf", "spark.executor.memory=512m"),
-            *("--conf", "spark.cores.max=1"),
+            *("--conf", "spark.cores.max=1", "--conf", "spark.ui.enabled=false", "--mode", "upsert"),
         ]
-        run = subprocess.run(command, cwd=tmp_path, env=spark_environment(), capture_output=True, text=True)
+        environment = spark_environment()
+        del environment["SPARK_CONF_DIR"]
+        run = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
     assert run.returncode == 0, run.stdout + run.stderr
     assert read_table(tmp_path / "table", RECORD_COLUMNS) == consume(bootstrap, topic, 2) != []
