@@ -21,7 +21,7 @@ if missing_spark_packages():
 else:
     from pyspark.sql import SparkSession
 
-    from tests.system.spark.jars import session_settings
+    from tests.system.spark.jars import shared_session_settings
     from tests.system.spark.session import make_session
     from tests.system.spark.topics import Topics
 
@@ -73,7 +73,7 @@ def admin(spark_bootstrap: str) -> "Iterator[Topics]":
 def spark(tmp_path_factory: pytest.TempPathFactory) -> "Iterator[SparkSession]":
     require_program("java", "Spark cannot be tested")
     # Jars cannot be added later, and the tests of tables and of the Kafka connector share this session.
-    settings = session_settings() if shutil.which("mvn") else {}
+    settings = shared_session_settings() if shutil.which("mvn") else {}
     session = make_session("local[2,4]", tmp_path_factory.mktemp("warehouse"), **settings)
     yield session
     session.stop()

@@ -1,27 +1,33 @@
-"""The jars of the tests' Spark sessions, fetched with Maven on first use."""
+"""The jars of the tests' Spark sessions, fetched on first use."""
+
+import os
 
 import pyspark
 
 from bench.systems.java import CACHE, jars
 from bench.systems.spark import connector_jars
-from pyspark_sealog.tables.__main__ import TABLE_FORMATS
+from pyspark_sealog.tables.__main__ import TABLE_FORMATS, session_settings
 from tests.support.broker_process import CHECKOUT
 
-_VERSION = pyspark.__version__.rpartition(".")[0]
-TABLE_FORMAT = "iceberg" if _VERSION == "4.1" else "delta"
-"""Iceberg has no runtime for the default PySpark, so test_versions.py runs the table tests again on 4.1."""
+TABLE_FORMAT = os.environ.get("SEALOG_TABLE_FORMAT", "delta")
+"""The format of the table tests. Iceberg has no runtime for the default PySpark, so test_versions.py sets this."""
+_DEFAULT_VERSION = pyspark.__version__.startswith("4.2.")
 
 
-def table_jars() -> str:
-    """Return the table format's jars as a value for `spark.jars`."""
-    folder = jars(CHECKOUT / "tests" / "support" / "spark" / TABLE_FORMAT / "pom.xml", CACHE / TABLE_FORMAT)
+def delta_jars() -> str:
+    """Return the jars of Delta Lake for the default PySpark, as a value for `spark.jars`."""
+    folder = jars(CHECKOUT / "tests" / "support" / "spark" / "delta" / "pom.xml", CACHE / "delta")
     return ",".join(map(str, sorted(folder.glob("*.jar"))))
 
 
-def session_settings() -> dict[str, str]:
-    """Return the settings of a session with the table format and the Kafka connector, where the version has them."""
-    table_class = TABLE_FORMATS[TABLE_FORMAT]
-    if _VERSION not in table_class.packages:
-        return {}
-    connector = map(str, connector_jars()) if TABLE_FORMAT == "delta" else ()
-    return table_class.session_settings | {"spark.jars": ",".join([table_jars(), *connector])}
+def runtime_setting() -> tuple[str, str]:
+    """Return the setting that provides the table format. On other versions Spark downloads it, as it does for users."""
+    return ("spark.jars", delta_jars()) if _DEFAULT_VERSION else ("spark.jars.ivy", str(CACHE / "ivy"))
+
+
+def shared_session_settings() -> dict[str, str]:
+    """Return the settings of a session with the table format and, on the default PySpark, the Kafka connector."""
+    settings = session_settings(TABLE_FORMATS[TABLE_FORMAT], dict([runtime_setting()]), pyspark.__version__)
+    if _DEFAULT_VERSION:
+        settings["spark.jars"] = ",".join([settings["spark.jars"], *map(str, connector_jars())])
+    return settings

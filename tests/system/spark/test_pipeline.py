@@ -15,7 +15,7 @@ from examples.pipeline.audit import compare
 from examples.pipeline.tables import END, expected_delays, flights, table
 from tests.support.broker_process import CHECKOUT
 from tests.support.toolchains import require_program
-from tests.system.spark.jars import table_jars
+from tests.system.spark.jars import delta_jars
 from tests.system.spark.session import spark_environment
 
 
@@ -75,7 +75,7 @@ def test_the_pipeline_passes_its_audit_after_two_kills(tmp_path: Path) -> None:
     picture = tmp_path / "delays.png"
     options = ["--flights", "1500", "--folder", str(tmp_path / "run"), "--plot", str(picture)]
     run = subprocess.run(
-        [sys.executable, "-m", "examples.pipeline", *options, "--jars", table_jars()],
+        [sys.executable, "-m", "examples.pipeline", *options, "--jars", delta_jars()],
         cwd=CHECKOUT,
         env=spark_environment(),
         capture_output=True,

@@ -15,7 +15,7 @@ HERE = Path(__file__).parent
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(3_600)]
 
 
-def run_tests(version: str, folder: Path, *arguments: str) -> None:
+def run_tests(version: str, table_format: str, folder: Path, *arguments: str) -> None:
     """Run pytest with this version of PySpark, which is installed on first use."""
     target = CACHE / f"pyspark-{version}"
     if not target.exists():
@@ -23,10 +23,11 @@ def run_tests(version: str, folder: Path, *arguments: str) -> None:
         install = ["install", "--quiet", "--no-deps", "--target", str(partial), f"pyspark=={version}"]
         subprocess.run([sys.executable, "-m", "pip", *install], check=True)
         partial.replace(target)
+    variables = {"PYTHONPATH": f"{target}{os.pathsep}{CHECKOUT}", "SEALOG_TABLE_FORMAT": table_format}
     run = subprocess.run(
         [sys.executable, "-m", "pytest", f"--basetemp={folder}", *arguments],
         cwd=CHECKOUT,
-        env=os.environ | {"PYTHONPATH": os.pathsep.join([str(target), str(CHECKOUT)])},
+        env=os.environ | variables,
         capture_output=True,
         text=True,
     )
@@ -34,9 +35,14 @@ def run_tests(version: str, folder: Path, *arguments: str) -> None:
 
 
 def test_iceberg_tables_on_pyspark_4_1(tmp_path: Path) -> None:
-    run_tests("4.1.4", tmp_path / "tests", "--soak", str(HERE / "tables"))
+    run_tests("4.1.4", "iceberg", tmp_path / "tests", "--soak", str(HERE / "tables"))
     assert list(tmp_path.rglob("v*.metadata.json")), "the tests wrote no Iceberg table"
 
 
-def test_the_source_and_the_sink_on_pyspark_4_3(tmp_path: Path) -> None:
-    run_tests("4.3.0", tmp_path / "tests", str(HERE / "test_source.py"), str(HERE / "test_sink.py"))
+def test_delta_tables_on_pyspark_4_1(tmp_path: Path) -> None:
+    run_tests("4.1.4", "delta", tmp_path / "tests", str(HERE / "tables"))
+
+
+def test_delta_tables_the_source_and_the_sink_on_pyspark_4_3(tmp_path: Path) -> None:
+    paths = [str(HERE / name) for name in ("tables", "test_source.py", "test_sink.py")]
+    run_tests("4.3.0", "delta", tmp_path / "tests", *paths)

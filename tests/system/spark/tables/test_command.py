@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.system.cluster.harness.brokers import Brokers
-from tests.system.spark.jars import TABLE_FORMAT, table_jars
+from tests.system.spark.jars import TABLE_FORMAT, runtime_setting
 from tests.system.spark.session import spark_environment
 from tests.system.spark.standalone import standalone
 from tests.system.spark.tables.readers import RECORD_COLUMNS, consume, read_table, transact
@@ -27,7 +27,7 @@ def test_each_record_is_written_once_although_the_job_and_the_brokers_are_killed
         # Unlike Path.rglob, os.walk tolerates directories that disappear.
         return sum(Path(name).match(pattern) for _, _, names in os.walk(table) for name in names)
 
-    with Brokers(tmp_path / "cluster") as cluster, Topics(cluster.bootstrap) as topics:
+    with Brokers(tmp_path) as cluster, Topics(cluster.bootstrap) as topics:
         topic = topics.create(2)
         for round_ in range(4):
             records = [(n % 2, b"%d" % n, b"%d" % round_) for n in range(50)]
@@ -36,7 +36,7 @@ def test_each_record_is_written_once_although_the_job_and_the_brokers_are_killed
         command = [
             *(sys.executable, "-m", "pyspark_sealog.tables", "--topic", topic, "--table", table.as_uri()),
             *("--format", TABLE_FORMAT, "--bootstrap-server", cluster.bootstrap),
-            *("--conf", f"spark.jars={table_jars()}", "--max-offsets-per-batch", "60", "--once"),
+            *("--conf", "=".join(runtime_setting()), "--max-offsets-per-batch", "60", "--once"),
         ]
 
         @contextmanager
@@ -106,7 +106,7 @@ def test_the_job_runs_on_a_standalone_master_with_default_settings(topics: Topic
                 "--once",
             ),
             *("--format", TABLE_FORMAT, "--bootstrap-server", bootstrap, "--master", master),
-            *("--conf", f"spark.jars={table_jars()}", "--conf", "spark.executor.memory=512m"),
+            *("--conf", "=".join(runtime_setting()), "--conf", "spark.executor.memory=512m"),
             *("--conf", "spark.cores.max=1", "--conf", "spark.ui.enabled=false", "--mode", "upsert"),
         ]
         environment = spark_environment()

@@ -17,7 +17,7 @@ from pyspark_sealog.tables.job import JobSettings, TableJob
 from pyspark_sealog.tables.position import Position
 from pyspark_sealog.tables.rows import Format
 from tests.support.schema_registry import avro_record, framed, record_schema, register, stub_registry
-from tests.system.spark.jars import TABLE_FORMAT, table_jars
+from tests.system.spark.jars import TABLE_FORMAT, runtime_setting
 from tests.system.spark.tables.readers import RECORD_COLUMNS, consume, count_files, read_table, transact
 from tests.system.spark.topics import Topics
 
@@ -41,7 +41,7 @@ def catch_up(job: TableJob) -> list[tuple[int, int, int]]:
 def run_command(bootstrap: str, topic: str, folder: Path, *flags: str) -> str:
     """Run the command in the shared session until it has caught up, and return its output."""
     arguments = ["--topic", topic, "--table", f"{folder}/table", "--bootstrap-server", bootstrap, "--once"]
-    arguments += ["--format", TABLE_FORMAT, "--conf", f"spark.jars={table_jars()}", *flags]
+    arguments += ["--format", TABLE_FORMAT, "--conf", "=".join(runtime_setting()), *flags]
     with patch.object(SparkSession, "stop"), patch.dict(os.environ):
         result = CliRunner().invoke(main, arguments, catch_exceptions=False)
     assert result.exit_code == 0, result.output

@@ -28,10 +28,9 @@ def test_an_invalid_flag_is_named(flags: str, message: str) -> None:
     assert message in result.output
 
 
-@pytest.mark.parametrize(("table_class", "version"), [(DeltaTable, "4.2.0"), (IcebergTable, "4.1.4")])
-def test_the_default_runtime_is_the_tested_one(table_class: type[DeltaTable], version: str) -> None:
-    _, artifact, release = session_settings(table_class, {}, version)["spark.jars.packages"].split(":")
-    pom = (CHECKOUT / "tests" / "support" / "spark" / table_class.provider / "pom.xml").read_text()
+def test_the_default_runtime_of_delta_is_the_tested_one() -> None:
+    _, artifact, release = session_settings(DeltaTable, {}, "4.2.0")["spark.jars.packages"].split(":")
+    pom = (CHECKOUT / "tests" / "support" / "spark" / "delta" / "pom.xml").read_text()
     assert f"<artifactId>{artifact}</artifactId>\n      <version>{release}<" in pom
 
 
