@@ -414,6 +414,11 @@ class ClusterNode:
         self._scheduler.call_soon(
             self.replica_manager.on_metadata_applied, self.metadata.replicated.applied_lsn
         )
+        # A range's leader applies retention for all replicas, so another node's full disk counts too.
+        if self.is_disk_full or not self.membership.live_nodes().isdisjoint(
+            self.membership.directory.disk_full
+        ):
+            self.cleanup.retention_sweeps.hurry()
 
     def _reconfigured(self, config: BrokerConfig) -> None:
         self.topics.reconfigure(config)

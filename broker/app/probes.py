@@ -255,7 +255,7 @@ class ClusterProbe(_Probe):
                 f"{node} is rebuilding {count} replica(s) from its peers{silent}",
             )
         if (repair := rebuilds.recent_repair) is not None:
-            yield Finding(Kind.DATA_REPAIRED, node, f"{node} has repaired its data from its peers: {repair}")
+            yield Finding(Kind.DATA_REPAIRED, node, f"{node} has repaired {repair}")
 
 
 def _failed_replica(node: str, topic: str, first: int, last: int, reason: str | None) -> Finding:
@@ -264,7 +264,9 @@ def _failed_replica(node: str, topic: str, first: int, last: int, reason: str | 
 
 
 def _disk_full(node: str) -> Finding:
-    return Finding(Kind.DISK_FULL, node, f"{node} refuses records because its disk is full")
+    return Finding(
+        Kind.DISK_FULL, node, f"{node} refuses records because its disk is full, except for its reserve"
+    )
 
 
 def _cleanup_failures(node: str, reasons: Iterable[str]) -> Iterator[Finding]:

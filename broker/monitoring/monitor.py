@@ -13,6 +13,7 @@ from broker.metadata.node_registry import NodeState
 from broker.monitoring.probe import Probe
 from broker.monitoring.problems import Finding, Kind, Problems
 from storage.io.clock import Scheduler, Timer
+from storage.io.disk_guard import effective_reserve
 from txn.transaction import NEVER_MS, Transaction
 from wire.admin import inspection
 from wire.admin.cluster import Node, Range
@@ -101,9 +102,10 @@ class Monitor:
 
     def check(self) -> None:
         """Bring `problems` up to date."""
+        faults = list(self.probe.faults())
         findings = [
-            *self.probe.faults(),
-            *self._disk_findings(),
+            *faults,
+            *(() if any(one.kind is Kind.DISK_FULL for one in faults) else self._disk_findings()),
             *self._cluster_findings(),
             *self._transaction_findings(),
         ]
@@ -117,7 +119,9 @@ class Monitor:
 
     def _disk_findings(self) -> Iterator[Finding]:
         total, free = self.disk_space()
-        if 0 <= free < min(total * DISK_LOW_FRACTION, DISK_LOW_MAX_BYTES):
+        # Writes stop at the reserve, so the warning must come before that.
+        reserve = effective_reserve(total, self._config().disk_reserve_bytes)
+        if 0 <= free < reserve + min(total * DISK_LOW_FRACTION, DISK_LOW_MAX_BYTES):
             kind = Kind.DISK_FULL if free < DISK_FULL_BYTES else Kind.DISK_LOW
             message = f"node {self.node_id} has {free >> 20:,} MiB of {total >> 20:,} MiB free in its data directory"
             yield Finding(kind, f"node {self.node_id}", message)

@@ -21,9 +21,15 @@ from storage.cleanup.cleaner import Cleaner
 from storage.cleanup.compaction_job import Job, Outcome, Worker
 from storage.cleanup.log_start_files import LogStartFiles
 from storage.cleanup.planner import JobLimits, has_candidates
-from storage.cleanup.retention import new_log_starts, old_segments, roll_expired_segments, roll_old_segments
+from storage.cleanup.retention import (
+    RetentionSweeps,
+    new_log_starts,
+    old_segments,
+    roll_expired_segments,
+    roll_old_segments,
+)
 from storage.cleanup.settled_files import SettledFiles
-from storage.io.clock import Periodic, Scheduler
+from storage.io.clock import Scheduler
 from storage.io.disk import Disk
 from txn.participant.partition import Partition
 from wire.errors import KafkaError
@@ -67,7 +73,7 @@ class ReplicaCleanup:
         self._settled_files = SettledFiles(disk, scheduler)
         self._log_start_files = LogStartFiles(disk, scheduler)
         config = topics.config
-        self._retention_sweeps = Periodic(
+        self.retention_sweeps = RetentionSweeps(
             scheduler, config.retention_check_interval_ms, self._apply_retention
         )
         self.cleaner: Cleaner[ReplicaLog] = Cleaner(
@@ -80,7 +86,7 @@ class ReplicaCleanup:
 
     def close(self) -> None:
         self._is_closed = True
-        self._retention_sweeps.close()
+        self.retention_sweeps.close()
         self.cleaner.close()
         self._settled_files.close()
         self._log_start_files.close()

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Final
 
+from broker.metadata.cluster_view import range_name
 from broker.metadata.records import RangeRecord
 from broker.replicas.raft.min_insync import ReplicaWaiters
 from broker.replicas.raft.range_group import RangeGroup
@@ -81,14 +82,7 @@ class HostedReplica:
 
     def mark_damaged(self, damage: BaseException) -> None:
         if self.damage is None:
-            record = self.record
-            log.error(
-                "The replica of %s %d-%d on this node is damaged: %s",
-                record.topic,
-                record.first,
-                record.last,
-                damage,
-            )
+            log.error("The replica of range %s on this node is damaged: %s", self.name, damage)
         self.damage = str(damage)
         self.note_change()
 
@@ -102,6 +96,11 @@ class HostedReplica:
             self.deleter.close()
         if self.compaction is not None:
             self.compaction.close()
+
+    @property
+    def name(self) -> str:
+        """The range's name, as operators see it."""
+        return range_name(self.record.topic, self.record.first, self.record.last)
 
     @property
     def has_failed(self) -> bool:

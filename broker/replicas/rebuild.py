@@ -97,15 +97,15 @@ class RebuildDriver:
 
     @property
     def recent_repair(self) -> str | None:
-        """The cause of this process's latest repair, if that ended less than `REPORT_REPAIR_MS` ago."""
+        """What this process repaired last, and why, if that ended less than `REPORT_REPAIR_MS` ago."""
         if self._last_repair is None:
             return None
-        ended_ms, cause = self._last_repair
-        return cause if self._host.scheduler.monotonic_ms() - ended_ms < REPORT_REPAIR_MS else None
+        ended_ms, what = self._last_repair
+        return what if self._host.scheduler.monotonic_ms() - ended_ms < REPORT_REPAIR_MS else None
 
-    def note_repair(self, cause: str) -> None:
+    def note_repair(self, what: str) -> None:
         """Record that a repair has ended, for `recent_repair`."""
-        self._last_repair = self._host.scheduler.monotonic_ms(), cause
+        self._last_repair = self._host.scheduler.monotonic_ms(), what
 
     def _awaiting_bounds(self, number: int) -> Group | None:
         group = self._host.groups.get(number)
@@ -145,7 +145,7 @@ class RebuildDriver:
             log.warning("No replica on this node is waiting for a rebuild any more")
             if self._has_resumed:
                 self._has_resumed = False
-                self.note_repair("files were missing, outdated or damaged; the node's log has the details")
+                self.note_repair("missing, outdated or damaged data from its peers; its log has the details")
 
     def _needs_peers(self, number: int) -> bool:
         # A replica that is not open cannot resume, but the answers show whether it has a source at all.

@@ -183,11 +183,11 @@ class ReplicaRepair:
             if was_serving:
                 await self._reopen(hosted)
             return False
-        self._rebuilds.note_repair(str(hosted.damage))
+        self._rebuilds.note_repair(f"its replica of range {hosted.name} from its peers: {hosted.damage}")
         hosted.damage, hosted.durable_ends = None, {}
         if not await self._reopen(hosted):
             return False
-        log.warning("The replica in %s has been rebuilt from its peers", directory(hosted.number))
+        log.warning("The replica of range %s has been rebuilt from its peers", hosted.name)
         return True
 
     async def _replace_files(self, hosted: HostedReplica) -> None:

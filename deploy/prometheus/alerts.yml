@@ -16,7 +16,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} node(s) cannot be reached by their peers."
+          summary: "{{ $value }} node(s) cannot be reached by their peers. `sealog cluster status` names them."
           runbook: node_unreachable
 
       - alert: SealogNoController
@@ -144,7 +144,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} transaction(s) have been open for longer than transaction_stuck_ms."
+          summary: "{{ $value }} transaction(s) have been open for longer than transaction_stuck_ms. `sealog txn list` shows them."
           runbook: transaction_stuck
 
       - alert: SealogConsumerGroupLagging

@@ -7,9 +7,35 @@ expired is rewritten (`storage.cleanup.compaction`). See docs/concepts/retention
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Final
+
 from storage.cleanup.log import ActiveSegment, CleanupLog, extents_of
 from storage.cleanup.policy import CleanupPolicy
+from storage.io.clock import Periodic, Scheduler
 from storage.segment.segment_file import Segment
+
+HURRIED_INTERVAL_MS: Final = 5_000
+
+
+class RetentionSweeps:
+    """Calls `sweep` every `interval_ms`, and more often while a disk is full."""
+
+    def __init__(self, scheduler: Scheduler, interval_ms: int, sweep: Callable[[], None]) -> None:
+        self._scheduler = scheduler
+        self._sweep = sweep
+        self._hurry_after_ms = 0
+        self._periodic = Periodic(scheduler, interval_ms, sweep)
+
+    def close(self) -> None:
+        self._periodic.close()
+
+    def hurry(self) -> None:
+        """Sweep now, at most once per `HURRIED_INTERVAL_MS`, so that a lowered limit frees a full disk at once."""
+        now_ms = self._scheduler.monotonic_ms()
+        if now_ms >= self._hurry_after_ms:
+            self._hurry_after_ms = now_ms + HURRIED_INTERVAL_MS
+            self._sweep()
 
 
 def new_log_starts(log: CleanupLog, now_ms: int) -> dict[int, int]:

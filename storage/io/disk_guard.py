@@ -22,10 +22,15 @@ PROBE_NAME: Final = "disk-probe"
 NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
+def effective_reserve(total_bytes: int, reserve_bytes: int) -> int:
+    """Return the space that stays free on a file system of this size, given `disk_reserve_bytes`."""
+    return min(reserve_bytes, total_bytes // 10)
+
+
 def check_space(disk: Disk, size_bytes: int, reserve_bytes: int, *, use_half: bool = False) -> None:
     """Raise OSError(ENOSPC) if writing `size_bytes` would cut into the reserve, or with `use_half` into half of it."""
     total_bytes, free_bytes = disk.space()
-    reserve_bytes = min(reserve_bytes, total_bytes // 10) // (2 if use_half else 1)
+    reserve_bytes = effective_reserve(total_bytes, reserve_bytes) // (2 if use_half else 1)
     # Some virtual file systems report no size at all.
     if total_bytes and free_bytes - size_bytes < reserve_bytes:
         raise OSError(errno.ENOSPC, f"less than {reserve_bytes:,} bytes would stay free (disk_reserve_bytes)")

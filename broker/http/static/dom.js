@@ -45,6 +45,9 @@ function updateElement(current, next) {
 export const muted = (...text) => h("span", { class: "muted" }, text);
 export const badge = (tone, text) => h("span", { class: `badge ${tone}` }, text);
 export const legend = (tone, text) => h("span", { class: `legend ${tone}` }, h("span", { class: "dot" }), text);
+/** Text in which `backticks` mark code. */
+export const prose = (text) => (text ?? "").split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
+
 export const notice = (tone, text, action) => h("div", { class: `notice ${tone}` }, h("div", {}, text), action);
 export const empty = (title, ...hint) => h("div", { class: "empty" }, h("strong", {}, title), hint);
 export const spacer = () => h("span", { class: "spacer" });

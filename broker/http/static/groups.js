@@ -1,7 +1,7 @@
 // Consumer groups and their lag.
 
 import { get } from "./api.js";
-import { badge, card, empty, filterBox, h, heading, meter, muted, notice, table, tiles } from "./dom.js";
+import { badge, card, empty, filterBox, h, heading, meter, muted, notice, prose, table, tiles } from "./dom.js";
 import { count, groupLink, plural, topicLink } from "./format.js";
 
 const state = (group) => badge({ Stable: "good", Empty: "neutral" }[group.state] ?? "warning", group.state);
@@ -42,7 +42,10 @@ function findings({ summary, partitions }) {
       h("a", { class: "button", href: topicLink(topic, "why") }, "Find the transaction")));
   }
   return summary.lag > 0 && !summary.members &&
-    notice("neutral", "This group has lag and no members. Its consumers have stopped, or they assign partitions themselves.");
+    notice("neutral", [
+      h("p", {}, "This group has lag and no members. Its consumers have stopped, or they assign partitions themselves."),
+      h("p", { class: "muted" }, prose("Start them, or skip the backlog without processing it: `sealog group seek GROUP --to end`.")),
+    ]);
 }
 
 export const groupPage = {

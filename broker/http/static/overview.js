@@ -1,7 +1,7 @@
 // The overview: health, problems, throughput and nodes.
 
 import { get } from "./api.js";
-import { badge, card, empty, h, heading, legend, meter, muted, notice, svg, table, tiles } from "./dom.js";
+import { badge, card, empty, h, heading, legend, meter, muted, notice, prose, svg, table, tiles } from "./dom.js";
 import { bytes, clock, compact, count, duration } from "./format.js";
 
 const HEALTH_TONES = { healthy: "good", degraded: "warning", critical: "critical" };
@@ -17,15 +17,21 @@ const ADVICE = {
   replica_rebuilding: "This ends by itself. All other nodes that hold these replicas must be up.",
   replica_lost: "Restore the node's original data directory, or delete the topic.",
   data_repaired: "Nothing was lost. Check the node's disk: damage that recurs means failing hardware.",
-  disk_full: "Free space: delete a topic, lower its retention, or grow the volume.",
+  disk_full: "Grow the volume, delete a topic, or lower its retention: `sealog topic alter TOPIC --set retention.ms=N`.",
   disk_low: "Lower the retention of the largest topics, or grow the volume.",
   remote_write_failed: "Nothing is lost, but local disks fill up until the object store works again.",
   remote_read_failed: "Consumers of old offsets wait until the object store works again.",
   cleanup_failed: "The partition keeps growing until this is fixed. The node's log has the details.",
-  node_unreachable: "Start the node. If it is gone for good, run: sealog cluster remove NODE",
+  node_unreachable: "Start the node again. If its disk is lost, start it with the same id and an empty data directory.",
   range_leaderless: "Start the nodes that hold its replicas. A majority of them must be up.",
   range_under_replicated: "The replica catches up by itself once its node is reachable.",
   transaction_stuck: "Let its producer finish, or abort it.",
+};
+
+const LINKS = {
+  transaction_stuck: ["#/transactions", "Show transactions"],
+  disk_full: ["#/topics", "Show topic sizes"],
+  disk_low: ["#/topics", "Show topic sizes"],
 };
 
 function problems(cluster) {
@@ -35,8 +41,8 @@ function problems(cluster) {
         h("p", {}, h("strong", {}, one.message[0].toUpperCase() + one.message.slice(1)),
           muted(` · seen for ${duration(cluster.now_ms - one.since_ms)}`))),
       all.length > SHOWN_PER_KIND && h("p", {}, `and ${count(all.length - SHOWN_PER_KIND)} more`),
-      h("p", { class: "muted" }, ADVICE[kind], " Runbook: ", h("code", {}, kind)),
-    ], kind === "transaction_stuck" && h("a", { class: "button", href: "#/transactions" }, "Show transactions")));
+      h("p", { class: "muted" }, prose(ADVICE[kind]), " See ", h("code", {}, kind), " in the runbook."),
+    ], kind in LINKS && h("a", { class: "button", href: LINKS[kind][0] }, LINKS[kind][1])));
 }
 
 /** `series` are [field, label, tone]. */
@@ -65,10 +71,11 @@ function chart(title, samples, series, format) {
       }))));
 }
 
-function disk(node) {
+function disk(node, cluster) {
   if (node.disk_total_bytes == null) return "–";
   const used = 1 - node.disk_free_bytes / node.disk_total_bytes;
-  return [meter(used > 0.9 ? "warning" : "accent", used), `${bytes(node.disk_free_bytes)} free`];
+  const problem = cluster.problems.find((one) => one.kind.startsWith("disk_") && one.node === node.id);
+  return [meter(problem?.severity ?? "accent", used), `${bytes(node.disk_free_bytes)} free`];
 }
 
 const nodes = (cluster) =>
@@ -81,7 +88,7 @@ const nodes = (cluster) =>
     ["Leads", (node) => count(node.leads), "number"],
     ["Replicas", (node) => count(node.replicas), "number"],
     ["Connections", (node) => count(node.connections), "number"],
-    ["Disk", disk],
+    ["Disk", (node) => disk(node, cluster)],
     ["Uptime", (node) => duration(node.started_ms && cluster.now_ms - node.started_ms), "number"],
   ], cluster.nodes);
 
@@ -101,10 +108,12 @@ export const overviewPage = {
         ["Records in per second", compact(cluster.throughput.at(-1)?.records_in)],
         ["Open transactions", count(cluster.open_transactions)],
       ),
+      // The nodes come first when one of them needs attention.
+      ready < cluster.nodes.length && card("Nodes", null, nodes(cluster)),
       h("div", { class: "columns" },
         chart("Throughput", cluster.throughput, [["bytes_in", "In", "accent"], ["bytes_out", "Out", "second"]], bytes),
         chart("Transactions", cluster.throughput, [["commits", "Commits", "good"], ["aborts", "Aborts", "critical"]], compact)),
-      card("Nodes", null, nodes(cluster)),
+      ready === cluster.nodes.length && card("Nodes", null, nodes(cluster)),
     ];
   },
 };

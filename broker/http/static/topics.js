@@ -1,7 +1,7 @@
 // The list of topics, and one topic with its tabs.
 
 import { get, topicPath } from "./api.js";
-import { badge, card, empty, filterBox, h, heading, muted, table, tiles } from "./dom.js";
+import { badge, card, empty, filterBox, h, heading, muted, prose, table, tiles } from "./dom.js";
 import { bytes, count, topicLink } from "./format.js";
 import { messagesTab } from "./messages.js";
 import { segmentsTab } from "./segments.js";
@@ -44,7 +44,7 @@ const partitionsTab = {
     ["Partition", (one) => h("a", { href: `${topicLink(detail.summary.name)}?partition=${one.partition}` }, one.partition)],
     ["Leader", (one) => (one.leader < 0 ? badge("critical", "none") : one.leader)],
     ["Replicas", (one) => one.replicas.map((node) =>
-      [one.in_sync.includes(node) ? badge("neutral", node) : badge("warning", `${node} out of sync`), " "])],
+      [one.in_sync.includes(node) ? badge("neutral", node) : badge("warning", `node ${node} is out of sync`), " "])],
     ["Log start", (one) => count(one.log_start_offset), "number"],
     ...(detail.partitions.some((one) => one.uploaded_offset !== null) ? [
       ["Local start", (one) => count(one.local_start_offset), "number"],
@@ -61,7 +61,7 @@ const settingsTab = {
   render: ({ detail }) => card("Settings", null, table([
     ["Name", (one) => h("code", {}, one.name)],
     ["Value", (one) => [h("code", {}, one.value ?? "–"), " ", !one.is_default && badge("accent", "set on topic")]],
-    ["Meaning", (one) => muted(one.documentation), "wrap"],
+    ["Meaning", (one) => muted(prose(one.documentation)), "wrap"],
   ], detail.settings, { otherwise: empty("You may not see this topic's settings") })),
 };
 

@@ -64,6 +64,7 @@ class TopicCleanup:
             scheduler,
             interval_ms=config.retention_check_interval_ms,
         )
+        topics.disk_guard.while_full = self.retention.sweeps.hurry
 
     def close(self) -> None:
         self.cleaner.close()

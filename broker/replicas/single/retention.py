@@ -17,12 +17,13 @@ from broker.replicas.single.removals import Removals
 from broker.replicas.single.topic_changes import TopicChanges
 from broker.replicas.single.topics import Topics
 from storage.cleanup.retention import (
+    RetentionSweeps,
     has_live_records,
     new_log_starts,
     roll_expired_segments,
     roll_old_segments,
 )
-from storage.io.clock import Periodic, Scheduler
+from storage.io.clock import Scheduler
 from storage.log.range_log import RangeLog
 from txn.coordinator.outcomes import forget_segments
 from txn.store import MetaStore
@@ -53,11 +54,11 @@ class Retention:
         self._scheduler = scheduler
         self._busy: set[Topic] = set()
         self._is_closed = False
-        self._sweeps = Periodic(scheduler, interval_ms, self._sweep_all)
+        self.sweeps = RetentionSweeps(scheduler, interval_ms, self._sweep_all)
 
     def close(self) -> None:
         self._is_closed = True
-        self._sweeps.close()
+        self.sweeps.close()
 
     def _sweep_all(self) -> None:
         for topic in list(self._topics):

@@ -6,6 +6,7 @@ import errno
 
 import pytest
 
+from storage.cleanup.retention import HURRIED_INTERVAL_MS
 from tests.simulation.cleanup.world import World
 from tests.support.sim_disk import TOTAL_BYTES
 from tests.support.sim_node import batch
@@ -136,3 +137,18 @@ def test_a_cleanup_job_leaves_the_reserve_alone_and_removes_its_files(world: Wor
     world.advance(1_500)
     assert world.read(0) == [(b"k", b"new")]
     assert world.node(0).cleanup.cleaner.problems == []
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_a_lower_retention_frees_a_full_disk_without_waiting_for_the_next_check(size: int) -> None:
+    world = World(size, retention_check_interval_ms=3_600_000)
+    world.create_topic({})
+    assert produce(world) is ErrorCode.none
+    world.advance(100)
+    for node in world.nodes:
+        world.disk(node).free_bytes = RESERVE_BYTES + 1_000
+    assert produce(world) is ErrorCode.kafka_storage_error
+    world.advance(1_000)
+    world.alter({"retention.bytes": 0})
+    world.advance(3 * HURRIED_INTERVAL_MS)
+    assert not world.is_on_disk(LARGE)

@@ -52,6 +52,7 @@ def test_an_election_is_shown_but_not_logged_and_an_outage_does_not_flood_the_lo
         (DiskSpace(), [], True),
         (DiskSpace(20 * GIB, 3 * GIB), [], True),
         (DiskSpace(20 * GIB, GIB), ["disk_low"], True),
+        (DiskSpace(GIB, GIB // 6), ["disk_low"], True),
         (DiskSpace(4000 * GIB, 100 * GIB), [], True),
         (DiskSpace(20 * GIB, 0), ["disk_full"], False),
     ],
