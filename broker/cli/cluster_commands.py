@@ -201,7 +201,6 @@ def _change(server: str, call: Callable[[ClusterClient], Response], said: str, a
     if as_json:
         print_json({"changed": response.changed, "plan": response.plan})
         return
-    if response.changed:
-        click.echo(said)
+    click.echo(said if response.changed else "nothing was changed")
     for line in response.plan:
         click.echo(f"  {line}")

@@ -67,7 +67,9 @@ def _change(
             event = "cancel" if request.cancel else "remove"
     before, changed = registry.check(request.node, event, **changes)
     notes = _notes(registry, view, request) if changed is not before else ()
-    plan = (*notes, *_plan(node, _shown_ranges(node, call), registry.all() | {request.node: changed}))
+    # The plan for a new node shows what will happen once it has joined.
+    planned = replace(changed, state=NodeState.UP.value) if event == "add" else changed
+    plan = (*notes, *_plan(node, _shown_ranges(node, call), registry.all() | {request.node: planned}))
     if request.dry_run or changed is before:
         _answer(call, messages.Response(plan=plan))
         return

@@ -291,6 +291,8 @@ def test_commands_follow_redirect_to_controller():
     assert run(here, "remove", "3", "--no-wait", "--yes").output.startswith("node 3 is leaving")
     assert asked[0] == Drain(node=3)
     assert asked[2:] == [Add(node=4, peer="h:1", rack="r"), Remove(node=3)]
+    assert run(here, "remove", "3", "--cancel").output.startswith("node 3 stays in the cluster")
+    assert asked[-1] == Remove(node=3, cancel=True)
     nobody = Server(
         lambda request: Response(error=int(ErrorCode.not_controller), message="the cluster has no controller")
     )
