@@ -8,8 +8,6 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from broker.config.broker_config import BrokerConfig
-from broker.metadata.cluster_view import METADATA
-from broker.metadata.node_registry import NodeState
 from broker.monitoring.probe import Probe
 from broker.monitoring.problems import Finding, Kind, Problems
 from storage.io.clock import Scheduler, Timer
@@ -255,13 +253,14 @@ def is_leaderless(one: Range, down: Collection[int]) -> bool:
 
 def _describe_replacement(dead: int, nodes: Sequence[Node], ranges: Sequence[Range]) -> str:
     """Say what becomes of a dead node's replicas."""
-    held = [one for one in ranges if dead in one.replicas and one.name != METADATA]
+    # Only the metadata group has no replication factor.
+    held = [one for one in ranges if dead in one.replicas and one.wanted is not None]
     if not held:
         return "it holds no replicas any more"
     down = {node.id for node in nodes if node.away}
     if offline := sum(is_leaderless(one, down) for one in held):
         return f"{offline} of its replicas cannot be rebuilt elsewhere, because their ranges have no leader"
-    up = {node.id for node in nodes if node.state == NodeState.UP} - down
+    up = {node.id for node in nodes if node.state == "UP"} - down
     if stuck := sum(up.issubset(one.replicas) and len(one.replicas) <= (one.wanted or 0) for one in held):
         return f"no spare node can take {stuck} of its replicas: start it, or add a node"
     return f"its replicas are being rebuilt on other nodes ({len(held)} left)"

@@ -261,6 +261,8 @@ class Server(threading.Thread):
             with connection, connection.makefile("rb") as stream:
                 while head := stream.read(4):
                     frame = stream.read(int.from_bytes(head, "big"))
+                    if int.from_bytes(frame[:2], "big") != ApiKey.SEALOG_CLUSTER:
+                        break  # The command is probing why its connection was closed.
                     correlation_id = int.from_bytes(frame[4:8], "big")
                     name = int.from_bytes(frame[8:10], "big")
                     request = private_api.decode_request(ApiKey.SEALOG_CLUSTER, frame[10 + name :])
