@@ -14,6 +14,7 @@ from broker.metadata.placement import RangeView
 from broker.metadata.read_replica import Replica
 from txn.participant.partition import Partition
 from wire.errors import KafkaError
+from wire.records.batch import BatchHeader
 
 NO_NODE = -1
 """The node id that means "unknown"."""
@@ -170,6 +171,10 @@ class ClusterView(Protocol):
 
     def became_leader_recently(self, partition: Partition) -> bool:
         """Return whether clients may still have batches in flight to the partition's previous leader."""
+        ...
+
+    def continues_deleted_topic(self, partition: Partition, header: BatchHeader) -> bool:
+        """Return whether the batch is known to follow its producer's last one to a deleted topic of the same name."""
         ...
 
     def tolerates_reordering(self, partition: Partition) -> bool:

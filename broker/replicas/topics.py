@@ -16,6 +16,7 @@ from uuid import UUID
 from broker.config.broker_config import BrokerConfig
 from broker.metadata.records import RangeRecord
 from broker.metadata.topic import Rules
+from broker.replicas.deleted_sequences import DeletedSequences
 from storage.log.partition import PartitionLog
 from storage.log.range_reader import RangeReader
 from storage.log.replicated.replica import RangeReplica
@@ -84,6 +85,7 @@ class RangeTopics:
         self.ranges: dict[int, RangeRecord] = {}
         """The committed range records, by Raft group id."""
         self.partition_count = 0
+        self.deleted_sequences = DeletedSequences()
         self._ranges_of: dict[str, set[int]] = {}
         self._replica_of = replica_of
         self._records: dict[str, dict[str, Any]] = {}
@@ -288,6 +290,7 @@ class RangeTopics:
         self.changes += 1
         for partition in topic.partitions:
             self._groups.pop(partition, None)
+            self.deleted_sequences.remember(partition)
             self.on_dropped(partition)
             partition.wake()  # waiting fetches answer that the topic is gone
 

@@ -34,6 +34,7 @@ from storage.io.clock import Scheduler
 from txn import keys
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode
+from wire.records.batch import BatchHeader
 
 RECENT_LEADERSHIP_MS: Final = 60_000
 """How long a leadership counts as recent; see `ClusterView.became_leader_recently`."""
@@ -158,6 +159,9 @@ class RangesView:
 
     def became_leader_recently(self, partition: Partition) -> bool:
         return self._took_over_within(partition, RECENT_LEADERSHIP_MS)
+
+    def continues_deleted_topic(self, partition: Partition, header: BatchHeader) -> bool:
+        return self._topics.deleted_sequences.is_continued_by(partition, header)
 
     def tolerates_reordering(self, partition: Partition) -> bool:
         return self._took_over_within(partition, REORDER_GRACE_MS)

@@ -253,10 +253,9 @@ def _append_plain(
     the same way.
     """
     is_new_leader = view.became_leader_recently(partition)
+    may_overtake = overtakes or (is_new_leader and not view.continues_deleted_topic(partition, header))
     try:
-        return partition.log.append(
-            partition.index, header, records, require_known_producer=is_new_leader or overtakes
-        )
+        return partition.log.append(partition.index, header, records, require_known_producer=may_overtake)
     except SequenceGap as gap:
         if is_new_leader:
             raise KafkaError(ErrorCode.not_enough_replicas, gap.message) from gap

@@ -14,6 +14,7 @@ from storage.io.clock import Scheduler
 from txn.participant.partition import Partition
 from txn.store import MetaStore
 from wire.errors import ErrorCode, KafkaError
+from wire.records.batch import BatchHeader
 
 
 class SingleBroker(Protocol):
@@ -71,6 +72,9 @@ class SingleBrokerView:
         return False
 
     def became_leader_recently(self, partition: Partition) -> bool:
+        return False
+
+    def continues_deleted_topic(self, partition: Partition, header: BatchHeader) -> bool:
         return False
 
     def tolerates_reordering(self, partition: Partition) -> bool:

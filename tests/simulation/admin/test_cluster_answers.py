@@ -96,6 +96,25 @@ def test_an_idempotent_producer_continues_at_once_in_a_recreated_topic(brokers: 
     assert (result.error_code, result.base_offset) == (ErrorCode.none, 0)
 
 
+def test_a_producer_continues_in_a_recreated_topic_whose_leader_has_changed() -> None:
+    brokers = Deployment(3)
+    brokers.create("t")
+    assert brokers.produce("t", batch(b"a", producer_id=7, epoch=0, sequence=0)).error_code is ErrorCode.none
+    brokers.advance(100)
+    assert delete_topic(brokers.client(), "t") is ErrorCode.none
+    brokers.create("t")
+    (first,) = brokers.leaders("t")
+    member = brokers.cluster.members[first]
+    member.leaderships.transfer_leadership(member.topics.get("t").group_of(0), None)
+    brokers.advance(500)
+    assert brokers.leaders("t")[0] not in (first, -1)
+
+    overtaking = brokers.produce("t", batch(b"c", producer_id=7, epoch=0, sequence=2))
+    assert overtaking.error_code is ErrorCode.not_enough_replicas
+    result = brokers.produce("t", batch(b"b", producer_id=7, epoch=0, sequence=1))
+    assert (result.error_code, result.base_offset) == (ErrorCode.none, 0)
+
+
 @pytest.mark.parametrize("restart", [False, True])
 def test_a_recreated_topic_inherits_no_offsets_and_no_open_transaction(
     brokers: Deployment, restart: bool

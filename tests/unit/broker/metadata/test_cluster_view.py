@@ -51,6 +51,9 @@ class View:
     def confirm_leadership(self, partitions, done):
         return False
 
+    def continues_deleted_topic(self, partition, header):
+        return False
+
     def tolerates_reordering(self, partition):
         return self.is_new
 
