@@ -142,16 +142,16 @@ class Deployment:
         wait_until("the partition has a leader", is_known)
         return leaders[-1] if len(self.cluster.nodes) > 1 else 1
 
-    def write(self, topic: str, numbers: range, *, abort_every: int = 3) -> tuple[list[Row], list[Row]]:
-        """Write transactions of 30 records, and return the sorted committed and aborted rows."""
+    def write(self, topic: str, numbers: range, *, size: int = 30) -> tuple[list[Row], list[Row]]:
+        """Write transactions of `size` records, abort every third, and return the sorted committed and aborted rows."""
         producer = Producer(self._client_settings | {"transactional.id": f"writer-{topic}"})
         producer.init_transactions(TIMEOUT_S)
         committed: list[Row] = []
         aborted: list[Row] = []
-        for count, first in enumerate(numbers[::30], 1):
-            is_aborted = abort_every and count % abort_every == 0
+        for count, first in enumerate(numbers[::size], 1):
+            is_aborted = count % 3 == 0
             producer.begin_transaction()
-            rows = _send(producer, topic, range(first, min(first + 30, numbers.stop)))
+            rows = _send(producer, topic, range(first, min(first + size, numbers.stop)))
             (producer.abort_transaction if is_aborted else producer.commit_transaction)(TIMEOUT_S)
             (aborted if is_aborted else committed).extend(rows)
         return sorted(committed), sorted(aborted)

@@ -1,9 +1,15 @@
-"""The Spark source reads history from MinIO and the tail from the brokers. These tests need no JVM."""
+"""The Spark source reads history from MinIO and the tail from the brokers. Only the soak test starts a JVM."""
 
 import json
+import os
 import pickle
-from collections.abc import Iterable, Iterator
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,11 +20,33 @@ from pyspark_sealog.client.connection import Connection
 from pyspark_sealog.client.partitions import LATEST, LATEST_TIERED, TopicPartition
 from pyspark_sealog.client.settings import client_settings
 from pyspark_sealog.errors import OptionError, SealogError
+from storage.tiered.reader import READ_BYTES
+from tests.support.toolchains import require_program
+from tests.system.spark.session import spark_environment
 from tests.system.spark.without_jvm import batch_reader, stream_reader
 from tests.system.tiered.conftest import History
-from tests.system.tiered.deployment import FIRST_TIMESTAMP_MS, Row, ends_of, wait_until
+from tests.system.tiered.deployment import (
+    FIRST_TIMESTAMP_MS,
+    PARTITIONS,
+    VALUE_BYTES,
+    Deployment,
+    Row,
+    ends_of,
+    wait_until,
+)
 from tests.system.tiered.gate import Gate
 from wire.apis import ApiKey
+
+COPY_TO_PARQUET = """
+import json, pathlib, sys
+from tests.system.spark.session import make_session, run_to_end
+folder, options = pathlib.Path(sys.argv[1]), json.loads(sys.argv[2])
+spark = make_session("local[2]", folder / "warehouse")
+writer = spark.readStream.format("sealog").options(**options).load().writeStream.trigger(availableNow=True)
+run_to_end(lambda: writer.start(str(folder / "table"), "parquet", checkpointLocation=str(folder / "checkpoint")))
+rows = spark.read.parquet(str(folder / "table")).collect()
+(folder / "rows.json").write_text(json.dumps([(row.partition, row.offset, int(row.value)) for row in rows]))
+"""
 
 
 @pytest.fixture
@@ -172,6 +200,52 @@ def test_a_task_continues_after_the_store_was_killed(
             gate.release()
         minio.start()
         assert rows.result() == tiered_history.committed
+
+
+def test_a_segment_of_several_upload_parts_and_download_chunks(minio: MinioProcess, tmp_path: Path) -> None:
+    with Deployment(tmp_path, 1, minio) as deployment:
+        deployment.create("large", segment_bytes=str(1 << 30))
+        committed, aborted = deployment.write("large", range(15_000), size=4_800)
+        assert len(committed + aborted) * VALUE_BYTES > PARTITIONS * READ_BYTES
+        deployment.gate.hold(r"^PUT .*partNumber=2")
+        deployment.sealog("seal", "large")
+        deployment.gate.wait_until_reached()
+        minio.sigkill()
+        deployment.gate.release()
+        minio.start()
+        deployment.upload_all("large", committed + aborted)
+        store = {f"remoteStorage.{name}": value for name, value in minio.client_options.items()}
+        options = {"subscribe": "large", "remoteStorage": deployment.url, **store}
+        assert read(options) == committed
+        assert read(options | {"kafka.isolation.level": "read_uncommitted"}) == sorted(committed + aborted)
+        deployment.sealog("topic", "delete", "large", "--yes")
+        wait_until("the topic's objects are deleted", lambda: not list(deployment.store.keys("topics/")))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("tiered_history", [1], indirect=True)
+def test_a_query_that_is_killed_while_it_reads_the_store_writes_each_row_once(
+    tiered_history: History, options: dict[str, str], gate: Gate, tmp_path: Path
+) -> None:
+    require_program("java", "Spark cannot be tested")
+    options |= {"startingOffsets": "earliest", "maxOffsetsPerTrigger": "600"}
+    command = [sys.executable, "-c", COPY_TO_PARQUET, str(tmp_path), json.dumps(options)]
+
+    def run(wait: Callable[[subprocess.Popen[bytes]], object]) -> object:
+        with subprocess.Popen(command, env=spark_environment(), start_new_session=True) as driver:
+            try:
+                return wait(driver)
+            finally:
+                with suppress(ProcessLookupError):
+                    os.killpg(driver.pid, signal.SIGKILL)
+
+    gate.hold(r"/segments/\d+-0-[23]\d\d-.*\.log")  # In the second micro-batch.
+    run(lambda _: gate.wait_until_reached())
+    gate.release()
+    assert (tmp_path / "checkpoint" / "commits" / "0").exists()
+    assert run(lambda driver: driver.wait(300)) == 0
+    rows = json.loads((tmp_path / "rows.json").read_text())
+    assert sorted(map(Row._make, rows)) == tiered_history.committed
 
 
 def test_a_wrong_store_is_an_error(options: dict[str, str]) -> None:
