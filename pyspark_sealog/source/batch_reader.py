@@ -10,7 +10,7 @@ from pyspark.sql.datasource import DataSourceReader, InputPartition
 
 from pyspark_sealog.client.partitions import EARLIEST, LATEST
 from pyspark_sealog.source.columns import BatchBuilder
-from pyspark_sealog.source.logs import bucket_directories, open_log
+from pyspark_sealog.source.logs import find_uploaded, open_log
 from pyspark_sealog.source.offsets import split_ranges
 from pyspark_sealog.source.options import SourceOptions
 from pyspark_sealog.source.planning import find_partitions, readable_ranges, resolve
@@ -44,15 +44,13 @@ class BatchReader(DataSourceReader):
             )
             if not options.snapshot:
                 pieces += [whole for whole in ranges.values() if not len(whole)]
-            directories = bucket_directories(log, options, pieces)
+            uploaded = find_uploaded(log, options, pieces)
         if options.snapshot:
-            return [RangePartition(piece, directories.get(piece)) for piece in pieces] or [
-                RangePartition(None)
-            ]
+            return [RangePartition(piece, uploaded.get(piece)) for piece in pieces] or [RangePartition(None)]
         return [
             RangePartition(
                 piece,
-                directories.get(piece),
+                uploaded.get(piece),
                 from_log_start=options.starting.is_at(piece.part, EARLIEST),
                 to_log_end=options.ending.is_at(piece.part, LATEST) and piece.end == ranges[piece.part].end,
             )

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from pyspark_sealog.client.cluster import TopicInfo
 from pyspark_sealog.client.decode import Batch
-from pyspark_sealog.client.partitions import EARLIEST, LATEST, LATEST_TIERED, OffsetRange, TopicPartition
+from pyspark_sealog.client.partitions import EARLIEST, LATEST, OffsetRange, TopicPartition
 from pyspark_sealog.errors import OptionError, SealogError, UnknownTopicError
 from pyspark_sealog.source.options import BucketOptions
 from storage.tiered import reader
@@ -190,7 +190,7 @@ class BucketLog:
             raise UnknownTopicError(f"partition {part} does not exist at {self._url}")
         state = manifest.partitions[part.partition]
         if timestamp < 0:
-            return {EARLIEST: state.start, LATEST: state.end, LATEST_TIERED: state.end - 1}[timestamp]
+            return {EARLIEST: state.start, LATEST: state.end}[timestamp]
 
         def search() -> int:
             current = self._manifests.get(part.topic) or manifest

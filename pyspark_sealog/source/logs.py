@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from pyspark_sealog.client.cluster import Cluster, TopicInfo
 from pyspark_sealog.client.partitions import LATEST_TIERED, OffsetRange, TopicPartition
@@ -32,10 +32,23 @@ def open_log(options: SourceOptions) -> Log:
     return BucketLog(options.bucket)
 
 
-def bucket_directories(
+class Uploaded(NamedTuple):
+    """Where a partition's history lies in the object store.
+
+    Attributes:
+        directory: The topic's directory.
+        end: The offset after the last upload that the brokers know of, or None if the query names no broker. After an
+            unsafe recovery or a restore elsewhere, the store may hold other records than theirs beyond it.
+    """
+
+    directory: str
+    end: int | None
+
+
+def find_uploaded(
     log: Log, options: SourceOptions, ranges: Sequence[OffsetRange]
-) -> dict[OffsetRange, str]:
-    """Return the topic's directory in the object store for each range that starts with uploaded records.
+) -> dict[OffsetRange, Uploaded]:
+    """Return the history of each range that starts with uploaded records.
 
     The other ranges never contact the store, so a stream that has caught up does not notice its outages.
     """
@@ -44,10 +57,13 @@ def bucket_directories(
     from storage.tiered.manifest import topic_directory
 
     topics = log.describe_topics(piece.part.topic for piece in ranges)
+    directories = {name: topic_directory(name, info.topic_id) for name, info in topics.items()}
     present = [piece for piece in ranges if piece.part.topic in topics]
-    last_uploaded = log.list_offsets({piece.part: LATEST_TIERED for piece in present})
+    if not options.client.servers:
+        return {piece: Uploaded(directories[piece.part.topic], None) for piece in present}
+    last = log.list_offsets({piece.part: LATEST_TIERED for piece in present})
     return {
-        piece: topic_directory(piece.part.topic, topics[piece.part.topic].topic_id)
+        piece: Uploaded(directories[piece.part.topic], last[piece.part] + 1)
         for piece in present
-        if piece.start <= last_uploaded[piece.part] or not options.client.servers
+        if piece.start <= last[piece.part]
     }

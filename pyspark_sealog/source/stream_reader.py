@@ -18,7 +18,7 @@ from pyspark.sql.streaming.datasource import (
 
 from pyspark_sealog.client.partitions import EARLIEST, LATEST
 from pyspark_sealog.source.columns import BatchBuilder
-from pyspark_sealog.source.logs import Log, bucket_directories, open_log
+from pyspark_sealog.source.logs import Log, find_uploaded, open_log
 from pyspark_sealog.source.offsets import (
     START_PREFIX,
     JsonOffsets,
@@ -125,8 +125,8 @@ class StreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         )
         ranges = readable_ranges(self._log(), self._options, begin, stop)
         pieces = split_ranges(ranges, self._options.min_partitions, self._options.max_records_per_partition)
-        directories = bucket_directories(self._log(), self._options, pieces)
-        return [RangePartition(piece, directories.get(piece)) for piece in pieces]
+        uploaded = find_uploaded(self._log(), self._options, pieces)
+        return [RangePartition(piece, uploaded.get(piece)) for piece in pieces]
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         return read_partition(self._options, self._builder, partition)

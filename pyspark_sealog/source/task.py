@@ -20,7 +20,7 @@ from pyspark_sealog.client.partitions import EARLIEST, LATEST, OffsetRange, Topi
 from pyspark_sealog.client.settings import READ_COMMITTED
 from pyspark_sealog.errors import SealogError, UnknownTopicError
 from pyspark_sealog.source.columns import BatchBuilder
-from pyspark_sealog.source.logs import Log, open_log
+from pyspark_sealog.source.logs import Log, Uploaded, open_log
 from pyspark_sealog.source.options import SourceOptions
 from pyspark_sealog.source.planning import report_data_loss
 from pyspark_sealog.worker_gc import freeze_imported_objects
@@ -33,7 +33,7 @@ class RangePartition(InputPartition):
 
     Args:
         range_: The offsets to read, or None if the query has no input.
-        directory: The topic's directory in the object store, if the range starts with records that are there.
+        uploaded: Set if the range starts with records that are in the object store.
         from_log_start: The query starts at `earliest`, so records deleted before the task starts are not data loss.
         to_log_end: Read to the partition's end as of the task's start, instead of `range_.end`.
     """
@@ -41,14 +41,14 @@ class RangePartition(InputPartition):
     def __init__(
         self,
         range_: OffsetRange | None,
-        directory: str | None = None,
+        uploaded: Uploaded | None = None,
         *,
         from_log_start: bool = False,
         to_log_end: bool = False,
     ) -> None:
         super().__init__(range_)
         self.range = range_
-        self.directory = directory
+        self.uploaded = uploaded
         self.from_log_start = from_log_start
         self.to_log_end = to_log_end
 
@@ -68,7 +68,7 @@ def read_partition(
     if partition.range is None:
         return
     with closing(open_log(options)) as log:
-        reader = _RangeReader(log, options, partition.directory, with_headers=builder.needs_headers)
+        reader = _RangeReader(log, options, partition.uploaded, with_headers=builder.needs_headers)
         try:
             for records in reader.read(reader.resolve(partition)):
                 yield from builder.build(partition.range.part, records)
@@ -80,11 +80,11 @@ class _RangeReader:
     """Reads a range from the object store as far as that has it, and the rest from the partition's leader."""
 
     def __init__(
-        self, log: Log, options: SourceOptions, directory: str | None, *, with_headers: bool
+        self, log: Log, options: SourceOptions, uploaded: Uploaded | None, *, with_headers: bool
     ) -> None:
         self._log = log
         self._options = options
-        self._directory = directory
+        self._uploaded = uploaded
         self._with_headers = with_headers
 
     def resolve(self, partition: RangePartition) -> OffsetRange:
@@ -114,13 +114,15 @@ class _RangeReader:
         """Yield the records that the object store has, and return the offset that follows them."""
         position = wanted.start
         # The store learns of DeleteRecords later than the brokers do.
-        if self._directory is None or not len(wanted) or position < self._offset(wanted.part, EARLIEST):
+        if self._uploaded is None or not len(wanted) or position < self._offset(wanted.part, EARLIEST):
             return position
         from pyspark_sealog.source.bucket import Bucket
 
         assert self._options.bucket is not None
         committed = self._options.client.isolation_level == READ_COMMITTED
-        for chunk in Bucket(self._options.bucket).read(self._directory, wanted, committed=committed):
+        directory, end = self._uploaded
+        history = wanted if end is None else replace(wanted, end=max(position, min(wanted.end, end)))
+        for chunk in Bucket(self._options.bucket).read(directory, history, committed=committed):
             yield from decode(chunk.batches, chunk.start, chunk.end, with_headers=self._with_headers)
             position = chunk.end
         return position

@@ -9,7 +9,7 @@ from uuid import UUID
 from storage.tiered import manifest as layout
 from storage.tiered.jobs import Bucket, live_bytes
 from storage.tiered.manifest import Manifest
-from storage.tiered.reader import RemoteLog, is_deleted, latest_commit, read_document
+from storage.tiered.reader import RemoteLog, is_deleted, latest_commit, load_manifest, read_document
 from storage.tiered.store import CorruptObject
 
 _DIRECTORY: Final = re.compile(r"(.+)-([0-9a-f]{32})")
@@ -38,7 +38,14 @@ def list_stored(bucket: Bucket) -> list[tuple[str, UUID]]:
         for name in bucket.store.directories(layout.TOPICS)
         if layout.DELETED + name not in deleted
     )
-    return sorted((match[1], UUID(match[2])) for match in matches if match is not None)
+    return sorted(_identity(bucket, match[1], UUID(match[2])) for match in matches if match is not None)
+
+
+def _identity(bucket: Bucket, name: str, topic_id: UUID) -> tuple[str, UUID]:
+    """Complete a name that the directory may have cut."""
+    may_be_cut = len(name) == layout.NAME_CHARACTERS
+    manifest = load_manifest(bucket.store, layout.topic_directory(name, topic_id)) if may_be_cut else None
+    return manifest.topic if manifest is not None else name, topic_id
 
 
 def examine(directory: str, bucket: Bucket) -> StoredLog | None:

@@ -26,6 +26,8 @@ from storage.tiered.store import CorruptObject
 FORMAT_VERSION: Final = 1
 TOPICS: Final = "topics/"
 DELETED: Final = "deleted/"
+NAME_CHARACTERS: Final = 222
+"""A topic's directory has this much of its name, because file systems and MinIO allow 255 bytes per key component."""
 OWNER_SHIFT: Final = 32
 """A restore or an unsafe recovery increments the version's bits above this one, which fences the previous cluster."""
 
@@ -159,7 +161,7 @@ def decode(data: bytes, kind: type[T], key: str) -> T:
 
 
 def topic_directory(topic: str, topic_id: UUID) -> str:
-    return f"{TOPICS}{topic}-{topic_id.hex}/"
+    return f"{TOPICS}{topic[:NAME_CHARACTERS]}-{topic_id.hex}/"
 
 
 def deleted_key(directory: str) -> str:

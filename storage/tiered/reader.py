@@ -90,11 +90,12 @@ def list_topics(store: ObjectStore, wanted: Callable[[str], bool] = lambda _: Tr
     """
     found = []
     for name in store.directories(layout.TOPICS):
-        if wanted(name.rpartition("-")[0]):
+        topic = name.rpartition("-")[0]
+        if len(topic) == layout.NAME_CHARACTERS or wanted(topic):
             manifest = load_manifest(store, f"{layout.TOPICS}{name}/")
             if manifest is not None and manifest.config.get("remote.storage.enable") == "true":
                 found.append(manifest)
-    return sorted(found, key=lambda manifest: (manifest.topic, manifest.written_ms))
+    return sorted((one for one in found if wanted(one.topic)), key=lambda one: (one.topic, one.written_ms))
 
 
 class RemoteLog:

@@ -79,7 +79,11 @@ def _examined(
         return
     if isinstance(found, Failure):
         _refuse(call, KafkaError(ErrorCode.kafka_storage_error, found.message))
-    elif found is None or found.manifest.config.get(REMOTE_STORAGE_ENABLE.name) != "true":
+    elif (
+        found is None
+        or found.manifest.topic != request.topic
+        or found.manifest.config.get(REMOTE_STORAGE_ENABLE.name) != "true"
+    ):
         call.answer_private(messages.Response(state="no_backup"))
     elif node.store.get(keys.topic(request.topic)) is not None:
         call.answer_private(

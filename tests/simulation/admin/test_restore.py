@@ -311,6 +311,18 @@ def test_the_latest_of_two_topics_with_one_name_is_restored() -> None:
     assert contents(new) == RESTORED
 
 
+def test_the_longest_topic_names_fit_into_file_names_and_are_restored() -> None:
+    old, names = Site(1), ["x" * 248 + last for last in "ab"]
+    for name in names:
+        old.create(name, settings=TIERED)
+        old.write(name, 0, name.encode())
+        old.upload(name, [1])
+    assert max(len(part) for key in old.bucket.objects for part in key.split("/")) <= 255
+    new = Site(1, old)
+    assert [one["topic"] for one in new.restore()] == names
+    assert [new.read(name, 0) for name in names] == [[name.encode()] for name in names]
+
+
 def test_a_damaged_manifest_fails_only_its_topic() -> None:
     old = lost_site()
     old.create("u", settings=TIERED)

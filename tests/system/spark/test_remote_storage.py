@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from pyspark.sql import SparkSession
 
 from broker.cli.client import LayoutClient
+from pyspark_sealog.client.cluster import Cluster
 from pyspark_sealog.client.partitions import LATEST_TIERED, TopicPartition
 from pyspark_sealog.errors import DataLossError, OptionError, SealogError, UnknownTopicError
 from storage.tiered import commits
@@ -85,6 +86,22 @@ def test_deleted_records_are_not_read_from_a_store_that_still_has_them(
     assert read_numbers(following, plans[0]) == [*range(14, 35)]
     with pytest.raises(DataLossError, match="offsets 0 to 13 were deleted"):
         read_numbers(snapshot, plans[1])
+
+
+def test_the_store_is_not_read_beyond_the_uploads_that_the_brokers_know_of(
+    topics: Topics, topic: str, bucket: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    list_offsets = Cluster.list_offsets
+
+    def two_segments_uploaded(self: Cluster, wanted: dict[TopicPartition, int]) -> dict[TopicPartition, int]:
+        return list_offsets(self, wanted) | {
+            part: 19 for part, kind in wanted.items() if kind == LATEST_TIERED
+        }
+
+    monkeypatch.setattr(Cluster, "list_offsets", two_segments_uploaded)
+    (third,) = bucket.rglob("*-0-20-*.log")
+    third.write_bytes(b"written by another cluster")
+    assert read(topics.options(subscribe=topic, remoteStorage=bucket)) == [*range(35)]
 
 
 @pytest.mark.parametrize("fail_on_data_loss", [True, False])
