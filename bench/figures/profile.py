@@ -30,7 +30,7 @@ SAMPLES_PER_S = 100
 WAITING, OTHER = "idle or event loop", "other"
 PARTS: Mapping[str, tuple[str, ...]] = {
     "sockets": ("broker/net/server.py",),
-    "files": ("storage/io/real_disk.py", "storage/io/kernel_flush.py"),
+    "files": ("storage/io/real_disk.py", "storage/io/real_file.py", "storage/io/kernel_flush.py"),
     "wire": ("wire/",),
     "handlers": ("broker/api/", "broker/net/"),
     "log": ("storage/",),

@@ -46,8 +46,6 @@ class _Entry:
     def __call__(self) -> None:
         """Called by the partition, once. Writes therefore do not keep paying for a session that was abandoned."""
         self.unwatch()
-        if self.session.on_change is None:
-            self.idle_log = None
         self.session.activate(self)
 
     def unwatch(self) -> None:
@@ -87,6 +85,8 @@ class FetchSession:
         """Accept an incremental fetch. An earlier fetch that still waits is woken, and sees that it is superseded."""
         self.epoch = self.epoch % _MAX_EPOCH + 1
         self.used_ms = now_ms
+        for entry in self._active:
+            entry.idle_log = None
         self._notify()
         self.on_change = None
 

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from storage.io.clock import Scheduler
+from storage.io.disk import ColdRead
 from txn.participant.partition import Partition, Slice
 from wire.errors import KafkaError
 
@@ -57,14 +58,23 @@ class Budget:
 class ReadAhead:
     """One connection's cache. `plan` sets the next reads, `run_next` runs them, and `take` returns a result."""
 
-    __slots__ = ("_budget", "_is_expected", "_is_scheduled", "_kept", "_left_bytes", "_plan", "_scheduler")
+    __slots__ = (
+        "_budget",
+        "_is_expected",
+        "_is_scheduled",
+        "_kept",
+        "_left_bytes",
+        "_loads_left",
+        "_plan",
+        "_scheduler",
+    )
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
         self._budget = Budget(0)
         self._kept: dict[Partition, tuple[Wanted, Slice]] = {}
         self._plan: deque[Wanted] = deque()
-        self._left_bytes = 0
+        self._left_bytes = self._loads_left = 0
         self._is_expected = False
         self._is_scheduled = False
 
@@ -91,6 +101,7 @@ class ReadAhead:
         self.drop()
         self._plan.extend(wanted)
         self._left_bytes = size_bytes
+        self._loads_left = 2 * len(wanted)  # the index and the data of each
         self._is_expected = False
         self._budget = budget
 
@@ -123,6 +134,21 @@ class ReadAhead:
             self._plan.clear()
         self.run_next()
 
+    def _load(self, cold: ColdRead, wanted: Wanted) -> None:
+        """Continue with the plan once the data of `wanted` is cached."""
+
+        def loaded() -> None:
+            self._is_scheduled = False
+            self.run_next()
+
+        self._loads_left -= 1
+        if self._loads_left < 0:
+            self._plan.clear()
+            return
+        self._plan.appendleft(wanted)
+        self._is_scheduled = True
+        cold.load(loaded)
+
     def _step(self) -> None:
         self._is_scheduled = False
         if not self._plan:
@@ -135,9 +161,17 @@ class ReadAhead:
         size = 0
         try:
             piece = wanted.partition.fetch(
-                wanted.offset, read_committed=wanted.read_committed, max_bytes=allowed, at_least_one=False
+                wanted.offset,
+                read_committed=wanted.read_committed,
+                max_bytes=allowed,
+                at_least_one=False,
+                cached_only=True,
             )
             size = piece.size_bytes
+        except ColdRead as cold:
+            self._budget.give_back(allowed)
+            self._load(cold, wanted)
+            return
         except KafkaError:
             # The next fetch repeats the read and reports the error.
             self._plan.clear()

@@ -8,9 +8,9 @@ from contextlib import closing
 from typing import Final
 
 from broker.replicas.manager import ReplicaManager
-from raftish.tasks import sleep
+from raftish.tasks import completion, sleep
 from storage.io.clock import Scheduler
-from storage.io.disk import Disk
+from storage.io.disk import ColdRead, Disk
 from storage.log.replicated.replica import RangeReplica
 from storage.recovery.scrub import scrub
 from storage.segment.format import CorruptLog
@@ -81,8 +81,11 @@ class Scrubber:
             return False
         try:
             with closing(scrub(self._disk, segment.path)) as steps:
-                for work_bytes in steps:
-                    await sleep(self._scheduler, 1000 * work_bytes / self._bytes_per_second)
+                for step in steps:
+                    if isinstance(step, ColdRead):
+                        await completion(step.load)
+                    else:
+                        await sleep(self._scheduler, 1000 * step / self._bytes_per_second)
                     if not is_wanted():
                         return False  # The open file would keep a deleted segment's space.
         except CorruptLog as damage:

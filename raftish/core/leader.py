@@ -340,6 +340,8 @@ class Leadership:
             entries: tuple[Entry, ...] = ()
             if first <= log.last_index:
                 entries = log.entries(first, log.last_index, self._config.max_message_bytes)
+                if not entries:
+                    break  # They are being loaded from the device. The driver takes another output after that.
             last = first - 1 + len(entries)
             self._send_append(node, progress, first - 1, prev_term, entries)
             progress.sent(last, sum(len(entry.payload) for entry in entries), raft.now_ms)

@@ -19,6 +19,7 @@ from raftish.core.messages import Message
 from raftish.core.outbox import Output
 from raftish.core.raft import NotLeader, NotNow, Proposed, Raft
 from raftish.core.rebuild import Bounds
+from raftish.host.held_outputs import HeldOutputs, PendingWrite
 from raftish.host.interfaces import Done, GroupLog, HardStates, LogMachine, Machine, Scheduler
 
 LINGER_MS = 100
@@ -71,6 +72,8 @@ class Group:
         self._machine = machine
         self._committed: Callable[[Sequence[Entry]], None] | None = getattr(machine, "committed", None)
         self._committed_to: Callable[[int], None] | None = getattr(machine, "committed_to", None)
+        self._await_write: Callable[[Done], bool] | None = getattr(log, "await_write", None)
+        self._held = HeldOutputs()
         self._applied = raft.commit
         self._proposals: deque[tuple[Proposed, Done]] = deque()
         self._lingering: list[tuple[bytes, Done]] = []
@@ -260,6 +263,8 @@ class Group:
         if current != self._reported_leader:
             self._reported_leader = current
             self._machine.led_by(*current)
+        if self._held:
+            self._held.exchange(output, self.raft.term, is_leader=self.raft.is_leader)
         for result in output.barriers:
             result.context(None if result.index is not None else NotLeader(self.raft.leader))
         if self.on_progress is not None:
@@ -273,8 +278,23 @@ class Group:
                 self._fail_proposals(Lost, output.truncate_from)
             self._log.write(output.truncate_from, output.entries)
             self._log_is_dirty = True
+            if self._await_write is not None and self._await_write(self._written):
+                self._held.append(PendingWrite())
         if output.hard_state is not None:
             self._host.hard_states.write(self.number, output.hard_state)
+
+    def _written(self, error: Exception | None) -> None:
+        """The oldest write that was in progress has ended."""
+        if error is not None:
+            self.fail(error)
+        elif self.failure is None:
+            next(write for write in self._held if not write.is_done).is_done = True
+            self._host.wake(self)
+
+    def entries_loaded(self) -> None:
+        """Resume replication after `GroupLog.entries` has returned nothing."""
+        if self.failure is None:
+            self._host.wake(self)
 
     def _flush(self, *, hard_state: bool) -> None:
         """Flush all outputs that are written, and report them to the core in order."""
@@ -357,7 +377,7 @@ class Group:
         if isinstance(error, OSError) or isinstance(error.__cause__, OSError):
             # After a failed write or flush, the kernel may drop pages that this node has reported as written.
             self._host.hard_states.write(self.number, self.raft.outbox.hard_state.marked_suspect())
-        barriers = self.raft.outbox.output.barriers
+        barriers = self._held.abandon() + self.raft.outbox.output.barriers
         if self.raft.leadership is not None:
             barriers += self.raft.leadership.barriers.fail_all()
         for result in barriers:

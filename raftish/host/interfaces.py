@@ -25,7 +25,12 @@ class Scheduler(Protocol):
 
 
 class GroupLog(LogView, Protocol):
-    """A group's log. Callbacks never run synchronously. `entries` raises OSError if a read fails or finds damage."""
+    """A group's log. Callbacks never run synchronously. `entries` raises OSError if a read fails or finds damage.
+
+    The log of a `LogMachine` can avoid waiting for the device. `entries` may return nothing and call
+    `Group.entries_loaded` later. A method `await_write(callback) -> bool` may return True while writes are
+    in progress, and call back when they are done.
+    """
 
     def write(self, truncate_from: int | None, entries: Sequence[Entry]) -> None:
         """Truncate the log if requested, then append. Raises OSError."""

@@ -2,17 +2,40 @@
 
 All file access goes through `Disk` and `File`, so the simulator can inject lost, torn, delayed and failed writes.
 Paths are relative to the disk's root and use "/". Reads and writes are synchronous and go through the page cache.
-The `start_*` methods wait for the device off the event loop. A flush covers the writes made before it started.
+The `start_*` methods wait for the device off the event loop, and `pread_cached` and `append` move there when they
+would have to wait (docs/design.md, "Waiting for the disk"). A flush covers the writes made before it started.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import Final, Protocol
 
 from typing_extensions import Buffer
 
 FlushDone = Callable[[OSError | None], None]
+Span = tuple[int, int]
+"""A part of a file: (position, size in bytes)."""
+
+MAX_LOADS: Final = 8
+"""After this many `ColdRead`s for one read, a caller lets it block. It then ends even if the cache keeps nothing."""
+
+
+class ColdRead(Exception):
+    """A read would have to wait for the device. The caller should call `load` and then repeat it.
+
+    Attributes:
+        spans: What `load` reads. Code that knows what will be read next may add to it.
+    """
+
+    def __init__(self, file: File, spans: list[Span]) -> None:
+        super().__init__(file.path)
+        self.spans = spans
+        self._file = file
+
+    def load(self, done: Callable[[], None]) -> None:
+        """Bring the spans into the page cache off the event loop, and call `done` on it."""
+        self._file.start_load(self.spans, done)
 
 
 class File(Protocol):
@@ -24,12 +47,39 @@ class File(Protocol):
         """Read `size_bytes` at `position`. Returns fewer bytes only at the end of the file."""
         ...
 
+    def pread_cached(self, size_bytes: int, position: int) -> bytes | bytearray:
+        """Like `pread`, but raises `ColdRead` instead of waiting for the device."""
+        ...
+
+    def start_load(self, spans: Sequence[Span], done: Callable[[], None]) -> None:
+        """See `ColdRead.load`. Never raises: an error is raised by the next `pread_cached` that would wait."""
+        ...
+
     def will_read(self, size_bytes: int, position: int) -> None:
         """Hint that this range will be read soon, so read-ahead can start. Does not block."""
         ...
 
     def pwritev(self, buffers: Sequence[Buffer], position: int) -> int:
         """Write all buffers consecutively at `position` and return the total size. Never writes partially."""
+        ...
+
+    def append(self, buffers: Sequence[Buffer], position: int) -> int:
+        """Like `pwritev`, but if the file's writes have been slow, queue this one for a thread and set `is_behind`.
+
+        All other methods see the queued data. It does not survive a crash of the process until `when_written` calls
+        back. If it cannot be written, `when_written`, flushes and later writes fail.
+        """
+        ...
+
+    @property
+    def is_behind(self) -> bool: ...
+
+    def when_written(self, done: FlushDone) -> None:
+        """Call `done(error)` later, when all appends so far are in the page cache. Requires `is_behind`."""
+        ...
+
+    def drain(self) -> None:
+        """Block until the queued appends are written or have failed. Does not raise."""
         ...
 
     def size(self) -> int: ...

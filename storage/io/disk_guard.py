@@ -114,4 +114,7 @@ class DiskGuard:
             self._disk.open(PROBE_NAME, create=not self._disk.exists(PROBE_NAME))
         ) as file:
             self._disk.remove(PROBE_NAME)
-            file.allocate(0, self._wanted_bytes)
+            try:
+                file.allocate(0, self._wanted_bytes)
+            finally:
+                file.truncate(0)  # Closing alone would free the space only in the background.

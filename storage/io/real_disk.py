@@ -1,8 +1,7 @@
 """The `Disk` interface on a real file system.
 
-`pwritev` never writes partially. A failed flush is reported once and never retried. A file that is closed during a
-flush keeps its descriptor until the flush ends, so the descriptor cannot be reused meanwhile. Flushes of different
-files run in parallel, through kernel AIO (`kernel_flush.py`) if available and otherwise in a thread pool.
+A failed flush is reported once and never retried. Flushes of different files run in parallel, through kernel AIO
+(`kernel_flush.py`) if available and otherwise in a thread pool.
 """
 
 from __future__ import annotations
@@ -12,33 +11,26 @@ import errno
 import fcntl
 import logging
 import os
-import threading
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
-from queue import SimpleQueue
 from typing import Any, Protocol
-
-from typing_extensions import Buffer
 
 from storage.io.disk import File, FlushDone
 from storage.io.histogram import Histogram, stopwatch
 from storage.io.kernel_flush import KernelFlush, Unsupported
-from wire.framing import total_bytes
+from storage.io.real_file import RealFile, close_descriptor
+from storage.io.threads import CallSoonThreadsafe, Threads
 
 log = logging.getLogger(__name__)
 
-IOV_MAX = 1024
 DEFAULT_FLUSH_THREADS = 16
 """Maximum size of the flush thread pool, which grows on demand.
 
 A commit flushes every range that it wrote to. With fewer threads than ranges, it would take several flush delays.
 """
-
-
-class CallSoonThreadsafe(Protocol):
-    """The signature of asyncio's `loop.call_soon_threadsafe`."""
-
-    def __call__(self, callback: Callable[..., Any], *args: Any) -> object: ...
+READ_THREADS = WRITE_THREADS = 8
+"""Cold reads and slow writes have pools of their own, so that they cannot take the threads that commits need."""
 
 
 class Readers(Protocol):
@@ -65,95 +57,6 @@ class Lock:
             self._fd = -1
 
 
-class RealFile:
-    """An open file. All methods but the background flush run on the event loop's thread."""
-
-    __slots__ = ("_closed", "_fd", "_guard", "_pins", "path")
-
-    def __init__(self, path: str, fd: int) -> None:
-        self.path = path
-        self._fd = fd
-        self._guard = threading.Lock()
-        self._pins = 0
-        self._closed = False
-
-    def pread(self, size_bytes: int, position: int) -> bytes:
-        data = os.pread(self._fd, size_bytes, position)
-        if len(data) == size_bytes or not data:
-            return data
-        # A short read means end of file, a signal or the kernel's 2 GiB limit. Retry until a read is empty.
-        parts = [data]
-        got = len(data)
-        while got < size_bytes and (data := os.pread(self._fd, size_bytes - got, position + got)):
-            parts.append(data)
-            got += len(data)
-        return b"".join(parts)
-
-    def will_read(self, size_bytes: int, position: int) -> None:
-        os.posix_fadvise(self._fd, position, size_bytes, os.POSIX_FADV_WILLNEED)
-
-    def pwritev(self, buffers: Sequence[Buffer], position: int) -> int:
-        total = 0
-        for start in range(0, len(buffers), IOV_MAX):
-            chunk = buffers[start : start + IOV_MAX] if len(buffers) > IOV_MAX else buffers
-            expected = total_bytes(chunk)
-            written = os.pwritev(self._fd, chunk, position + total)
-            if written < expected:
-                self._write_rest(chunk, position + total, written, expected)
-            total += expected
-        return total
-
-    def _write_rest(self, buffers: Sequence[Buffer], position: int, written: int, expected: int) -> None:
-        data = memoryview(b"".join(memoryview(buffer).cast("B") for buffer in buffers))
-        while written < expected:
-            count = os.pwrite(self._fd, data[written:], position + written)
-            if count == 0:
-                raise OSError(errno.EIO, "a write made no progress", self.path)
-            written += count
-
-    def size(self) -> int:
-        return os.fstat(self._fd).st_size
-
-    def allocate(self, position: int, size_bytes: int) -> None:
-        try:
-            os.posix_fallocate(self._fd, position, size_bytes)
-        except OSError as error:
-            if error.errno not in (errno.EOPNOTSUPP, errno.ENOTSUP, errno.EINVAL, errno.ENOSYS):
-                raise
-            # This file system cannot preallocate. A sparse region also reads as zeros.
-            if self.size() < position + size_bytes:
-                os.ftruncate(self._fd, position + size_bytes)
-
-    def truncate(self, size_bytes: int) -> None:
-        os.ftruncate(self._fd, size_bytes)
-
-    def flush(self) -> None:
-        os.fdatasync(self._fd)
-
-    def fileno(self) -> int:
-        return self._fd
-
-    def close(self) -> None:
-        with self._guard:
-            if self._closed:
-                return
-            self._closed = True
-            if not self._pins:
-                os.close(self._fd)
-
-    def pin(self) -> None:
-        with self._guard:
-            if self._closed:
-                raise OSError(errno.EBADF, "file is closed", self.path)
-            self._pins += 1
-
-    def unpin(self) -> None:
-        with self._guard:
-            self._pins -= 1
-            if self._closed and not self._pins:
-                os.close(self._fd)
-
-
 class RealDisk:
     """A `Disk` rooted at a directory of the real file system.
 
@@ -175,12 +78,11 @@ class RealDisk:
     ) -> None:
         self._root = os.fspath(root)
         self._call_soon_threadsafe = call_soon_threadsafe
-        self._flush_threads = flush_threads
-        self._queue: SimpleQueue[tuple[Callable[[], None], FlushDone] | None] = SimpleQueue()
-        self._threads: list[threading.Thread] = []
+        self._threads = Threads("flush", flush_threads, call_soon_threadsafe)
+        self._reads = Threads("read", READ_THREADS, call_soon_threadsafe)
+        self._writes = Threads("write", WRITE_THREADS, call_soon_threadsafe)
         self.flush_latency = Histogram()
         """From `start_flush` until its callback."""
-        self._outstanding = 0
         self._closed = False
         self._readers = readers
         self._kernel = self._kernel_flush(readers) if readers is not None else None
@@ -207,10 +109,12 @@ class RealDisk:
 
     def open(self, path: str, *, create: bool = False) -> RealFile:
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT | os.O_EXCL if create else 0)
-        return RealFile(path, os.open(self._path(path), flags, 0o644))
+        return RealFile(path, os.open(self._path(path), flags, 0o644), self._reads, self._writes)
 
     def open_readonly(self, path: str) -> RealFile:
-        return RealFile(path, os.open(self._path(path), os.O_RDONLY | os.O_CLOEXEC))
+        return RealFile(
+            path, os.open(self._path(path), os.O_RDONLY | os.O_CLOEXEC), self._reads, self._writes
+        )
 
     def space(self) -> tuple[int, int]:
         found = os.statvfs(self._root)
@@ -229,7 +133,12 @@ class RealDisk:
         os.makedirs(self._path(path), exist_ok=True)
 
     def remove(self, path: str) -> None:
-        os.unlink(self._path(path))
+        # While this descriptor is open, unlink only removes the name.
+        fd = os.open(self._path(path), os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
+        try:
+            os.unlink(self._path(path))
+        finally:
+            close_descriptor(fd, self._writes)
 
     def remove_dir(self, path: str) -> None:
         os.rmdir(self._path(path))
@@ -253,6 +162,19 @@ class RealDisk:
         if not isinstance(file, RealFile):
             raise TypeError("start_flush takes a file of this disk")
         file.pin()
+        if file.is_behind:
+            file.when_written(partial(self._flush_after_writes, file, done))
+            return
+        self._flush_pinned(file, done)
+
+    def _flush_after_writes(self, file: RealFile, done: FlushDone, error: OSError | None) -> None:
+        if error is None and not self._closed:
+            self._flush_pinned(file, done)
+        else:
+            file.unpin()
+            done(error or OSError(errno.EBADF, "the disk is closed", self._root))
+
+    def _flush_pinned(self, file: RealFile, done: FlushDone) -> None:
         started = stopwatch()
 
         if self._kernel is not None and not self._closed:
@@ -267,7 +189,7 @@ class RealDisk:
 
         def flush() -> None:
             try:
-                file.flush()
+                file.flush_written()
             finally:
                 file.unpin()
 
@@ -275,7 +197,7 @@ class RealDisk:
             self.flush_latency.observe(stopwatch() - started)
             done(error)
 
-        self._submit(flush, timed)
+        self._threads.submit(flush, timed)
 
     def _collect(self) -> None:
         assert self._kernel is not None
@@ -291,38 +213,10 @@ class RealDisk:
                 raise
 
     def start_flush_dir(self, path: str, done: FlushDone) -> None:
-        self._submit(lambda: self.flush_dir(path), done)
+        self._threads.submit(lambda: self.flush_dir(path), done)
 
     def start_remove(self, path: str, done: FlushDone) -> None:
-        self._submit(lambda: self.remove(path), done)
-
-    def _submit(self, work: Callable[[], None], done: FlushDone) -> None:
-        if self._closed:
-            raise OSError(errno.EBADF, "the disk is closed", self._root)
-        self._outstanding += 1
-        if len(self._threads) < min(self._outstanding, self._flush_threads):
-            thread = threading.Thread(
-                target=self._flush_loop, name=f"flush-{len(self._threads)}", daemon=True
-            )
-            self._threads.append(thread)
-            thread.start()
-        self._queue.put((work, done))
-
-    def _flush_loop(self) -> None:
-        while (item := self._queue.get()) is not None:
-            work, done = item
-            outcome: OSError | None = None
-            try:
-                work()
-            except OSError as error:
-                outcome = error
-            # A closed loop raises RuntimeError, and then no caller is waiting for the result.
-            with contextlib.suppress(RuntimeError):
-                self._call_soon_threadsafe(self._finished, done, outcome)
-
-    def _finished(self, done: FlushDone, outcome: OSError | None) -> None:
-        self._outstanding -= 1
-        done(outcome)
+        self._threads.submit(partial(os.unlink, self._path(path)), done)
 
     # Locking and shutdown.
 
@@ -354,10 +248,8 @@ class RealDisk:
             ends = self._kernel.close()
             with contextlib.suppress(RuntimeError):  # the loop may be closed
                 self._call_soon_threadsafe(self._tell, ends)
-        for _ in self._threads:
-            self._queue.put(None)
-        for thread in self._threads:
-            thread.join()
+        for threads in (self._writes, self._threads, self._reads):
+            threads.close()
 
 
 def boot_id() -> str:

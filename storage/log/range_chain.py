@@ -181,6 +181,23 @@ class RangeChain(RangeReader, ABC):
     def retry_roll_later(self) -> None:
         raise NotImplementedError
 
+    # Writes that a slow device has moved to a thread.
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether written entries have yet to reach the page cache. Only the active segment can have any."""
+        return self._state == "OPEN" and self._active.file().is_behind
+
+    def when_caught_up(self, callbacks: list[Outcome]) -> None:
+        """Call back when the entries written so far are in the page cache. Requires `is_behind`."""
+
+        def written(error: OSError | None) -> None:
+            if error is not None:
+                self.fail(error)
+            notify_all_callbacks(self._scheduler, callbacks, None if error is None else self._refusal())
+
+        self._active.file().when_written(written)
+
     # Flushing.
 
     def start_round(self) -> None:

@@ -74,8 +74,9 @@ class RangeLog(SequencedRange):
         self._queued_bytes = 0
         segment = self._active
         framed = frame(segment, queue, self._term, self.config.run_bytes)
+        file = segment.file()
         try:
-            segment.file().pwritev(framed.buffers, segment.end)
+            file.append(framed.buffers, segment.end)
         except OSError as error:
             self.fail(error)
             return
@@ -85,7 +86,9 @@ class RangeLog(SequencedRange):
         if callbacks:
             self._on_written = []
         self._flusher.wrote(self._appended_lsn)
-        if callbacks:
+        if callbacks and file.is_behind:
+            self.when_caught_up(callbacks)
+        elif callbacks:
             notify_all_callbacks(self._scheduler, callbacks, None)
         if framed.end >= self._roll_at or segment.runs >= self.config.max_index_entries:
             self._roller.start()
@@ -94,6 +97,8 @@ class RangeLog(SequencedRange):
         """Call back when all appends so far are in the page cache and would survive a process crash (D2)."""
         if self._queue and self._state == "OPEN":
             self._on_written.append(callback)
+        elif self.is_behind:
+            self.when_caught_up([callback])
         else:
             written = self._state in ("OPEN", "RETIRED", "CLOSED")
             self._scheduler.call_soon(callback, None if written else self._refusal())

@@ -57,6 +57,7 @@ class RangeReader:
         max_bytes: int,
         at_least_one: bool = True,
         skip: Skip | None = None,
+        cached_only: bool = False,
     ) -> ReadResult:
         """Read whole batches, starting with the one that contains `offset`. The batches are views, not copies.
 
@@ -66,6 +67,7 @@ class RangeReader:
             at_least_one: Whether to return the first batch even if it exceeds `max_bytes`.
             skip: Called with (producer id, base offset) of each transactional batch; True omits it. After omitting
                 about `skip_scan_bytes`, the read ends with `last_skipped` set.
+            cached_only: Whether to raise `ColdRead` instead of waiting for the device.
 
         Raises:
             KafkaError: OFFSET_OUT_OF_RANGE, UNKNOWN_TOPIC_OR_PARTITION, or KAFKA_STORAGE_ERROR for a damaged or
@@ -82,6 +84,7 @@ class RangeReader:
                 at_least_one=at_least_one,
                 skip=skip,
                 skip_scan_bytes=self.config.skip_scan_bytes,
+                cached_only=cached_only,
             )
         except KafkaError as error:
             if isinstance(error.__cause__, CorruptLog):
@@ -121,7 +124,7 @@ class RangeReader:
             raise KafkaError(ErrorCode.kafka_storage_error, str(error)) from error
 
     def timestamp_candidates(
-        self, partition: int, timestamp_ms: int | None, limit_offset: int
+        self, partition: int, timestamp_ms: int | None, limit_offset: int, *, cached_only: bool = False
     ) -> Iterator[StoredBatch | None]:
         """Yield the batches below `limit_offset` that a look-up by time must search, in offset order.
 
@@ -133,6 +136,7 @@ class RangeReader:
             partition: The partition's index.
             timestamp_ms: Find the first record at or after this time. None: find the largest timestamp (KIP-734).
             limit_offset: At most the high watermark.
+            cached_only: As for `read`.
 
         Raises:
             KafkaError: As `read`.
@@ -142,9 +146,9 @@ class RangeReader:
             self.check_readable()
             indexes = list(log.indexes)
             if timestamp_ms is None:
-                search = timestamps.with_max_timestamp(log, limit_offset)
+                search = timestamps.with_max_timestamp(log, limit_offset, cached_only)
             else:
-                search = timestamps.at_or_after(log, timestamp_ms, limit_offset)
+                search = timestamps.at_or_after(log, timestamp_ms, limit_offset, cached_only)
             try:
                 for batch in search:
                     yield batch

@@ -17,8 +17,10 @@ from crc32c import crc32c
 from msgspec import Struct
 from msgspec.structs import astuple
 
+from storage.io.disk import ColdRead, Span
 from storage.log.partition import PartitionLog
 from storage.segment.format import ENTRY_AND_BATCH, ENTRY_HEADER_BYTES, ENTRY_MAGIC, CorruptLog
+from storage.segment.index import OffsetIndex
 from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import BATCH_HEADER_SIZE, TRANSACTIONAL_BIT
 
@@ -31,6 +33,8 @@ MAX_READ_BATCHES: Final = 5_000
 """One read visits no more batches than this, skipped ones included: small batches cost by number, not by size."""
 NEAR_BYTES: Final = 16 << 10
 """Read-ahead merges runs that are at most this far apart, because reading the gap is cheaper than another request."""
+LOAD_AHEAD_BYTES: Final = 256 << 10
+"""A cold read loads this much more than it expects to need, because it may have to skip aborted batches."""
 _CRC_END: Final = 21
 """The position after the CRC in a record batch. The CRC covers everything from there on."""
 _HEAD_BYTES: Final = ENTRY_AND_BATCH.size
@@ -102,6 +106,7 @@ def read(
     at_least_one: bool,
     skip: Skip | None,
     skip_scan_bytes: int,
+    cached_only: bool = False,
 ) -> ReadResult:
     """Read batches of one partition. `RangeReader.read` describes the arguments."""
     # Data at or above the high watermark may still be queued in memory and could be lost in a crash.
@@ -115,7 +120,8 @@ def read(
     total = 0
     skipped = 0
     last_skipped: StoredBatch | None = None
-    for visited, batch in enumerate(walk(log, offset, limit_offset, max_bytes, verify_old=True), 1):
+    found = walk(log, offset, limit_offset, max_bytes, verify_old=True, cached_only=cached_only)
+    for visited, batch in enumerate(found, 1):
         size = len(batch.data)
         # Compaction leaves batches without records. kafka-go and kafkajs cannot get past one, so none is returned.
         if size == BATCH_HEADER_SIZE or (
@@ -145,28 +151,45 @@ def expect(log: PartitionLog, offset: int, *, limit_offset: int, size_bytes: int
         return
     index = log.indexes[log.chain_position(offset)]
     segment = index.segment
-    segment.load(index)
-    bases, positions, sizes = index.bases, index.positions, index.sizes
-    run = max(0, bisect_right(bases, offset) - 1)
+    try:
+        segment.load(index, cached_only=True)
+    except ColdRead:
+        return  # The read itself loads the index.
     file = segment.file()
+    for position, size in _spans(
+        index, max(0, bisect_right(index.bases, offset) - 1), limit_offset, size_bytes
+    ):
+        file.will_read(size, position)
+
+
+def _spans(index: OffsetIndex, run: int, limit_offset: int, size_bytes: int) -> Iterator[Span]:
+    """Yield the parts of the segment that hold about `size_bytes` of the partition's runs, from `run` on."""
+    bases, positions, sizes = index.bases, index.positions, index.sizes
     while size_bytes > 0 and run < len(bases) and bases[run] < limit_offset:
         start, end = positions[run], positions[run] + sizes[run]
         run += 1
         while run < len(bases) and 0 <= positions[run] - end <= NEAR_BYTES and end - start < size_bytes:
             end = positions[run] + sizes[run]
             run += 1
-        file.will_read(end - start, start)
+        yield start, end - start
         size_bytes -= end - start
 
 
 def walk(
-    log: PartitionLog, offset: int, limit_offset: int, hint_bytes: int, *, verify_old: bool = False
+    log: PartitionLog,
+    offset: int,
+    limit_offset: int,
+    hint_bytes: int,
+    *,
+    verify_old: bool = False,
+    cached_only: bool = False,
 ) -> Iterator[StoredBatch]:
     """Yield the batches from the one that contains `offset` up to the last that ends below `limit_offset`.
 
     Args:
         hint_bytes: About how much the caller will consume. It sizes the disk reads.
         verify_old: Whether to also check the batch CRCs of a replica's old data.
+        cached_only: Whether to raise `ColdRead` instead of waiting for the device.
 
     Raises:
         KafkaError: KAFKA_STORAGE_ERROR with the file and position of a damaged entry.
@@ -178,7 +201,7 @@ def walk(
         if index.start_offset >= limit_offset:
             return
         segment = index.segment
-        segment.load(index)
+        segment.load(index, cached_only=cached_only)
         salt, guarded_bytes = segment.salt, segment.guarded_bytes
         verify_below = 0
         if verify_old and segment.numbering is not None:
@@ -200,7 +223,12 @@ def walk(
                 size += sizes[run]
                 run += 1
             hint_bytes -= size
-            data = memoryview(segment.file().pread(size, position))
+            file = segment.file()
+            try:
+                data = memoryview((file.pread_cached if cached_only else file.pread)(size, position))
+            except ColdRead as cold:
+                cold.spans += _spans(index, run, limit_offset, max(hint_bytes, 0) + LOAD_AHEAD_BYTES)
+                raise
             available = len(data)
             at = 0
             if bases[run_number] < offset:

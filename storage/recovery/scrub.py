@@ -6,10 +6,10 @@ from collections.abc import Generator
 from contextlib import closing
 from typing import Final
 
-from storage.io.disk import Disk
+from storage.io.disk import ColdRead, Disk
 from storage.segment.cache import SegmentCache
 from storage.segment.format import HEADER_BLOCK_BYTES, CorruptLog
-from storage.segment.scan import Scanner
+from storage.segment.scan import CHUNK_BYTES, Scanner
 from storage.segment.segment_file import Segment
 
 STEP_BYTES: Final = 256 << 10
@@ -17,8 +17,10 @@ MIN_ENTRY_BYTES: Final = 1 << 10
 """A smaller entry counts as this large, because its cost is CPU time rather than I/O."""
 
 
-def scrub(disk: Disk, path: str) -> Generator[int, None, None]:
+def scrub(disk: Disk, path: str) -> Generator[int | ColdRead, None, None]:
     """Read the file again from its header to its footer. After each step, yield the work done, in bytes.
+
+    A yielded `ColdRead` has what the next steps read. A caller on the event loop should load it before it continues.
 
     Raises:
         CorruptLog: The file is damaged.
@@ -29,7 +31,13 @@ def scrub(disk: Disk, path: str) -> Generator[int, None, None]:
             raise CorruptLog(path, segment.file_size, "the trailer of this sealed segment is damaged")
         scanner = Scanner(segment.file(), segment.header, HEADER_BLOCK_BYTES, segment.end)
         work_bytes = 0
+        loaded_to = 2 * CHUNK_BYTES
+        yield ColdRead(segment.file(), [(0, min(loaded_to, segment.file_size))])
         for entry in scanner.all():
+            # The scanner reads a whole chunk at a time, from the entry that it has reached.
+            if scanner.position + CHUNK_BYTES + STEP_BYTES > loaded_to and loaded_to < segment.file_size:
+                start, loaded_to = loaded_to, min(scanner.position + 2 * CHUNK_BYTES, segment.file_size)
+                yield ColdRead(segment.file(), [(start, loaded_to - start)])
             work_bytes += max(entry.size, MIN_ENTRY_BYTES)
             if work_bytes >= STEP_BYTES:
                 yield work_bytes

@@ -279,6 +279,9 @@ class Segment:
     def change_state(self, state: State) -> None:
         if state not in TRANSITIONS[self.state]:
             raise ValueError(f"{self.path}: a {self.state} segment cannot become {state}")
+        if state == "FULL" and self._file is not None:
+            # After a crash of the process, the next segment must not have entries while this one lacks some.
+            self._file.drain()
         self.state = state
 
     def index_of(self, partition: int, start_offset: int) -> PartitionIndex:
@@ -319,7 +322,7 @@ class Segment:
     def write_end_mark(self) -> None:
         """Begin the footer. All entries must be durable. Raises OSError."""
         assert self.state == "FULL"
-        self.file().pwritev((encode_end_mark(self.header, self.end),), self.end)
+        self.file().append((encode_end_mark(self.header, self.end),), self.end)
 
     def footer_steps(self, producers: bytes, step_bytes: int) -> Iterator[None]:
         """Write the footer's body, about `step_bytes` per iteration. Iterating may raise OSError."""
@@ -362,7 +365,7 @@ class Segment:
     def write_trailer(self) -> None:
         """Write the footer's last bytes. Raises OSError."""
         assert self._trailer is not None
-        self.file().pwritev((encode_trailer(self.salt, self._trailer),), self.allocated)
+        self.file().append((encode_trailer(self.salt, self._trailer),), self.allocated)
         self.allocated += TRAILER_BYTES
         self.file_size = self.allocated
 
@@ -373,22 +376,28 @@ class Segment:
         for index in self.indexes.values():
             self._cache.used_index(index)
 
-    def load(self, index: PartitionIndex) -> None:
-        """Load an index's arrays if necessary and mark them as recently used. Raises CorruptLog or OSError."""
+    def read(self, size_bytes: int, position: int, *, cached_only: bool) -> bytes | bytearray:
+        """Read from the file. Raises OSError, and with `cached_only` raises `ColdRead` instead of waiting."""
+        file = self.file()
+        return file.pread_cached(size_bytes, position) if cached_only else file.pread(size_bytes, position)
+
+    def load(self, index: PartitionIndex, *, cached_only: bool = False) -> None:
+        """Load an index's arrays if necessary and mark them as recently used. Raises CorruptLog, or as `read`."""
         if self.state != "SEALED":
             return
         if index.runs and not index.bases:
-            blob = self.file().pread(index.runs * BYTES_PER_RUN, index.blob_position)
+            blob = bytes(self.read(index.runs * BYTES_PER_RUN, index.blob_position, cached_only=cached_only))
             index.decode_blob(blob, self.path)
         self._cache.used_index(index)
 
-    def load_numbering(self) -> Numbering:
-        """Return the Raft numbering with its samples loaded. Raises CorruptLog or OSError."""
+    def load_numbering(self, *, cached_only: bool = False) -> Numbering:
+        """Return the Raft numbering with its samples loaded. Raises CorruptLog, or as `read`."""
         numbering = self.numbering
         assert numbering is not None
         if self.state == "SEALED" and not numbering.places and numbering.stored is not None:
             position, count, _ = numbering.stored
-            numbering.decode_places(self.file().pread(count * BYTES_PER_PLACE, position), self.path)
+            places = self.read(count * BYTES_PER_PLACE, position, cached_only=cached_only)
+            numbering.decode_places(bytes(places), self.path)
         return numbering
 
     def load_producers(self) -> list[Any]:

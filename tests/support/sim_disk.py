@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from storage.io.disk import FlushDone
+from storage.io.disk import ColdRead, FlushDone, Span
 
 SECTOR_BYTES = 512
 TOTAL_BYTES = 1 << 40
@@ -176,6 +176,11 @@ class SimFile:
         self._inode = inode
         self._writable = writable
         self._open = True
+        self._queued: list[tuple[int, bytes]] = []
+        """The appends that wait for a slow device. A killed process loses them."""
+        self._in_progress: list[list[FlushDone]] = []
+        """For each such append whose end has not been reported, the callbacks that wait for it."""
+        self._write_error: OSError | None = None
 
     def _check(self, *, write: bool = False) -> None:
         self._disk.check_alive()
@@ -186,9 +191,87 @@ class SimFile:
 
     def pread(self, size_bytes: int, position: int) -> bytes:
         self._check()
+        if self._is_cold(size_bytes, position):
+            self._disk.waits.append(("read", self.path))
         self._disk.reads[self.path] += 1
         self._disk.meet("read", self.path)
-        return self._inode.cached.read(position, size_bytes)
+        found = self._inode.cached.read(position, size_bytes)
+        for at, data in self._queued:
+            start, end = max(at, position), min(at + len(data), position + size_bytes)
+            if start < end:
+                found = found[: start - position] + data[start - at : end - at] + found[end - position :]
+        return found
+
+    def _is_cold(self, size_bytes: int, position: int) -> bool:
+        loaded = self._disk.evicted.get(self._inode)
+        return loaded is not None and not loaded.issuperset(self._pages(size_bytes, position))
+
+    def _pages(self, size_bytes: int, position: int) -> range:
+        return range(position >> 12, (min(position + size_bytes, len(self._inode.cached)) + 4095) >> 12)
+
+    def pread_cached(self, size_bytes: int, position: int) -> bytes:
+        self._check()
+        if self._is_cold(size_bytes, position):
+            raise ColdRead(self, [(position, size_bytes)])
+        return self.pread(size_bytes, position)
+
+    def start_load(self, spans: Sequence[Span], done: Callable[[], None]) -> None:
+        def loaded() -> None:
+            if self._disk.is_alive:
+                for position, size_bytes in spans if self._disk.keeps_loads else ():
+                    self._disk.evicted.get(self._inode, set()).update(self._pages(size_bytes, position))
+                done()
+
+        self._disk.scheduler.call_later(self._disk.load_delay_ms, loaded)
+
+    def append(self, buffers: Sequence[Any], position: int) -> int:
+        delay_ms = self._disk.write_delay_ms(self.path)
+        if not delay_ms and not self.is_behind:
+            return self.pwritev(buffers, position)
+        self._check(write=True)
+        if self._write_error is not None:
+            raise self._write_error
+        write = position, b"".join(bytes(buffer) for buffer in buffers)
+        self._queued.append(write)
+        self._in_progress.append([])
+        self._disk.scheduler.call_later(delay_ms, self._appended)
+        return len(write[1])
+
+    def _appended(self) -> None:
+        if self._disk.is_alive:
+            if len(self._queued) == len(self._in_progress):
+                self._write_queued()
+            for done in self._in_progress.pop(0):
+                self._disk.scheduler.call_soon(done, self._write_error)
+
+    def _write_queued(self) -> None:
+        position, data = self._queued.pop(0)
+        try:
+            if self._write_error is None:
+                self._write(data, position)
+        except OSError as error:
+            self._write_error = error
+
+    @property
+    def is_behind(self) -> bool:
+        return bool(self._in_progress) or self._write_error is not None
+
+    def when_written(self, done: FlushDone) -> None:
+        assert self.is_behind
+        if self._in_progress:
+            self._in_progress[-1].append(done)
+        else:
+            self._disk.scheduler.call_soon(done, self._write_error)
+
+    def drain(self) -> None:
+        while self._queued and self._disk.is_alive:
+            self._disk.waits.append(("write", self.path))
+            self._write_queued()
+
+    def _drain_or_raise(self) -> None:
+        self.drain()
+        if self._write_error is not None:
+            raise self._write_error
 
     def will_read(self, size_bytes: int, position: int) -> None:
         self._check()
@@ -196,7 +279,12 @@ class SimFile:
 
     def pwritev(self, buffers: Sequence[Any], position: int) -> int:
         self._check(write=True)
-        data = b"".join(bytes(buffer) for buffer in buffers)
+        self._drain_or_raise()
+        if self._disk.write_delay_ms(self.path):
+            self._disk.waits.append(("write", self.path))
+        return self._write(b"".join(bytes(buffer) for buffer in buffers), position)
+
+    def _write(self, data: bytes, position: int) -> int:
         self._disk.meet("write", self.path)
         self._disk.writes[self.path] += 1
         self._inode.change(position, data)
@@ -204,6 +292,7 @@ class SimFile:
 
     def size(self) -> int:
         self._check()
+        self.drain()
         return len(self._inode.cached)
 
     def allocate(self, position: int, size_bytes: int) -> None:
@@ -214,14 +303,17 @@ class SimFile:
 
     def truncate(self, size_bytes: int) -> None:
         self._check(write=True)
+        self._drain_or_raise()
         self._disk.meet("truncate", self.path)
         self._inode.change(size_bytes, None)
 
     def flush(self) -> None:
         self._check()
+        self._drain_or_raise()
         self._disk.flush_now(self.path, self._inode)
 
     def close(self) -> None:
+        self.drain()
         self._open = False
         self._disk.open_files.discard(self)
 
@@ -262,12 +354,29 @@ class SimDisk:
         self.writes: Counter[str] = Counter()
         self.reads: Counter[str] = Counter()
         self.hints: list[tuple[str, int, int]] = []
+        self.write_delay_ms: Callable[[str], float] = lambda _: 0
+        """By path: how long a write takes. If not 0, `append` writes in the background."""
+        self.load_delay_ms = 0.0
+        self.evicted: dict[Inode, set[int]] = {}
+        """The files that `evict` has removed from the page cache, with the pages that were loaded since."""
+        self.keeps_loads = True
+        """If False, the page cache is so short of memory that it drops loaded pages at once."""
+        self.waits: list[tuple[str, str]] = []
+        """("read" or "write", path) for each time that the event loop would have waited for the device."""
         """(path, position, size) of each `will_read` call."""
         self.flushes_in_flight = 0
         self.most_flushes_in_flight = 0
         self.open_files: set[SimFile] = set()
 
     # Fault injection.
+
+    @property
+    def is_alive(self) -> bool:
+        return self._alive
+
+    def evict(self, directory: str) -> None:
+        """Remove the files of a directory from the page cache."""
+        self.evicted |= {self._inode(f"{directory}/{name}"): set() for name in self.list(directory)}
 
     def stop_after(self, changes: int) -> None:
         """Cut the power at the `changes`-th change from now. That change is not applied and raises `PowerCut`."""
@@ -453,6 +562,12 @@ class SimDisk:
 
     def start_flush(self, file: SimFile, done: FlushDone) -> None:
         self.check_alive()
+        if file.is_behind:
+            file.when_written(lambda error: self._start_flush(file, done) if error is None else done(error))
+        else:
+            self._start_flush(file, done)
+
+    def _start_flush(self, file: SimFile, done: FlushDone) -> None:
         inode = file.inode
         assert not inode.flushing, f"two flushes of {file.path} at once"
         inode.flushing = True

@@ -143,7 +143,15 @@ class Partition:
     def readable_end(self, *, read_committed: bool) -> int:
         return self.last_stable_offset if read_committed else self._state.high_watermark
 
-    def fetch(self, offset: int, *, read_committed: bool, max_bytes: int, at_least_one: bool) -> Slice:
+    def fetch(
+        self,
+        offset: int,
+        *,
+        read_committed: bool,
+        max_bytes: int,
+        at_least_one: bool,
+        cached_only: bool = False,
+    ) -> Slice:
         """Read batches, starting with the one that contains `offset`.
 
         Under read_committed, aborted batches are omitted. If no visible batch follows them, a synthesized control
@@ -151,13 +159,20 @@ class Partition:
 
         Raises:
             KafkaError: OFFSET_OUT_OF_RANGE if `offset` is outside the log, or KAFKA_STORAGE_ERROR.
+            ColdRead: `cached_only` is set, and the read would wait for the device.
         """
         limit = self.readable_end(read_committed=read_committed)
         if offset == limit:
             return _NOTHING
         skip = self.transactions.is_aborted if read_committed and self.transactions.aborted_count else None
         found = self.log.read(
-            self.index, offset, limit_offset=limit, max_bytes=max_bytes, at_least_one=at_least_one, skip=skip
+            self.index,
+            offset,
+            limit_offset=limit,
+            max_bytes=max_bytes,
+            at_least_one=at_least_one,
+            skip=skip,
+            cached_only=cached_only,
         )
         records: list[Buffer] = [batch.data for batch in found.batches]
         size = found.bytes

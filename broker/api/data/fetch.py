@@ -25,12 +25,14 @@ from broker.net.fetch_session_cache import FINAL_EPOCH, INITIAL_EPOCH, NO_SESSIO
 from broker.net.pacing import BUDGET_US
 from broker.net.read_ahead import Wanted
 from storage.io.clock import Timer
+from storage.io.disk import MAX_LOADS, ColdRead
 from txn.participant.partition import Partition, Slice
 from wire.acls import Operation, ResourceType
 from wire.apis import MAX_ITEMS
 from wire.codec.building import to_ms
 from wire.codec.fetch_codec import (
     FIRST_WITH_ENDPOINTS,
+    FIRST_WITH_SESSION,
     FetchPartitionResult,
     FetchTopicResult,
     encode_fetch_response,
@@ -58,9 +60,7 @@ _NOT_READ = FetchPartitionResult(-1)
 @stepwise
 def handle(node: DataContext, call: Call, request: FetchRequest) -> Steps[None]:
     session, epoch = None, FINAL_EPOCH
-    if getattr(request, "session_epoch", FINAL_EPOCH) != FINAL_EPOCH or getattr(
-        request, "session_id", NO_SESSION
-    ):
+    if call.version >= FIRST_WITH_SESSION and (request.session_epoch != FINAL_EPOCH or request.session_id):
         try:
             session, epoch = (yield from node.fetch_sessions.open(call, request)) or (None, epoch)
         except KafkaError as refused:
@@ -319,7 +319,18 @@ class _Fetch:
                 slots[at][number] = FetchPartitionResult(index, ErrorCode.topic_authorization_failed)
                 final = True
                 continue
-            one = self._read_one(topic, entries[number], left, first=size == 0)
+            loads = 0
+            while True:
+                try:
+                    one = self._read_one(
+                        topic, entries[number], left, first=size == 0, cached_only=loads < MAX_LOADS
+                    )
+                    break
+                except ColdRead as cold:
+                    load = cold.load
+                loads += 1
+                self._is_stale = self._is_stale or not is_watching
+                yield load
             result = slots[at][number] = one.result
             redirected = result.preferred_read_replica != NO_NODE
             final = final or redirected or result.error is not ErrorCode.none
@@ -358,7 +369,9 @@ class _Fetch:
 
         return sorted(self._order, key=is_kept, reverse=True)
 
-    def _read_one(self, topic: TopicView | None, one: FetchPartition, left: int, *, first: bool) -> _Read:
+    def _read_one(
+        self, topic: TopicView | None, one: FetchPartition, left: int, *, first: bool, cached_only: bool
+    ) -> _Read:
         partition: Partition | None = None
         try:
             if topic is None and self._call.version >= TOPIC_ID_VERSION:
@@ -399,7 +412,7 @@ class _Fetch:
                 wanted = Wanted(partition, one.fetch_offset, self._committed, one.partition_max_bytes)
                 # The first batch of a response is returned even if it exceeds the limits (KIP-74).
                 if left > 0 or first:
-                    found = self._fetch(wanted, left, first=first)
+                    found = self._fetch(wanted, left, first=first, cached_only=cached_only)
                     records, size = found.records, found.size_bytes
                     has_more = found.next_offset < limit
                     # A remote partition whose data has yet to arrive must not hold up the partitions after it.
@@ -431,7 +444,7 @@ class _Fetch:
                 leader_hints.name_leader(self._view, partition, result, even_self=stale_epoch)
             return _Read(result, 0, None, False)
 
-    def _fetch(self, wanted: Wanted, left: int, *, first: bool) -> Slice:
+    def _fetch(self, wanted: Wanted, left: int, *, first: bool, cached_only: bool) -> Slice:
         allowed = min(left, wanted.max_bytes)
         if wanted.offset < wanted.partition.log_start_offset:
             return self._fetch_remote(wanted, allowed, first=first)
@@ -441,7 +454,11 @@ class _Fetch:
             if kept is not None:
                 return kept
         found = wanted.partition.fetch(
-            wanted.offset, read_committed=wanted.read_committed, max_bytes=allowed, at_least_one=first
+            wanted.offset,
+            read_committed=wanted.read_committed,
+            max_bytes=allowed,
+            at_least_one=first,
+            cached_only=cached_only,
         )
         self._call.meter.spent_us += _READ_COST_US + 2 * len(found.records) + found.size_bytes // 2048
         if wanted.read_committed and wanted.partition.transactions.aborted_count:

@@ -16,6 +16,7 @@ from broker.api.data.current_offsets import CurrentOffsets
 from broker.api.data.fetch import check_leader_epoch
 from broker.api.data.remote_search import search_remote_log
 from broker.net.call import Call, Steps, stepwise
+from storage.io.disk import MAX_LOADS, ColdRead
 from storage.tiered.reader import RemoteLog
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
@@ -186,8 +187,20 @@ def _search_remote(
 
 def _search(call: Call, partition: Partition, timestamp: int | None, end: int) -> Steps[TimedOffset]:
     """Find the first record at or after `timestamp`, or, if that is None, the first with the largest timestamp."""
+    for _ in range(MAX_LOADS):
+        try:
+            return (yield from _search_log(call, partition, timestamp, end, cached_only=True))
+        except ColdRead as cold:
+            load = cold.load
+        yield load
+    return (yield from _search_log(call, partition, timestamp, end, cached_only=False))
+
+
+def _search_log(
+    call: Call, partition: Partition, timestamp: int | None, end: int, *, cached_only: bool
+) -> Steps[TimedOffset]:
     best = _NOT_FOUND
-    for batch in partition.log.timestamp_candidates(partition.index, timestamp, end):
+    for batch in partition.log.timestamp_candidates(partition.index, timestamp, end, cached_only=cached_only):
         yield _READ_COST_US
         if batch is None:
             continue

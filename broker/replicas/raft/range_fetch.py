@@ -27,7 +27,7 @@ from broker.peers.transfer import (
 from raftish.net.rpc import Respond, RpcEndpoint, RpcFailed
 from raftish.tasks import completion, next_iteration
 from storage.io.clock import Scheduler
-from storage.io.disk import Disk, File
+from storage.io.disk import MAX_LOADS, ColdRead, Disk, File
 from storage.log.replicated.replica import RangeReplica
 from storage.segment.format import CorruptLog
 
@@ -82,7 +82,9 @@ class SegmentSource:
         ancestry = replica.ancestry
         respond(SegmentList(files, ancestry.packed() if ancestry.lasts or ancestry.ends else None))
 
-    def _read_chunk(self, peer: int, request: SegmentChunkRequest, respond: Respond[Chunk]) -> None:
+    def _read_chunk(
+        self, peer: int, request: SegmentChunkRequest, respond: Respond[Chunk], loads: int = 0
+    ) -> None:
         replica = self._open_replica(request.group)
         if replica is None:
             respond(None)
@@ -92,7 +94,11 @@ class SegmentSource:
             (one for one in replica.segments if (one.segment_id, one.generation, one.state) == wanted), None
         )
         try:
-            data = segment.file().pread(self._chunk_bytes, request.position) if segment is not None else None
+            data = None
+            if segment is not None:
+                data = bytes(segment.read(self._chunk_bytes, request.position, cached_only=loads < MAX_LOADS))
+        except ColdRead as cold:
+            cold.load(lambda: self._read_chunk(peer, request, respond, loads + 1))
         except OSError as error:
             log.warning(
                 "cannot read segment %d of %s for node %d: %s",

@@ -17,6 +17,7 @@ from raftish.core.raft import NotLeader, NotNow
 from raftish.host.group import Group, GroupFailed
 from raftish.host.host import Host
 from raftish.host.interfaces import Done
+from storage.io.disk import MAX_LOADS, ColdRead
 from storage.log.replicated.replica import ProposalRejected, RangeReplica
 from storage.segment.format import CorruptLog
 
@@ -43,6 +44,9 @@ class RangeGroup:
         self._term = 0
         """The last term in which this node was the leader."""
         self._reported_term = 0
+        self._loads: dict[int, int] = {}
+        """By first index: how often entries that a follower needs were loaded from the device without being read."""
+        self._loading: set[int] = set()
 
     def join(
         self,
@@ -84,14 +88,39 @@ class RangeGroup:
         return self.replica.term_at(index)
 
     def entries(self, first: int, last: int, max_bytes: int) -> Sequence[Entry]:
+        if first in self._loading:
+            return ()
         try:
-            found = self.replica.entries(first, last, max_bytes)
+            found = self.replica.entries(
+                first, last, max_bytes, cached_only=self._loads.get(first, 0) < MAX_LOADS
+            )
+        except ColdRead as cold:
+            self._load(cold, first)
+            return ()
         except CorruptLog as damage:
             raise OSError(errno.EBADMSG, str(damage)) from damage
+        if self._loads:
+            self._loads.pop(first, None)
         return [Entry(one.term, one.index, Kind(one.kind), one.payload) for one in found]
+
+    def _load(self, cold: ColdRead, first: int) -> None:
+        def loaded() -> None:
+            self._loading.discard(first)
+            if self.group is not None:
+                self.group.entries_loaded()
+
+        self._loading.add(first)
+        self._loads[first] = self._loads.get(first, 0) + 1
+        cold.load(loaded)
 
     def write(self, truncate_from: int | None, entries: Sequence[Entry]) -> None:
         self.replica.write(truncate_from, entries)
+
+    def await_write(self, callback: Done) -> bool:
+        if not self.replica.is_behind:
+            return False
+        self.replica.when_caught_up([callback])
+        return True
 
     def when_all_durable(self, callback: Done) -> None:
         self.replica.when_all_durable(callback)
@@ -103,6 +132,7 @@ class RangeGroup:
 
     def led_by(self, leader: int | None, term: int) -> None:
         self._reported_term = term
+        self._loads.clear()
         if self.group is not None and isinstance(self.group.failure, OSError):
             self.replica.fail(self.group.failure)
         if leader == self._node:

@@ -5,6 +5,7 @@ All CRCs are verified, so damage on one disk is not replicated. See docs/raft.md
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from storage.segment.format import (
@@ -28,16 +29,18 @@ from wire.records.batch import BATCH_HEADER_SIZE, check_crc, parse_header
 KIND_OF: Final = {NOOP_FLAG: NOOP, MEMBERS_FLAG: MEMBERSHIP, ROLL_FLAG: NORMAL}
 
 
-def read_entries(segment: Segment, first: int, last: int, max_bytes: int) -> list[Entry]:
+def read_entries(
+    segment: Segment, first: int, last: int, max_bytes: int, *, cached_only: bool = False
+) -> list[Entry]:
     """Read this segment's entries from `first` to at most `last`: at least one, and more up to `max_bytes`.
 
-    Raises CorruptLog or OSError.
+    Raises CorruptLog, or as `Segment.read`.
     """
-    numbering = segment.load_numbering()
+    numbering = segment.load_numbering(cached_only=cached_only)
     index, position = numbering.place_before(first)
     last = min(last, numbering.last_index)
-    file = segment.file()
-    data = memoryview(file.pread(min(PLACE_EVERY_BYTES + max_bytes, segment.end - position), position))
+    read = partial(segment.read, cached_only=cached_only)
+    data = memoryview(read(min(PLACE_EVERY_BYTES + max_bytes, segment.end - position), position))
     at = 0
     found: list[Entry] = []
     total = 0
@@ -46,9 +49,7 @@ def read_entries(segment: Segment, first: int, last: int, max_bytes: int) -> lis
             if found:
                 return found
             position, at = position + at, 0
-            data = memoryview(
-                file.pread(min(max(max_bytes, GUARDED_BYTES), segment.end - position), position)
-            )
+            data = memoryview(read(min(max(max_bytes, GUARDED_BYTES), segment.end - position), position))
         if len(data) - at < GUARDED_BYTES or not entry_is_valid(
             data[at : at + GUARDED_BYTES], segment.salt, position + at
         ):
@@ -60,7 +61,7 @@ def read_entries(segment: Segment, first: int, last: int, max_bytes: int) -> lis
                 if found:
                     return found
                 position, at = position + at, 0
-                data = memoryview(file.pread(ENTRY_HEADER_BYTES + size, position))
+                data = memoryview(read(ENTRY_HEADER_BYTES + size, position))
                 end = ENTRY_HEADER_BYTES + size
             body = data[at + ENTRY_HEADER_BYTES : end]
             kind, payload = _content(segment, position + at, flags, partition, txn_seq, size, body)

@@ -148,15 +148,15 @@ class NumberedChain(SequencedRange):
         segment = self._segment_of(index)
         return _numbering(segment).term_at(index) if segment is not None else None
 
-    def entries(self, first: int, last: int, max_bytes: int) -> Sequence[Entry]:
+    def entries(self, first: int, last: int, max_bytes: int, *, cached_only: bool = False) -> Sequence[Entry]:
         """Read entries from `first` to at most `last`: at least one, and more up to `max_bytes` of payload.
 
-        The result may end early at a segment boundary. Raises CorruptLog or OSError.
+        The result may end early at a segment boundary. Raises CorruptLog, or as `Segment.read`.
         """
         segment = self._segment_of(first)
         if segment is None:
             raise ValueError(f"entry {first} is not in the log")
-        return read_entries(segment, first, last, max_bytes)
+        return read_entries(segment, first, last, max_bytes, cached_only=cached_only)
 
     def members_known(self) -> list[tuple[int, bytes]]:
         """Return (index, encoded membership) for the start of the log and for each later change, in order."""
@@ -302,7 +302,7 @@ class NumberedChain(SequencedRange):
             return
         if end > segment.allocated:
             segment.reserve(end, self.config)
-        self._log_lsn += segment.file().pwritev(buffers, segment.end)
+        self._log_lsn += segment.file().append(buffers, segment.end)
         segment.end = end
 
     # Rolls.

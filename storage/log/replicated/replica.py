@@ -217,6 +217,8 @@ class RangeReplica(NumberedChain):
             self._scheduler.call_soon(callback, self._not_leading())
         elif self._appended_lsn > self._written_lsn:
             self._waiting_written.append((self._appended_lsn, callback))
+        elif self.is_behind:
+            self.when_caught_up([callback])
         else:
             self._scheduler.call_soon(callback, None)
 
@@ -359,8 +361,11 @@ class RangeReplica(NumberedChain):
         written = [callback for lsn, callback in self._waiting_written if lsn <= self._written_lsn]
         if written:
             self._waiting_written = [one for one in self._waiting_written if one[0] > self._written_lsn]
-            for callback in written:
-                self._scheduler.call_soon(callback, None)
+            if self.is_behind:
+                self.when_caught_up(written)
+            else:
+                for callback in written:
+                    self._scheduler.call_soon(callback, None)
 
     def _roll_if_due(self) -> None:
         segment = self._active

@@ -48,7 +48,7 @@ def metrics_lines(file: str) -> Container[int]:
 
 def per_flush() -> int:
     """Return the instructions that time one flush of a real disk. The simulated disk does not execute them."""
-    start = RealDisk.start_flush.__code__
+    start = RealDisk._flush_pinned.__code__
     (end,) = [one for one in start.co_consts if getattr(one, "co_name", "") == "ended"]
     return sum(
         instruction.positions.lineno in metrics_lines(code.co_filename)

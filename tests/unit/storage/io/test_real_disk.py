@@ -18,7 +18,8 @@ import pytest
 
 from storage.io.clock import Timer
 from storage.io.disk import Disk
-from storage.io.real_disk import IOV_MAX, LockHeld, RealDisk, RealFile
+from storage.io.real_disk import LockHeld, RealDisk
+from storage.io.real_file import IOV_MAX, RealFile
 from storage.log.range_log import RangeLog
 from storage.recovery.range_recovery import create_range
 from storage.segment.layout import LogConfig, RollEvent, SegmentInfo
@@ -405,7 +406,7 @@ def test_there_are_as_many_flush_threads_as_flushes_at_once(
     assert len(disk._threads) == 1
 
     together = threading.Barrier(6)
-    monkeypatch.setattr(RealFile, "flush", lambda self: together.wait(10))
+    monkeypatch.setattr(RealFile, "flush_written", lambda self: together.wait(10))
     outcomes.clear()
     for file in files:
         disk.start_flush(file, outcomes.append)
