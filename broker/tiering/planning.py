@@ -77,6 +77,13 @@ def backlog_bytes(log: CleanupLog, record: RemoteRecord) -> int:
     )
 
 
+def may_expire(log: CleanupLog, rules: Rules) -> bool:
+    """Whether the total retention applies to any record that is only in the remote log."""
+    policy = rules.cleanup
+    has_limit = policy.deletes_by_age or policy.deletes_by_size
+    return has_limit and any(map(log.has_older_remote_records, log.partition_numbers()))
+
+
 def new_local_starts(log: CleanupLog, record: RemoteRecord, rules: Rules, now_ms: int) -> dict[int, int]:
     """Return the local log start offsets that `local.retention.ms` and `local.retention.bytes` move."""
     policy = replace(

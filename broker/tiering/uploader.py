@@ -64,6 +64,8 @@ class _Progress:
     swept: str = ""
     sweep_ms: int = 0
     retention_ms: int = 0
+    recorded_total: int = -1
+    """The sum of the log's high watermarks when they were last written to the manifest."""
     is_moving: bool = False
     failure: str | None = None
     failures_in_a_row: int = 0
@@ -215,6 +217,14 @@ class Uploader:
         checks_retention = self._is_due(progress.retention_ms)
         if checks_retention and topic.rules.uploads:
             planning.roll_idle_segments(log, topic.rules, self._scheduler.now_ms())
+        total = sum(log.partition(number).high_watermark for number in log.partition_numbers())
+        if (
+            checks_retention
+            and total == progress.recorded_total
+            and not planning.may_expire(log, topic.rules)
+        ):
+            # An idle log costs no request, so that thousands of them do not delay the uploads of the others.
+            checks_retention, progress.retention_ms = False, self._next_retention_ms()
         # After a restore, the first manifest fences the previous cluster, so it must not wait for an upload.
         is_own = record.manifest != "" and version_of(record.manifest) == record.version
         if progress.uploaded is None and topic.rules.uploads and is_own:
@@ -229,10 +239,11 @@ class Uploader:
         if is_committed is not False:
             progress.uploaded = None
             if checks_retention:
-                progress.retention_ms = (
-                    self._scheduler.monotonic_ms() + self._config.retention_check_interval_ms
-                )
+                progress.retention_ms, progress.recorded_total = self._next_retention_ms(), total
         return has_more and is_committed is not None
+
+    def _next_retention_ms(self) -> int:
+        return self._scheduler.monotonic_ms() + self._config.retention_check_interval_ms
 
     async def _upload(self, log: CleanupLog, record: RemoteRecord) -> Entry | None:
         planned = planning.next_upload(log, record, self._scheduler.now_ms())

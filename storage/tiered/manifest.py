@@ -14,6 +14,7 @@ envelope with a format version and a CRC32C. See docs/internals/tiered-storage.m
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from typing import Final, TypeVar
 from uuid import UUID
 
@@ -53,9 +54,13 @@ class Entry(Struct, frozen=True):
     name: str
     level: int
     extents: tuple[Extent, ...]
+    """Sorted by partition."""
 
     def extent(self, partition: int) -> Extent | None:
-        return next((extent for extent in self.extents if extent.partition == partition), None)
+        at = bisect_left(self.extents, partition, key=lambda extent: extent.partition)
+        return (
+            self.extents[at] if at < len(self.extents) and self.extents[at].partition == partition else None
+        )
 
 
 class Page(Struct, frozen=True):

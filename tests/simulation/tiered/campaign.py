@@ -6,7 +6,11 @@ import random
 
 from tests.simulation.cluster.harness.sim_reshapes import layout
 from tests.simulation.tiered.world import TIERED, TieredWorld
+from tests.support.sim_producer import batches, fetch_fields
+from wire.apis import ApiKey
 from wire.errors import ErrorCode
+from wire.records.batch import parse_header
+from wire.records.encoding import iterate_records
 
 PARTITIONS = 3
 
@@ -38,6 +42,7 @@ class Campaign:
             self.random.choice(faults)()
             world.end(producer, records, commit=self.random.random() < 0.5)
             world.assert_bucket_matches()
+            self._consume()
         bucket.heal()
         # A leftover segment is deleted only after the log has grown past its first offset.
         self._write()
@@ -57,6 +62,25 @@ class Campaign:
             world.append(partition, 2, size_bytes=35_000)
         world.advance(self.random.choice([0, 600]))
         world.end(producer, records, commit=self.random.random() < 0.5)
+
+    def _consume(self) -> None:
+        """Read from any replica while the store is faulty. A fetch may be empty, but it never skips or fails."""
+        world, partition = self.world, self.random.randrange(PARTITIONS)
+        client = world.client(self.random.choice(world.nodes))
+        committed = self.random.random() < 0.5
+        start = position = self.random.randint(self.starts[partition], len(world.written[partition]))
+        values = []
+        for _ in range(4):
+            fields = fetch_fields(
+                "t", position, partition, committed=committed, max_wait_ms=300, max_bytes=80_000
+            )
+            response = client.ask(ApiKey.FETCH, 11, **{**fields, "rack_id": "any"}).responses[0].partitions[0]
+            assert response.error_code is ErrorCode.none
+            for data in batches(response.records or b""):
+                header = parse_header(data)
+                values += [] if header.is_control else [record.value for record in iterate_records(data)]
+                position = header.last_offset + 1
+        assert values == world.expected(partition, start, position, committed=committed)
 
     def _settle(self) -> None:
         world = self.world

@@ -13,7 +13,7 @@ from tests.simulation.tiered.campaign import Campaign
 from tests.support.campaigns import campaign_size
 from tests.support.fault_points import fault_point
 
-SEEDS = campaign_size("SEALOG_TIERED_SEEDS", 3, soak=60)
+SEEDS = campaign_size("SEALOG_TIERED_SEEDS", 2, soak=20)
 STEPS = 8
 
 

@@ -63,7 +63,9 @@ def test_retention_by_age_deletes_remote_segments_in_offset_order(world: TieredW
     world.alter({"retention.ms": 600_000})
     world.advance(2_000)
     world.assert_consumers_read({0: 2})
-    assert len(world.bucket.names("segments", ".log")) == 3 - 1 + (world.offset(0, LATEST_TIERED).offset == 6)
+    # The last record is older than the local retention too, so its segment was sealed and uploaded.
+    assert [entry.extents[0].start for entry in world.manifest().entries] == [2, 4, 6]
+    assert world.garbage() == set()
     world.alter({"retention.ms": 1})
     world.until(lambda: world.offset(0, EARLIEST).offset == 7 and not world.bucket.names("segments"))
     assert world.manifest().partitions[0].start == 7
@@ -214,9 +216,9 @@ def test_the_manifest_follows_the_settings_and_the_high_watermark(world: TieredW
     world.until(lambda: world.manifest().partitions[1].high_watermark == 2)
     assert world.manifest().replication_factor == len(world.nodes)
     world.advance(1_000)
-    puts = world.bucket.requests["put"]
+    world.bucket.requests.clear()
     world.advance(3_000)
-    assert world.bucket.requests["put"] == puts, "an idle topic writes nothing"
+    assert set(world.bucket.requests) == {"list"}, "only the controller's search for deleted topics remains"
 
 
 @pytest.mark.parametrize(

@@ -36,6 +36,24 @@ def test_a_fetch_keeps_its_size_limit_but_returns_at_least_one_batch(world: Tier
         assert len(batches(fetch_one(world.leader(), "t", 1, max_bytes=max_bytes).records)) == count
 
 
+def test_a_fetch_session_is_answered_as_soon_as_its_block_arrives(world: TieredWorld) -> None:
+    world.create_tiered()
+    for _ in range(3):
+        world.append(0, 2)
+        world.offload()
+    client, session_id, began_ms = world.leader(), 0, world.scheduler.now_ms()
+    for epoch, offset in enumerate((0, 4)):
+        fields = fetch_fields("t", offset, max_wait_ms=60_000) | {
+            "session_id": session_id,
+            "session_epoch": epoch,
+        }
+        response = client.ask(ApiKey.FETCH, 11, **fields)
+        session_id = response.session_id
+        assert session_id
+        assert len(batches(response.responses[0].partitions[0].records)) == 2
+    assert world.scheduler.now_ms() - began_ms < 1_000
+
+
 def test_list_offsets_reports_the_remote_and_the_local_log(world: TieredWorld) -> None:
     def offsets() -> list[int]:
         kinds = EARLIEST, EARLIEST_LOCAL, LATEST_TIERED, EARLIEST_PENDING_UPLOAD

@@ -103,6 +103,14 @@ def test_messages_are_paged(site: Site, page: Page) -> None:
         expect(page.locator("table")).to_contain_text(text)
 
 
+def test_a_tiered_topic_shows_which_offsets_are_remote(site: Site, page: Page) -> None:
+    assert site.cli("topic", "create", "tiered", "--config", "remote.storage.enable=true").exit_code == 0
+    page.goto(f"{site.url}/#/topics/tiered")
+    page.get_by_role("link", name="Partitions").click()
+    for column in ("Local start", "Uploaded"):
+        expect(page.locator("table")).to_contain_text(column)
+
+
 def test_keyboard_themes_and_empty_and_error_states(tmp_path: Path, page: Page) -> None:
     with single_broker(tmp_path) as (site, broker):
         page.goto(site.url)
