@@ -92,8 +92,8 @@ groups:
           runbook: remote_write_failed
 
       - alert: SealogRemoteBacklog
-        expr: min_over_time(sealog_remote_backlog_bytes[30m]) > 0
-        for: 30m
+        expr: sealog_remote_backlog_bytes > 0
+        for: 15m
         labels: {severity: warning}
         annotations:
           summary: "Uploads of topic {{ $labels.topic }} on {{ $labels.instance }} do not catch up."

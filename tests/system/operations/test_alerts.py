@@ -124,14 +124,17 @@ def test_the_remaining_rules_fire_on_recorded_series_after_their_delay(tmp_path:
         'sealog_problems{kind="replica_rebuilding"}': "1x30",
         'sealog_problems{kind="replica_lost"}': "1x30",
         'sealog_problems{kind="data_repaired"}': "1x30",
+        'sealog_problems{kind="remote_write_failed"}': "1x30",
+        'sealog_problems{kind="remote_read_failed"}': "1x30",
+        "sealog_remote_backlog_bytes": "1000x30",
         "sealog_internal_errors_total": "0+1x30",
         **{f"sealog_flush_duration_seconds_bucket{{{bucket}}}": values for bucket, values in slow.items()},
         **{f"sealog_event_loop_lag_seconds_bucket{{{bucket}}}": values for bucket, values in slow.items()},
     }
     early = ["SealogDiskFull", "SealogReplicaDamaged", "SealogInternalErrors"]
-    early += ["SealogReplicaLost", "SealogDataRepaired"]
+    early += ["SealogReplicaLost", "SealogDataRepaired", "SealogRemoteReadFailed"]
     late = [*early, "SealogDiskLow", "SealogCleanupFailed", "SealogSlowFlushes", "SealogEventLoopSaturated"]
-    late += ["SealogReplicaRebuilding"]
+    late += ["SealogReplicaRebuilding", "SealogRemoteWriteFailed", "SealogRemoteBacklog"]
     checks = [
         {
             "expr": 'count by (alertname) (ALERTS{alertstate="firing"})',
