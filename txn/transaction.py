@@ -165,8 +165,6 @@ class Transaction:
     op_count: int = 0
     durable: bool = False
     """Copied from `TransactionalId.durable` when the transaction begins."""
-    lazy_begin: bool = False
-    """Whether the transaction began without waiting for a durable record; see `txn.coordinator.lazy_begin`."""
     membership: Membership | None = None
     """The multi-producer transaction that decides the outcome, if this transaction is enlisted in one."""
     abort_cause: AbortCause = AbortCause.CLIENT
@@ -304,11 +302,6 @@ class TransactionalId:
     """Whether writes of a transaction in the current epoch were lost, so the producer must abort."""
     used_ms: int = 0
     """The wall-clock time of the last use, or 0 if unknown. See `txn.coordinator.id_expiry`."""
-    lazy_begin: bool = False
-    """Whether a transaction may have begun since this record was written without leaving a durable record.
-
-    Only for transactions v2 on a cluster. See `txn.coordinator.lazy_begin`.
-    """
     durable: bool = False
     """Requests in this producer's transactions are acknowledged only after a flush, so that no node failure or power
     cut aborts them. InitProducerId decides this for KIP-939 producers and for those with a long transaction timeout.
@@ -317,6 +310,8 @@ class TransactionalId:
     """The principal that last initialized it; see `txn.core.principal_limits`."""
     early_commit_epoch: int = -1
     """The last epoch in which a commit arrived with no open transaction and was told to retry. Not stored."""
+    was_told_to_abort: bool = False
+    """Whether a request was refused because of `Identities.needs_new_epoch`, so an abort is expected. Not stored."""
     open: Transaction | None = None
     busy: bool = False
     """Whether an EndTxn, abort or InitProducerId is in progress. Other requests queue in `waiting` meanwhile."""
@@ -335,7 +330,6 @@ class TransactionalId:
             "two_phase": self.two_phase,
             "lost": self.lost,
             "used_ms": self.used_ms,
-            "untraced": self.lazy_begin,  # the stored key keeps an earlier name
             "durable": self.durable,
             "owner": self.owner,
         }
@@ -354,7 +348,6 @@ class TransactionalId:
             record["two_phase"],
             record["lost"],
             record.get("used_ms", 0),
-            record.get("untraced", False),
             record.get("durable", record["two_phase"]),
             record.get("owner", ""),
         )

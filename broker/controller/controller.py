@@ -71,7 +71,7 @@ from wire.errors import ErrorCode, KafkaError
 log = logging.getLogger("sealog")
 
 NODES_MS = 1000
-LAZY_BEGIN_FENCE = "untraced_fence"  # a stored key, from an earlier name of lazy begins
+FENCE_TERM = "untraced_fence"  # a stored key, which keeps an earlier name
 """In the record `keys.NODE`: the term of the last coordinator that found that metadata may have been lost."""
 
 
@@ -187,7 +187,7 @@ class Controller(StoreServices):
         before: dict[str, Any] = record.value if record is not None else {}
         self.cluster_id: str = before.get("cluster_id") or self._new_uuid().hex[:22]
         nothing_lost = RECOVERED_TERM in before and loss_term <= before[RECOVERED_TERM]
-        lazy_begin_fence = before[LAZY_BEGIN_FENCE] if nothing_lost else self.term
+        fence_term = before[FENCE_TERM] if nothing_lost else self.term
         producer_ids = IdBlocks(self.store, keys.PRODUCER_IDS)
         found = take_over(
             self.store,
@@ -196,7 +196,7 @@ class Controller(StoreServices):
             self.scheduler.now_ms(),
             nothing_lost=nothing_lost,
         )
-        begun = {"cluster_id": self.cluster_id, RECOVERED_TERM: self.term, LAZY_BEGIN_FENCE: lazy_begin_fence}
+        begun = {"cluster_id": self.cluster_id, RECOVERED_TERM: self.term, FENCE_TERM: fence_term}
         self.taken_over_lsn = self.store.apply([*found.ops, Put(keys.NODE, begun)]).lsn
         """Durable before this controller serves a request, so that its successor knows the last serving term."""
         config, limits = self.config, self.config.limits
@@ -215,9 +215,8 @@ class Controller(StoreServices):
                 max_transactional_ids=limits.transactional_ids,
             ),
             term=self.term,
-            # Only transactions v2 can be lost without leaving a record (`txn.coordinator.lazy_begin`).
-            fence_term=1,
-            lazy_begin_fence_term=lazy_begin_fence,
+            fence_term=fence_term,
+            loss_needs_new_epoch=True,
         )
         self.coordinator.restore(found.ids.values(), found.groups.values())
         self.coordinator.ends.forget_producer = partial(self._participants.forget_producer, term=self.term)
@@ -334,20 +333,10 @@ class Controller(StoreServices):
             else:
                 respond(None)
 
-        if transaction.durable or not (
-            (implicit and transaction.lazy_begin) or self._has_durable_record(transaction, request)
-        ):
+        if transaction.durable:
             self.store.when_durable(self.store.lsn, confirm)
         else:
             confirm()
-
-    def _has_durable_record(self, transaction: Transaction, request: VerifyWriteRequest) -> bool:
-        """Whether a coordinator would know of these writes even after a power cut of the whole cluster."""
-        record = self.store.get_published(keys.txn(transaction.key))
-        if record is None or request.implicit:
-            return record is not None
-        added = {(topic, index) for topic, index in record.value["partitions"]}
-        return all((one.topic, one.partition) in added for one in request.partitions)
 
     def _admit(
         self, name: str, producer_id: int, epoch: int, places: Sequence[LedPartition], *, implicit: bool

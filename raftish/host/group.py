@@ -23,7 +23,7 @@ from raftish.host.held_outputs import HeldOutputs, PendingWrite
 from raftish.host.interfaces import Done, GroupLog, HardStates, LogMachine, Machine, Scheduler
 
 LINGER_MS = 100
-"""The longest time that a lazy proposal waits to be batched with others."""
+"""The longest time that a lazy proposal waits for its flush."""
 MAX_LINGERING_BYTES = 256 << 10
 """Far below the headroom of `Leadership.is_nearly_full`, so that a proposal with an index is never refused."""
 
@@ -80,6 +80,9 @@ class Group:
         self._lingering_bytes = 0
         self._lingering_term = 0
         self._linger_is_timed = False
+        self._hurry_at_ms: float | None = None
+        """When the oldest proposal whose flush is deferred has waited long enough."""
+        self._deferred_bytes = self._deferred_appends = 0
         self._writes: deque[list[int]] = deque()
         """[seq, flushes awaited], oldest first."""
         self._unflushed_seq = 0
@@ -94,13 +97,15 @@ class Group:
     def leader(self) -> int | None:
         return self.raft.leader
 
-    def propose(self, payloads: Sequence[bytes], done: Done) -> Proposed:
+    def propose(self, payloads: Sequence[bytes], done: Done, *, linger_ms: float = 0) -> Proposed:
         """Append entries to the log.
 
         Args:
             done: Gets None once all entries are committed and applied on this node; otherwise `Lost`, `InDoubt` or
                 `GroupFailed`. The outcome stays open while the group has no leader, so callers need their own
                 timeout.
+            linger_ms: The entries are replicated at once, but their flush, and with it their commit, may wait this
+                long for `hurry`. At most `LINGER_MS` is used.
 
         Raises:
             NotLeader: This node is not the leader.
@@ -108,10 +113,14 @@ class Group:
             GroupFailed: The replica has failed.
         """
         self._check()
-        self.hurry()
-        proposed = self.raft.propose(payloads, self._host.now_ms())
+        self._propose_lingering()
+        proposed = self.raft.propose(payloads, self._host.now_ms(), flush=False)
         self._proposals.append((proposed, done))
         self._host.wake(self)
+        if linger_ms:
+            self._defer_flush(sum(map(len, payloads)), min(linger_ms, LINGER_MS))
+        else:
+            self.hurry()
         return proposed
 
     @property
@@ -136,18 +145,43 @@ class Group:
         self._lingering_term = raft.term
         if self._lingering_bytes > MAX_LINGERING_BYTES:
             self.hurry()
-        elif not self._linger_is_timed:
-            self._linger_is_timed = True
-            self._host.scheduler.call_later(LINGER_MS, self._lingered)
+        else:
+            self._hurry_within(LINGER_MS)
         return index
 
-    def _lingered(self) -> None:
-        self._linger_is_timed = False
-        self.hurry()
+    def _defer_flush(self, size_bytes: int, linger_ms: float) -> None:
+        # An append counts as in flight until it is flushed, so flush well before flow control would stop the next.
+        self._deferred_bytes += size_bytes
+        self._deferred_appends += 1
+        config = self.raft.config
+        if (
+            self._deferred_bytes > min(MAX_LINGERING_BYTES, config.max_inflight_bytes // 4)
+            or self._deferred_appends > config.max_inflight_messages // 4
+        ):
+            self.hurry()
+        else:
+            self._hurry_within(linger_ms)
+
+    def _hurry_within(self, delay_ms: float) -> None:
+        if self._hurry_at_ms is None:
+            self._hurry_at_ms = self._host.now_ms() + delay_ms
+            if not self._linger_is_timed:
+                self._linger_is_timed = True
+                self._host.scheduler.call_later(delay_ms, self._lingered, self._hurry_at_ms)
+
+    def _lingered(self, due_ms: float) -> None:
+        """Flush, unless the proposals that set this timer were flushed and the present ones may wait longer."""
+        if self._hurry_at_ms is not None and self._hurry_at_ms > due_ms:
+            self._host.scheduler.call_later(self._hurry_at_ms - due_ms, self._lingered, self._hurry_at_ms)
+        else:
+            self._linger_is_timed = False
+            self.hurry()
 
     def hurry(self) -> None:
-        """Commit the lazy proposals now."""
+        """Commit all proposals now, including the lazy ones and those whose flush is deferred."""
         self._propose_lingering()
+        self._hurry_at_ms = None
+        self._deferred_bytes = self._deferred_appends = 0
         leadership = self.raft.leadership
         if leadership is not None and leadership.flush():
             self._host.wake(self)

@@ -20,7 +20,6 @@ from dataclasses import dataclass, field
 from storage.io.clock import Scheduler
 from txn.coordinator.end_txn import EndTxnHandler
 from txn.coordinator.id_expiry import IdExpiry
-from txn.coordinator.lazy_begin import IDLE_MS, INTERVAL_MS, LazyBeginSweep
 from txn.coordinator.open_transactions import OpenTransactions
 from txn.coordinator.verification import Verification
 from txn.core.commit_protocol import CommitProtocol
@@ -53,7 +52,7 @@ class TxnConfig:
 
 
 class Coordinator:
-    """The transaction coordinator of one node for one coordinator term."""
+    """The transaction coordinator of one node for one coordinator term. See `Identities` for the terms."""
 
     def __init__(
         self,
@@ -65,14 +64,14 @@ class Coordinator:
         *,
         term: int,
         fence_term: int,
-        lazy_begin_fence_term: int | None = None,
+        loss_needs_new_epoch: bool = False,
     ) -> None:
         self._ids = Identities(
             store,
             scheduler,
             term=term,
             fence_term=fence_term,
-            lazy_begin_fence_term=lazy_begin_fence_term,
+            loss_needs_new_epoch=loss_needs_new_epoch,
             max_ids=config.max_transactional_ids,
             max_timeout_ms=config.max_timeout_ms,
             durable_threshold_ms=config.durable_threshold_ms,
@@ -102,9 +101,6 @@ class Coordinator:
         )
         self.ends = EndTxnHandler(self._ids, self.open, ending, self.multi_producer)
         self.id_expiry = IdExpiry(store, scheduler, self._ids, self.multi_producer.undecided)
-        self._lazy_begin_sweep = LazyBeginSweep(store, scheduler, self._ids)
-        if lazy_begin_fence_term is not None:
-            self._lazy_begin_sweep.configure(IDLE_MS, INTERVAL_MS)
         self.sink_expiry = SinkExpiry(store, scheduler, self.multi_producer.undecided_sinks)
 
     def restore(
@@ -160,5 +156,4 @@ class Coordinator:
         self.open.close()
         self.id_expiry.close()
         self.sink_expiry.close()
-        self._lazy_begin_sweep.close()
         self.multi_producer.close()

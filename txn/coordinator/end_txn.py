@@ -83,7 +83,7 @@ class EndTxnHandler:
             # A timeout fenced the producer. Only transactions v2 can continue from a response to its old epoch.
             return False
         if still and self._ids.may_have_lost(held):
-            if last.committed:
+            if last.committed and (commit or not held.was_told_to_abort):
                 # Transactions v1 does not change the epoch. This is either a retry of the last commit or the end of
                 # a later transaction that a power cut erased. Confirming a commit would be wrong in the second case
                 # (D2), and confirming an abort in the first, so fence the producer.
@@ -117,7 +117,7 @@ class EndTxnHandler:
         if commit or not (bump or self._ids.may_have_lost(held)):
             raise KafkaError(ErrorCode.invalid_txn_state, f"{held.name!r} has no transaction to end")
         held.last_end = LastEnd(held.producer_id, held.epoch, False)
-        if self._ids.may_have_lost(held):
+        if self._ids.may_have_lost(held) and not self._ids.needs_new_epoch(held):
             # Lost batches left a gap in the producer's sequences, so accept any sequence after this abort.
             self.forget_producer(held.producer_id)
         self._ids.ends(held, bump=bump)

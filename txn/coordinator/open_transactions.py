@@ -92,7 +92,6 @@ class OpenTransactions:
             held.name, held.producer_id, held.epoch, self._next_seq, now_ms, deadline_ms
         )
         transaction.durable = held.durable
-        transaction.lazy_begin = held.lazy_begin
         self._next_seq += 1
         held.open = transaction
         self._ids.used(held)

@@ -54,11 +54,21 @@ class Verification:
         if self._open.queue_if_busy(name, lambda: self._join(name, producer_id, epoch, reply, change)):
             return
         with refusals(reply):
-            held = self._ids.holder(name, producer_id, epoch)
+            held = self._joining(name, producer_id, epoch)
             transaction = self._writable(held) or self._open.begin(held)
             change(transaction)
             self._open.store_header(transaction)
-            self._reply_when_safe(transaction, reply, wait_for_record=True)
+            self._reply_when_safe(transaction, reply)
+
+    def _joining(self, name: str, producer_id: int, epoch: int) -> TransactionalId:
+        """As `Identities.holder`. If the id needs a new epoch, the error is one on which clients get one (KIP-360)."""
+        try:
+            return self._ids.holder(name, producer_id, epoch)
+        except KafkaError as refused:
+            held = self._ids.get(name)
+            if refused.code is ErrorCode.transaction_abortable and held and self._ids.needs_new_epoch(held):
+                raise KafkaError(ErrorCode.invalid_producer_id_mapping, refused.message) from refused
+            raise
 
     def _add(self, transaction: Transaction, partitions: Iterable[TopicPartition]) -> None:
         new = set(partitions) - transaction.partitions
@@ -212,9 +222,7 @@ class Verification:
             self._store.apply([op], lazily=True)
             transaction.op_count += 1
             self._offsets.hold(transaction, group_id, offsets)
-            self._reply_when_safe(
-                transaction, reply, wait_for_record=not (implicit and transaction.lazy_begin)
-            )
+            self._reply_when_safe(transaction, reply)
 
     def _resume(
         self,
@@ -237,27 +245,20 @@ class Verification:
         else:
             again()
 
-    def _reply_when_safe(self, transaction: Transaction, reply: Reply, *, wait_for_record: bool) -> None:
-        """Reply once the change would survive a process crash. After a power cut, the transaction aborts instead
-        (D2).
-
-        A durable transaction waits for a flush. If `wait_for_record` is False, the change only has to be replicated.
-        """
-
-        def recorded(error: Exception | None) -> None:
-            reply(unavailable(error) if error is not None else None)
-
-        if wait_for_record:
-            self.when_recorded(transaction.durable, recorded)
-        else:
-            self._store.when_replicated(recorded)
+    def _reply_when_safe(self, transaction: Transaction, reply: Reply) -> None:
+        self.when_recorded(
+            transaction.durable, lambda error: reply(unavailable(error) if error is not None else None)
+        )
 
     def when_recorded(self, durable: bool, done: Callable[[Exception | None], None]) -> None:
-        """Call `done` once all store writes so far would survive a process crash, or a power cut if `durable`."""
+        """Call `done` once all store writes so far would survive the crash of any one process (D2).
+
+        No flush is awaited unless the transaction is `durable`.
+        """
         if durable:
             self._store.when_durable(self._store.lsn, done)
         else:
-            self._store.when_written(done)
+            self._store.when_replicated(done)
 
     @staticmethod
     def _writable(held: TransactionalId) -> Transaction | None:

@@ -63,8 +63,7 @@ class Identities:
     Args:
         term: The current coordinator term.
         fence_term: An id whose record is older than this term may have lost an open transaction; see `holder`.
-        lazy_begin_fence_term: The same for ids that may begin lazily (`txn.coordinator.lazy_begin`). None
-            disables lazy begins.
+        loss_needs_new_epoch: Such an id must also change its epoch before it writes again; see `needs_new_epoch`.
     """
 
     def __init__(
@@ -74,7 +73,7 @@ class Identities:
         *,
         term: int,
         fence_term: int,
-        lazy_begin_fence_term: int | None,
+        loss_needs_new_epoch: bool,
         max_ids: int,
         max_timeout_ms: int,
         durable_threshold_ms: int,
@@ -86,7 +85,7 @@ class Identities:
         self._scheduler = scheduler
         self._term = term
         self._fence_term = fence_term
-        self._lazy_begin_fence_term = lazy_begin_fence_term
+        self._loss_needs_new_epoch = loss_needs_new_epoch
         self._max_ids = max_ids
         self.max_timeout_ms = max_timeout_ms
         self._durable_threshold_ms = durable_threshold_ms
@@ -94,8 +93,6 @@ class Identities:
         self._ids: OrderedDict[str, TransactionalId] = OrderedDict()
         """Ordered from least to most recently used."""
         self._producer_ids = IdBlocks(store, keys.PRODUCER_IDS)
-        self.lazy_begin: OrderedDict[str, TransactionalId] = OrderedDict()
-        """The ids that may begin lazily, ordered by the time of their last EndTxn."""
         self.fence: Callable[[Transaction, Reply], None] = lambda _, done: done(None)
         """Stops writes to a transaction that is kept for a new producer (KIP-939), then calls `done`.
 
@@ -112,7 +109,6 @@ class Identities:
             held.used_ms = held.used_ms or now_ms
         found.sort(key=lambda held: held.used_ms)
         self._ids.update((held.name, held) for held in found)
-        self.lazy_begin.update((held.name, held) for held in found if held.lazy_begin)
 
     def get(self, name: str) -> TransactionalId | None:
         return self._ids.get(name)
@@ -152,10 +148,15 @@ class Identities:
 
         A power cut does not affect a durable producer, because everything acknowledged to it is on disk.
         """
-        fence_term = self._fence_term
-        if held.lazy_begin and self._lazy_begin_fence_term is not None:
-            fence_term = self._lazy_begin_fence_term
-        return held.lost or (held.term < fence_term and not held.durable)
+        return held.lost or (held.term < self._fence_term and not held.durable)
+
+    def needs_new_epoch(self, held: TransactionalId) -> bool:
+        """Return whether the id must change its epoch, because a cluster may have lost its open transaction.
+
+        A range leader may have survived the failure and still accept writes of that transaction. No record names
+        that leader any more, so only a new epoch keeps the next transaction's writes from joining the lost one.
+        """
+        return self._loss_needs_new_epoch and held.term < self._fence_term and not held.durable
 
     def holder(self, name: str, producer_id: int, epoch: int, *, aborting: bool = False) -> TransactionalId:
         """Return the id's state after checking that the caller is its current producer.
@@ -177,10 +178,14 @@ class Identities:
         if (held.producer_id, held.epoch) != (producer_id, epoch):
             raise KafkaError(ErrorCode.producer_fenced, f"{name!r} has a newer producer")
         if not aborting and self.may_have_lost(held):
-            held.note_lost()
+            if self.needs_new_epoch(held):
+                # This may be a delayed request of a transaction that committed, so `last_end` must stay as it is.
+                held.was_told_to_abort = True
+            else:
+                held.note_lost()
             raise KafkaError(
                 ErrorCode.transaction_abortable,
-                f"the machine restarted; a transaction of {name!r} that was open then can only abort",
+                f"unflushed writes may have been lost, so the transaction of {name!r} can only abort",
             )
         return held
 
@@ -200,18 +205,17 @@ class Identities:
     def touch(self, held: TransactionalId) -> None:
         """Mark the id as current in this term and clear any suspected loss. The caller stores the record."""
         held.term = self._term
-        held.lost = False
+        held.lost = held.was_told_to_abort = False
         self.used(held)
 
     def ends(self, held: TransactionalId, *, bump: bool) -> None:
         """Update the id for an EndTxn. `bump` is set for transactions v2. The caller stores the record."""
-        self.touch(held)
-        held.lazy_begin = bump and self._lazy_begin_fence_term is not None and not held.durable
-        if held.lazy_begin:
-            self.lazy_begin[held.name] = held
-            self.lazy_begin.move_to_end(held.name)
         if bump:
             self.bump(held)
+        elif self.needs_new_epoch(held):
+            self.used(held)
+        else:
+            self.touch(held)
 
     @staticmethod
     def record_ops(held: TransactionalId) -> list[Op]:
@@ -375,7 +379,6 @@ class Identities:
         transaction = held.open
         kept = transaction if request.keep_prepared and held.two_phase and not held.lost else None
         self._configure(held, request)
-        held.lazy_begin = False
         # A fenced producer's EndTxn must not be taken for a retry and receive its successor's identity.
         held.last_end = None
         # As in Kafka, aborting a transaction bumps the epoch twice: once to fence and once for the new producer. A

@@ -203,8 +203,6 @@ def _append(
             state.durable = True
         else:
             partition.acknowledged_end = partition.end_offset
-        if not (implicit and transaction.lazy_begin):
-            state.needs_record = True
         if log not in state.transactional:
             state.durable_at.setdefault(log, 0)
             state.transactional.add(log)

@@ -30,7 +30,6 @@ class ProduceState:
         "durable_at",
         "entities",
         "failed",
-        "needs_record",
         "now_ms",
         "paused_at",
         "record_errors_left",
@@ -57,8 +56,6 @@ class ProduceState:
         self.replica_waits: dict[SequencedRange, ReplicaWait] = {}
         """The logs whose `min.insync.replicas` asks for more than a commit."""
         self.transactional: set[SequencedRange] = set()
-        self.needs_record = False
-        """The transaction's OPEN record must survive a process crash, as the batch does (D2)."""
         self.durable = False
         """The request belongs to a durable transaction: the response waits for a flush, whatever `acks` says."""
         self.failed: dict[SequencedRange, Exception] = {}
@@ -106,7 +103,8 @@ def _wait(node: DataContext, state: ProduceState, acks: int) -> None:
         elif acks == 1:
             state.waiting += 1
             log.when_written(partial(_arrived, state, log))
-    if state.needs_record:
+    if state.transactional:
+        # The transaction's OPEN record must survive a process crash, as its batches do (D2).
         state.waiting += 1
         node.coordinator.admission.when_recorded(state.durable, partial(_recorded, state))
     _arrived(state, None, None)

@@ -137,7 +137,7 @@ class RangeGroup:
             self.replica.fail(self.group.failure)
         if leader == self._node:
             self._term = term
-            self.replica.begin_leading(term, self._propose, self._barrier)
+            self.replica.begin_leading(term, self._propose, self._barrier, self._hurry)
         else:
             self.replica.follow(term)
         self._on_leader()
@@ -157,20 +157,24 @@ class RangeGroup:
         """Whether writes are held back for a leadership transfer."""
         return self.replica.is_held
 
-    def _propose(self, payloads: Sequence[bytes]) -> int:
+    def _propose(self, payloads: Sequence[bytes], linger_ms: float) -> int:
         group = self.group
         assert group is not None
         if not group.raft.is_leader or group.raft.term != self._term:
             # Raft has moved on, and `led_by` has not reported that yet.
             raise ProposalRejected("another term has begun")
         try:
-            return group.propose(payloads, _ignore_result).first
+            return group.propose(payloads, _ignore_result, linger_ms=linger_ms).first
         except (NotLeader, NotNow, GroupFailed) as refusal:
             raise ProposalRejected(str(refusal)) from refusal
 
     def _barrier(self, done: Done) -> None:
         assert self.group is not None
         self.group.barrier(done, self._term)
+
+    def _hurry(self) -> None:
+        assert self.group is not None
+        self.group.hurry()
 
     def restore(self, request: SnapshotRequest, done: Done) -> None:
         if self._restore is None:

@@ -57,9 +57,6 @@ class Verified:
     """Its writes are acknowledged only after a flush (`TransactionalId.durable`)."""
     partitions: dict[TopicPartition, GroupTerm] = field(default_factory=dict)
 
-    lazy_begin = True
-    """Produce need not wait for the metadata store: the coordinator did so before it verified the write."""
-
     @property
     def txn_seq(self) -> int:
         return self.key[2]
@@ -303,6 +300,8 @@ class WriteVerifier:
         def answer(error: Exception | None) -> None:
             leads = error is None and log.leads and log.term == term
             found = written_spans(key, group, self._outcomes, log, partitions) if leads else None
+            if found is not None and found[1] is not None:
+                log.request_flush()  # now, so that it runs in parallel with the flush of the PREPARING record
             respond(CloseResponse(term, loss_term, *found) if found is not None else None)
 
         def confirmed(error: Exception | None) -> None:

@@ -37,8 +37,11 @@ from storage.segment.payloads import BadPayload, Batch, Roll, decode, encode_bat
 from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import BatchHeader
 
-Propose = Callable[[Sequence[bytes]], int]
-"""Proposes payloads to the Raft group, together and in order. Returns the first index. Raises `ProposalRejected`."""
+Propose = Callable[[Sequence[bytes], float], int]
+"""Proposes payloads to the Raft group, together and in order. Their flush may wait for the given number of ms.
+
+Returns the first index. Raises `ProposalRejected`.
+"""
 
 Barrier = Callable[[Outcome], None]
 """Calls back when everything proposed so far is written on a majority, or with an error if this node stops leading."""
@@ -61,6 +64,8 @@ class RangeReplica(NumberedChain):
 
     _propose: Propose | None = None
     _barrier: Barrier
+    _hurry: Callable[[], None]
+    _queue_needs_flush = False
     _roll_is_under_way: Roll | None = None
     is_held = False
     """Whether the leader rejects appends because a leadership transfer is in progress."""
@@ -99,13 +104,17 @@ class RangeReplica(NumberedChain):
     def durable_lsn(self) -> int:
         return self._committed_lsn
 
-    def begin_leading(self, term: int, propose: Propose, barrier: Barrier) -> None:
-        """Become the leader for `term`. All entries of the Raft log must already be written here."""
+    def begin_leading(self, term: int, propose: Propose, barrier: Barrier, hurry: Callable[[], None]) -> None:
+        """Become the leader for `term`. All entries of the Raft log must already be written here.
+
+        `hurry` starts the flush of everything that was proposed.
+        """
         self.stop_leading()
         self._roll_back_pending()
         self._term = term
         self._propose = propose
         self._barrier = barrier
+        self._hurry = hurry
 
     def follow(self, term: int) -> None:
         """Become a follower in `term`."""
@@ -175,12 +184,17 @@ class RangeReplica(NumberedChain):
         return appended
 
     def _write_out(self) -> None:
-        """Propose all queued batches together."""
+        """Propose all queued batches together.
+
+        The flush of transactional batches is deferred, so that their commit does not find one in progress (D2).
+        """
         if not self._queue or self._propose is None or self._state != "OPEN":
             return
         records: list[Uncommitted] = []
         payloads: list[bytes] = []
         queue, self._queue = self._queue, {}
+        linger_ms = 0 if self._queue_needs_flush else self.config.flush_linger_ms
+        self._queue_needs_flush = False
         for log, entries in queue.items():
             for prefix, rest, size, base_offset, end_offset, txn_seq, _ in entries:
                 record = Uncommitted(log, base_offset, end_offset, ENTRY_HEADER_BYTES + size)
@@ -188,20 +202,22 @@ class RangeReplica(NumberedChain):
                 if txn_seq:
                     producer_id, epoch = _PRODUCER.unpack_from(rest, _PRODUCER_ID_AT)
                     record.transaction = (producer_id, epoch, txn_seq)
+                else:
+                    linger_ms = 0
                 record.payload = encode_batch(log.partition, txn_seq, prefix, rest)
                 record.after = record.lsn = self._proposed_lsn
                 records.append(record)
                 payloads.append(record.payload)
         records[-1].lsn = self._proposed_lsn = self._appended_lsn
-        self._submit(records, payloads)
+        self._submit(records, payloads, linger_ms)
         if self._waiting_replicated:
             self._start_barrier(self._appended_lsn)
 
-    def _submit(self, records: list[Uncommitted], payloads: list[bytes]) -> None:
+    def _submit(self, records: list[Uncommitted], payloads: list[bytes], linger_ms: float) -> None:
         assert self._propose is not None
         self._pending.extend(records)
         try:
-            first = self._propose(payloads)
+            first = self._propose(payloads, linger_ms)
         except ProposalRejected:
             for _ in records:
                 self._roll_back_last()
@@ -283,6 +299,7 @@ class RangeReplica(NumberedChain):
             self._scheduler.call_soon(callback, self._not_leading())
         else:
             self._waiting.append((lsn, callback))
+            self.request_flush()
 
     def when_all_committed(self, callback: Outcome) -> None:
         """Call back when all appends so far are committed, or with an error if they are lost or leadership ends."""
@@ -291,7 +308,11 @@ class RangeReplica(NumberedChain):
         self.when_durable(records[-1].lsn if records else 0, callback)
 
     def request_flush(self) -> None:
-        """Do nothing, because Raft always flushes its entries."""
+        """Have all replicas flush all appends so far, without waiting for the linger time."""
+        if self._queue:
+            self._queue_needs_flush = True
+        elif self._propose is not None:
+            self._hurry()
 
     def retire(self) -> bool:
         """Propose a retire entry, after which other ranges take over the partitions. Returns False as `roll` does."""
@@ -317,7 +338,7 @@ class RangeReplica(NumberedChain):
         self._queued_bytes += record.size
         self._count(record)
         self._roll_is_under_way = roll
-        self._submit([record], [record.payload])
+        self._submit([record], [record.payload], 0)
         return True
 
     def _count(self, record: Uncommitted) -> None:

@@ -20,6 +20,7 @@ from tests.simulation.cluster.harness.sim_transactors import (
     add_up,
     all_seen,
     check,
+    headers,
     led_elsewhere,
     live_through_single_failures,
 )
@@ -28,6 +29,7 @@ from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
 from tests.support.fault_points import fault_point
 from txn import keys
+from txn.store import Delete
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -43,7 +45,6 @@ class Scene:
         cluster = self.cluster = SimRanges(seed)
         cluster.create_topic("t", 6)
         self.producer = Transactor(cluster, "x", "t", PARTITIONS, protocol)
-        # Under transactions v2, a producer's first transaction is flushed when it begins. Later ones are not.
         self.producer.run(True)
         cluster.advance(300)
         self.controller, self.place, self.leader = led_elsewhere(cluster)
@@ -87,6 +88,21 @@ class Scene:
             disk.flush_delay_ms = 1.0
         cluster.lost = nothing_is_lost
         cluster.heal()
+
+    def lose_metadata(self, undo=()):
+        """Move the controller to the third node, with a loss that takes the records in `undo`.
+
+        A real loss needs two power cuts, which would also end the leadership of the ranges.
+        """
+        cluster = self.cluster
+        cluster.members[self.controller].node.controller.store.apply([Delete(key) for key in undo])
+        cluster.lost = lambda node, number, message: (
+            number == METADATA_GROUP and isinstance(message, AppendRequest) and message.target == self.leader
+        )
+        with patch.object(*fault_point("raft.loss-term-of-election"), lambda raft: raft.term):
+            cluster.members[self.controller].leaderships.transfer_leadership(METADATA_GROUP, self.third)
+            cluster.run_until(lambda: cluster.members[self.third].node.controller is not None)
+        self.controller, self.third = self.third, self.controller
 
     def commit(self, *more):
         """Write to `more` partitions and commit. Check the result against the readers, and return the error code."""
@@ -216,29 +232,50 @@ def test_write_waits_until_the_coordinator_has_replicated_its_partition():
 
 
 def test_surviving_leader_does_not_mix_up_transactions_after_a_metadata_loss():
-    """Under transactions v1 the next transaction has the same epoch as the one that the new coordinator aborted."""
+    """Under transactions v1 the next transaction would have the same epoch as the one whose record was lost."""
 
     def scenario():
         scene = Scene(1)
+        producer = scene.producer
+        scene.cluster.run_until(lambda: not headers(scene.cluster))
         scene.write([scene.place])
-        cluster = scene.cluster
-        # A real loss needs two power cuts, which would also end the range's leadership.
-        with patch.object(*fault_point("raft.loss-term-of-election"), lambda raft: raft.term):
-            cluster.members[scene.controller].leaderships.transfer_leadership(METADATA_GROUP, scene.third)
-            cluster.run_until(lambda: cluster.members[scene.third].node.controller is not None)
-        list(scene.producer.end(False))
-        scene.producer.aborted.append(scene.wrote)
+        scene.lose_metadata(undo=headers(scene.cluster))
+        with pytest.raises(GivenUp):
+            list(producer.add([scene.place]))
+        list(producer.end(False))
+        producer.aborted.append(scene.wrote)
+        try:
+            list(producer.add([scene.place]))
+        except GivenUp:
+            list(producer.begin())
+            list(producer.add([scene.place]))
         scene.wrote = {scene.place: [b"next"]}
-        list(scene.producer.add([scene.place]))
-        list(scene.producer.write(scene.place, [b"next"]))
-        return scene.commit()
+        list(producer.write(scene.place, [b"next"]))
+        return scene.commit(), set(producer.ends)
 
-    assert scenario() is ErrorCode.none
+    assert scenario() == (ErrorCode.none, {ErrorCode.invalid_producer_id_mapping})
     with (
-        txn_mutants.keeps_verifications_of_an_old_coordinator(),
+        txn_mutants.keeps_the_epoch_after_a_metadata_loss(),
         pytest.raises(AssertionError, match="committed records are missing"),
     ):
         scenario()
+
+
+def test_end_txn_v1_that_may_be_a_retry_or_end_a_lost_transaction_is_fenced():
+    def scenario():
+        scene = Scene(1)
+        scene.cluster.run_until(lambda: not headers(scene.cluster))
+        scene.lose_metadata()
+        # A delayed copy of a request of the transaction that committed.
+        with pytest.raises(GivenUp):
+            list(scene.producer.add([scene.place]))
+        with pytest.raises(GivenUp) as refused:
+            list(scene.producer.end(True))
+        return refused.value.args[0]
+
+    assert scenario() is ErrorCode.producer_fenced
+    with txn_mutants.takes_any_refusal_for_proof_of_a_lost_transaction():
+        assert scenario() in ABORT_AFTER
 
 
 @pytest.mark.parametrize("protocol", [1, 2])
@@ -262,18 +299,21 @@ def test_transaction_aborts_when_a_range_loses_replicated_writes(protocol, write
         scenario()
 
 
-def test_transaction_aborts_when_the_metadata_group_loses_its_record():
+@pytest.mark.parametrize(
+    ("protocol", "error"), [(1, ErrorCode.invalid_producer_id_mapping), (2, ErrorCode.invalid_producer_epoch)]
+)
+def test_transaction_aborts_when_the_metadata_group_loses_its_record(protocol, error):
     def scenario():
-        scene = Scene(2)
+        scene = Scene(protocol)
         scene.stall_flushes("raft/metadata")
         scene.write(PARTITIONS[:1])
         scene.cluster.advance(20)
         scene.reboot(*scene.cluster.names)
         return scene.commit(PARTITIONS[-1])
 
-    assert scenario() is ErrorCode.invalid_producer_epoch
+    assert scenario() is error
     with (
-        txn_mutants.ignores_the_loss_of_a_lazy_begin(),
+        txn_mutants.ignores_the_loss_of_metadata(),
         pytest.raises(AssertionError, match="committed records are missing"),
     ):
         scenario()

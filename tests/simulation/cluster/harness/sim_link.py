@@ -38,7 +38,7 @@ class Link:
             or cluster.rng.random() < cluster.loss
         ):
             return
-        cluster.scheduler.call_later(cluster.rng.uniform(0.2, 3), self._arrive, peer, what, args)
+        cluster.scheduler.call_later(cluster.link_delay_ms(), self._arrive, peer, what, args)
 
     def _arrive(self, peer, what, args):
         member = self.cluster.members.get(peer)

@@ -135,6 +135,10 @@ class SimRanges:
         member.advertised = (f"sim-{node}", 9092)
         member.start()
 
+    def link_delay_ms(self):
+        """Return the one-way delay of the next message between nodes. Random delays also reorder messages."""
+        return self.rng.uniform(0.2, 3)
+
     def _failed(self, node, error):
         if "was removed" not in str(error):
             self.fatal.append(error)

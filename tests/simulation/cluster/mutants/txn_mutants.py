@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from unittest.mock import patch
 
 from broker.api.data import list_offsets
 from broker.controller import controller
 from broker.peers.transactions import CheckWritesResponse, PartitionOutcomes
 from broker.replicas.transactions import participants
-from broker.replicas.transactions.participants import Participants
 from broker.replicas.transactions.resolution import ClusterResolution
-from broker.replicas.transactions.verification import WriteVerifier
 from raftish.host.group import Group
 from storage.log.replicated.replica import RangeReplica
 from tests.support.fault_points import fault_point
@@ -142,32 +140,34 @@ def resolves_at_the_high_watermark():
     return patch.object(*fault_point("resolution.partition-report"), mutant)
 
 
-@contextmanager
-def keeps_verifications_of_an_old_coordinator():
-    """Range leaders are not told that the transactions which they verified have ended."""
-    with ExitStack() as patches:
-        patches.enter_context(patch.object(WriteVerifier, "coordinator_changed", lambda self, term: None))
-        patches.enter_context(patch.object(WriteVerifier, "resolved", lambda self, key: None))
-        close = Participants.close
-
-        def mutant(self, transaction, done, *, commit):
-            if -1 in transaction.terms.values():
-                done(None)
-            else:
-                close(self, transaction, done, commit=commit)
-
-        patches.enter_context(patch.object(Participants, "close", mutant))
-        yield
-
-
-def ignores_the_loss_of_a_lazy_begin():
-    """A failover loses a transaction that began lazily, and its producer may commit the remaining writes."""
+def ignores_the_loss_of_metadata():
+    """A failover loses the record of an open transaction, and its producer may commit the remaining writes."""
     init = Identities.__init__
 
-    def mutant(self, *args, lazy_begin_fence_term, **kwargs):
-        init(self, *args, lazy_begin_fence_term=1 if lazy_begin_fence_term else None, **kwargs)
+    def mutant(self, *args, fence_term, **kwargs):
+        init(self, *args, fence_term=1, **kwargs)
 
     return patch.object(Identities, "__init__", mutant)
+
+
+def keeps_the_epoch_after_a_metadata_loss():
+    """A producer of transactions v1 only has to abort, and then continues with the same epoch."""
+    return patch.object(Identities, "needs_new_epoch", lambda self, held: False)
+
+
+def takes_any_refusal_for_proof_of_a_lost_transaction():
+    """After a loss, a delayed request of a committed transaction changes the outcome that a retried EndTxn gets."""
+    holder = Identities.holder
+
+    def mutant(self, name, *args, **kwargs):
+        self.get(name).note_lost()
+        return holder(self, name, *args, **kwargs)
+
+    return patch.object(Identities, "holder", mutant)
+
+
+def flushes_transactional_writes_at_once():
+    return patch.object(Group, "_defer_flush", lambda self, size_bytes, linger_ms: self.hurry())
 
 
 def acknowledges_writes_before_replication():

@@ -60,7 +60,7 @@ class Rig:
         self.refuses = False
         self.told: list[Any] = []
 
-    def propose(self, payloads: Any) -> int:
+    def propose(self, payloads: Any, linger_ms: float) -> int:
         if self.refuses:
             raise ProposalRejected("not now")
         first = self.replica.last_index + 1 + len(self.taken)
@@ -69,7 +69,9 @@ class Rig:
 
     def lead(self, term: int) -> None:
         self.replica.write(None, [Entry(term, self.replica.last_index + 1, NOOP, b"")])
-        self.replica.begin_leading(term, self.propose, lambda done: pytest.fail("no barrier is expected"))
+        self.replica.begin_leading(
+            term, self.propose, lambda done: pytest.fail("no barrier is expected"), lambda: None
+        )
 
     def append(self, partition: int, *, producer: int = -1, sequence: int = 0, number: int = 0) -> Any:
         header, data = make_batch(b"x" * 30, producer_id=producer, base_sequence=sequence)

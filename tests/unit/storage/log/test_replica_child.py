@@ -118,7 +118,9 @@ def test_a_range_that_is_retired_takes_no_data_and_rolls_no_more() -> None:
     parent = replica.as_parent()
     assert parent is not None
     assert [one.segment_id for one in parent.segments] == [1, 2, 3]
-    replica.begin_leading(5, lambda payloads: pytest.fail("it proposes nothing"), lambda done: done(None))
+    replica.begin_leading(
+        5, lambda *_: pytest.fail("it proposes nothing"), lambda done: done(None), lambda: None
+    )
     assert not replica.roll()
     assert not replica.retire()
     replica.write(None, [noop(replica, 5)])

@@ -250,11 +250,11 @@ def test_a_replicas_entries_are_guarded_as_well() -> None:
     replica.write(None, [Entry(1, 1, NOOP, b"")])
     taken: list[bytes] = []
 
-    def propose(payloads: object) -> int:
+    def propose(payloads: object, linger_ms: float) -> int:
         taken.extend(payloads)  # type: ignore[call-overload]
         return 2
 
-    replica.begin_leading(1, propose, lambda done: done(None))
+    replica.begin_leading(1, propose, lambda done: done(None), lambda: None)
     for value in (b"value 0", b"value 1", b"value 2"):
         replica.append(0, *make_batch(value))
     scheduler.run_ready()

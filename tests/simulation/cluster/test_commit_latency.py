@@ -1,0 +1,102 @@
+"""A commit takes one flush and two round trips, and no earlier step waits for a flush (C4 in docs/design.md)."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import pytest
+
+from tests.simulation.cluster.harness.sim_ranges import SimRanges
+from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, Transactor, all_seen, check
+from tests.simulation.cluster.mutants import txn_mutants
+from wire.apis import ApiKey
+from wire.errors import ErrorCode
+
+FLUSH_MS = 40
+ROUND_TRIP_MS = 2
+
+
+class Scene:
+    """Six partitions with leaders on all three nodes. Processing and the client's own network take no time."""
+
+    def __init__(self, protocol):
+        cluster = self.cluster = SimRanges(3, flush_linger_ms=100)
+        cluster.create_topic("t", len(PARTITIONS))
+        cluster.whole()
+        self.controller = cluster.controller().node_id
+        self.leaders = {partition: cluster.leader("t", partition)[0] for partition in PARTITIONS}
+        assert set(self.leaders.values()) == set(cluster.names)
+        cluster.link_delay_ms = lambda: ROUND_TRIP_MS / 2
+        for disk in cluster.disks.values():
+            disk.flush_delay_ms = FLUSH_MS
+        self.producer = Transactor(cluster, "x", "t", PARTITIONS, protocol)
+        list(self.producer.begin())
+        cluster.advance(500)
+
+    def timed(self, steps):
+        scheduler = self.cluster.scheduler
+        began_ms = scheduler._now_ms
+        with patch.object(self.producer, "any_node", return_value=self.controller):
+            list(steps)
+        return scheduler._now_ms - began_ms
+
+    def commit_offsets(self):
+        producer = self.producer
+        whose = {
+            "transactional_id": producer.name,
+            "producer_id": producer.producer_id,
+            "producer_epoch": producer.epoch,
+            "group_id": "g",
+        }
+        if producer.protocol == 1:
+            assert producer.ask(ApiKey.ADD_OFFSETS_TO_TXN, 3, **whose).error_code is ErrorCode.none
+        partitions = ({"partition_index": 0, "committed_offset": 7, "committed_metadata": ""},)
+        answer = producer.ask(
+            ApiKey.TXN_OFFSET_COMMIT,
+            5 if producer.protocol == 2 else 3,
+            **whose,
+            generation_id=-1,
+            member_id="",
+            topics=({"name": "t", "partitions": partitions},),
+        )
+        assert answer.topics[0].partitions[0].error_code is ErrorCode.none
+        yield
+
+    def transact(self):
+        """Write twice to each partition and commit. Return the durations of the earlier steps and of the commit."""
+        producer = self.producer
+        steps = [self.timed(producer.add(PARTITIONS))] if producer.protocol == 1 else []
+        wrote = {partition: [] for partition in PARTITIONS}
+        for partition in 2 * PARTITIONS:
+            producer.count += 1
+            wrote[partition].append(b"%d" % producer.count)
+            steps.append(self.timed(producer.write(partition, wrote[partition][-1:])))
+        steps.append(self.timed(self.commit_offsets()))
+        commit_ms = self.timed(producer.end(True))
+        producer.committed.append(wrote)
+        return steps, commit_ms
+
+
+@pytest.mark.parametrize("protocol", [1, 2])
+def test_commit_takes_one_flush_and_two_round_trips(protocol):
+    scene = Scene(protocol)
+    # The first transaction of a producer, one that follows at once, and one after a long pause.
+    for pause_ms in (0, 0, 7_000):
+        scene.cluster.advance(pause_ms)
+        steps, commit_ms = scene.transact()
+        assert max(steps) <= 3 * ROUND_TRIP_MS
+        assert FLUSH_MS < commit_ms <= FLUSH_MS + 2 * ROUND_TRIP_MS
+    check([scene.producer], all_seen(scene.cluster))
+
+
+def test_flushing_each_write_at_once_makes_the_commit_wait_for_a_second_flush():
+    with txn_mutants.flushes_transactional_writes_at_once():
+        _, commit_ms = Scene(2).transact()
+    assert commit_ms > FLUSH_MS + 2 * ROUND_TRIP_MS
+
+
+def test_write_of_an_open_transaction_is_flushed_after_the_linger_time():
+    scene = Scene(2)
+    scene.timed(scene.producer.write(0, [b"open"]))
+    scene.cluster.advance(100 + FLUSH_MS + ROUND_TRIP_MS)
+    assert scene.cluster.read(scene.leaders[0], "t", 0)[1] == [b"open"]
