@@ -79,6 +79,7 @@ RECONCILE_MS: Final = 10
 """The minimum interval at which changes of records and leaders wake the controller."""
 CHECKPOINT_WAIT_HEARTBEATS: Final = 3
 """How long a stopping node waits for its logs to be committed, so that it can write their checkpoints."""
+_CANDIDACIES: Final = (PreVoteRequest, VoteRequest)
 
 
 class ClusterNode:
@@ -548,7 +549,7 @@ class ClusterNode:
             self.membership.receive(message.source, message.payload)
         elif (
             self.membership.accepts_raft(message.source)
-            and not self._is_removed_candidate(number, message)
+            and not (isinstance(message, _CANDIDACIES) and self._is_removed_candidate(number, message))
             and self.replica_manager.has_room_for(number, message)
         ):
             self.membership.generations.is_active = True
@@ -556,11 +557,7 @@ class ClusterNode:
 
     def _is_removed_candidate(self, number: int, message: Message) -> bool:
         """A removed node may hold a range log with an old membership. See `broker.metadata.moves`."""
-        return (
-            isinstance(message, PreVoteRequest | VoteRequest)
-            and number != METADATA_GROUP
-            and is_removed(self.metadata.view, message.source)
-        )
+        return number != METADATA_GROUP and is_removed(self.metadata.view, message.source)
 
     def received_beats(self, peer: int, incarnation: int, beats: Sequence[Beat]) -> None:
         if self.membership.accepts_raft(peer):

@@ -58,7 +58,7 @@ class RangeTransactions:
             scheduler, rpc, self.outcomes, self.admissions, self._coordinator, metadata
         )
         self._reports = Reports(topics, view, self.outcomes, rpc)
-        rpc.serve(VerifyWriteRequest, self._by_the_controller(Controller.admit))
+        rpc.serve(VerifyWriteRequest, self._by_the_controller(lambda at, *call: at.writes.verify(*call)))
         rpc.serve(AbortRequest, self._by_the_controller(Controller.abort_by_administrator))
         rpc.serve(ReadBarrierRequest, self._by_the_controller(Controller.read_barrier))
         rpc.on(

@@ -22,6 +22,7 @@ from broker.controller.reassigner import Reassigner
 from broker.controller.services import StoreServices
 from broker.controller.split_merge import SplitMergeController
 from broker.controller.topic_changes import ControllerTopics
+from broker.controller.write_verification import WriteVerification
 from broker.groups.consumer.topics import TopicAccess
 from broker.metadata import succession
 from broker.metadata.cluster_view import Broker
@@ -32,13 +33,9 @@ from broker.metadata.records import RangeRecord
 from broker.peers.transactions import (
     AbortRequest,
     Ack,
-    LedPartition,
-    RangeRetired,
     ReadBarrierRequest,
     ReadBarrierResponse,
     Refused,
-    VerifyWriteRequest,
-    WriteVerified,
 )
 from broker.replicas import log_starts
 from broker.replicas.leader_client import LeaderClient
@@ -65,7 +62,7 @@ from txn.multi_producer.state import MultiProducerTransaction
 from txn.participant.partition import Partition
 from txn.retry import apply_with_retry
 from txn.store import Conflict, MetaStore, Op, Put, StoreFailed
-from txn.transaction import UNKNOWN_TERM, AbortCause, State, Transaction, TransactionalId, may_have_lost
+from txn.transaction import AbortCause, State, Transaction, TransactionalId
 from wire.errors import ErrorCode, KafkaError
 
 log = logging.getLogger("sealog")
@@ -116,12 +113,12 @@ class Controller(StoreServices):
         self._ranges = topics
         self._members = members
         self._peer_address = peer_address
-        self._confirm = confirm
         self._participants = participants
         self._settlement = settlement
         self.offsets = GroupOffsets(store)
         self._ending = CommitProtocol(store, scheduler, self.offsets, settlement, participants, stats)
         self._load_transactions(loss_term)
+        self.writes = WriteVerification(store, scheduler, self.coordinator, topics, confirm)
         self._log_starts_lsn = self.taken_over_lsn
         """No log start was recorded after this position in the metadata."""
         self.groups = self._open_groups(topic_access)
@@ -294,92 +291,6 @@ class Controller(StoreServices):
         group.busy = any(member.state is State.PREPARING for member in group.members.values())
         if not group.busy:
             group.resume()
-
-    def admit(
-        self, request: VerifyWriteRequest, respond: Respond[WriteVerified | Refused | RangeRetired]
-    ) -> None:
-        """Serve `VerifyWriteRequest`.
-
-        A refusal is sent only after this node has confirmed its leadership, since a newer controller may know a newer
-        producer epoch.
-        """
-        name, implicit, places = request.transactional_id, request.implicit, request.partitions
-        if not self.is_active_leader:
-            respond(None)
-            return
-        if not all(self._takes_writes(group) for group, *_ in places):
-            respond(RangeRetired())
-            return
-        if self.coordinator.open.queue_if_busy(name, lambda: self.admit(request, respond)):
-            return  # The request is retried when the id's previous transaction has ended.
-        try:
-            transaction = self._admit(name, request.producer_id, request.epoch, places, implicit=implicit)
-        except (KafkaError, StoreFailed) as failure:
-            refusal = failure if isinstance(failure, KafkaError) else unavailable(failure)
-
-            def confirmed(error: Exception | None) -> None:
-                respond(Refused(refusal.code, refusal.message) if error is None else None)
-
-            self._confirm(confirmed)
-            return
-        yes = WriteVerified(transaction.txn_seq, transaction.durable)
-
-        def replicated(error: Exception | None) -> None:
-            respond(yes if error is None else None)
-
-        def confirm(error: Exception | None = None) -> None:
-            if error is None:
-                self.store.when_replicated(replicated)
-            else:
-                respond(None)
-
-        if transaction.durable:
-            self.store.when_durable(self.store.lsn, confirm)
-        else:
-            confirm()
-
-    def _admit(
-        self, name: str, producer_id: int, epoch: int, places: Sequence[LedPartition], *, implicit: bool
-    ) -> Transaction:
-        """Add the partitions and their leaders' terms to the transaction, and store its record.
-
-        Raises:
-            KafkaError: As `Verification.admit_write`. NOT_LEADER_OR_FOLLOWER if a partition has a later leader.
-                TRANSACTION_ABORTABLE if a range may have lost earlier writes of a transaction that is not durable.
-            StoreFailed: This node no longer leads the metadata.
-        """
-        admission = self.coordinator.admission
-        for one in places:
-            if self._find_partition(one.topic, one.partition) is None:
-                raise KafkaError(
-                    ErrorCode.unknown_topic_or_partition, f"{one.topic}-{one.partition} does not exist"
-                )
-        first = places[0].topic, places[0].partition
-        transaction = admission.admit_write(name, producer_id, epoch, first, implicit=implicit, record=False)
-        try:
-            for group, topic, index, term, loss_term in places:
-                admission.admit_further(transaction, (topic, index), implicit=implicit)
-                recorded = transaction.terms.get((group, topic, index), UNKNOWN_TERM)
-                if recorded > term:
-                    raise KafkaError(
-                        ErrorCode.not_leader_or_follower,
-                        f"{topic}-{index} has a leader in the later term {recorded}",
-                    )
-                if may_have_lost(recorded, loss_term) and not transaction.durable:
-                    raise KafkaError(
-                        ErrorCode.transaction_abortable,
-                        f"{topic}-{index} may have lost writes of this transaction, because several replicas failed",
-                    )
-                transaction.terms[group, topic, index] = term
-        finally:
-            # Also after a refusal: the transaction may have just begun, and its timeout is found through its record.
-            self.coordinator.open.store_header(transaction)
-        return transaction
-
-    def _takes_writes(self, group: int) -> bool:
-        """Whether the range accepts writes. The leader of a retired range may not know yet that it is retired."""
-        record = self._ranges.ranges.get(group)
-        return record is not None and not record.retired
 
     # fault point: split-merge.parent-is-needed
     def _is_needed(self, group: int) -> bool:

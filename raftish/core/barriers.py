@@ -2,7 +2,7 @@
 
 A barrier is a ReadIndex round (dissertation, 6.4) that also waits for replication. It completes when:
 
-1. a majority has answered a BarrierRequest that was sent after the barrier began, so the node was still the leader;
+1. a majority has answered a barrier request that was sent after the barrier began, so the node was still the leader;
 2. a majority has written, but not necessarily flushed, the log up to where it ended when the barrier began; and
 3. the leader has committed an entry of its own term, so its commit index covers every earlier term.
 """
@@ -10,12 +10,12 @@ A barrier is a ReadIndex round (dissertation, 6.4) that also waits for replicati
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass
 from typing import Any
 
+from msgspec import Struct
 
-@dataclass(frozen=True, slots=True)
-class BarrierResult:
+
+class BarrierResult(Struct, frozen=True):
     context: Any
     """The value that was passed to `Raft.barrier`."""
     index: int | None
@@ -34,6 +34,11 @@ class PendingBarriers:
     def last_index(self) -> int:
         """The index that the newest barrier waits for."""
         return self._waiting[-1][1]
+
+    @property
+    def first_round(self) -> int:
+        """The round that the oldest barrier waits for."""
+        return self._waiting[0][2]
 
     def add(self, context: Any, index: int, barrier_round: int) -> None:
         self._waiting.append((context, index, barrier_round))

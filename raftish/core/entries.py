@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import IntEnum
+from operator import attrgetter
 from typing import Final, NamedTuple
+
+from msgspec import Struct
 
 
 class Kind(IntEnum):
@@ -19,14 +21,16 @@ KINDS: Final = {kind.value: kind for kind in Kind}
 """A lookup is ten times faster than `Kind(value)`, and runs for every received entry."""
 
 
-@dataclass(frozen=True, slots=True)
-class Entry:
+class Entry(Struct, frozen=True):
     """One log entry. The pair (term, index) uniquely identifies its content."""
 
     term: int
     index: int
     kind: Kind
     payload: bytes
+
+
+PAYLOAD: Final = attrgetter("payload")
 
 
 class HardState(NamedTuple):

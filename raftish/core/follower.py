@@ -18,7 +18,6 @@ from raftish.core.messages import (
     NO_ROUND,
     AppendRequest,
     AppendResponse,
-    BarrierRequest,
     BarrierResponse,
     Heartbeat,
     HeartbeatResponse,
@@ -36,8 +35,8 @@ class Following:
         """The log is known to match the current leader's up to this index."""
         self._acked_index = 0
         self._ack_due = False
-        self._barrier: BarrierRequest | None = None
-        """The latest request, until the log is written up to its index."""
+        self._barrier: tuple[int, int] | None = None
+        """(round, index) of the leader's latest barrier request, until the log is written up to that index."""
         self._reported_written = -1
         self.restoring: SnapshotRequest | None = None
         self.quiescence = FollowerQuiescence(raft)
@@ -64,7 +63,7 @@ class Following:
             )
             return
         for position, entry in enumerate(entries):
-            if log.term_at(entry.index) != entry.term:
+            if entry.index > log.last_index or log.term_at(entry.index) != entry.term:
                 self._write(entries[position:])
                 break
         last = prev_index + len(entries)
@@ -111,19 +110,22 @@ class Following:
         """Whether the heartbeat proves that this log has lost durable entries, unless that is already known."""
         return message.commit > self._log.last_index and not self._raft.outbox.hard_state.rebuilding
 
-    def on_barrier_request(self, message: BarrierRequest) -> None:
-        if self._barrier is None or message.round >= self._barrier.round:
-            self._barrier = message
+    def on_barrier_request(self, barrier_round: int, index: int) -> None:
+        if self._barrier is None or barrier_round >= self._barrier[0]:
+            self._barrier = barrier_round, index
             self._reported_written = -1
 
     def answer_barrier(self) -> None:
-        """Answer a new BarrierRequest at once, and again whenever the log grows towards its index."""
-        raft, request, written = self._raft, self._barrier, self._verified_index
-        if request is None or written <= self._reported_written or not raft.outbox.hard_state_is_durable:
+        """Answer a new barrier request at once, and again whenever the log grows towards its index."""
+        if self._barrier is None:
             return
+        raft, written = self._raft, self._verified_index
+        if written <= self._reported_written or raft.leader is None or not raft.outbox.hard_state_is_durable:
+            return
+        barrier_round, index = self._barrier
         self._reported_written = written
-        raft.send(BarrierResponse(raft.node_id, request.source, raft.term, request.round, written))
-        if written >= request.index:
+        raft.send(BarrierResponse(raft.node_id, raft.leader, raft.term, barrier_round, written))
+        if written >= index:
             self._barrier = None
 
     # Acknowledgements.

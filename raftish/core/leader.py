@@ -11,11 +11,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
+from itertools import count, repeat
 from typing import Any
 
 from raftish.core import membership as members
 from raftish.core.barriers import PendingBarriers
-from raftish.core.entries import Entry, Kind
+from raftish.core.entries import PAYLOAD, Entry, Kind
 from raftish.core.membership import Change, ChangeRefused, Membership, Step
 from raftish.core.messages import (
     NO_ROUND,
@@ -63,7 +64,7 @@ class Leadership:
         self._uncommitted: deque[tuple[int, int]] = deque()
         self._uncommitted_bytes = 0
         self.members_changed(raft.now_ms)
-        self.append([(Kind.NOOP, b"")])
+        self.append(Kind.NOOP, [b""])
 
     # The log.
 
@@ -72,17 +73,14 @@ class Leadership:
         """Whether the uncommitted bytes exceed 15/16 of their limit, so that the next proposal may be refused."""
         return self._uncommitted_bytes * 16 > self._config.max_uncommitted_bytes * 15
 
-    def append(self, contents: Sequence[tuple[Kind, bytes]], *, flush: bool = True) -> tuple[int, int]:
+    def append(self, kind: Kind, payloads: Sequence[bytes], *, flush: bool = True) -> tuple[int, int]:
         """Append entries and return their first and last index. Raises `NotNow` if too much is uncommitted."""
-        size = sum(len(payload) for _, payload in contents)
+        size = sum(map(len, payloads))
         if self._uncommitted and self._uncommitted_bytes + size > self._config.max_uncommitted_bytes:
             raise NotNow(f"{self._uncommitted_bytes} bytes wait to be committed")
         self.quiescence.end()
         first = self._log.last_index + 1
-        term = self._raft.term
-        self._log.append(
-            Entry(term, first + position, kind, payload) for position, (kind, payload) in enumerate(contents)
-        )
+        self._log.append(map(Entry, repeat(self._raft.term), count(first), repeat(kind), payloads))
         self._uncommitted.append((self._log.last_index, size))
         self._uncommitted_bytes += size
         if flush:
@@ -100,7 +98,7 @@ class Leadership:
     def propose(self, payloads: Sequence[bytes], *, flush: bool = True) -> tuple[int, int]:
         if self.transfer_target is not None:
             raise NotNow(f"leadership is being transferred to node {self.transfer_target}")
-        return self.append([(Kind.NORMAL, payload) for payload in payloads], flush=flush)
+        return self.append(Kind.NORMAL, payloads, flush=flush)
 
     def change_members(self, change: Change) -> tuple[int, int]:
         raft = self._raft
@@ -119,7 +117,7 @@ class Leadership:
             if progress.stage is not Stage.REPLICATE:
                 # In a short log, even an unreachable node is within `promote_lag`.
                 raise ChangeRefused(f"node {change.node} does not answer")
-        first, last = self.append([(Kind.MEMBERSHIP, members.encode(changed))])
+        first, last = self.append(Kind.MEMBERSHIP, [members.encode(changed)])
         raft.memberships.append(first, changed)
         self.members_changed(raft.now_ms)
         return first, last
@@ -183,7 +181,8 @@ class Leadership:
             if message.index > self._log.last_index:
                 raise AssertionError(f"node {message.source} has {message.index}, which was never sent")
             if progress.acknowledged(message.index, now_ms):
-                self.advance_commit()
+                if message.index > self._raft.commit:
+                    self.advance_commit()
                 self._transfer_if_ready()
         elif progress.stage is Stage.PROBE and message.index == progress.match == progress.next - 1:
             # The follower lacks an entry that it had acknowledged. If this response is merely late, a probe is wasted.
@@ -226,19 +225,19 @@ class Leadership:
         self._barrier_round_wanted = True
 
     def _send_barrier_round(self) -> None:
+        """Send the current round to the voters that have not got it with an append."""
         raft = self._raft
-        self._barrier_round_wanted = False
-        self._barrier_round += 1
-        for node in self.progress:
-            if node in raft.membership.voters:
+        for node, progress in self.progress.items():
+            if progress.sent_barrier_round < self._barrier_round and node in raft.membership.voters:
                 raft.send(
                     BarrierRequest(self._id, node, raft.term, self._barrier_round, self.barriers.last_index)
                 )
 
     def _complete_barriers(self) -> None:
-        if self._has_committed_in_term():
+        confirmed_round = self._confirmed_round()
+        if confirmed_round >= self.barriers.first_round and self._has_committed_in_term():
             self._raft.outbox.output.barriers += self.barriers.complete(
-                self._replicated_index(), self._confirmed_round()
+                self._replicated_index(), confirmed_round
             )
 
     # fault point: raft.barrier-replicated-index
@@ -304,14 +303,18 @@ class Leadership:
 
     def send_all(self) -> None:
         """Send all pending messages. Runs once per output, which batches the work of an event-loop iteration."""
+        new_round = NO_ROUND
+        if self._barrier_round_wanted and self.barriers:
+            self._barrier_round_wanted = False
+            new_round = self._barrier_round = self._barrier_round + 1
         for node, progress in self.progress.items():
-            self._send_appends(node, progress)
+            self._send_appends(node, progress, new_round)
         if self._round_wanted:
             self._round_wanted = False
             self._send_round()
+        if new_round:
+            self._send_barrier_round()
         if self.barriers:
-            if self._barrier_round_wanted:
-                self._send_barrier_round()
             self._complete_barriers()
 
     # fault point: raft.send-heartbeats
@@ -327,12 +330,11 @@ class Leadership:
                 raft.has_offered_quiescence |= quiesce
                 raft.send(Heartbeat(self._id, node, raft.term, self._round, commit, quiesce))
 
-    def _send_appends(self, node: int, progress: Progress) -> None:
+    def _send_appends(self, node: int, progress: Progress, barrier_round: int) -> None:
+        """Send what the follower lacks. The append that reaches the end of the log carries `barrier_round`."""
         raft, log = self._raft, self._log
-        while progress.may_send:
+        while (progress.next <= log.last_index or progress.stage is Stage.PROBE) and progress.may_send:
             first = progress.next
-            if first > log.last_index and progress.stage is not Stage.PROBE:
-                break
             prev_term = log.term_at(first - 1)
             if prev_term is None or first < log.first_index:
                 self._send_snapshot(node, progress)
@@ -343,8 +345,9 @@ class Leadership:
                 if not entries:
                     break  # They are being loaded from the device. The driver takes another output after that.
             last = first - 1 + len(entries)
-            self._send_append(node, progress, first - 1, prev_term, entries)
-            progress.sent(last, sum(len(entry.payload) for entry in entries), raft.now_ms)
+            carried = barrier_round if last == log.last_index else NO_ROUND
+            self._send_append(node, progress, first - 1, prev_term, entries, carried)
+            progress.sent(last, sum(map(len, map(PAYLOAD, entries))), raft.now_ms)
             progress.sent_commit = max(progress.sent_commit, min(raft.commit, last))
         if (
             progress.flush_requested < self._flush_index < progress.next
@@ -353,7 +356,7 @@ class Leadership:
             # The entries are out already, so an empty append asks for their flush.
             prev_term = log.term_at(self._flush_index)
             if prev_term is not None:
-                self._send_append(node, progress, self._flush_index, prev_term, ())
+                self._send_append(node, progress, self._flush_index, prev_term, (), NO_ROUND)
         commit = min(progress.match, raft.commit)
         if commit > progress.sent_commit:
             # No append carries the new commit index. If this message is lost, the next heartbeat repeats it.
@@ -361,16 +364,34 @@ class Leadership:
             raft.send(Heartbeat(self._id, node, raft.term, NO_ROUND, commit))
 
     def _send_append(
-        self, node: int, progress: Progress, prev_index: int, prev_term: int, entries: tuple[Entry, ...]
+        self,
+        node: int,
+        progress: Progress,
+        prev_index: int,
+        prev_term: int,
+        entries: tuple[Entry, ...],
+        barrier_round: int,
     ) -> None:
         raft = self._raft
         # A probe is answered only when it is durable, and until then no other append goes to that follower.
         flush = self._flush_index > progress.match or progress.stage is Stage.PROBE
         if flush:
             progress.flush_requested = prev_index + len(entries)
+        if barrier_round:
+            progress.sent_barrier_round = barrier_round
+        state = raft.outbox.hard_state
         raft.send(
             AppendRequest(
-                self._id, node, raft.term, prev_index, prev_term, raft.commit, entries, raft.loss_term, flush
+                self._id,
+                node,
+                state.term,
+                prev_index,
+                prev_term,
+                raft.commit,
+                entries,
+                state.loss_term,
+                flush,
+                barrier_round,
             )
         )
 

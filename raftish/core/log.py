@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 
-from raftish.core.entries import Entry
+from raftish.core.entries import PAYLOAD, Entry
 
 
 class LogView(Protocol):
@@ -53,6 +53,8 @@ class RaftLog:
         return self._view.first_index
 
     def term_at(self, index: int) -> int | None:
+        if index == self.last_index:
+            return self.last_term
         if index >= self._tail_first:
             return self._tail[index - self._tail_first].term if index <= self.last_index else None
         return self._view.term_at(index)
@@ -61,9 +63,12 @@ class RaftLog:
         """Like `LogView.entries`, but includes the tail. The result may stop where the tail begins."""
         if first < self._tail_first:
             return tuple(self._view.entries(first, min(last, self._tail_first - 1), max_bytes))
+        wanted = self._tail[first - self._tail_first : last - self._tail_first + 1]
+        if sum(map(len, map(PAYLOAD, wanted))) <= max_bytes:
+            return tuple(wanted)
         found: list[Entry] = []
         size = 0
-        for entry in self._tail[first - self._tail_first : last - self._tail_first + 1]:
+        for entry in wanted:
             size += len(entry.payload)
             if found and size > max_bytes:
                 break
@@ -113,8 +118,8 @@ class RaftLog:
         for write in self._writes:
             write[1] = min(write[1], last)
         self.durable_index = min(self.durable_index, last)
-        self.last_index = last
         self.last_term = self.term_at(last) or 0
+        self.last_index = last
 
     def restart(self) -> None:
         """Reset the tail after the driver has durably replaced its log."""

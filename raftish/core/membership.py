@@ -10,6 +10,7 @@ import struct
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum
+from itertools import repeat
 from typing import NamedTuple, TypeVar
 
 MAX_MEMBERS = 64
@@ -46,7 +47,7 @@ class Membership:
 
     def majority_of(self, values: Mapping[int, T], absent: T) -> T:
         """The highest value that a majority of the voters has reached."""
-        ordered = sorted([values.get(voter, absent) for voter in self.voters], reverse=True)
+        ordered = sorted(map(values.get, self.voters, repeat(absent)), reverse=True)
         return ordered[len(ordered) // 2]
 
     def is_majority(self, nodes: Iterable[int]) -> bool:

@@ -6,8 +6,9 @@ it is the term that the candidate would start.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 from raftish.core.entries import Entry
 from raftish.core.membership import Membership
@@ -15,8 +16,7 @@ from raftish.core.membership import Membership
 NO_ROUND: Final = 0
 
 
-@dataclass(frozen=True, slots=True)
-class PreVoteRequest:
+class PreVoteRequest(Struct, frozen=True):
     """Asks whether the receiver would grant its vote, without changing its term or vote (dissertation, 9.6)."""
 
     source: int
@@ -28,8 +28,7 @@ class PreVoteRequest:
     """The sender's `HardState.suspect`."""
 
 
-@dataclass(frozen=True, slots=True)
-class PreVoteResponse:
+class PreVoteResponse(Struct, frozen=True):
     source: int
     target: int
     term: int
@@ -37,8 +36,7 @@ class PreVoteResponse:
     granted: bool
 
 
-@dataclass(frozen=True, slots=True)
-class VoteRequest:
+class VoteRequest(Struct, frozen=True):
     source: int
     target: int
     term: int
@@ -48,8 +46,7 @@ class VoteRequest:
     """The election is part of a leadership transfer, so leader stickiness does not apply (dissertation, 4.2.3)."""
 
 
-@dataclass(frozen=True, slots=True)
-class VoteResponse:
+class VoteResponse(Struct, frozen=True):
     source: int
     target: int
     term: int
@@ -60,8 +57,7 @@ class VoteResponse:
     """The voter's `HardState.loss_term`."""
 
 
-@dataclass(frozen=True, slots=True)
-class AppendRequest:
+class AppendRequest(Struct, frozen=True):
     source: int
     target: int
     term: int
@@ -73,10 +69,11 @@ class AppendRequest:
     """The leader's `HardState.loss_term`. The follower stores it durably before it accepts any entry."""
     flush: bool = True
     """False if no request waits for the flush yet. A later AppendRequest, possibly empty, then asks for it."""
+    barrier_round: int = NO_ROUND
+    """If set, this message also stands for a `BarrierRequest` of that round, up to its last entry."""
 
 
-@dataclass(frozen=True, slots=True)
-class AppendResponse:
+class AppendResponse(Struct, frozen=True):
     source: int
     target: int
     term: int
@@ -91,8 +88,7 @@ class AppendResponse:
     """On rejection, the follower's term at `hint_index`."""
 
 
-@dataclass(frozen=True, slots=True)
-class Heartbeat:
+class Heartbeat(Struct, frozen=True):
     """Separate from appends, so that the heartbeats of all groups between two nodes share one datagram."""
 
     source: int
@@ -106,8 +102,7 @@ class Heartbeat:
     """The group is idle and `commit` is the end of its log, so the follower may stop its election timer."""
 
 
-@dataclass(frozen=True, slots=True)
-class HeartbeatResponse:
+class HeartbeatResponse(Struct, frozen=True):
     source: int
     target: int
     term: int
@@ -117,8 +112,7 @@ class HeartbeatResponse:
     """The follower has stopped its election timer."""
 
 
-@dataclass(frozen=True, slots=True)
-class SnapshotRequest:
+class SnapshotRequest(Struct, frozen=True):
     """Tells a follower to fetch a snapshot as of `index`. The files are transferred outside Raft."""
 
     source: int
@@ -131,8 +125,7 @@ class SnapshotRequest:
     """As in `AppendRequest`."""
 
 
-@dataclass(frozen=True, slots=True)
-class BarrierRequest:
+class BarrierRequest(Struct, frozen=True):
     """Asks a follower to confirm the leader, and to report when it has written the log up to `index`."""
 
     source: int
@@ -142,8 +135,7 @@ class BarrierRequest:
     index: int
 
 
-@dataclass(frozen=True, slots=True)
-class BarrierResponse:
+class BarrierResponse(Struct, frozen=True):
     source: int
     target: int
     term: int
@@ -153,8 +145,7 @@ class BarrierResponse:
     """The follower's log equals the leader's up to this index, and is at least in the page cache."""
 
 
-@dataclass(frozen=True, slots=True)
-class CatchUpRequest:
+class CatchUpRequest(Struct, frozen=True):
     """A suspect follower asks where the leader's log ends."""
 
     source: int
@@ -163,8 +154,7 @@ class CatchUpRequest:
     incarnation: int
 
 
-@dataclass(frozen=True, slots=True)
-class CatchUpResponse:
+class CatchUpResponse(Struct, frozen=True):
     source: int
     target: int
     term: int
@@ -173,8 +163,7 @@ class CatchUpResponse:
     last_index: int
 
 
-@dataclass(frozen=True, slots=True)
-class TimeoutNow:
+class TimeoutNow(Struct, frozen=True):
     """Tells the receiver to campaign immediately (dissertation, 3.10)."""
 
     source: int
@@ -182,8 +171,7 @@ class TimeoutNow:
     term: int
 
 
-@dataclass(frozen=True, slots=True)
-class PeerPayload:
+class PeerPayload(Struct, frozen=True):
     """An application message between nodes. It is not delivered to any Raft group, and may be lost."""
 
     source: int

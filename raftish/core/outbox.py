@@ -7,7 +7,8 @@ durable.
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from raftish.core.barriers import BarrierResult
 from raftish.core.entries import Entry, HardState
@@ -15,8 +16,7 @@ from raftish.core.log import RaftLog
 from raftish.core.messages import Message, SnapshotRequest
 
 
-@dataclass(slots=True)
-class Output:
+class Output(Struct):
     """The work that the driver must do. See docs/raft.md, "Driver contract"."""
 
     seq: int = 0

@@ -31,6 +31,8 @@ class Progress:
         """The follower gets no heartbeats of this group. Those of its node show that it is alive."""
         self.barrier_round = 0
         """The latest barrier round that the follower has answered."""
+        self.sent_barrier_round = 0
+        """The latest barrier round that an append has carried to the follower."""
         self.written = 0
         """The follower has written the log up to here, according to its barrier responses."""
         self.flush_requested = 0

@@ -61,6 +61,10 @@ TRANSITIONS: Final[Mapping[Role, frozenset[Role]]] = {
 
 _FROM_LEADER: Final = (AppendRequest, Heartbeat, SnapshotRequest, BarrierRequest)
 _FROM_CANDIDATE: Final = (PreVoteRequest, VoteRequest)
+_OF_REPLICATION: Final = frozenset(
+    {AppendRequest, AppendResponse, BarrierRequest, BarrierResponse, Heartbeat}
+)
+"""The frequent messages. In the current term, `step` passes them straight to their handlers."""
 NEVER_HEARD: Final = float("-inf")
 
 
@@ -205,8 +209,13 @@ class Raft:
 
     def step(self, message: Message, now_ms: float) -> None:
         """Process a message. Duplicated, delayed and reordered messages are safe."""
-        self._advance_clock(now_ms)
-        if self.rebuild.awaits_bounds:
+        if now_ms > self.now_ms:
+            self.now_ms = now_ms
+        state = self.outbox.hard_state
+        if state.rebuilding and self.rebuild.awaits_bounds:
+            return
+        if message.term == state.term and type(message) in _OF_REPLICATION:
+            self._HANDLERS[type(message)](self, message)
             return
         if isinstance(message, _FROM_CANDIDATE):
             self._wake_for_candidate(message.source)
@@ -381,7 +390,8 @@ class Raft:
     # Roles.
 
     def _advance_clock(self, now_ms: float) -> None:
-        self.now_ms = max(self.now_ms, now_ms)
+        if now_ms > self.now_ms:
+            self.now_ms = now_ms
 
     def _leading(self) -> Leadership:
         if self.leadership is None:
@@ -580,9 +590,9 @@ class Raft:
             self.send_when_durable(VoteResponse(self.node_id, message.source, self.term, False))
 
     def _follow(self, leader: int) -> None:
-        if self.is_leader:
-            raise AssertionError(f"nodes {self.node_id} and {leader} both lead term {self.term}")
         if self.role is not Role.FOLLOWER:
+            if self.is_leader:
+                raise AssertionError(f"nodes {self.node_id} and {leader} both lead term {self.term}")
             self._move(Role.FOLLOWER)
         self.leader = leader
         self._heard_leader_ms = self.now_ms
@@ -592,6 +602,10 @@ class Raft:
 
     def _on_append_request(self, message: AppendRequest) -> None:
         self._follow(message.source)
+        if message.barrier_round:
+            self.following.on_barrier_request(
+                message.barrier_round, message.prev_index + len(message.entries)
+            )
         if self._has_loss_term(message):
             self.following.on_append_request(message)
 
@@ -623,7 +637,7 @@ class Raft:
 
     def _on_barrier_request(self, message: BarrierRequest) -> None:
         self._follow(message.source)
-        self.following.on_barrier_request(message)
+        self.following.on_barrier_request(message.round, message.index)
 
     def _on_catch_up_response(self, message: CatchUpResponse) -> None:
         self.suspicion.on_catch_up_response(message)

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
-from raftish.core.entries import Entry
+from raftish.core.entries import PAYLOAD, Entry
 from raftish.core.membership import Change, Membership
 from raftish.core.messages import Message
 from raftish.core.outbox import Output
@@ -75,6 +75,9 @@ class Group:
         self._await_write: Callable[[Done], bool] | None = getattr(log, "await_write", None)
         self._held = HeldOutputs()
         self._applied = raft.commit
+        self._unapplied: deque[Entry] = deque()
+        """For a `Machine`: the newest written entries, so that applying them need not read the log."""
+        self._unapplied_bytes = 0
         self._proposals: deque[tuple[Proposed, Done]] = deque()
         self._lingering: list[tuple[bytes, Done]] = []
         self._lingering_bytes = 0
@@ -312,6 +315,8 @@ class Group:
                 self._fail_proposals(Lost, output.truncate_from)
             self._log.write(output.truncate_from, output.entries)
             self._log_is_dirty = True
+            if self._committed_to is None:
+                self._keep_unapplied(output)
             if self._await_write is not None and self._await_write(self._written):
                 self._held.append(PendingWrite())
         if output.hard_state is not None:
@@ -329,6 +334,26 @@ class Group:
         """Resume replication after `GroupLog.entries` has returned nothing."""
         if self.failure is None:
             self._host.wake(self)
+
+    def _keep_unapplied(self, output: Output) -> None:
+        if output.truncate_from is not None or self._unapplied_bytes > self._applying_bytes:
+            self._drop_unapplied()
+        self._unapplied += output.entries
+        self._unapplied_bytes += sum(map(len, map(PAYLOAD, output.entries)))
+
+    def _drop_unapplied(self) -> None:
+        self._unapplied.clear()
+        self._unapplied_bytes = 0
+
+    def _next_to_apply(self, commit: int) -> Sequence[Entry]:
+        """Return some entries after the last applied one, up to `commit`."""
+        kept, first = self._unapplied, self._applied + 1
+        if not kept or kept[0].index > first:
+            last = min(commit, kept[0].index - 1) if kept else commit
+            return self.raft.log.entries(first, last, self._applying_bytes)
+        entries = [kept.popleft() for _ in range(commit + 1 - first)]
+        self._unapplied_bytes -= sum(map(len, map(PAYLOAD, entries)))
+        return entries
 
     def _flush(self, *, hard_state: bool) -> None:
         """Flush all outputs that are written, and report them to the core in order."""
@@ -371,7 +396,7 @@ class Group:
                     done(None if self.raft.log.term_at(proposed.last) == proposed.term else Lost())
             return
         while self._applied < commit:
-            entries = self.raft.log.entries(self._applied + 1, commit, self._applying_bytes)
+            entries = self._next_to_apply(commit)
             assert self._committed is not None
             self._committed(entries)
             self._applied = entries[-1].index
@@ -390,6 +415,7 @@ class Group:
             self.raft.snapshot_installed(now_ms, self._members_of_log())
             self._fail_proposals(InDoubt)
             self._applied = self.raft.commit
+            self._drop_unapplied()
         self._host.wake(self)
 
     def _members_of_log(self) -> Iterable[tuple[int, Membership]] | None:

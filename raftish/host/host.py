@@ -18,7 +18,7 @@ from raftish.core.config import Config
 from raftish.core.entries import HardState
 from raftish.core.liveness import NodeLiveness
 from raftish.core.membership import Membership
-from raftish.core.messages import Heartbeat, HeartbeatResponse, Message
+from raftish.core.messages import NO_ROUND, Heartbeat, HeartbeatResponse, Message
 from raftish.core.raft import Raft
 from raftish.host.elections import ElectionQueue
 from raftish.host.group import Group, GroupFailed
@@ -148,8 +148,9 @@ class Host:
     def received(self, number: int, message: Message) -> None:
         group = self.groups.get(number)
         if group is not None and group.failure is None and message.target == self.node:
-            group.step(message, self.now_ms())
-            self.wake(group)
+            group.step(message, self.scheduler.monotonic_ms())
+            if group not in self._woken:
+                self.wake(group)
 
     def received_beats(self, peer: int, incarnation: int, beats: Sequence[Beat]) -> None:
         now_ms = self.now_ms()
@@ -270,7 +271,11 @@ class Host:
             if group.failure is None:
                 self._schedule(group)
             for message in output.messages:
-                if isinstance(message, Heartbeat | HeartbeatResponse):
+                # A heartbeat that only carries the commit index follows every commit. On the stream it shares a write
+                # with other messages, whereas a datagram costs system calls and a signature of its own.
+                if type(message) is HeartbeatResponse or (
+                    type(message) is Heartbeat and message.round != NO_ROUND
+                ):
                     beats.setdefault(message.target, []).append((group.number, message))
                 else:
                     messages.setdefault(message.target, []).append((group.number, message))

@@ -113,7 +113,7 @@ class LayoutChanged(Exception):
 Publish = Callable[[RollEvent, Callable[[OSError | None], None]], None]
 
 
-class TransactionalBatch(NamedTuple):
+class TransactionalBatch(Struct, frozen=True):
     """The partition and inclusive offset range of a transactional batch."""
 
     partition: int

@@ -12,6 +12,7 @@ from __future__ import annotations
 import struct
 from typing import Final, NamedTuple
 
+from msgspec import Struct
 from typing_extensions import Buffer
 
 from wire.errors import KafkaError
@@ -31,7 +32,7 @@ class BadPayload(ValueError):
     """A Raft entry's payload is malformed or damaged."""
 
 
-class Batch(NamedTuple):
+class Batch(Struct, frozen=True):
     partition: int
     txn_seq: int
     header: BatchHeader

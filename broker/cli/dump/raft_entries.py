@@ -7,7 +7,7 @@ from typing import Any
 
 from raftish.core import membership
 from storage.segment.format import MEMBERS_FLAG, NOOP_FLAG, ROLL_FLAG
-from storage.segment.payloads import BadPayload, decode
+from storage.segment.payloads import BadPayload, Roll, decode
 from storage.segment.scan import ControlEntry, ScannedEntry, Scanner
 from storage.segment.segment_file import Segment
 
@@ -63,8 +63,10 @@ def _content(entry: ControlEntry) -> Item:
     try:
         roll = decode(entry.payload, entry.term)
     except BadPayload:
+        roll = None
+    if not isinstance(roll, Roll):
         return {"says": "roll", "child": None, "created_ms": None}
-    return {"says": "roll", "child": roll[0], "created_ms": roll[1]}
+    return {"says": "roll", "child": roll.child_id, "created_ms": roll.created_ms}
 
 
 def members(packed: bytes) -> Item | None:

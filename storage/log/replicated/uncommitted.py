@@ -6,51 +6,37 @@ exactly. Calling `commit` on the oldest drops its undo state and advances the hi
 
 from __future__ import annotations
 
+from msgspec import Struct
+
 from storage.log.partition import PartitionLog
 from storage.segment.index import NO_OFFSETS, Undo
 from storage.segment.producers import RevocableProducerStates
 from storage.segment.segment_file import Segment
 
 
-class Uncommitted:
-    """One uncommitted entry. `index` is 0 until Raft assigns one, which on a leader is after the offsets."""
+class Uncommitted(Struct, eq=False):
+    """One uncommitted entry."""
 
-    __slots__ = (
-        "after",
-        "base_offset",
-        "end_offset",
-        "has_producer",
-        "index",
-        "log",
-        "lsn",
-        "payload",
-        "position",
-        "roll",
-        "segment",
-        "size",
-        "transaction",
-        "undo",
-    )
-
-    def __init__(self, log: PartitionLog | None, base_offset: int, end_offset: int, size: int) -> None:
-        self.log = log
-        """None for a control entry."""
-        self.base_offset = base_offset
-        self.end_offset = end_offset
-        self.size = size
-        """The entry's size in the file."""
-        self.has_producer = False
-        self.transaction: tuple[int, int, int] | None = None
-        """(producer id, epoch, txn_seq) if the batch is transactional."""
-        self.index = 0
-        self.after = self.lsn = 0
-        """The append positions before and after this entry. Within a proposal, only the last entry advances `lsn`."""
-        self.payload = b""
-        """Kept until the entry is written, so that the leader can recognize its own proposal."""
-        self.segment: Segment | None = None
-        self.position = 0
-        self.undo: Undo = (False, False, 0, False, NO_OFFSETS)
-        self.roll: Rolled | None = None
+    log: PartitionLog | None
+    """None for a control entry."""
+    base_offset: int
+    end_offset: int
+    size: int
+    """The entry's size in the file."""
+    has_producer: bool = False
+    transaction: tuple[int, int, int] | None = None
+    """(producer id, epoch, txn_seq) if the batch is transactional."""
+    index: int = 0
+    """0 until Raft assigns one, which on a leader is after the offsets."""
+    after: int = 0
+    lsn: int = 0
+    """The append positions before and after this entry. Within a proposal, only the last entry advances `lsn`."""
+    payload: bytes = b""
+    """Kept until the entry is written, so that the leader can recognize its own proposal."""
+    segment: Segment | None = None
+    position: int = 0
+    undo: Undo = (False, False, 0, False, NO_OFFSETS)
+    roll: Rolled | None = None
 
     def into_index(self, segment: Segment, position: int, term: int, timestamp: int, run_bytes: int) -> None:
         """Add the entry to the segment's index, just before it is written at `position`."""

@@ -21,6 +21,7 @@ from tests.simulation.actors.actor import fetch_fields, produce_fields
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.support import compiled
 from tests.support.sim_node import SimNode, batch
+from tests.system.bench.cluster_load import ClusterLoad
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -106,7 +107,7 @@ OPERATIONS: dict[str, Callable[[], Operation]] = {
     "fetch, 1 batch": lambda: Client(1).fetching(1),
     "fetch, 100 batches": lambda: Client(1).fetching(100),
     "three nodes: produce, 1 partition": lambda: Client(1, nodes=3).produce,
-    "three nodes: transaction, 3 leaders": lambda: Client(3, nodes=3).transact,
+    "three nodes: transaction, 16 producers": lambda: ClusterLoad().transact,
 }
 
 
@@ -175,9 +176,15 @@ def main() -> None:
     table = recorded()
     known = table.setdefault(PYTHON, {})
     for name in (name for name in OPERATIONS if options.words in name):
-        found = count(OPERATIONS[name]())
+        operation = OPERATIONS[name]()
+        found = count(operation)
         each = found.total() // TIMES
         print(f"{name:<40}{each:>8,}" + (f"{each / known[name] - 1:>+8.1%}" if name in known else ""))
+        if isinstance(load := getattr(operation, "__self__", None), ClusterLoad):
+            messages = {"messages": load.messages.total(), **dict(load.messages.most_common())}
+            print(
+                "   ", ", ".join(f"{sent / (WARM_UP + TIMES):.1f} {kind}" for kind, sent in messages.items())
+            )
         for code, spent in found.most_common(options.top):
             print(f"    {spent // TIMES:>7,}  {Path(code.co_filename).stem}: {code.co_qualname}")
         known[name] = each

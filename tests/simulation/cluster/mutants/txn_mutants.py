@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from unittest.mock import patch
 
 from broker.api.data import list_offsets
-from broker.controller import controller
+from broker.controller import write_verification
 from broker.peers.transactions import CheckWritesResponse, PartitionOutcomes
 from broker.replicas.transactions import participants
 from broker.replicas.transactions.resolution import ClusterResolution
@@ -41,7 +41,7 @@ def ignores_the_loss_term_of_ranges():
     """A transaction continues although a range may have lost its writes."""
     with (
         patch.object(participants, "may_have_lost", lambda term, loss_term: False),
-        patch.object(controller, "may_have_lost", lambda term, loss_term: False),
+        patch.object(write_verification, "may_have_lost", lambda term, loss_term: False),
     ):
         yield
 

@@ -8,6 +8,7 @@ import pytest
 
 from raftish.core.messages import (
     AppendRequest,
+    AppendResponse,
     BarrierRequest,
     BarrierResponse,
     CatchUpRequest,
@@ -161,3 +162,22 @@ def test_follower_stores_the_loss_term_before_it_accepts_entries():
     assert rig.terms() == [1, 1]
     rig.flush()
     assert (rig.disk.hard_state.loss_term, rig.terms()) == (2, [1, 2])
+
+
+def test_barrier_travels_with_the_append_that_it_waits_for():
+    rig = Rig().elect(answer=False)
+    rig.step(AppendResponse, 2, 1, True, 1, 0, 0)
+    rig.raft.propose([b"x"], rig.now)
+    rig.raft.barrier("asked", rig.now)
+    output = rig.take()
+    assert [one.barrier_round for one in sent(output, AppendRequest, 2)] == [1]
+    assert not sent(output, BarrierRequest, 2)
+    # Node 3 has not answered its probe, so it gets no append.
+    assert [one.round for one in sent(output, BarrierRequest, 3)] == [1]
+
+
+def test_follower_answers_the_barrier_of_an_append_that_it_rejects_without_claiming_its_entries():
+    rig = Rig(term=1)
+    output = rig.step(AppendRequest, 2, 1, 5, 1, 0, (), 0, False, 2)
+    response = only(output, BarrierResponse)
+    assert (response.round, response.written) == (2, 0)

@@ -68,6 +68,8 @@ def show(message):
         return head + (" transfer" if kind is VoteRequest and message.transfer else "")
     if kind is AppendRequest:
         entries = " ".join(map(show_entry, message.entries))
+        if message.barrier_round:
+            head += f" round {message.barrier_round}"
         return f"{head} after {message.prev_term}/{message.prev_index} commit {message.commit} {entries}".rstrip()
     if kind is AppendResponse:
         if message.success:

@@ -9,7 +9,7 @@ import pytest
 from raftish.core.config import Config
 from raftish.core.entries import HardState, Kind
 from raftish.core.membership import Change, Membership, Step
-from raftish.core.messages import Heartbeat, HeartbeatResponse
+from raftish.core.messages import NO_ROUND, Heartbeat, HeartbeatResponse
 from raftish.core.raft import NotLeader, Role
 from raftish.host import elections
 from raftish.host.group import LINGER_MS, MAX_LINGERING_BYTES, GroupFailed, InDoubt, Lost
@@ -50,9 +50,12 @@ class Wire:
         self.messages = self.datagrams = 0
 
     def send(self, peer, messages):
-        self.messages += len(messages)
-        assert not any(isinstance(message, Heartbeat | HeartbeatResponse) for _, message in messages)
         for group, message in messages:
+            if isinstance(message, Heartbeat):
+                assert message.round == NO_ROUND, "only a new commit index goes on the stream"
+            else:
+                assert not isinstance(message, HeartbeatResponse)
+                self.messages += 1
             self._pass(peer, "received", *decode(encode(group, message)[4:]))
 
     def send_beats(self, peer, incarnation, beats):

@@ -60,7 +60,16 @@ def appends(draw):
         )
         entries.append(Entry(entry_term, index, kind, payload))
     return AppendRequest(
-        source, target, term, prev_index, terms[0], draw(U64), tuple(entries), draw(U64), draw(st.booleans())
+        source,
+        target,
+        term,
+        prev_index,
+        terms[0],
+        draw(U64),
+        tuple(entries),
+        draw(U64),
+        draw(st.booleans()),
+        draw(U64),
     )
 
 
@@ -83,7 +92,7 @@ MESSAGES = st.one_of(
 
 
 def test_every_message_has_a_number():
-    assert set(codec._NUMBERS) == set(Message.__args__)
+    assert set(codec._BY_TYPE) == set(Message.__args__)
 
 
 @settings(max_examples=300)
