@@ -89,7 +89,7 @@ class EndTxnHandler:
                 # (D2), and confirming an abort in the first, so fence the producer.
                 raise KafkaError(
                     ErrorCode.producer_fenced,
-                    f"the machine restarted and it is unknown which transaction {held.name!r} is ending",
+                    f"unflushed writes may have been lost, so it is unknown which transaction {held.name!r} is ending",
                 )
             return False
         if last.committed is commit:

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from broker.api.admin.hidden_names import shown_status, shown_transactions
 from broker.api.context import MonitoredContext
+from broker.api.data.acknowledged_writes import catch_up_on_transactions
 from broker.api.data.remote_search import search_remote_log
 from broker.net.call import Call, Steps, stepwise
 from wire.admin import inspection
@@ -27,6 +28,7 @@ def handle(node: MonitoredContext, call: Call, request: inspection.Request) -> S
             found = node.monitor.describe_transactions(request, call.visibility.transactional_id)
             response = inspection.Response(transactions=shown_transactions(found, call.visibility))
         case inspection.DescribePartition():
+            yield from catch_up_on_transactions(node.topics.get(request.topic), [request.partition])
             try:
                 response = inspection.Response(partition=(yield from _describe_partition(node, request)))
             except KafkaError as error:

@@ -6,7 +6,11 @@ the high watermark. A client that asks for the end offset in that moment must no
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from broker.metadata.topic import TopicView
 from broker.net.call import Steps
+from storage.log.replicated.replica import RangeReplica
 from txn.participant.partition import Partition
 
 
@@ -18,3 +22,16 @@ def catch_up(partition: Partition) -> Steps[None]:
     if partition.high_watermark < min(partition.acknowledged_end, partition.end_offset):
         log = partition.log
         yield lambda resume: log.when_durable(log.appended_lsn, lambda _: resume())
+
+
+def catch_up_on_transactions(topic: TopicView | None, indexes: Iterable[int]) -> Steps[None]:
+    """Wait until these partitions know every transaction with an acknowledged write. Unknown ones are skipped.
+
+    A single broker registers a transaction when it appends the batch, but a replica only when Raft commits it.
+    """
+    for index in indexes:
+        if topic is not None and 0 <= index < len(topic.partitions):
+            partition = topic.partitions[index]
+            if isinstance(partition.log, RangeReplica):
+                yield from catch_up(partition)
+        yield 1

@@ -6,7 +6,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from broker.api.context import NodeContext
-from broker.net.call import Call
+from broker.api.data.acknowledged_writes import catch_up_on_transactions
+from broker.net.call import Call, Steps, stepwise
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import DescribeProducersRequest
@@ -14,7 +15,11 @@ from wire.request_types import DescribeProducersRequest
 _NONE = -1
 
 
-def handle(node: NodeContext, call: Call, request: DescribeProducersRequest) -> None:
+@stepwise
+def handle(node: NodeContext, call: Call, request: DescribeProducersRequest) -> Steps[None]:
+    for wanted in request.topics:
+        yield from catch_up_on_transactions(node.topics.get(wanted.name), wanted.partition_indexes)
+        yield 1
     seen: set[tuple[str, int]] = set()
 
     def one(name: str, index: int) -> Any:

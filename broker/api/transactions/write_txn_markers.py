@@ -9,6 +9,7 @@ from __future__ import annotations
 from functools import partial
 
 from broker.api.context import DataContext
+from broker.api.data.acknowledged_writes import catch_up_on_transactions
 from broker.net.call import Call, Steps, stepwise
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
@@ -35,6 +36,7 @@ def handle(node: DataContext, call: Call, request: WriteTxnMarkersRequest) -> St
     for number, marker in enumerate(request.markers):
         open_in: list[tuple[int, str, int]] = []
         for topic in marker.topics:
+            yield from catch_up_on_transactions(node.topics.get(topic.name), topic.partition_indexes)
             for index in topic.partition_indexes:
                 yield 10
                 at = (number, topic.name, index)

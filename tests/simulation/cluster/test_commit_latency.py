@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
-from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, Transactor, all_seen, check
+from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, GivenUp, Transactor, all_seen, check
 from tests.simulation.cluster.mutants import txn_mutants
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -100,3 +100,29 @@ def test_write_of_an_open_transaction_is_flushed_after_the_linger_time():
     scene.timed(scene.producer.write(0, [b"open"]))
     scene.cluster.advance(100 + FLUSH_MS + ROUND_TRIP_MS)
     assert scene.cluster.read(scene.leaders[0], "t", 0)[1] == [b"open"]
+
+
+def test_describe_producers_sees_a_transaction_whose_write_is_not_flushed_yet():
+    scene = Scene(2)
+    scene.timed(scene.producer.write(0, [b"open"]))
+    topics = ({"name": "t", "partition_indexes": (0,)},)
+    answer = scene.cluster.ask(scene.leaders[0], ApiKey.DESCRIBE_PRODUCERS, 0, topics=topics)
+    (producer,) = answer.topics[0].partitions[0].active_producers
+    assert producer.current_txn_start_offset == 0
+
+
+def test_administrator_aborts_a_transaction_whose_write_is_not_flushed_yet():
+    scene = Scene(2)
+    producer = scene.producer
+    scene.timed(producer.write(0, [b"open"]))
+    marker = {
+        "producer_id": producer.producer_id,
+        "producer_epoch": producer.epoch,
+        "transaction_result": False,
+        "topics": ({"name": "t", "partition_indexes": (0,)},),
+        "coordinator_epoch": -1,
+    }
+    answer = scene.cluster.ask(scene.leaders[0], ApiKey.WRITE_TXN_MARKERS, 1, markers=(marker,))
+    assert answer.markers[0].topics[0].partitions[0].error_code is ErrorCode.none
+    with pytest.raises(GivenUp):
+        list(producer.end(True))
