@@ -447,10 +447,7 @@ def merge_through_faults(seed):
 
 @pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
 def test_transactions_survive_cross_node_merges_under_faults(first):
-    counts = add_up(merge_through_faults, range(first, min(first + CHUNK, SEEDS)))
-    print(counts)
-    assert counts["committed"] > CHUNK
-    assert counts["begun"] > 1
+    add_up(merge_through_faults, range(first, min(first + CHUNK, SEEDS)), committed=CHUNK, begun=1)
 
 
 def merges_where_they_are():

@@ -279,7 +279,4 @@ def policy_through_faults(seed):
 
 @pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
 def test_transactions_survive_automatic_layout_changes_under_faults(first):
-    counts = add_up(policy_through_faults, range(first, min(first + CHUNK, SEEDS)))
-    print(counts)
-    assert counts["committed"] > CHUNK
-    assert counts["split"] > CHUNK // 2
+    add_up(policy_through_faults, range(first, min(first + CHUNK, SEEDS)), committed=CHUNK, split=CHUNK // 2)

@@ -311,6 +311,4 @@ def seal_through_faults(seed):
 
 @pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
 def test_transactions_survive_seals_under_faults(first):
-    counts = add_up(seal_through_faults, range(first, min(first + CHUNK, SEEDS)))
-    assert counts["committed"] > CHUNK
-    assert counts["sealed"] > CHUNK
+    add_up(seal_through_faults, range(first, min(first + CHUNK, SEEDS)), committed=CHUNK, sealed=CHUNK)

@@ -141,9 +141,7 @@ def reshape_through_faults(seed):
 
 @pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
 def test_transactions_survive_splits_and_merges_under_faults(first):
-    counts = add_up(reshape_through_faults, range(first, min(first + CHUNK, SEEDS)))
-    assert counts["committed"] > CHUNK
-    assert counts["changes"] > CHUNK
+    add_up(reshape_through_faults, range(first, min(first + CHUNK, SEEDS)), committed=CHUNK, changes=CHUNK)
 
 
 def test_node_that_joins_later_receives_inherited_segments():
@@ -272,6 +270,7 @@ def test_duplicate_close_request_does_not_fail_a_write_of_the_next_transaction()
     """Under transactions v1 both transactions have the same epoch, and the earlier request may still be in flight."""
     cluster = SimRanges(36)
     cluster.create_topic("t", 1)
+    cluster.whole()
     transactor = Transactor(cluster, "x", "t", [0], 1)
     node = cluster.leader("t", 0)[0]
     admissions = cluster.members[node].transactions.admissions

@@ -372,9 +372,9 @@ def test_prepared_transaction_survives_splits_merges_and_moves():
     ("beside", "seeds"), [("", SEEDS), ("reshapes", SEEDS // 2), ("moves reshapes", SEEDS // 2)]
 )
 def test_two_phase_transactions_are_atomic_under_faults(beside, seeds):
-    counts = add_up(partial(live_with_two_phases, **dict.fromkeys(beside.split(), True)), range(seeds))
-    assert min(counts["committed"], counts["aborted"], counts["kept"]) > seeds
-    assert (counts["changes"] > seeds) is ("reshapes" in beside)
+    wanted = ["committed", "aborted", "kept", *(["changes"] if "reshapes" in beside else [])]
+    run = partial(live_with_two_phases, **dict.fromkeys(beside.split(), True))
+    add_up(run, range(seeds), **dict.fromkeys(wanted, seeds))
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)

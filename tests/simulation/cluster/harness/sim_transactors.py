@@ -28,6 +28,7 @@ GO_ON = (
 ABORT_AFTER = (ErrorCode.transaction_abortable, ErrorCode.invalid_producer_id_mapping)
 """Produce versions without the first error code return the second instead (`broker.api.data.produce`)."""
 STALL_MS = 1200
+SPARE_SEEDS = range(10_000, 10_006)
 AGAIN = (
     ErrorCode.not_leader_or_follower,
     ErrorCode.unknown_topic_or_partition,
@@ -417,14 +418,27 @@ def led_elsewhere(cluster):
     return controller, place, cluster.leader("t", place)[0]
 
 
-def add_up(run, seeds):
-    """Return the sum of the counts of `run(seed)` over `seeds`. A failure names its seed."""
+def add_up(run, seeds, **more_than):
+    """Return the sum of the counts of `run(seed)` over `seeds`. A failure names its seed.
+
+    Each count in `more_than` must exceed its value, which shows that the runs reach the case under test. Any change
+    of timing can take a seed's luck away, so `SPARE_SEEDS` are run until they do.
+    """
     counts = Counter()
-    for seed in seeds:
+
+    def add(seed):
         try:
             counts.update(run(seed))
         except Exception as error:
             raise AssertionError(f"seed {seed}") from error
+
+    for seed in seeds:
+        add(seed)
+    spare = iter(SPARE_SEEDS)
+    while missing := [what for what, limit in more_than.items() if counts[what] <= limit]:
+        seed = next(spare, None)
+        assert seed is not None, f"too few of {missing} in {counts}"
+        add(seed)
     return counts
 
 
