@@ -21,7 +21,7 @@ from typing import Final, NamedTuple, Protocol, cast
 
 import asyncio_dgram
 
-from raftish.core.messages import Message
+from raftish.core.messages import Message, PeerPayload
 from raftish.net.codec import DEFAULT_MAX_FRAME_BYTES, BadMessage, Frames, decode, encode
 from raftish.net.datagram import Beat, Gate, Sender, claimed_source
 from raftish.net.handshake import (
@@ -39,6 +39,8 @@ Address = tuple[str, int]
 """Host and port, of both TCP and UDP."""
 
 
+MAX_WAITING_BYTES: Final = 64 << 10
+"""Typed messages up to this size in all wait for the next event-loop iteration, to share one system call."""
 GATES_PER_PEER: Final = 3
 """Datagram keys of a peer's latest streams that stay valid. Handshakes may complete in another order than they
 began."""
@@ -170,6 +172,8 @@ class Transport:
         if self._tls_server is not None:
             server, self._tls_server = self._tls_server, None
             await server.close()
+        for outgoing in self._outgoing.values():
+            outgoing.write_waiting()
         for stream in [*self._outgoing.values(), *self._incoming]:
             stream.abort()
         if self._udp is not None:
@@ -194,7 +198,8 @@ class Transport:
             room -= len(frame)
             frames.append(frame)
         if frames:
-            stream.write(b"".join(frames))
+            # The Raft host sends once per event-loop iteration, but typed messages come one at a time.
+            stream.send(frames, may_wait=type(messages[0][1]) is PeerPayload)
 
     def send_beats(self, peer: int, incarnation: int, beats: Sequence[Beat]) -> None:
         sender, address = self._senders.get(peer), self._udp_addresses.get(peer)
@@ -359,6 +364,24 @@ class _Outgoing(_Stream):
         self.ready: asyncio.Future[None] = loop.create_future()
         self.closed: asyncio.Future[None] = loop.create_future()
         self._handshake = Initiator(owner.secret, owner.node, peer, owner.random_bytes(NONCE_BYTES))
+        self._call_soon = loop.call_soon
+        self._waiting: list[bytes] = []
+        self._waiting_bytes = 0
+
+    def send(self, frames: list[bytes], *, may_wait: bool) -> None:
+        """Write the frames after those that are waiting: now, or in the next iteration if they `may_wait`."""
+        is_first = not self._waiting
+        self._waiting += frames
+        self._waiting_bytes += sum(map(len, frames))
+        if not may_wait or self._waiting_bytes > MAX_WAITING_BYTES:
+            self.write_waiting()
+        elif is_first:
+            self._call_soon(self.write_waiting)
+
+    def write_waiting(self) -> None:
+        if self._waiting:
+            waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
+            self.write(b"".join(waiting))
 
     @property
     def session_key(self) -> bytes:

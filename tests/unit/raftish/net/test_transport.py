@@ -8,6 +8,7 @@ import itertools
 import os
 import socket
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 import uvloop
@@ -15,7 +16,7 @@ import uvloop
 from broker.security.certificates import CertificateAuthority
 from broker.security.tls import TlsContext
 from raftish.core.entries import Entry, Kind
-from raftish.core.messages import AppendRequest, Heartbeat, TimeoutNow
+from raftish.core.messages import AppendRequest, Heartbeat, PeerPayload, TimeoutNow
 from raftish.net.codec import encode
 from raftish.net.datagram import Sender
 from raftish.net.handshake import CHALLENGE_BYTES, HELLO_BYTES, Acceptor, Initiator
@@ -104,6 +105,25 @@ def test_messages_and_heartbeats_arrive(run):
             await until(lambda: sum(len(b) for _, b in two.heard.beats) == 100)
             assert [beat for _, some in two.heard.beats for beat in some] == beats
             assert (one.transport.dropped, two.transport.dropped) == (0, 0)
+
+    run(go())
+
+
+def test_typed_messages_of_one_iteration_share_a_write_and_keep_their_order(run):
+    async def go():
+        one, two = Node(1), Node(2)
+        async with nodes(one, two):
+            await until(lambda: one.transport.connected(2))
+            stream = one.transport._outgoing[2]
+            typed = [(1, PeerPayload(1, 2, 0, b"%d" % number)) for number in range(6)]
+            said = [*typed[:3], (5, append(1, 2)), *typed[3:]]
+            with patch.object(stream, "write", wraps=stream.write) as write:
+                for message in said:
+                    one.transport.send(2, [message])
+                assert write.call_count == 1, "a Raft message is written at once"
+                await until(lambda: len(two.heard.messages) == len(said))
+            assert two.heard.messages == said
+            assert write.call_count == 2
 
     run(go())
 
