@@ -3,6 +3,9 @@
 The test prints its timings and asserts none of them. For a measurement:
 
     SEALOG_FAILOVER_KILLS=30 ./run test -s tests/system/cluster/test_failover.py
+
+The clients keep their defaults, so the times of librdkafka include its reconnect backoff of up to 10 seconds. See
+docs/operations/cluster.md, "When a node fails".
 """
 
 from __future__ import annotations
