@@ -321,6 +321,15 @@ def test_elections_after_a_node_failure_take_turns(monkeypatch):
     assert most == 1
 
 
+def test_quiescent_followers_replace_a_leader_that_is_being_rebuilt():
+    cluster = Cluster(groups=2).elect()
+    cluster.run_until(lambda: not any(host.awake_groups for host in cluster.hosts.values()))
+    old = cluster.leader(0)
+    old.begin_rebuild()
+    cluster.run_until(lambda: cluster.leader(0) is not None)
+    assert cluster.leader(0) is not old
+
+
 def test_removed_group_receives_no_messages():
     cluster = Cluster(groups=2).elect()
     host = cluster.hosts[1]
