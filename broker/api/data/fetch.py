@@ -11,14 +11,11 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
-from msgspec import Struct
-
 from broker.api.context import DataContext
 from broker.api.data import leader_hints
 from broker.api.data.current_offsets import CurrentOffsets
-from broker.metadata import read_replica
+from broker.api.data.fetch_partition import PartitionReader
 from broker.metadata.cluster_view import NO_NODE, on_listener
-from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, stepwise
 from broker.net.fetch_session import FetchSession, WantedTopic
 from broker.net.fetch_session_cache import FINAL_EPOCH, INITIAL_EPOCH, NO_SESSION
@@ -26,33 +23,27 @@ from broker.net.pacing import BUDGET_US
 from broker.net.read_ahead import Wanted
 from storage.io.clock import Timer
 from storage.io.disk import MAX_LOADS, ColdRead
-from txn.participant.partition import Partition, Slice
+from txn.participant.partition import Partition
 from wire.acls import Operation, ResourceType
 from wire.apis import MAX_ITEMS
 from wire.codec.building import to_ms
 from wire.codec.fetch_codec import (
-    FIRST_WITH_ENDPOINTS,
     FIRST_WITH_SESSION,
+    FIRST_WITH_TOPIC_ID,
     FetchPartitionResult,
     FetchTopicResult,
     encode_fetch_response,
 )
 from wire.errors import ErrorCode, KafkaError
-from wire.request_types import FetchPartition, FetchRequest
+from wire.request_types import FetchRequest
 
-TOPIC_ID_VERSION = 13
 LATE_MS = 4
 """An empty response is sent this long after `max_wait`. kafka-go truncates its deadline and would reconnect."""
 UNSURE_MS = 5
 REMOTE_WAIT_MS = 500
 """How long a fetch that would not wait at all waits for tiered storage, like Kafka's `remote.fetch.max.wait.ms`."""
-UNKNOWN_OFFSET = -1
-_READ_COMMITTED = 1
 _PARTITION_COST_US = 10
 _AUTHORIZE_COST_US = 15
-_READ_COST_US = 30
-_SKIP_COST_US = 1_000
-"""Charged for a read that may have passed over aborted batches, which its result does not show."""
 _NOT_READ = FetchPartitionResult(-1)
 """Holds a partition's place in the response, because partitions are not read in request order."""
 
@@ -74,43 +65,25 @@ def _refuse(call: Call, code: ErrorCode) -> None:
     call.answer_raw(encode_fetch_response(call.version, call.correlation_id, [], error=code))
 
 
-class _Read(Struct, frozen=True):
-    """The result of reading one partition.
-
-    `next` is where the next fetch will find more data, if any. `is_cut` means that the read stopped at the size
-    limit of the response, not at that of the partition.
-    """
-
-    result: FetchPartitionResult
-    size_bytes: int
-    next: Wanted | None
-    is_cut: bool
-
-
 class _Fetch:
     """One Fetch request, from its arrival to its response."""
 
     __slots__ = (
-        "_beyond_end",
         "_call",
-        "_committed",
-        "_current",
         "_epoch",
         "_is_confirmed",
         "_is_expired",
         "_is_finished",
         "_is_reading",
         "_is_stale",
-        "_is_unsure",
         "_max_bytes",
         "_min_bytes",
         "_next",
         "_node",
         "_order",
-        "_rack",
+        "_reader",
         "_request",
         "_rotates",
-        "_sent",
         "_session",
         "_timer",
         "_topics",
@@ -134,17 +107,12 @@ class _Fetch:
         limits = node.config.limits
         allowed = min(getattr(request, "max_bytes", 1 << 31), limits.fetch_bytes)
         self._max_bytes = min(allowed, max(limits.fetch_answer_bytes, request.min_bytes))
-        self._committed = getattr(request, "isolation_level", 0) == _READ_COMMITTED
-        self._rack: str = getattr(request, "rack_id", "")
         self._view = node.cluster
-        self._current: CurrentOffsets | None = None
+        self._reader = PartitionReader(node, call, request, session)
         self._timer: Timer | None = None
         self._watched: list[Partition] = []
         self._woken = False
-        self._beyond_end: list[Partition] = []
         self._is_confirmed = False
-        self._is_unsure = False
-        """The last read met a leader that has not committed in its term. That is temporary, so the fetch waits."""
         self._is_reading = False
         self._is_stale = False
         """A partition may have grown since the last read visited it, because that read was paused."""
@@ -152,8 +120,6 @@ class _Fetch:
         self._topics: list[WantedTopic] = []
         self._order: list[int] = []
         """The read order, as topic index * MAX_ITEMS + entry index. Tuples would trigger garbage collections."""
-        self._sent: list[tuple[Partition, int]] = []
-        """The bytes of the last read by partition. They are counted if that read becomes the response."""
         self._next: list[Wanted] = []
         """The positions to read ahead for the next fetch, starting with the partitions that did not fit in this
         one.
@@ -169,13 +135,18 @@ class _Fetch:
         if not session.is_closed and session.epoch == self._epoch:
             node = self._node
             find_topic = node.topics.get_by_id if session.uses_topic_ids else node.topics.get
-            scope = self._call.caller, node.access.authorizer.changes, self._committed, self._rack
+            scope = (
+                self._call.caller,
+                node.access.authorizer.changes,
+                self._reader.is_read_committed,
+                self._reader.rack,
+            )
             self._topics, self._order = yield from session.select(
                 find_topic, scope, node.scheduler.monotonic_ms()
             )
 
     def _select_requested(self) -> Steps[None]:
-        by_id = self._call.version >= TOPIC_ID_VERSION
+        by_id = self._call.version >= FIRST_WITH_TOPIC_ID
         find_topic = self._node.topics.get_by_id if by_id else self._node.topics.get
         seen_by_topic: dict[Any, set[int]] = {}
         for at, wanted in enumerate(self._request.topics):
@@ -206,16 +177,18 @@ class _Fetch:
         session = self._session
         if session is not None:
             yield from self._select_active(session)
-        if self._committed and self._node.read_barrier is not None:
-            self._current = CurrentOffsets(self._node.read_barrier, self._view)
-            yield from self._current.for_fetch(self._partitions())
+        if self._reader.is_read_committed and self._node.read_barrier is not None:
+            self._reader.current = CurrentOffsets(self._node.read_barrier, self._view)
+            yield from self._reader.current.for_fetch(self._partitions())
         results, size, final = yield from self._read()
-        if self._beyond_end and not self._is_confirmed:
+        if self._reader.beyond_end and not self._is_confirmed:
             # OFFSET_OUT_OF_RANGE makes a consumer reset its position, so a deposed leader must not return it.
             self._is_confirmed = True
-            if self._view.confirm_leadership(self._beyond_end, lambda: self._call.run(self._read_or_wait())):
+            if self._view.confirm_leadership(
+                self._reader.beyond_end, lambda: self._call.run(self._read_or_wait())
+            ):
                 return
-        if self._is_unsure and self._wait_ms > 0:
+        if self._reader.is_unsure and self._wait_ms > 0:
             self._wait_ms -= UNSURE_MS
             self._node.scheduler.call_later(UNSURE_MS, self._call.run, self._read_or_wait())
             return
@@ -259,10 +232,10 @@ class _Fetch:
         if self._session is not None:
             yield from self._select_active(self._session)
         results, size, final = yield from self._read()
-        if self._is_expired or (not self._is_unsure and (final or size >= self._min_bytes)):
+        if self._is_expired or (not self._reader.is_unsure and (final or size >= self._min_bytes)):
             self._stop()
             yield from self._answer(results)
-        elif self._is_unsure:
+        elif self._reader.is_unsure:
             self._woken = True
             self._node.scheduler.call_later(UNSURE_MS, self._recheck)
         elif self._is_stale:
@@ -282,7 +255,7 @@ class _Fetch:
         """Read all partitions. Returns the results, their record bytes, and whether to respond at once."""
         left = self._max_bytes
         size = 0
-        final = self._is_unsure = False
+        final = self._reader.is_unsure = False
         self._is_reading = True
         session = self._session
         is_watching = session is not None or bool(self._watched)
@@ -290,7 +263,7 @@ class _Fetch:
         is_restricted = authorizer.enabled and authorizer.restricts(self._call.caller)
         denied: set[int] = set()
         meter = self._call.meter
-        by_id = self._call.version >= TOPIC_ID_VERSION
+        by_id = self._call.version >= FIRST_WITH_TOPIC_ID
         topics: list[FetchTopicResult] = []
         slots: list[list[FetchPartitionResult]] = []
         for at, (topic, key, entries) in enumerate(self._topics):
@@ -306,7 +279,7 @@ class _Fetch:
                 yield 512
         unread: list[Wanted] = []
         read: list[Wanted] = []
-        self._sent = []
+        self._reader.sent = []
         for place in self._read_first():
             at, number = divmod(place, MAX_ITEMS)
             meter.spent_us += _PARTITION_COST_US
@@ -322,7 +295,7 @@ class _Fetch:
             loads = 0
             while True:
                 try:
-                    one = self._read_one(
+                    one = self._reader.read(
                         topic, entries[number], left, first=size == 0, cached_only=loads < MAX_LOADS
                     )
                     break
@@ -340,6 +313,8 @@ class _Fetch:
             if one.next is not None:
                 (read if one.size_bytes else unread).append(one.next)
         self._next = unread + read
+        if self._reader.awaits_remote and (self._wait_ms <= 0 or self._min_bytes <= 0):
+            self._wait_ms, self._min_bytes = REMOTE_WAIT_MS, 1
         self._is_reading = False
         if session is None:
             return topics, size, final or not topics
@@ -369,134 +344,6 @@ class _Fetch:
 
         return sorted(self._order, key=is_kept, reverse=True)
 
-    def _read_one(
-        self, topic: TopicView | None, one: FetchPartition, left: int, *, first: bool, cached_only: bool
-    ) -> _Read:
-        partition: Partition | None = None
-        try:
-            if topic is None and self._call.version >= TOPIC_ID_VERSION:
-                raise KafkaError(ErrorCode.unknown_topic_id)
-            partition = self._node.topics.partition(topic, one.partition)
-            if self._node.topics.get(partition.topic) is not topic:
-                raise KafkaError(ErrorCode.unknown_topic_or_partition)
-            leads = self._view.leads(partition)
-            if not self._rack and not leads:
-                raise KafkaError(ErrorCode.not_leader_or_follower)
-            check_leader_epoch(partition, getattr(one, "current_leader_epoch", -1))
-            if leads and not self._view.has_committed_in_term(partition):
-                # The high watermark may still be below acknowledged writes, so a consumer could stop too early.
-                self._is_unsure = True
-                raise KafkaError(ErrorCode.not_leader_or_follower)
-            high_watermark, stable = partition.high_watermark, partition.last_stable_offset
-            replica = self._replica_for(partition, one.fetch_offset)
-            if one.fetch_offset > partition.end_offset:
-                self._beyond_end.append(partition)
-                raise KafkaError(ErrorCode.offset_out_of_range)
-            if one.fetch_offset < partition.earliest_offset:
-                raise KafkaError(ErrorCode.offset_out_of_range)
-            limit = stable if self._committed else high_watermark
-            if (
-                stable < high_watermark
-                and self._current is not None
-                and leads
-                and partition not in self._current
-                and not (self._session is not None and self._session.was_idle(partition))
-            ):
-                # The consumer still gets the records below the limit, but must not take that limit for the end.
-                stable = UNKNOWN_OFFSET
-            records: list[Any] = []
-            size = 0
-            wanted: Wanted | None = None
-            is_cut = False
-            if one.fetch_offset < limit and replica == NO_NODE:
-                wanted = Wanted(partition, one.fetch_offset, self._committed, one.partition_max_bytes)
-                # The first batch of a response is returned even if it exceeds the limits (KIP-74).
-                if left > 0 or first:
-                    found = self._fetch(wanted, left, first=first, cached_only=cached_only)
-                    records, size = found.records, found.size_bytes
-                    has_more = found.next_offset < limit
-                    # A remote partition whose data has yet to arrive must not hold up the partitions after it.
-                    is_remote = one.fetch_offset < partition.log_start_offset
-                    is_cut = has_more and left < one.partition_max_bytes and not is_remote
-                    if size:
-                        self._sent.append((partition, size))
-                        wanted = wanted._replace(offset=found.next_offset) if has_more else None
-                if wanted is not None and wanted.offset < partition.log_start_offset:
-                    wanted = None  # tiered storage does its own reading ahead
-            return _Read(
-                FetchPartitionResult(
-                    one.partition,
-                    ErrorCode.none,
-                    high_watermark,
-                    stable,
-                    partition.earliest_offset,
-                    preferred_read_replica=replica,
-                    records=records,
-                ),
-                size,
-                wanted,
-                is_cut,
-            )
-        except KafkaError as refused:
-            result = FetchPartitionResult(one.partition, refused.code)
-            if refused.code in leader_hints.OF_FETCH and self._call.version >= FIRST_WITH_ENDPOINTS:
-                stale_epoch = refused.code is ErrorCode.fenced_leader_epoch
-                leader_hints.name_leader(self._view, partition, result, even_self=stale_epoch)
-            return _Read(result, 0, None, False)
-
-    def _fetch(self, wanted: Wanted, left: int, *, first: bool, cached_only: bool) -> Slice:
-        allowed = min(left, wanted.max_bytes)
-        if wanted.offset < wanted.partition.log_start_offset:
-            return self._fetch_remote(wanted, allowed, first=first)
-        ahead = self._call.read_ahead
-        if ahead is not None and not ahead.is_empty:
-            kept = ahead.take(wanted._replace(max_bytes=allowed))
-            if kept is not None:
-                return kept
-        found = wanted.partition.fetch(
-            wanted.offset,
-            read_committed=wanted.read_committed,
-            max_bytes=allowed,
-            at_least_one=first,
-            cached_only=cached_only,
-        )
-        self._call.meter.spent_us += _READ_COST_US + 2 * len(found.records) + found.size_bytes // 2048
-        if wanted.read_committed and wanted.partition.transactions.aborted_count:
-            self._call.meter.spent_us += min(_SKIP_COST_US, max(0, found.next_offset - wanted.offset))
-        return found
-
-    def _fetch_remote(self, wanted: Wanted, max_bytes: int, *, first: bool) -> Slice:
-        found = self._node.tiering.reads.fetch(
-            wanted.partition,
-            wanted.offset,
-            read_committed=wanted.read_committed,
-            max_bytes=max_bytes,
-            at_least_one=first,
-        )
-        self._call.meter.spent_us += _READ_COST_US + (2 * len(found.records) if found is not None else 0)
-        if found is None and (self._wait_ms <= 0 or self._min_bytes <= 0):
-            self._wait_ms, self._min_bytes = REMOTE_WAIT_MS, 1
-        return found or Slice([], 0)
-
-    def _replica_for(self, partition: Partition, fetch_offset: int) -> int:
-        """Return the preferred read replica (KIP-392), or NO_NODE if this node serves the fetch.
-
-        Raises:
-            KafkaError: This node is a follower, and the client named no rack or the offset is not available here.
-        """
-        view = self._view
-        if view.leads(partition):
-            if not self._rack:
-                return NO_NODE
-            here = next((one.rack for one in view.brokers() if one.id == view.node_id), None)
-            return read_replica.preferred(self._rack, here, view.replicas(partition), fetch_offset)
-        if not self._rack or view.node_id not in view.leadership(partition).replicas:
-            raise KafkaError(ErrorCode.not_leader_or_follower)
-        error = read_replica.follower_error(fetch_offset, partition.earliest_offset, partition.end_offset)
-        if error is not ErrorCode.none:
-            raise KafkaError(error)
-        return NO_NODE
-
     def _answer(self, results: list[FetchTopicResult]) -> Steps[None]:
         call = self._call
         self._is_finished = True
@@ -506,7 +353,7 @@ class _Fetch:
                 _refuse(call, ErrorCode.invalid_fetch_session_epoch)
                 return
             results = yield from session.finish(results, is_full=self._request.session_epoch == INITIAL_EPOCH)
-        for partition, size in self._sent:
+        for partition, size in self._reader.sent:
             partition.bytes_out += size
         failed = [one for topic in results for one in topic.partitions if one.error]
         hinted = []
@@ -533,13 +380,3 @@ class _Fetch:
             call.read_ahead.plan(
                 self._next, self._node.config.limits.fetch_answer_bytes, self._node.read_ahead_budget
             )
-
-
-def check_leader_epoch(partition: Partition, current_leader_epoch: int) -> None:
-    """Raise FENCED_LEADER_EPOCH or UNKNOWN_LEADER_EPOCH if the client's epoch is older or newer (KIP-320)."""
-    if current_leader_epoch == -1:
-        return
-    if current_leader_epoch < partition.log.term:
-        raise KafkaError(ErrorCode.fenced_leader_epoch)
-    if current_leader_epoch > partition.log.term:
-        raise KafkaError(ErrorCode.unknown_leader_epoch)

@@ -13,7 +13,7 @@ from typing import Any
 from broker.api.context import DataContext
 from broker.api.data.acknowledged_writes import catch_up
 from broker.api.data.current_offsets import CurrentOffsets
-from broker.api.data.fetch import check_leader_epoch
+from broker.api.data.fetch_partition import check_leader_epoch
 from broker.api.data.remote_search import search_remote_log
 from broker.net.call import Call, Steps, stepwise
 from storage.io.disk import MAX_LOADS, ColdRead

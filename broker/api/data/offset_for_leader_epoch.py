@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from broker.api.context import NodeContext
-from broker.api.data.fetch import check_leader_epoch
+from broker.api.data.fetch_partition import check_leader_epoch
 from broker.net.call import Call
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
