@@ -126,7 +126,7 @@ def test_waiters_at_an_isolated_leader_get_an_error() -> None:
     leader.replica.when_durable(appended.lsn, told.append)
     world.scheduler.run_until(lambda: told, max_ms=1000)
     assert told[0].code is ErrorCode.not_leader_or_follower
-    assert leader.replica.partition(0).end_offset == 1
+    assert leader.replica.partition(0).end_offset == appended.last_offset + 1
     world.scheduler.run_until(lambda: any(node.replica.leads for node in others), max_ms=2000)
     world.blocked.clear()
     world.scheduler.run_until(lambda: leader.replica.partition(0).end_offset == 0, max_ms=2000)
