@@ -15,7 +15,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 from bench.load import JavaLoad
 from bench.report import Plot, Result, Table, Target, percentile
-from bench.setting import KAFKA, Samples, Setting, alternate, ratio
+from bench.setting import KAFKA, Samples, Setting, alternate
 from bench.systems.minio import MinioProcess
 from bench.systems.sealog import SealogProcess
 from bench.systems.server_process import ServerProcess
@@ -93,8 +93,8 @@ def _commits(folder: Path, minio: MinioProcess, seconds: float, rounds: int, res
     )
     table.rows = [[topic, one.count, one.p50, one.p99] for topic, one in found.items()]
     result.tables.append(table)
-    slowdown = ratio(found["tiered"].p99, found["local"].p99)
-    result.targets.append(Target("commit p99 during uploads / without", slowdown, 1.2, False))
+    text = "Commit p99 during uploads against without"
+    result.targets.append(Target.ratio(text, found["tiered"].p99, found["local"].p99, "ms", at_most=1.2))
 
 
 @contextmanager
@@ -143,8 +143,8 @@ def _memory(folder: Path, minio: MinioProcess, history_mib: int, segment_kib: in
         Table(title, ["remote history, MiB", "memory, MiB"], [list(point) for point in points])
     )
     result.plots.append(Plot("Memory as the remote history grows", "history, MiB", "MiB", {"sealog": points}))
-    growth = ratio(points[-1][1], points[1][1])
-    result.targets.append(Target("memory with all of the history / with a quarter", growth, 1.1, False))
+    text = "Memory with all of the history against a quarter"
+    result.targets.append(Target.ratio(text, points[-1][1], points[1][1], "MiB", at_most=1.1))
 
 
 def _resident_mib(pid: int) -> float:
@@ -192,17 +192,20 @@ def _spark(folder: Path, minio: MinioProcess, rows: int, rounds: int, result: Re
     )
     table.rows = [[name, percentile(taken, 50), min(taken), max(taken)] for name, taken in rates.items()]
     result.tables.append(table)
-    speedup = ratio(percentile(rates[ours], 50), percentile(rates[theirs], 50))
-    result.targets.append(Target("Spark from the store / Kafka connector from Kafka", speedup, 2.0, True))
+    text = "Spark from the store against the Kafka connector from Kafka"
+    medians = percentile(rates[ours], 50), percentile(rates[theirs], 50)
+    result.targets.append(Target.ratio(text, *medians, "thousand rows/s", at_least=2.0))
 
 
 def _create(system: ServerProcess, topic: str, settings: Mapping[str, str]) -> None:
-    admin = AdminClient({"bootstrap.servers": system.address})
+    admin = AdminClient({"bootstrap.servers": system.address, "log_level": 2})
     admin.create_topics([NewTopic(topic, PARTITIONS, 1, config=dict(settings))])[topic].result(TIMEOUT_S)
 
 
 def _producer(system: ServerProcess) -> Producer:
-    return Producer({"bootstrap.servers": system.address, "enable.idempotence": True, "batch.size": 65536})
+    return Producer(
+        {"bootstrap.servers": system.address, "log_level": 2, "enable.idempotence": True, "batch.size": 65536}
+    )
 
 
 def _send(producer: Producer, topic: str, records: int) -> None:
