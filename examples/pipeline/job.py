@@ -72,7 +72,7 @@ def started(start: Callable[[], StreamingQuery]) -> StreamingQuery:
 
 
 def main(bootstrap: str, folder: Path, flights: int, jars: str) -> None:
-    emit(stage="starting" + ("" if jars else " (the first run downloads Delta Lake, about 100 MB)"))
+    emit(stage="starting" + ("" if jars else " (the first run downloads Delta Lake)"))
     spark = session(folder, jars)
     pipeline = Pipeline(spark, bootstrap, folder)
     emit(stage="loading the flights")

@@ -28,6 +28,23 @@ TABLE_FORMATS: Final[dict[str, type[DeltaTable | IcebergTable]]] = {
     "delta": DeltaTable,
     "iceberg": IcebergTable,
 }
+_SPARKS_OWN_GROUPS: Final = (
+    *(
+        "org.apache.hadoop",
+        "org.apache.parquet",
+        "org.apache.logging.log4j",
+        "org.slf4j",
+        "org.roaringbitmap",
+    ),
+    *(
+        "com.fasterxml.jackson.core",
+        "com.fasterxml.jackson.datatype",
+        "com.google.code.findbugs",
+        "javax.annotation",
+    ),
+)
+"""Dependencies of the runtimes that Spark already has. Downloading them would also fail for many users of Maven,
+because Spark gives up on a library of which ~/.m2 has the POM but not the jar."""
 
 
 def session_settings(table_class: type[Table], conf: Mapping[str, str], spark_version: str) -> dict[str, str]:
@@ -45,6 +62,7 @@ def session_settings(table_class: type[Table], conf: Mapping[str, str], spark_ve
                 f"{spark_version}. Install that version, or name a runtime with --conf spark.jars.packages=..."
             )
         settings["spark.jars.packages"] = package
+        settings.setdefault("spark.jars.excludes", ",".join(f"{group}:*" for group in _SPARKS_OWN_GROUPS))
     return settings
 
 

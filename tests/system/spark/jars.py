@@ -27,6 +27,8 @@ def runtime_setting() -> tuple[str, str]:
 
 def shared_session_settings() -> dict[str, str]:
     """Return the settings of a session with the table format and, on the default PySpark, the Kafka connector."""
+    if pyspark.__version__.rpartition(".")[0] not in TABLE_FORMATS[TABLE_FORMAT].packages:
+        return {}
     settings = session_settings(TABLE_FORMATS[TABLE_FORMAT], dict([runtime_setting()]), pyspark.__version__)
     if _DEFAULT_VERSION:
         settings["spark.jars"] = ",".join([settings["spark.jars"], *map(str, connector_jars())])

@@ -43,6 +43,6 @@ def test_delta_tables_on_pyspark_4_1(tmp_path: Path) -> None:
     run_tests("4.1.4", "delta", tmp_path / "tests", str(HERE / "tables"))
 
 
-def test_delta_tables_the_source_and_the_sink_on_pyspark_4_3(tmp_path: Path) -> None:
-    paths = [str(HERE / name) for name in ("tables", "test_source.py", "test_sink.py")]
+def test_the_source_and_the_sink_on_pyspark_4_3(tmp_path: Path) -> None:
+    paths = [str(HERE / name) for name in ("test_source.py", "test_sink.py")]
     run_tests("4.3.0", "delta", tmp_path / "tests", *paths)

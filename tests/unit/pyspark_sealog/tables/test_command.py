@@ -34,6 +34,12 @@ def test_the_default_runtime_of_delta_is_the_tested_one() -> None:
     assert f"<artifactId>{artifact}</artifactId>\n      <version>{release}<" in pom
 
 
+def test_libraries_are_only_excluded_from_the_default_download() -> None:
+    assert "org.slf4j:*" in session_settings(DeltaTable, {}, "4.2.0")["spark.jars.excludes"].split(",")
+    own = {"spark.jars.packages": "org.apache.hadoop:hadoop-aws:3.5.0"}
+    assert "spark.jars.excludes" not in session_settings(DeltaTable, own, "4.2.0")
+
+
 def test_a_spark_version_without_a_runtime_needs_explicit_jars() -> None:
     with pytest.raises(OptionError, match=r"needs PySpark 4\.1, but this is 4\.2\.0"):
         session_settings(IcebergTable, {}, "4.2.0")
