@@ -7,7 +7,7 @@ from wire.apis import APIS
 NOTES = {
     "Produce": "Message format 2 only, one batch per partition and request. Versions 0-2 are advertised but rejected.",
     "Fetch": "With fetch sessions (KIP-227), each of which belongs to the principal that created it.",
-    "ListOffsets": "Earliest, latest, by timestamp, and the largest timestamp.",
+    "ListOffsets": "Earliest, latest, by timestamp, the largest timestamp, and the offsets of tiered storage.",
     "JoinGroup": "The classic protocol, with static membership and cooperative rebalancing.",
     "DescribeGroups": "Classic groups only.",
     "ListGroups": "Only the coordinator lists groups. Filters by state and type are supported.",
