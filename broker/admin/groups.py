@@ -18,7 +18,10 @@ from wire.errors import ErrorCode, KafkaError
 
 
 class GroupSummary(Struct, frozen=True, kw_only=True):
-    """`lag` sums the partitions whose leaders answered. `type` is "classic" or "consumer" (KIP-848)."""
+    """One consumer group in a listing.
+
+    `lag` sums the partitions whose leaders answered. `type` is "classic" or "consumer" (KIP-848).
+    """
 
     name: str
     state: str

@@ -16,7 +16,9 @@ CHECK_INTERVAL_MS: Final = 500
 
 
 class HeapFreezer:
-    """Call `check` every `CHECK_INTERVAL_MS`. It affects the whole process.
+    """Calls `gc.freeze` as replicas are added, so that the garbage collector does not scan them again.
+
+    Call `check` every `CHECK_INTERVAL_MS`. It affects the whole process.
 
     A frozen object that becomes part of a garbage cycle is not freed. When more replicas have been removed than
     remain, one full collection therefore includes the frozen objects, which bounds the waste.

@@ -199,7 +199,10 @@ class Leaderships:
             await sleep(self._scheduler, POLL_MS)
 
     def _awaits_election(self, groups: Iterable[Group | None]) -> bool:
-        """Return whether this node is a candidate. If it left now, its term would depose a leader on its return."""
+        """Return whether this node is a candidate in one of the groups while another node is up.
+
+        If the node stopped now, its raised term would depose the group's leader when it restarts.
+        """
         away = self._view.down_nodes()
         others_run = any(node != self._node_id and node not in away for node in self._members())
         return others_run and any(one is not None and one.raft.role is Role.CANDIDATE for one in groups)

@@ -33,7 +33,12 @@ Q = TypeVar("Q")
 
 
 class RangeTransactions:
-    """`metadata` returns this node's copy of the metadata store, and `nodes` the ids of all members."""
+    """Owns a cluster node's transaction components, and routes the coordinator's RPCs to the local controller.
+
+    Args:
+        metadata: Returns this node's copy of the metadata store.
+        nodes: Returns the ids of all members of the cluster.
+    """
 
     def __init__(
         self,

@@ -50,7 +50,10 @@ class PlacementContext(Protocol):
 
 
 class PlacementDriver:
-    """`policy` is called in each pass, because settings can change."""
+    """Periodically asks the placement rules for moves, and starts them.
+
+    `policy` is called in each pass, because settings can change.
+    """
 
     def __init__(
         self,

@@ -25,7 +25,10 @@ RECONCILE_MS: Final = 200
 
 
 class ReplicaMoves:
-    """`led` returns the latest status of a Raft group's leader, which may be this node."""
+    """Starts and completes replica moves by updating the range records.
+
+    `led` returns the latest status of a Raft group's leader, which may be this node.
+    """
 
     def __init__(
         self,

@@ -138,7 +138,10 @@ Move = AddReplica | RemoveReplica | MoveLeader
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """`moves` may run concurrently. `waiting` describes the changes that are needed but not possible yet."""
+    """The result of one placement pass.
+
+    `moves` may run concurrently. `waiting` describes the changes that are needed but not possible yet.
+    """
 
     moves: tuple[Move, ...] = ()
     waiting: tuple[str, ...] = ()

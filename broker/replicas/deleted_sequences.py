@@ -34,6 +34,6 @@ class DeletedSequences:
                 self._next.popitem(last=False)
 
     def is_continued_by(self, partition: Partition, header: BatchHeader) -> bool:
-        """Whether all earlier batches of this producer went to a deleted topic of the same name."""
+        """Return whether the batch has the epoch and sequence that a deleted topic of this name expected next."""
         key = partition.topic, partition.index, header.producer_id
         return self._next.get(key) == (header.producer_epoch, header.base_sequence)

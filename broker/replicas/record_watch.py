@@ -14,7 +14,7 @@ from txn.store import Change, Event, MetaStore, Snapshot
 
 
 class RecordWatch:
-    """Watches the metadata store.
+    """Passes committed `/topic/` and `/range/` changes to this node's topics, replica manager and reassigner.
 
     Args:
         on_gone: Called with the id and the last record of a deleted range.

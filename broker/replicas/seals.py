@@ -43,7 +43,11 @@ class SealHandler:
 
     # fault point: seal.request
     async def _seal(self, hosted: HostedReplica, segment_id: int | None) -> SealResponse | None:
-        """Return None if this node cannot answer now, so that the controller retries."""
+        """Seal the segment and wait until it is sealed. If `segment_id` is None, only report the active segment.
+
+        Returns:
+            The response, or None if this node cannot answer now. The controller then retries.
+        """
         while (
             hosted.range is not None
             and self._replica_manager.leads(hosted)

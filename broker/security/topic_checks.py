@@ -31,7 +31,10 @@ _CONFIG_RESOURCES: Final = {2: TOPIC, 32: ResourceType.GROUP}
 def narrow_operations(
     screening: Screening, item: Any, field: str, resource_type: ResourceType, name: str
 ) -> Any:
-    """Reduce the "authorized operations" in `field`, which handlers fill with all that exist, to the caller's."""
+    """Return `item` with only the caller's permissions left in its "authorized operations" bit set, `field`.
+
+    Handlers set the bits of all operations that exist for the resource type.
+    """
     offered = getattr(item, field, NOT_REQUESTED)
     if offered == NOT_REQUESTED:
         return item

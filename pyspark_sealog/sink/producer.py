@@ -36,7 +36,9 @@ class _InFlight(NamedTuple):
 
 
 class Producer:
-    """Call `init`, then `send` any number of times, then `commit` or `abort`.
+    """Writes one transaction for one Spark task.
+
+    Call `init`, then `send` any number of times, then `commit` or `abort`.
 
     Methods raise SealogError if the producer is fenced or retries time out, and KafkaError if the broker refuses.
     """

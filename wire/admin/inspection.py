@@ -131,7 +131,10 @@ class FinishedTransaction(Struct, frozen=True, kw_only=True):
 
 
 class Transactions(Struct, frozen=True, kw_only=True):
-    """`open` is sorted oldest first, and is shorter than `open_count` if the limit cut it."""
+    """The transactions in a SealogInspect response.
+
+    `open` is sorted oldest first, and is shorter than `open_count` if the limit cut it.
+    """
 
     now_ms: int
     open_count: int = 0
@@ -149,7 +152,10 @@ class Undecided(Struct, frozen=True, kw_only=True):
 
 
 class PartitionState(Struct, frozen=True, kw_only=True):
-    """`undecided` is sorted by offset. `aborted` holds (producer id, first offset, last offset)."""
+    """The transaction state of one partition in a SealogInspect response.
+
+    `undecided` is sorted by offset. `aborted` holds (producer id, first offset, last offset).
+    """
 
     log_start_offset: int
     last_stable_offset: int

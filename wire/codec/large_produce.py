@@ -19,7 +19,10 @@ from wire.framing import LARGE_FRAME_BYTES
 
 
 def decode(version: int, body: Body, max_items: int) -> Any:
-    """Raises MalformedRequest, and kio's errors for invalid values."""
+    """Decode the body of a Produce request without copying its records.
+
+    Raises MalformedRequest, and kio's errors for invalid values.
+    """
     entity = message_class(ApiKey.PRODUCE, version, "request")
     safe, lifted = lifting_guard_for(entity, max_items)(body)
     if len(safe) > LARGE_FRAME_BYTES:

@@ -13,7 +13,10 @@ from wire.request_types import DescribeLogDirsRequest
 
 
 def handle(node: MonitoredContext, call: Call, request: DescribeLogDirsRequest) -> None:
-    """A size counts only the partition's entries, without preallocated space or indexes."""
+    """Serve DescribeLogDirs.
+
+    A size counts only the partition's entries, without preallocated space or indexes.
+    """
     space = node.monitor.disk_space()
     topics = (
         call.build(

@@ -19,7 +19,10 @@ _TYPES: Final = frozenset({TOPIC_RESOURCE, BROKER_RESOURCE, _BROKER_LOGGER, _CLI
 
 
 def handle(node: NodeContext, call: Call, request: ListConfigResourcesRequest) -> None:
-    """An empty list of types means all. An unknown type gets UNSUPPORTED_VERSION, as in Kafka."""
+    """Serve ListConfigResources.
+
+    An empty list of types means all. An unknown type gets UNSUPPORTED_VERSION, as in Kafka.
+    """
     types = frozenset(getattr(request, "resource_types", (_CLIENT_METRICS,))) or _TYPES
     if not types <= _TYPES:
         call.answer(error_code=ErrorCode.unsupported_version, config_resources=())

@@ -57,7 +57,10 @@ def create(node: CoordinatorContext, call: Call, request: CreateAclsRequest) -> 
 
 @stepwise
 def delete(node: CoordinatorContext, call: Call, request: DeleteAclsRequest) -> Steps[None]:
-    """An ACL that several filters match is reported for the first of them."""
+    """Serve DeleteAcls.
+
+    An ACL that several filters match is reported for the first of them.
+    """
     results = []
     for one in request.filters:
         deleted: list[dict[str, Any]] = []

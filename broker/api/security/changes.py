@@ -29,7 +29,7 @@ def write(node: CoordinatorContext, op: Op) -> None:
 
 
 def check_room(node: CoordinatorContext, prefix: str, limit: int, what: str) -> None:
-    """Raises KafkaError(POLICY_VIOLATION) if there may be no more records with this prefix."""
+    """Raise KafkaError(POLICY_VIOLATION) if the store already has `limit` records with this prefix."""
     if node.store.count(prefix) >= limit:
         raise KafkaError(ErrorCode.policy_violation, f"the cluster has its limit of {limit} {what}")
 

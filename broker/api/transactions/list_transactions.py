@@ -14,7 +14,10 @@ _NO_DURATION = -1
 
 @stepwise
 def handle(node: CoordinatorContext, call: Call, request: ListTransactionsRequest) -> Steps[None]:
-    """The duration filter matches only ids that have a running transaction."""
+    """Serve ListTransactions.
+
+    The duration filter matches only ids that have a running transaction.
+    """
     states, producer_ids = set(request.state_filters), set(request.producer_id_filters)
     longer_than_ms = getattr(request, "duration_filter", _NO_DURATION)
     pattern = None

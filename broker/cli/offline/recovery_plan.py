@@ -117,7 +117,7 @@ class Planner:
         self._next_group += NUMBERS_BETWEEN
 
     def make(self, members: Collection[int]) -> Plan:
-        """Return the plan. `members` are the known members of the metadata group."""
+        """Return the plan of the unsafe recovery. `members` are the known members of the metadata group."""
         plan, here = self._plan, self._here
         known = {keys.parse_cluster_node(key) for key in self._records if key.startswith(keys.NODES)}
         known |= {one for record in self._ranges.values() for one in (*record.founders, *record.goal)}

@@ -21,8 +21,9 @@ def _nothing() -> None:
 
 
 class Removals:
-    """Use this only for paths that are never reused, since a retry would delete the new file.
+    """Removes segment files in the background, and retries a failed removal with backoff.
 
+    Use this only for paths that are never reused, since a retry would delete the new file.
     Files that remain at shutdown are removed by the next start, because no layout names them.
     """
 
