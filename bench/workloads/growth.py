@@ -50,7 +50,7 @@ def run(setting: Setting, *, steps: dict[str, tuple[int, ...]], seconds: float, 
         "Targets use the mean, because a median hides occasional work.",
     )
     table = Table(
-        "", ["broker state", "count", "p50", "p99", "spread", "mean", "mean unloaded", "loaded / unloaded"]
+        "", ["state in sealog", "count", "p50", "p99", "spread", "mean", "mean unloaded", "loaded / unloaded"]
     )
     plot = Plot("transaction latency as state grows", "count", "mean, loaded / unloaded", {}, log_x=True)
     _allow_files()

@@ -141,7 +141,7 @@ def test_appends_return_to_the_loop_when_the_device_has_recovered(loop, file, de
 
 
 def test_the_queue_is_bounded(tmp_path, file, device, monkeypatch):
-    monkeypatch.setattr(write_behind, "MAX_QUEUED_BYTES", 3)
+    monkeypatch.setattr(write_behind, "MAX_QUEUED_BYTES", 1)
     device.release.set()
     file.append([b"g"], 6)
     assert (tmp_path / "f").read_bytes().startswith(b"abcdef")
