@@ -11,6 +11,8 @@ import random
 import uuid
 from collections import deque
 
+from msgspec import structs
+
 from broker.replicas.raft.range_group import RangeGroup
 from raftish.core import membership as members
 from raftish.core.config import Config
@@ -537,15 +539,7 @@ class Wire:
                 entries = tuple(
                     Entry(e.term, e.index, e.kind, bytes(memoryview(e.payload))) for e in message.entries
                 )
-                message = AppendRequest(
-                    message.source,
-                    message.target,
-                    message.term,
-                    message.prev_index,
-                    message.prev_term,
-                    message.commit,
-                    entries,
-                )
+                message = structs.replace(message, entries=entries)
             self._world.send(self._node, peer, message)
 
     def send_beats(self, peer, incarnation, beats):
