@@ -156,18 +156,17 @@ class RealFile:
         assert self._write_behind is not None
         self._write_behind.when_written(done)
 
-    def drain(self) -> None:
+    def _empty_queue(self) -> None:
         if self._write_behind is not None:
             self._write_behind.drain()
 
-    def _drain_or_raise(self) -> None:
-        if self._write_behind is not None:
-            self._write_behind.drain()
-            if self._write_behind.error is not None:
-                raise self._write_behind.error
+    def drain(self) -> None:
+        self._empty_queue()
+        if self._write_behind is not None and self._write_behind.error is not None:
+            raise self._write_behind.error
 
     def pwritev(self, buffers: Sequence[Buffer], position: int) -> int:
-        self._drain_or_raise()
+        self.drain()
         return self._write(buffers, position)
 
     def _write(self, buffers: Sequence[Buffer], position: int) -> int:
@@ -190,7 +189,7 @@ class RealFile:
             written += count
 
     def size(self) -> int:
-        self.drain()
+        self._empty_queue()
         return os.fstat(self._fd).st_size
 
     def allocate(self, position: int, size_bytes: int) -> None:
@@ -204,11 +203,11 @@ class RealFile:
                 os.ftruncate(self._fd, position + size_bytes)
 
     def truncate(self, size_bytes: int) -> None:
-        self._drain_or_raise()
+        self.drain()
         os.ftruncate(self._fd, size_bytes)
 
     def flush(self) -> None:
-        self._drain_or_raise()
+        self.drain()
         self.flush_written()
 
     def flush_written(self) -> None:
@@ -219,7 +218,7 @@ class RealFile:
         return self._fd
 
     def close(self) -> None:
-        self.drain()
+        self._empty_queue()
         with self._guard:
             if self._closed:
                 return

@@ -157,7 +157,10 @@ class RangeChain(RangeReader, ABC):
 
     @abstractmethod
     def write_queued(self) -> None:
-        """Write the queued batches now. An error fails the log."""
+        """Write the queued batches, and block until no write is left in a thread. An error fails the log.
+
+        This must precede the switch to another segment, which must never have entries while its parent lacks some.
+        """
 
     @abstractmethod
     def when_all_durable(self, callback: Outcome) -> None:

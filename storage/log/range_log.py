@@ -142,7 +142,7 @@ class RangeLog(SequencedRange):
         )
 
     def switch_to(self, child: Segment) -> bytes:
-        self._write_out()
+        self.write_queued()
         if self._state != "OPEN":
             return b""
         packed = self._mark_full()
@@ -210,7 +210,7 @@ class RangeLog(SequencedRange):
     def retire(self, on_retired: Callable[[], None]) -> list[PartitionLog]:
         """Stop accepting appends and return the partitions, which successors must take over in this iteration.
 
-        Rolls must be held and no batch may be queued. The log keeps flushing and notifying waiters until its last
+        Hold the rolls and call `write_queued` first. The log keeps flushing and notifying waiters until its last
         segment is sealed, then calls `on_retired`.
         """
         assert not self._queue

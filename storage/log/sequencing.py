@@ -166,6 +166,11 @@ class SequencedRange(RangeChain):
 
     def write_queued(self) -> None:
         self._write_out()
+        if self.is_behind:
+            try:
+                self._active.file().drain()
+            except OSError as error:
+                self.fail(error)
 
     # Waiting for writes.
 

@@ -279,9 +279,6 @@ class Segment:
     def change_state(self, state: State) -> None:
         if state not in TRANSITIONS[self.state]:
             raise ValueError(f"{self.path}: a {self.state} segment cannot become {state}")
-        if state == "FULL" and self._file is not None:
-            # After a crash of the process, the next segment must not have entries while this one lacks some.
-            self._file.drain()
         self.state = state
 
     def index_of(self, partition: int, start_offset: int) -> PartitionIndex:

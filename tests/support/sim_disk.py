@@ -263,13 +263,13 @@ class SimFile:
         else:
             self._disk.scheduler.call_soon(done, self._write_error)
 
-    def drain(self) -> None:
+    def _empty_queue(self) -> None:
         while self._queued and self._disk.is_alive:
             self._disk.waits.append(("write", self.path))
             self._write_queued()
 
-    def _drain_or_raise(self) -> None:
-        self.drain()
+    def drain(self) -> None:
+        self._empty_queue()
         if self._write_error is not None:
             raise self._write_error
 
@@ -279,7 +279,7 @@ class SimFile:
 
     def pwritev(self, buffers: Sequence[Any], position: int) -> int:
         self._check(write=True)
-        self._drain_or_raise()
+        self.drain()
         if self._disk.write_delay_ms(self.path):
             self._disk.waits.append(("write", self.path))
         return self._write(b"".join(bytes(buffer) for buffer in buffers), position)
@@ -292,7 +292,7 @@ class SimFile:
 
     def size(self) -> int:
         self._check()
-        self.drain()
+        self._empty_queue()
         return len(self._inode.cached)
 
     def allocate(self, position: int, size_bytes: int) -> None:
@@ -303,17 +303,17 @@ class SimFile:
 
     def truncate(self, size_bytes: int) -> None:
         self._check(write=True)
-        self._drain_or_raise()
+        self.drain()
         self._disk.meet("truncate", self.path)
         self._inode.change(size_bytes, None)
 
     def flush(self) -> None:
         self._check()
-        self._drain_or_raise()
+        self.drain()
         self._disk.flush_now(self.path, self._inode)
 
     def close(self) -> None:
-        self.drain()
+        self._empty_queue()
         self._open = False
         self._disk.open_files.discard(self)
 

@@ -310,6 +310,7 @@ class NumberedChain(SequencedRange):
     def _roll_into(self, roll: Roll, entry: EntryLike, record: Uncommitted) -> None:
         """End the active segment at this roll entry and start its child."""
         parent = self._active
+        parent.file().drain()  # The child must never have entries while its parent lacks some.
         child = make_child(self._disk, self.identity, parent, roll, entry, self.config, self._cache)
         self._folder_is_new = True
         parent.change_state("FULL")
