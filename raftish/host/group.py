@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
-from raftish.core.entries import PAYLOAD, Entry
+from raftish.core.entries import PAYLOAD, Entry, HardState
 from raftish.core.membership import Change, Membership
 from raftish.core.messages import Message
 from raftish.core.outbox import Output
@@ -73,7 +73,9 @@ class Group:
         self._committed: Callable[[Sequence[Entry]], None] | None = getattr(machine, "committed", None)
         self._committed_to: Callable[[int], None] | None = getattr(machine, "committed_to", None)
         self._await_write: Callable[[Done], bool] | None = getattr(log, "await_write", None)
+        self._finish_writes: Callable[[], None] | None = getattr(log, "finish_writes", None)
         self._held = HeldOutputs()
+        self._is_stored_as_suspect = raft.outbox.hard_state.suspect
         self._applied = raft.commit
         self._unapplied: deque[Entry] = deque()
         """For a `Machine`: the newest written entries, so that applying them need not read the log."""
@@ -320,7 +322,14 @@ class Group:
             if self._await_write is not None and self._await_write(self._written):
                 self._held.append(PendingWrite())
         if output.hard_state is not None:
-            self._host.hard_states.write(self.number, output.hard_state)
+            self._write_hard_state(output.hard_state)
+
+    def _write_hard_state(self, state: HardState) -> None:
+        # A killed process loses the writes in a thread, and its successor is not marked as suspect for that.
+        if self._is_stored_as_suspect and not state.suspect and self._finish_writes is not None:
+            self._finish_writes()
+        self._is_stored_as_suspect = state.suspect
+        self._host.hard_states.write(self.number, state)
 
     def _written(self, error: Exception | None) -> None:
         """The oldest write that was in progress has ended."""

@@ -29,7 +29,8 @@ class GroupLog(LogView, Protocol):
 
     The log of a `LogMachine` can avoid waiting for the device. `entries` may return nothing and call
     `Group.entries_loaded` later. A method `await_write(callback) -> bool` may return True while writes are
-    in progress, and call back when they are done.
+    in progress, and call back when they are done. Such a log also needs `finish_writes()`, which blocks until they are
+    done and raises OSError if one has failed.
     """
 
     def write(self, truncate_from: int | None, entries: Sequence[Entry]) -> None:

@@ -122,6 +122,10 @@ class RangeGroup:
         self.replica.when_caught_up([callback])
         return True
 
+    def finish_writes(self) -> None:
+        if self.replica.is_behind:
+            self.replica.active.file().drain()
+
     def when_all_durable(self, callback: Done) -> None:
         self.replica.when_all_durable(callback)
 
