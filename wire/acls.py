@@ -75,7 +75,7 @@ class Acl(NamedTuple):
         operation: int,
         permission: int,
     ) -> Acl:
-        """Raises ValueError for a code that is not known."""
+        """Build an instance from Kafka's numeric codes. Raises ValueError for an unknown code."""
         return cls(
             ResourceType(resource_type),
             name,

@@ -54,7 +54,7 @@ class TopicLookup(Protocol):
     def get_by_id(self, topic_id: UUID | None) -> TopicView | None: ...
 
     def partition(self, topic: Any, index: int) -> Partition:
-        """Raises KafkaError(UNKNOWN_TOPIC_OR_PARTITION) if `topic` is None or has no such partition."""
+        """Return a partition. Raises KafkaError(UNKNOWN_TOPIC_OR_PARTITION) if it or `topic` does not exist."""
         ...
 
 

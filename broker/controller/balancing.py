@@ -48,7 +48,7 @@ def held_back(ranges: Iterable[RangeRecord], away: Collection[int]) -> str:
 
 
 class RangeBalancer:
-    """Runs for one controller term.
+    """Evaluates the split and merge policy periodically, for one controller term.
 
     Args:
         leader_of: Returns the leader of a Raft group, or NO_NODE.

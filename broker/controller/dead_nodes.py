@@ -21,7 +21,9 @@ CHECK_INTERVAL_MS: Final = 1_000
 
 
 class DeadNodeDetector:
-    """Runs for one controller term. A new controller counts the downtime of a node that is not yet dead from zero.
+    """Tracks the downtime of nodes, for one controller term.
+
+    A new controller counts the downtime of a node that is not yet dead from zero.
 
     Args:
         down_nodes: Returns the members without a recent heartbeat.

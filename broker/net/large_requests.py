@@ -44,7 +44,7 @@ class LargeRequests:
         self.held_bytes = 0
 
     def allocate(self, size_bytes: int) -> memoryview:
-        """Raises FrameError at the limit."""
+        """Allocate a buffer for a large request. Raises FrameError at the limit."""
         if self.held_bytes + size_bytes > self._limit_bytes:
             raise FrameError(
                 f"a request of {size_bytes} bytes does not fit: large requests hold {self.held_bytes} bytes, "

@@ -112,7 +112,7 @@ class RangeTopics:
         return self._by_id.get(topic_id) if topic_id is not None else None
 
     def partition(self, topic: ReplicatedTopic | None, index: int) -> Partition:
-        """Raises KafkaError: UNKNOWN_TOPIC_OR_PARTITION."""
+        """Return a partition by index. Raises KafkaError(UNKNOWN_TOPIC_OR_PARTITION) if there is none."""
         if topic is None or not 0 <= index < len(topic.partitions):
             raise KafkaError(ErrorCode.unknown_topic_or_partition)
         return topic.partitions[index]

@@ -50,7 +50,7 @@ class Meter:
         self.charge(size_bytes // _COMPRESSED_BYTES_PER_US.get(compression, _FAST_CODEC_BYTES_PER_US))
 
     def charge(self, cost_us: int) -> None:
-        """Raises TooExpensiveError."""
+        """Count work against the budget. Raises TooExpensiveError when it is used up."""
         if cost_us > INLINE_COST_US:
             raise TooExpensiveError
         self.spent_us += cost_us
