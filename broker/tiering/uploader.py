@@ -321,15 +321,18 @@ class Uploader:
 
     async def _purge_deleted_topics(self) -> None:
         """On the controller, delete the objects of deleted topics, and then their records."""
-        for topic_id, record in list(self._catalog.records.items()):
-            if self._engine.topic(topic_id) is None and await self._is_deleted(record):
+        for topic_id in list(self._catalog.records):
+            # Looked up only now, because a manifest may have been committed while an earlier topic was purged.
+            record = self._catalog.records.get(topic_id)
+            if record is not None and self._engine.topic(topic_id) is None and await self._is_deleted(record):
                 if record.recovered_ends:
                     logger.warning(
                         "%s is kept, because it may hold what the unsafe recovery lost", record.directory
                     )
-                else:
-                    await self._run(partial(jobs.purge, record.directory, record.version))
+                elif await self._run(partial(jobs.purge, record.directory, record.manifest)):
                     logger.info("the remote log of the deleted topic %s is deleted", record.topic)
+                else:
+                    logger.warning("%s is kept, because another cluster has written to it", record.directory)
                 self._deletions.sweep_ms = self._next_sweep_ms(self._scheduler.monotonic_ms())
                 if (store := self._engine.controller_store()) is not None:
                     records.forget(store, record)

@@ -149,14 +149,19 @@ def _is_decided(manifest: Manifest, key: str) -> bool:
     return int(parsed[4]) < manifest.partitions[int(parsed[3])].end
 
 
-def purge(store: ObjectStore, directory: str, version: int) -> None:
-    """Mark a topic as deleted, and delete its objects, unless another cluster has restored it."""
-    try:
-        check_owner(store, directory, version)
-    except Fenced:
-        return
+def purge(store: ObjectStore, directory: str, name: str) -> bool:
+    """Mark a topic as deleted, and delete its objects, unless another cluster uses them. Returns whether it did.
+
+    Args:
+        name: The last manifest that this cluster has committed or restored, or "" if there is none. Any other commit
+            that is not older comes from another cluster.
+    """
+    latest = latest_commit(store, directory) or name
+    if latest != name and (not name or layout.version_of(latest) >= layout.version_of(name)):
+        return False
     store.put(layout.deleted_key(directory), [])
     store.delete(sorted(store.keys(directory)))
+    return True
 
 
 def purge_leftovers(store: ObjectStore) -> None:

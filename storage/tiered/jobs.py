@@ -247,8 +247,8 @@ def sweep(directory: str, name: str, bucket: Bucket) -> int:
     return commits.sweep(bucket.log(directory, name), name)
 
 
-def purge(directory: str, version: int, bucket: Bucket) -> None:
-    commits.purge(bucket.store, directory, version)
+def purge(directory: str, name: str, bucket: Bucket) -> bool:
+    return commits.purge(bucket.store, directory, name)
 
 
 def purge_leftovers(bucket: Bucket) -> None:

@@ -18,6 +18,7 @@ from broker.config.broker_config import RemoteStorageConfig
 from storage.recovery.check import check_directory
 from storage.tiered.manifest import OWNER_SHIFT, Manifest
 from storage.tiered.reader import list_topics
+from storage.tiered.store import StoreError
 from tests.simulation.admin.deployment import Deployment
 from tests.simulation.cluster.harness.sim_ranges import values_in
 from tests.support import sim_admin
@@ -252,6 +253,19 @@ def test_the_old_cluster_can_no_longer_change_the_bucket(size: int) -> None:
     old.advance(20_000)
     assert before.items() <= new.bucket.objects.items()
     assert contents(new) == RESTORED
+
+
+def test_deleting_a_restore_that_never_took_over_leaves_the_running_cluster_alone() -> None:
+    old = lost_site()
+    new = Site(1, old)
+    with patch.object(new.bucket, "put", side_effect=StoreError("access denied")):
+        new.restore()
+    old.upload("t", [3, 3, 0])
+    old.advance(5_000)  # Its sweep deletes the manifest from which the new cluster would continue.
+    before = dict(old.bucket.objects)
+    assert sim_admin.delete_topic(new.client(), "t") is ErrorCode.none
+    new.run_until(lambda: not new.single.node.tiering.catalog.records)
+    assert old.bucket.objects == before
 
 
 @sizes

@@ -88,14 +88,14 @@ def test_a_cluster_deletes_nothing_after_another_has_taken_over() -> None:
     before = dict(store.objects)
     with pytest.raises(commits.Fenced):
         commits.sweep(RemoteLog(store, old), name)
-    commits.purge(store, DIRECTORY, old.version)
+    assert not commits.purge(store, DIRECTORY, name)
     assert store.objects == before
 
 
 def test_a_late_write_does_not_bring_a_deleted_topic_back() -> None:
     store = SimBucket()
-    manifest, _ = commit(store, EMPTY)
+    manifest, name = commit(store, EMPTY)
     assert list_topics(store, "a-b".__eq__) == [manifest]
-    commits.purge(store, DIRECTORY, manifest.version)
+    assert commits.purge(store, DIRECTORY, name)
     commit(store, manifest)
     assert list_topics(store) == []
