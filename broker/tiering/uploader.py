@@ -296,7 +296,10 @@ class Uploader:
         )
         try:
             staged = await self._run(partial(jobs.stage_update, update))
-        except _JobFailed:
+        except _JobFailed as failed:
+            if failed.failure.is_superseded:
+                # Usually another leader has won, and this node's metadata is about to show that.
+                await self._await_successor(topic.id, record)
             if self._catalog.records.get(topic.id, record).version == record.version:
                 raise
             return False  # Another leader has committed, and may have deleted the manifest that this one builds on.
@@ -305,6 +308,14 @@ class Uploader:
         return await self._commit(
             CommitManifest(topic.name, topic.id.bytes, update.version, *staged, description.digest, reset)
         )
+
+    async def _await_successor(self, topic_id: UUID, record: RemoteRecord) -> None:
+        """Wait until the catalog has a later version than `record`, or the time is up."""
+        deadline_ms = self._scheduler.monotonic_ms() + COMMIT_TIMEOUT_MS
+        records_by_id = self._catalog.records
+        while not self._is_due(deadline_ms) and records_by_id.get(topic_id, record).version == record.version:
+            with contextlib.suppress(TimedOut):
+                await timeout(self._scheduler, RESEND_MS, self._catalog.changed.wait())
 
     async def _commit(self, request: CommitManifest) -> bool:
         """Send the request until its version is decided or the time is up. Returns whether its manifest is current."""

@@ -30,6 +30,10 @@ class Fenced(StoreError):
     """Another cluster has restored the topic from this bucket, and now owns its objects."""
 
 
+class Superseded(StoreError):
+    """The bucket already has a commit with the version that was to be written, or with a later one."""
+
+
 def can_append(manifest: Manifest, segment: Entry) -> bool:
     """Whether a segment continues the remote log. Once this is False for a segment, it stays False.
 
@@ -106,11 +110,25 @@ def _summarize(entries: Sequence[Entry]) -> tuple[Extent, ...]:
     return tuple(extent for _, extent in sorted(merged.items()))
 
 
-def check_owner(store: ObjectStore, directory: str, version: int) -> None:
-    """Raise `Fenced` if another cluster has restored the topic since this cluster's manifest `version`."""
+def check_owner(store: ObjectStore, directory: str, version: int) -> str | None:
+    """Return the latest commit. Raise `Fenced` if another cluster has restored the topic since manifest `version`."""
     latest = latest_commit(store, directory)
     if latest is not None and layout.version_of(latest) >> layout.OWNER_SHIFT > version >> layout.OWNER_SHIFT:
         raise Fenced(f"{directory} was restored by another cluster, so this cluster no longer writes to it")
+    return latest
+
+
+def check_unwritten(store: ObjectStore, directory: str, version: int) -> None:
+    """Like `check_owner`, but also raise `Superseded` if manifest `version` has been committed already.
+
+    Two restores of one manifest, or two copies of a data directory, have the same owner number. If both committed,
+    each one's sweep would delete the other's objects.
+    """
+    latest = check_owner(store, directory, version)
+    if latest is not None and layout.version_of(latest) >= version:
+        raise Superseded(
+            f"{directory} has a newer manifest than this node knows; another cluster may be writing to it"
+        )
 
 
 def publish(store: ObjectStore, directory: str, name: str) -> None:

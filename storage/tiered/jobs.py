@@ -41,10 +41,16 @@ class Bucket(NamedTuple):
 
 
 class Failure(NamedTuple):
-    """The result of a job that failed. `damage` has the arguments of `CorruptLog` if a local file is damaged."""
+    """The result of a job that failed.
+
+    Attributes:
+        damage: The arguments of `CorruptLog`, if a local file is damaged.
+        is_superseded: The error was `commits.Superseded`.
+    """
 
     message: str
     damage: tuple[str, int, str] | None = None
+    is_superseded: bool = False
 
 
 def run(job: Callable[[Bucket], T], bucket: Bucket) -> T | Failure:
@@ -54,7 +60,7 @@ def run(job: Callable[[Bucket], T], bucket: Bucket) -> T | Failure:
     except CorruptLog as error:
         return Failure(str(error), (error.path, error.position, error.reason))
     except (StoreError, OSError, KafkaError) as error:
-        return Failure(str(error))
+        return Failure(str(error), is_superseded=isinstance(error, commits.Superseded))
 
 
 class Description(NamedTuple):
@@ -149,7 +155,7 @@ def stage_update(update: Update, bucket: Bucket) -> Staged | None:
     if replace(manifest, version=base.version) == base and not update.is_forced:
         return None
     manifest = replace(manifest, written_ms=update.now_ms)
-    commits.check_owner(bucket.store, manifest.directory, update.version)
+    commits.check_unwritten(bucket.store, manifest.directory, update.version)
     return Staged(
         commits.stage(bucket.store, manifest, update.nonce),
         tuple(state.start for state in manifest.partitions),

@@ -379,3 +379,20 @@ def test_an_empty_or_unreachable_store_and_an_unknown_topic_are_errors(size: int
     assert "s3://bucket holds no topic other" in error(new, "t", "other")
     new.bucket.is_down = True
     assert "the store is down" in error(new)
+
+
+def test_of_two_restores_from_one_manifest_only_the_first_to_commit_writes() -> None:
+    old = lost_site()
+    first, second = Site(1, old), Site(1, Site(1, old))
+    with patch.object(second.bucket, "put", side_effect=StoreError("access denied")):
+        second.restore()
+    with patch.object(first.bucket, "delete"):  # The next sweep may be minutes away.
+        first.restore()
+        first.write("t", 1, b"g")
+        first.upload("t", [3, 2, 0])
+    before = dict(first.bucket.objects)
+    second.write("t", 1, b"other")
+    second.layout(layouts.Seal(topic="t", partition=1))
+    second.advance(20_000)
+    assert first.bucket.objects == before
+    assert "another cluster" in second.single.node.tiering.uploader.failures["t"]
