@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from broker.config.topic_settings import REMOTE_STORAGE_ENABLE
 from broker.peers.ranges import CommitManifest
-from storage.tiered.manifest import OWNER_SHIFT, Manifest, next_owner, topic_directory
+from storage.tiered.manifest import OWNER_SHIFT, Manifest, next_owner, topic_directory, version_of
 from txn import keys
 from txn.store import Delete, MetaStore, Op, Put, StoreFailed
 from wire.errors import KafkaError
@@ -55,6 +55,11 @@ class RemoteRecord(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def directory(self) -> str:
         return topic_directory(self.topic, UUID(bytes=self.topic_id))
+
+    @property
+    def has_own_manifest(self) -> bool:
+        """False before the first manifest, and while the record names the one from before a restore or recovery."""
+        return self.manifest != "" and version_of(self.manifest) == self.version
 
     def start(self, partition: int) -> int:
         """The log start offset."""

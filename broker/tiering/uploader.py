@@ -28,7 +28,7 @@ from storage.io.clock import Scheduler
 from storage.segment.format import CorruptLog
 from storage.tiered import jobs
 from storage.tiered.jobs import Bucket, Failure, Update
-from storage.tiered.manifest import Entry, version_of
+from storage.tiered.manifest import Entry
 from storage.tiered.upload import Upload
 from wire.errors import KafkaError
 
@@ -167,9 +167,27 @@ class Uploader:
         maintains = log.partition_numbers().start == 0
         if record.recovered_ends:
             return maintains and await self._resume(record)
-        has_more = False
         if topic.rules.tiered:
             self._apply_local_retention(topic, log, record, progress)
+        # After a restore, the first manifest fences the previous cluster, so it must not wait for an upload.
+        if progress.uploaded is None and topic.rules.uploads and record.has_own_manifest:
+            try:
+                progress.uploaded = await self._upload(log, record)
+            except _JobFailed:
+                # Retention must go on: it may be what frees space in the bucket, or removes a damaged file.
+                with contextlib.suppress(_JobFailed):
+                    await self._record(topic, log, record, progress, maintains=maintains)
+                raise
+        return await self._record(topic, log, record, progress, maintains=maintains)
+
+    async def _record(
+        self, topic: TopicView, log: CleanupLog, record: RemoteRecord, progress: _Progress, *, maintains: bool
+    ) -> bool:
+        """Commit and publish what has changed, and delete the objects that are no longer needed."""
+        if not log.is_open:
+            return False
+        has_more = False
+        if topic.rules.tiered:
             has_more = await self._advance(topic, log, record, progress, maintains=maintains)
         elif maintains and record.is_enabled:
             await self._update(topic, log, reset=True)
@@ -213,7 +231,7 @@ class Uploader:
     async def _advance(
         self, topic: TopicView, log: CleanupLog, record: RemoteRecord, progress: _Progress, *, maintains: bool
     ) -> bool:
-        """Upload at most one segment and commit at most one manifest. Returns whether to go on at once."""
+        """Commit at most one manifest. Returns whether to go on at once."""
         checks_retention = self._is_due(progress.retention_ms)
         if checks_retention and topic.rules.uploads:
             planning.roll_idle_segments(log, topic.rules, self._scheduler.now_ms())
@@ -225,12 +243,7 @@ class Uploader:
         ):
             # An idle log costs no request, so that thousands of them do not delay the uploads of the others.
             checks_retention, progress.retention_ms = False, self._next_retention_ms()
-        # After a restore, the first manifest fences the previous cluster, so it must not wait for an upload.
-        is_own = record.manifest != "" and version_of(record.manifest) == record.version
-        if progress.uploaded is None and topic.rules.uploads and is_own:
-            progress.uploaded = await self._upload(log, record)
-            if not log.is_open:
-                return False
+        is_own = record.has_own_manifest
         is_outdated = not is_own or (maintains and record.digest != self._engine.describe(topic).digest)
         if not (progress.uploaded or checks_retention or is_outdated):
             return False

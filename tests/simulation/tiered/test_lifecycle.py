@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from unittest.mock import patch
+
 import pytest
 
 from broker.config import topic_settings
 from broker.config.broker_config import BrokerConfig
+from storage.tiered.store import StoreError
 from tests.simulation.cluster.harness.sim_reshapes import layout
 from tests.simulation.tiered.world import EARLIEST, EARLIEST_LOCAL, LATEST_TIERED, TIERED, TieredWorld
 from tests.support.sim_admin import SET, TOPIC, change
@@ -243,3 +247,23 @@ def test_contradictory_settings_are_refused(settings: dict[str, str]) -> None:
 def test_a_cluster_without_a_shared_store_refuses_tiered_topics() -> None:
     with pytest.raises(KafkaError, match=r"remote_storage\.url"):
         topic_settings.check_tiering(TIERED, BrokerConfig(peers=["1@a:1", "2@b:1", "3@c:1"]), {})
+
+
+def test_retention_goes_on_while_uploads_fail(world: TieredWorld) -> None:
+    def put_unless_large(key: str, chunks: Iterable[bytes]) -> None:
+        if key.endswith(".log"):
+            raise StoreError("the bucket's quota is exceeded")
+        put(key, chunks)
+
+    world.create_tiered()
+    world.append(0, 2, timestamp=world.scheduler.now_ms() - 900_000)
+    world.offload()
+    put = world.bucket.put
+    with patch.object(world.bucket, "put", put_unless_large):
+        world.append(0)
+        world.seal()
+        world.alter({"retention.ms": 600_000})
+        world.until(lambda: not world.bucket.names("segments"), max_ms=10_000)
+        assert "remote_write_failed" in world.problems()
+    world.offload()
+    world.assert_consumers_read({0: 2})
