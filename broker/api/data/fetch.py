@@ -255,7 +255,7 @@ class _Fetch:
         """Read all partitions. Returns the results, their record bytes, and whether to respond at once."""
         left = self._max_bytes
         size = 0
-        final = self._reader.is_unsure = False
+        final = self._reader.is_unsure = self._reader.has_remote_records = False
         self._is_reading = True
         session = self._session
         is_watching = session is not None or bool(self._watched)
@@ -313,6 +313,7 @@ class _Fetch:
             if one.next is not None:
                 (read if one.size_bytes else unread).append(one.next)
         self._next = unread + read
+        final = final or self._reader.has_remote_records
         if self._reader.awaits_remote and (self._wait_ms <= 0 or self._min_bytes <= 0):
             self._wait_ms, self._min_bytes = REMOTE_WAIT_MS, 1
         self._is_reading = False

@@ -52,6 +52,8 @@ class PartitionReader:
         beyond_end: The partitions whose fetch offset was above their end.
         is_unsure: A read met a leader that has not committed in its term. That is temporary, so the fetch waits.
         awaits_remote: A read has asked tiered storage for records that have yet to arrive.
+        has_remote_records: A read has returned records from tiered storage. It stops at the end of a block, so waiting
+            for `min_bytes` would not add to it.
         sent: The bytes read, by partition. They are counted if these reads become the response.
     """
 
@@ -63,6 +65,7 @@ class PartitionReader:
         "awaits_remote",
         "beyond_end",
         "current",
+        "has_remote_records",
         "is_read_committed",
         "is_unsure",
         "rack",
@@ -80,7 +83,7 @@ class PartitionReader:
         self.rack: str = getattr(request, "rack_id", "")
         self.current: CurrentOffsets | None = None
         self.beyond_end: list[Partition] = []
-        self.is_unsure = self.awaits_remote = False
+        self.is_unsure = self.awaits_remote = self.has_remote_records = False
         self.sent: list[tuple[Partition, int]] = []
 
     def read(
@@ -196,6 +199,7 @@ class PartitionReader:
         )
         self._call.meter.spent_us += _READ_COST_US + (2 * len(found.records) if found is not None else 0)
         self.awaits_remote |= found is None
+        self.has_remote_records |= found is not None and found.size_bytes > 0
         return found or Slice([], 0)
 
     def _replica_for(self, partition: Partition, fetch_offset: int) -> int:

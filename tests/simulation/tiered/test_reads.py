@@ -166,3 +166,14 @@ def test_a_long_history_leaves_nothing_behind_in_the_broker(world: TieredWorld) 
     world.until(lambda: len(world.bucket.names("segments", ".log")) == 30)
     assert (len(world.bucket.names("pages")), world.garbage()) == (1, set())
     world.assert_consumers_read({0: 40})
+
+
+def test_a_fetch_does_not_wait_for_more_bytes_than_a_remote_block_has(world: TieredWorld) -> None:
+    world.create_tiered()
+    for _ in range(3):
+        world.append(0, 2)
+        world.offload()
+    began_ms = world.scheduler.now_ms()
+    fields = fetch_fields("t", 0, max_wait_ms=5_000) | {"min_bytes": 30_000}
+    assert world.leader().ask(ApiKey.FETCH, 11, **fields).responses[0].partitions[0].records
+    assert world.scheduler.now_ms() - began_ms < 1_000
