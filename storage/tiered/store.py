@@ -71,7 +71,7 @@ class DirectoryStore:
         self._root = Path(root).absolute()
 
     def put(self, key: str, chunks: Iterable[Buffer]) -> None:
-        path = self._root / key
+        path = self._path(key)
         temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}.tmp")
         with _store_errors("write", path):
             _make_directory(path.parent)
@@ -88,14 +88,15 @@ class DirectoryStore:
             _flush_directory(path.parent)
 
     def get(self, key: str, position: int = 0, size_bytes: int | None = None) -> bytes:
-        path = self._root / key
+        path = self._path(key)
         with _store_errors("read", path), path.open("rb") as file:
             file.seek(position)
             return file.read(size_bytes)
 
     def keys(self, prefix: str) -> Iterator[str]:
         for entry in self._entries(prefix):
-            if entry.is_dir():
+            # A purge deletes whatever is listed, so a link must not lead it out of the store.
+            if entry.is_dir(follow_symlinks=False):
                 yield from self.keys(f"{prefix}{entry.name}/")
             else:
                 yield prefix + entry.name
@@ -106,16 +107,22 @@ class DirectoryStore:
     def delete(self, keys: Sequence[str]) -> None:
         for key in keys:
             with _store_errors("delete", self._root / key):
-                (self._root / key).unlink(missing_ok=True)
+                self._path(key).unlink(missing_ok=True)
         # An object store has no empty directories. A write that races with this fails and is repeated.
         for parent in sorted({parent for key in keys for parent in Path(key).parents[:-2]}, reverse=True):
             with contextlib.suppress(OSError):
                 (self._root / parent).rmdir()
 
+    def _path(self, key: str) -> Path:
+        # Keys are built from names in requests and in manifests.
+        if key.startswith("/") or ".." in key.split("/") or "\0" in key:
+            raise StoreError(f"{key!r} is not a valid key")
+        return self._root / key
+
     def _entries(self, prefix: str) -> list[os.DirEntry[str]]:
         with _store_errors("list", self._root / prefix):
             try:
-                with os.scandir(self._root / prefix) as entries:
+                with os.scandir(self._path(prefix)) as entries:
                     return list(entries)
             except FileNotFoundError:
                 return []

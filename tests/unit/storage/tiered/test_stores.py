@@ -74,3 +74,17 @@ def test_each_cloud_takes_its_options_and_refuses_unknown_ones(url: str, options
     assert isinstance(open_store(url, options), CloudStore)
     with pytest.raises(StoreError, match="misspelt"):
         open_store(url, {**options, "misspelt": "1"})
+
+
+def test_a_directory_store_reaches_nothing_outside_its_directory(tmp_path: Path) -> None:
+    outside = tmp_path / "outside" / "file"
+    outside.parent.mkdir()
+    outside.write_bytes(b"private")
+    store = DirectoryStore(tmp_path / "store")
+    store.put("a/b/one", [])
+    for key in "a/../../outside/file", str(outside):
+        with pytest.raises(StoreError, match="not a valid key"):
+            store.get(key)
+    (tmp_path / "store/a/b/link").symlink_to(outside.parent)
+    store.delete(list(store.keys("a/")))
+    assert outside.read_bytes() == b"private"
