@@ -26,7 +26,7 @@ SERVICE_LINK: Final = re.compile(r".*_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT|POR
 """Kubernetes sets such variables in every pod, for each Service whose name starts with "sealog"."""
 
 _SECRET_NAME: Final = re.compile(
-    r"initial_users|secret|password|token|.*_(secret|password|token|key)", re.IGNORECASE
+    r"initial_users|secret|password|token|.*_(secret|password|token|key|key_base64)", re.IGNORECASE
 )
 
 _SHORTHANDS: Final = {
@@ -141,7 +141,7 @@ def _visible_values(value: object, name: Name = ()) -> Iterator[tuple[Name, obje
             yield from _visible_values(item, (*name, key))
     elif value and any(_SECRET_NAME.fullmatch(key) for key in name):
         yield name, HIDDEN
-    elif isinstance(value, str) and name[-1].endswith("_url"):
+    elif isinstance(value, str) and name[-1].endswith(("_url", "endpoint")):
         yield name, without_credentials(value)
     else:
         yield name, value

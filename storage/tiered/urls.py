@@ -25,6 +25,9 @@ _CONCURRENT_PARTS: Final = 4
 def check_url(url: str) -> None:
     """Raise ValueError unless `url` is a path, a file:// URL, or the URL of a supported cloud store."""
     parts = urlsplit(url)
+    # The URL appears in logs and in errors that clients receive.
+    if parts.scheme and (parts.query or ":" in parts.netloc):
+        raise ValueError("the URL must not have a password, a port or a query; give those as options")
     if parts.scheme == "file" and parts.netloc not in ("", "localhost"):
         raise ValueError(f"{url!r} names a host; write file:///absolute/path")
     if parts.scheme not in ("", "file", *CLOUD_SCHEMES):

@@ -150,6 +150,24 @@ def test_credentials_are_not_shown() -> None:
         assert credential[-20:] not in result.output
 
 
+@pytest.mark.parametrize(
+    ("setting", "exit_code"),
+    [
+        ('options={secret_access_key = "hunter2", aws_sse_customer_key_base64 = "hunter2"}', 0),
+        ('options={endpoint = "https://me:hunter2@store"}', 0),
+        ("url=s3://me:hunter2@bucket/prefix", 1),
+        ("url=s3://me:hunter2/+@bucket/prefix", 1),
+        ("url=az://container/prefix?sig=hunter2", 1),
+        ("url=https://account.blob.core.windows.net/container?sig=hunter2", 1),
+        ("url=abfss://container@account.dfs.core.windows.net/prefix", 0),
+    ],
+)
+def test_the_credentials_of_the_object_store_are_not_shown(setting: str, exit_code: int) -> None:
+    result = check("--set", f"remote_storage.{setting}")
+    assert result.exit_code == exit_code, result.output
+    assert "hunter2" not in result.output
+
+
 def test_unknown_variables_are_reported_but_service_links_are_not(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
