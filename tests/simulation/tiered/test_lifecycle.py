@@ -267,3 +267,15 @@ def test_retention_goes_on_while_uploads_fail(world: TieredWorld) -> None:
         assert "remote_write_failed" in world.problems()
     world.offload()
     world.assert_consumers_read({0: 2})
+
+
+def test_a_segment_that_is_deleted_during_its_cleanup_job_is_no_failure(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    world = TieredWorld(1)
+    world.create_tiered()
+    for _ in range(3):
+        world.append(0, 2)
+        world.offload()
+    world.advance(5_000)
+    assert [record.message for record in caplog.records if record.levelname == "ERROR"] == []
