@@ -98,11 +98,11 @@ class WriteVerification(Protocol):
     See `txn.coordinator.verification.Verification` for the arguments and errors.
     """
 
-    def admit_write(
+    def verify_write(
         self, name: str | None, producer_id: int, epoch: int, at: TopicPartition, /, *, implicit: bool
     ) -> Any: ...
 
-    def admit_further(self, transaction: Any, at: TopicPartition, /, *, implicit: bool) -> None: ...
+    def verify_further(self, transaction: Any, at: TopicPartition, /, *, implicit: bool) -> None: ...
 
     def wrote(
         self, transaction: Any, partition: Partition, segment_id: int, first: int, last: int, lsn: int, /

@@ -10,23 +10,25 @@ from typing import Any, Final, NamedTuple
 
 from broker.api import api_versions
 from broker.api.admin import (
-    alter_configs,
     cluster,
     create_partitions,
     create_topics,
     delete_topics,
     describe_cluster,
-    describe_configs,
     describe_log_dirs,
     describe_quorum,
     describe_topic_partitions,
     elect_leaders,
-    incremental_alter_configs,
     inspection,
     layout,
-    list_config_resources,
     reassignments,
     restore,
+)
+from broker.api.admin.configs import (
+    alter_configs,
+    describe_configs,
+    incremental_alter_configs,
+    list_config_resources,
 )
 from broker.api.data import delete_records, fetch, list_offsets, metadata, offset_for_leader_epoch, produce
 from broker.api.groups import (

@@ -36,10 +36,11 @@ from broker.monitoring.monitor import Monitor
 from broker.net.fetch_session_cache import FetchSessionCache
 from broker.peers.membership import NodeRemoved
 from broker.peers.ranges import AdvanceLogStarts, CommitManifest, ReplicaDropped
-from broker.replicas.cleanup import ReplicaCleanup
+from broker.replicas.integrity.rebuild import RebuildDriver
+from broker.replicas.integrity.repair import ReplicaRepair
+from broker.replicas.integrity.scrubber import Scrubber
 from broker.replicas.load_reports import LoadReports
 from broker.replicas.loader import ReplicaEvents
-from broker.replicas.log_starts import LogStarts
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.boot_id import mark_suspect_after_reboot
 from broker.replicas.raft.hard_states import HardStateTable
@@ -47,12 +48,11 @@ from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
 from broker.replicas.raft.peer_directory import Address, Links, peer_endpoint
 from broker.replicas.raft.term_tasks import TermTasks
 from broker.replicas.reassignment import ReplicaReassigner
-from broker.replicas.rebuild import RebuildDriver
 from broker.replicas.record_watch import RecordWatch
-from broker.replicas.repair import ReplicaRepair
-from broker.replicas.scrubber import Scrubber
+from broker.replicas.retention.cleanup import ReplicaCleanup
+from broker.replicas.retention.log_starts import LogStarts
+from broker.replicas.retention.tiering import ClusterEngine
 from broker.replicas.seals import SealHandler
-from broker.replicas.tiering import ClusterEngine
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
 from broker.security.access import AccessControl
@@ -419,7 +419,7 @@ class ClusterNode:
         if self.is_disk_full or not self.membership.live_nodes().isdisjoint(
             self.membership.directory.disk_full
         ):
-            self.cleanup.retention_sweeps.hurry()
+            self.cleanup.retention_sweeps.flush_now()
 
     def _reconfigured(self, config: BrokerConfig) -> None:
         self.topics.reconfigure(config)

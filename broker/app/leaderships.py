@@ -86,7 +86,7 @@ class Leaderships:
                 continue
             led = self._view.led(hosted)
             state = led.voters, led.learners, led.step, led.all_have_replica, led.is_retired
-            summary = hosted.led_since_monotonic_ms, *state
+            summary = hosted.leader_since_monotonic_ms, *state
             if self._announced.get(group) != summary:
                 self._announced[group] = summary
                 leaders[group] = led

@@ -26,7 +26,7 @@ from broker.net.fetch_session_cache import FetchSessionCache
 from broker.net.read_ahead import Budget
 from broker.replicas.single.cleanup import TopicCleanup
 from broker.replicas.single.durable_ends import DurableEnds
-from broker.replicas.single.durable_note import DurableNote
+from broker.replicas.single.durable_note import DurableWatermarkFile
 from broker.replicas.single.layout_controller import LayoutController
 from broker.replicas.single.layout_load import LayoutBalancer
 from broker.replicas.single.tiering import SingleBrokerEngine
@@ -123,7 +123,7 @@ class Node(StoreServices):
             ForeignDataDirectory, CorruptLog, MetaStoreError, LostCommit: The data directory cannot be used.
         """
         data_directory.claim(self._disk)
-        self._durable_note = DurableNote(self._disk)
+        self._durable_note = DurableWatermarkFile(self._disk)
         self.store, report = MetaStore.open(
             self._disk,
             METADATA_DIRECTORY,

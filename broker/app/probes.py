@@ -29,10 +29,10 @@ from wire.admin.inspection import Phase
 if TYPE_CHECKING:
     # A single broker starts faster if it does not import the cluster code.
     from broker.app.request_router import RequestRouter
-    from broker.replicas.cleanup import ReplicaCleanup
+    from broker.replicas.integrity.rebuild import RebuildDriver
     from broker.replicas.manager import ReplicaManager
     from broker.replicas.raft.metadata_group import MetadataGroup
-    from broker.replicas.rebuild import RebuildDriver
+    from broker.replicas.retention.cleanup import ReplicaCleanup
     from broker.replicas.single.cleanup import TopicCleanup
     from broker.replicas.single.topics import Topics
     from broker.replicas.view import RangesView

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from typing_extensions import Buffer
 
-from broker.api.admin import describe_configs
-from broker.api.admin.config_resources import BROKER_RESOURCE
+from broker.api.admin.configs import describe_configs
+from broker.api.admin.configs.config_resources import BROKER_RESOURCE
 from broker.api.context import AdminContext, DataContext
 from broker.api.data import metadata
 from broker.api.data.produce import IMPLICIT_ADD_VERSION, TOPIC_ID_VERSION
@@ -34,7 +34,7 @@ from broker.monitoring.monitor import Monitor
 from broker.net.call import Call, Steps
 from broker.net.fetch_session_cache import FetchSessionCache
 from broker.net.read_ahead import Budget
-from broker.replicas.log_starts import LogStarts
+from broker.replicas.retention.log_starts import LogStarts
 from broker.replicas.topics import RangeTopics
 from broker.replicas.transactions.read_barrier import ReadBarrier
 from broker.replicas.transactions.verification import Unverified, WriteVerifier

@@ -37,9 +37,9 @@ from broker.peers.transactions import (
     ReadBarrierResponse,
     Refused,
 )
-from broker.replicas import log_starts
 from broker.replicas.leader_client import LeaderClient
 from broker.replicas.raft.term_tasks import TermTasks
+from broker.replicas.retention import log_starts
 from broker.replicas.topics import RangeTopics
 from broker.replicas.transactions import outcome_records
 from broker.replicas.transactions.outcomes import RECOVERED_TERM
@@ -283,7 +283,7 @@ class Controller(StoreServices):
             held.commit_refused()
             return [Put(keys.txid(held.name), held.record())]
 
-        self._ending.settle_prepared(transaction, done, refused_ops=refused)
+        self._ending.resolve_prepared(transaction, done, refused_ops=refused)
 
     @staticmethod
     def _wait_for_votes(group: MultiProducerTransaction) -> None:

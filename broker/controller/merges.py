@@ -23,11 +23,11 @@ Parents = Mapping[int, RangeRecord]
 """By Raft group id, in partition order."""
 
 
-class NoPlace(Exception):
+class PlacementError(Exception):
     """No set of nodes can hold all the ranges. The message says why."""
 
 
-class NotNow(NoPlace):
+class NotNow(PlacementError):
     """The obstacle is temporary."""
 
 
@@ -56,10 +56,10 @@ def choose(parents: Parents, nodes: Collection[NodeView], weight: Callable[[int]
         weight: Returns the cost of copying one replica of a group.
 
     Raises:
-        NoPlace, NotNow: No range's nodes can take the others.
+        PlacementError, NotNow: No range's nodes can take the others.
     """
     states = {node.id: node.state for node in nodes}
-    failure = NoPlace("none of them has as many replicas as it should have")
+    failure = PlacementError("none of them has as many replicas as it should have")
     factor = max(len(one.replicas) for one in parents.values())
     best: tuple[int, int, tuple[int, ...]] | None = None
     for one in parents.values():
@@ -67,7 +67,7 @@ def choose(parents: Parents, nodes: Collection[NodeView], weight: Callable[[int]
         if len(home) < factor:
             continue
         if reason := unfit(home, states):
-            failure = failure if isinstance(failure, NotNow) else NoPlace(reason)
+            failure = failure if isinstance(failure, NotNow) else PlacementError(reason)
         elif reason := _barred(home, parents.values()):
             failure = NotNow(reason)
         else:

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Final
 
 from broker.controller import merges
-from broker.controller.merges import MergeRecord, NoPlace, NotNow
+from broker.controller.merges import MergeRecord, NotNow, PlacementError
 from broker.metadata.placement import Move, NodeView
 from broker.metadata.records import RangeRecord
 from broker.replicas.topics import RangeTopics
@@ -89,7 +89,7 @@ class Merging:
             home = merges.choose(parents, self._nodes(), weights.__getitem__)
         except NotNow:
             raise
-        except NoPlace as error:
+        except PlacementError as error:
             raise KafkaError(
                 ErrorCode.invalid_replica_assignment,
                 f"the ranges are on different nodes, and cannot be moved to the same ones: {error}",

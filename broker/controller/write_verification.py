@@ -9,7 +9,13 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from broker.peers.transactions import LedPartition, RangeRetired, Refused, VerifyWriteRequest, WriteVerified
+from broker.peers.transactions import (
+    LeaderPartition,
+    RangeRetired,
+    Refused,
+    VerifyWriteRequest,
+    WriteVerified,
+)
 from broker.replicas.topics import RangeTopics
 from raftish.net.rpc import Respond
 from storage.io.clock import Scheduler
@@ -93,7 +99,7 @@ class WriteVerification:
         """Add the partitions and their leaders' terms to the transaction in memory.
 
         Raises:
-            KafkaError: As `Verification.admit_write`. NOT_LEADER_OR_FOLLOWER if a partition has a later leader.
+            KafkaError: As `Verification.verify_write`. NOT_LEADER_OR_FOLLOWER if a partition has a later leader.
                 TRANSACTION_ABORTABLE if a range may have lost earlier writes of a transaction that is not durable.
             StoreFailed: This node no longer leads the metadata.
         """
@@ -104,7 +110,7 @@ class WriteVerification:
                 raise KafkaError(
                     ErrorCode.unknown_topic_or_partition, f"{one.topic}-{one.partition} does not exist"
                 )
-        transaction = self._coordinator.admission.admit_write(
+        transaction = self._coordinator.admission.verify_write(
             request.transactional_id,
             request.producer_id,
             request.epoch,
@@ -120,9 +126,11 @@ class WriteVerification:
             raise
         return transaction
 
-    def _add_terms(self, transaction: Transaction, places: Sequence[LedPartition], *, implicit: bool) -> None:
+    def _add_terms(
+        self, transaction: Transaction, places: Sequence[LeaderPartition], *, implicit: bool
+    ) -> None:
         for group, topic, index, term, loss_term in places:
-            self._coordinator.admission.admit_further(transaction, (topic, index), implicit=implicit)
+            self._coordinator.admission.verify_further(transaction, (topic, index), implicit=implicit)
             recorded = transaction.terms.get((group, topic, index), UNKNOWN_TERM)
             if recorded > term:
                 raise KafkaError(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from itertools import groupby, pairwise
 
-from broker.metadata.placement import NodeView, NoPlace, Usage, place
+from broker.metadata.placement import NodeView, PlacementError, Usage, place
 from wire.errors import ErrorCode, KafkaError
 
 Assignment = Sequence[tuple[int, ...]]
@@ -110,7 +110,7 @@ def assign(nodes: Sequence[NodeView], usage: Usage, count: int, factor: int) -> 
     for _ in range(count):
         try:
             replicas = place(nodes, usage + added, factor)
-        except NoPlace as error:
+        except PlacementError as error:
             raise KafkaError(ErrorCode.invalid_replication_factor, str(error)) from error
         added.add(replicas, replicas[0])
         found.append(replicas)

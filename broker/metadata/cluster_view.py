@@ -75,7 +75,7 @@ class RangeStatus:
     epoch: int
     learners: tuple[int, ...] = ()
     lag: Mapping[int, int] = field(default_factory=dict)
-    led_since_ms: int = 0
+    leader_since_ms: int = 0
     wanted: int | None = None
     barred: frozenset[int] = frozenset()
     is_fixed: bool = False
@@ -98,7 +98,7 @@ class RangeStatus:
             leader,
             self.learners,
             current,
-            self.led_since_ms,
+            self.leader_since_ms,
             self.wanted,
             self.barred,
             self.is_fixed,
@@ -115,7 +115,7 @@ class QuorumMember:
     node_id: int
     is_voter: bool
     last_index: int
-    heard_ms: int
+    last_contact_ms: int
     caught_up_ms: int
 
 

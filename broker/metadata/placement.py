@@ -34,7 +34,7 @@ LEADER_IMBALANCE: Final = 0.05
 """Leaders are not moved for a difference below this fraction, like Kafka's `leader.imbalance.per.broker.percentage`."""
 
 
-class NoPlace(Exception):
+class PlacementError(Exception):
     """Too few nodes are available for the requested number of replicas."""
 
 
@@ -67,7 +67,7 @@ class RangeView:
     """Replicas that are catching up. Their leader promotes them without a further move."""
     current: frozenset[int] = frozenset()
     """The voters that are nearly caught up, and so can take over the leadership at once."""
-    led_since_ms: int = 0
+    leader_since_ms: int = 0
     wanted: int | None = None
     """The replication factor, or None for the policy's."""
     barred: frozenset[int] = frozenset()
@@ -177,7 +177,7 @@ def place(nodes: Sequence[NodeView], usage: Usage, replication_factor: int) -> t
     are too few others, and only for a minority.
 
     Raises:
-        NoPlace: Too few nodes are available.
+        PlacementError: Too few nodes are available.
     """
     held, led = usage.held, usage.led
     racks = racks_of((node.id, node.rack) for node in nodes)
@@ -191,7 +191,7 @@ def place(nodes: Sequence[NodeView], usage: Usage, replication_factor: int) -> t
             left.remove(best)
     up = {node.id for node in nodes if node.state == "up"}
     if len(chosen) < replication_factor or not _majority(chosen, up):
-        raise NoPlace(
+        raise PlacementError(
             f"{replication_factor} replicas are asked for; of {len(nodes)} nodes {len(up)} are up and not draining"
         )
     return tuple(sorted(chosen, key=lambda node: (node not in up, led[node], chosen.index(node))))
@@ -294,7 +294,7 @@ class _Decision:
         """Whether the range's leader may be moved for a reason that is not urgent."""
         if one.leader not in self.up or one.name in self.touched or one.learners:
             return False
-        return self.now_ms - one.led_since_ms >= self.policy.leader_cooldown_ms
+        return self.now_ms - one.leader_since_ms >= self.policy.leader_cooldown_ms
 
     def _is_warm(self, node_id: int) -> bool:
         """Whether the node has been up for long enough to be given leaderships."""

@@ -24,7 +24,7 @@ class Refused(PeerMessage, frozen=True, tag=61):
     message: str | None
 
 
-class LedPartition(NamedTuple):
+class LeaderPartition(NamedTuple):
     group: int
     topic: str
     partition: int
@@ -50,7 +50,7 @@ class VerifyWriteRequest(Request[WriteVerified | Refused | RangeRetired], frozen
     epoch: int
     implicit: bool
     """Transactions v2 (KIP-890): the write itself adds the partitions to the transaction."""
-    partitions: Annotated[tuple[LedPartition, ...], Meta(min_length=1)]
+    partitions: Annotated[tuple[LeaderPartition, ...], Meta(min_length=1)]
 
 
 class AbortRequest(Request[Ack | Refused], frozen=True, tag=65):

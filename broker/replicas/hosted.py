@@ -58,7 +58,7 @@ class HostedReplica:
         """
         self.repair: TaskScope | None = None
         """The running repair, if there is one."""
-        self.led_since_ms = self.led_since_monotonic_ms = 0
+        self.leader_since_ms = self.leader_since_monotonic_ms = 0
         """When the leader or the term last changed, on the wall clock and on the monotonic clock."""
 
     def move(self, stage: Stage) -> None:

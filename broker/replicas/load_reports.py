@@ -48,11 +48,11 @@ class LoadReports:
         self._periodic.close()
 
     def _tick(self) -> None:
-        changed = {group: self._led_replica(group) for group in self._changed()}
+        changed = {group: self._leader_replica(group) for group in self._changed()}
         self._meter.measure(changed, self._scheduler.monotonic_ms())
         self._send_report()
 
-    def _led_replica(self, group: int) -> RangeReplica | None:
+    def _leader_replica(self, group: int) -> RangeReplica | None:
         hosted = self._replica_manager.hosted.get(group)
         return hosted.replica if hosted is not None and self._replica_manager.leads(hosted) else None
 

@@ -367,8 +367,8 @@ class ReplicaLoader:
         self.restores.begin(one, request, done)
 
     def _led(self, hosted: HostedReplica) -> None:
-        hosted.led_since_ms = self._scheduler.now_ms()
-        hosted.led_since_monotonic_ms = self._scheduler.monotonic_ms()
+        hosted.leader_since_ms = self._scheduler.now_ms()
+        hosted.leader_since_monotonic_ms = self._scheduler.monotonic_ms()
         self._events.on_leader(hosted.number)
 
     def _campaign(self, hosted: HostedReplica) -> None:

@@ -144,7 +144,7 @@ class RangesView:
         if group is None or record is None:
             return False
         if record.base_term:
-            if self._was_never_led(group):
+            if self._never_had_a_leader(group):
                 return group in self._replica_manager.hosted
             if self.of_group(group).leader not in (NO_NODE, self.node_id):
                 return False
@@ -175,7 +175,7 @@ class RangesView:
             # Nobody led a new range before, so no earlier batch can be in flight elsewhere. A producer that continues
             # with the sequence numbers of a deleted topic of the same name must not be made to wait for one.
             return False
-        return self._clock.monotonic_ms() - hosted.led_since_monotonic_ms < period_ms
+        return self._clock.monotonic_ms() - hosted.leader_since_monotonic_ms < period_ms
 
     def replica_wait(self, partition: Partition, min_insync_replicas: int) -> ReplicaWait | None:
         hosted = self._hosted(partition)
@@ -213,7 +213,7 @@ class RangesView:
             return known
         return replace(known, leader=NO_NODE)
 
-    def _was_never_led(self, group: int) -> bool:
+    def _never_had_a_leader(self, group: int) -> bool:
         """Return whether this node knows of no leader of the range so far. An election may be under way."""
         if self.of_group(group).leader != NO_NODE:
             return False
@@ -226,7 +226,7 @@ class RangesView:
     def _or_of_parent(self, group: int, partition: Partition, known: Leadership) -> Leadership:
         """Until a child range has had a leader, direct clients to the leader of its parent."""
         record = self._topics.ranges.get(group)
-        if record is None or not record.parents or not self._was_never_led(group):
+        if record is None or not record.parents or not self._never_had_a_leader(group):
             return known
         for parent in record.parents:
             of_parent = self._topics.ranges.get(parent)
@@ -311,7 +311,7 @@ class RangesView:
             raft.term,
             voters,
             in_sync,
-            hosted.led_since_ms,
+            hosted.leader_since_ms,
             learners,
             step,
             all_have_membership,
@@ -397,7 +397,7 @@ class RangesView:
         learners = led.learners if led is not None and led.leader == known.leader else ()
         if known.leader == self.node_id and hosted is not None and hosted.range is not None:
             learners = self.led(hosted).learners
-            since_ms = hosted.led_since_ms
+            since_ms = hosted.leader_since_ms
             if hosted.range.group is not None:
                 lag = self._lag(hosted.range.group)
         return RangeStatus(
@@ -422,15 +422,15 @@ class RangesView:
         followers = raft.leadership.progress if raft.leadership is not None else {}
         members = []
         for node in sorted(raft.membership):
-            last_index = heard_ms = -1
+            last_index = last_contact_ms = -1
             if node == self.node_id:
-                last_index, heard_ms = raft.log.last_index, now_ms
+                last_index, last_contact_ms = raft.log.last_index, now_ms
             elif node in followers and followers[node].match:
                 last_index = followers[node].match
-                heard_ms = now_ms - int(raft.now_ms - followers[node].heard_ms)
-            caught_up_ms = heard_ms if last_index >= raft.commit else -1
+                last_contact_ms = now_ms - int(raft.now_ms - followers[node].last_contact_ms)
+            caught_up_ms = last_contact_ms if last_index >= raft.commit else -1
             members.append(
-                QuorumMember(node, node in raft.membership.voters, last_index, heard_ms, caught_up_ms)
+                QuorumMember(node, node in raft.membership.voters, last_index, last_contact_ms, caught_up_ms)
             )
         return Quorum(raft.term, raft.commit, members)
 

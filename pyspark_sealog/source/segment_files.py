@@ -16,7 +16,7 @@ from typing import NamedTuple
 from pyspark_sealog.client.decode import Batch
 from pyspark_sealog.client.partitions import OffsetRange, TopicPartition
 from pyspark_sealog.errors import DataLossError, SealogError
-from storage.log.sealed import NotSealed, NotSettled, SealedSegment, log_starts_in, open_sealed
+from storage.log.sealed import NotResolved, NotSealed, SealedSegment, log_starts_in, open_sealed
 from storage.segment.format import SEGMENT_SUFFIX, CorruptLog
 from storage.segment.log_starts import LogStarts
 from wire.records.batch import BATCH_HEADER_SIZE, parse_header
@@ -121,7 +121,7 @@ def _add(
         with open_sealed(str(file)) as segment:
             settled = segment.settled
             if settled is None and named:
-                raise NotSettled(f"{file.name}: its .settled file with the transaction outcomes is missing")
+                raise NotResolved(f"{file.name}: its .settled file with the transaction outcomes is missing")
             header = segment.header
             if settled is not None:
                 names[header.topic_id] = settled.owner.topic
@@ -141,7 +141,7 @@ def _add(
     except NotSealed as error:
         if named:
             raise SealogError(f"option segments: in {file.parent}: {error}") from error
-    except (NotSettled, CorruptLog) as error:
+    except (NotResolved, CorruptLog) as error:
         raise SealogError(f"option segments: in {file.parent}: {error}") from error
     except FileNotFoundError:
         if named:
@@ -186,7 +186,7 @@ def committed_batches(source: SegmentRange) -> Iterator[list[Batch]]:
     try:
         with open_sealed(source.path) as segment:
             yield from _committed(segment, source.range)
-    except (NotSealed, NotSettled, CorruptLog) as error:
+    except (NotSealed, NotResolved, CorruptLog) as error:
         raise SealogError(f"{Path(source.path).parent}: {error}") from error
 
 

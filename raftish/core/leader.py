@@ -145,9 +145,9 @@ class Leadership:
         """Stop counting what `node` has acknowledged, because it has lost its log."""
         if node in self.progress:
             self.quiescence.end()
-            heard_ms = self.progress[node].heard_ms
+            last_contact_ms = self.progress[node].last_contact_ms
             self.progress[node] = Progress(self._config, self._log.last_index + 1, self._raft.now_ms)
-            self.progress[node].heard_ms = heard_ms
+            self.progress[node].last_contact_ms = last_contact_ms
 
     # fault point: raft.leader-match-index
     def _own_match(self) -> int:
@@ -176,7 +176,7 @@ class Leadership:
         if progress is None:
             return
         now_ms = self._raft.now_ms
-        progress.heard_ms = now_ms
+        progress.last_contact_ms = now_ms
         if message.success:
             if message.index > self._log.last_index:
                 raise AssertionError(f"node {message.source} has {message.index}, which was never sent")
@@ -194,7 +194,7 @@ class Leadership:
     def on_heartbeat_response(self, message: HeartbeatResponse) -> None:
         progress = self.progress.get(message.source)
         if progress is not None:
-            progress.heard_ms = self._raft.now_ms
+            progress.last_contact_ms = self._raft.now_ms
             self.quiescence.on_heartbeat_response(message)
 
     def on_barrier_response(self, message: BarrierResponse) -> None:
@@ -211,10 +211,10 @@ class Leadership:
         if now_ms < self._quorum_until_ms:
             # Responses received since the last computation can only extend this deadline.
             return True
-        heard = {node: self.quiescence.heard_ms(node) for node in self.progress}
+        heard = {node: self.quiescence.last_contact_ms(node) for node in self.progress}
         heard[self._id] = now_ms
-        heard_ms = self._raft.membership.majority_of(heard, NEVER)
-        self._quorum_until_ms = heard_ms + self._config.election_timeout_ms
+        last_contact_ms = self._raft.membership.majority_of(heard, NEVER)
+        self._quorum_until_ms = last_contact_ms + self._config.election_timeout_ms
         return now_ms < self._quorum_until_ms
 
     def barrier(self, context: Any) -> None:

@@ -14,7 +14,7 @@ class NodeLiveness:
     """
 
     def __init__(self, timeout_ms: float) -> None:
-        self.heard_ms: dict[int, float] = {}
+        self.last_contact_ms: dict[int, float] = {}
         """The time of each node's last heartbeat."""
         self._timeout_ms = timeout_ms
         self._incarnations: dict[int, int] = {}
@@ -33,11 +33,13 @@ class NodeLiveness:
 
     def heard(self, node: int, incarnation: int, now_ms: float) -> None:
         self._incarnations[node] = incarnation
-        self.heard_ms[node] = now_ms
+        self.last_contact_ms[node] = now_ms
 
     def expire(self, now_ms: float) -> list[int]:
         """Mark the nodes that have been silent for the timeout as unreachable, and return them."""
-        lost = [node for node in self._incarnations if now_ms - self.heard_ms[node] >= self._timeout_ms]
+        lost = [
+            node for node in self._incarnations if now_ms - self.last_contact_ms[node] >= self._timeout_ms
+        ]
         for node in lost:
             del self._incarnations[node]
         return lost

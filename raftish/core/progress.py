@@ -26,7 +26,7 @@ class Progress:
         self.match = 0
         """The follower's log matches and is durable up to this index."""
         self.next = next_index
-        self.heard_ms = now_ms
+        self.last_contact_ms = now_ms
         self.is_quiescent = False
         """The follower gets no heartbeats of this group. Those of its node show that it is alive."""
         self.barrier_round = 0
@@ -50,7 +50,8 @@ class Progress:
         """Whether the follower is quiescent or has responded recently."""
         config = self._config
         return (
-            self.is_quiescent or now_ms - self.heard_ms < config.silent_timeouts * config.election_timeout_ms
+            self.is_quiescent
+            or now_ms - self.last_contact_ms < config.silent_timeouts * config.election_timeout_ms
         )
 
     @property

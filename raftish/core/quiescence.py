@@ -56,7 +56,7 @@ class FollowerQuiescence:
             assert leader is not None
             self.is_quiescent = False
             self._remind_at_ms = self._raft.now_ms
-            self._raft.resume_election_timer(self._liveness.heard_ms[leader])
+            self._raft.resume_election_timer(self._liveness.last_contact_ms[leader])
 
     def tick(self) -> bool:
         """Ask the leader for heartbeats, if that is due. Returns whether a message was sent."""
@@ -90,7 +90,7 @@ class LeaderQuiescence:
     def wake_follower(self, node: int) -> None:
         progress = self._progress.get(node)
         if progress is not None and progress.is_quiescent:
-            progress.heard_ms = self.heard_ms(node)
+            progress.last_contact_ms = self.last_contact_ms(node)
             progress.is_quiescent = False
 
     def node_lost(self, node: int) -> None:
@@ -98,15 +98,15 @@ class LeaderQuiescence:
         if progress is not None and progress.is_quiescent:
             progress.is_quiescent = False
             # The node has been silent for an election timeout, so there is no need to wait for this follower.
-            progress.heard_ms = float("-inf")
+            progress.last_contact_ms = float("-inf")
 
-    def heard_ms(self, node: int) -> float:
+    def last_contact_ms(self, node: int) -> float:
         """The time of the follower's last sign of life."""
         progress = self._progress[node]
         if progress.is_quiescent:
             assert self._liveness is not None
-            return max(progress.heard_ms, self._liveness.heard_ms[node])
-        return progress.heard_ms
+            return max(progress.last_contact_ms, self._liveness.last_contact_ms[node])
+        return progress.last_contact_ms
 
     def begin_round(self, number: int, *, is_idle: bool) -> None:
         """Offers begin one round after the group became idle, so that a busy group makes none."""

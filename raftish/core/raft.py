@@ -65,7 +65,7 @@ _OF_REPLICATION: Final = frozenset(
     {AppendRequest, AppendResponse, BarrierRequest, BarrierResponse, Heartbeat}
 )
 """The frequent messages. In the current term, `step` passes them straight to their handlers."""
-NEVER_HEARD: Final = float("-inf")
+NO_CONTACT: Final = float("-inf")
 
 
 class NotLeader(Exception):
@@ -129,7 +129,7 @@ class Raft:
         self._jitter = jitter
         # A restarted node may have answered a leader just before it stopped, so stickiness applies. A new replica
         # cannot have: it leaves the initial term before it answers any leader.
-        self._heard_leader_ms = NEVER_HEARD if is_new else now_ms
+        self._leader_contact_ms = NO_CONTACT if is_new else now_ms
         self._timeout_at_ms = NEVER
         self._granted: set[int] = set()
         self._refused: set[int] = set()
@@ -368,9 +368,9 @@ class Raft:
         """Send when this node's term and vote are durable."""
         self.outbox.send_when_durable(message)
 
-    def resume_election_timer(self, heard_ms: float) -> None:
-        self._heard_leader_ms = max(self._heard_leader_ms, heard_ms)
-        self._timeout_at_ms = self._heard_leader_ms + self.config.election_timeout_ms * (1 + self._jitter())
+    def resume_election_timer(self, last_contact_ms: float) -> None:
+        self._leader_contact_ms = max(self._leader_contact_ms, last_contact_ms)
+        self._timeout_at_ms = self._leader_contact_ms + self.config.election_timeout_ms * (1 + self._jitter())
 
     def commit_to(self, index: int) -> None:
         if index <= self.commit:
@@ -454,7 +454,7 @@ class Raft:
         # retry after a split vote. The limit is for a voter that grants pre-votes but cannot flush its vote.
         waits = 1 + min(len(self._terms_abstained), MAX_SUSPECT_EXTENSIONS)
         wait_ms = waits * self.config.suspect_timeouts * self.config.election_timeout_ms
-        return self.membership.is_majority(others) and self.now_ms - self._heard_leader_ms < wait_ms
+        return self.membership.is_majority(others) and self.now_ms - self._leader_contact_ms < wait_ms
 
     def _start_pre_vote(self) -> None:
         self._move(Role.PRE_CANDIDATE)
@@ -524,7 +524,7 @@ class Raft:
     # fault point: raft.leader-stickiness
     def _leader_is_fresh(self) -> bool:
         """Whether leader stickiness forbids a vote: this node leads, or has recently heard from a leader."""
-        return self.is_leader or self.now_ms - self._heard_leader_ms < self.config.election_timeout_ms
+        return self.is_leader or self.now_ms - self._leader_contact_ms < self.config.election_timeout_ms
 
     # Elections.
 
@@ -595,7 +595,7 @@ class Raft:
                 raise AssertionError(f"nodes {self.node_id} and {leader} both lead term {self.term}")
             self._move(Role.FOLLOWER)
         self.leader = leader
-        self._heard_leader_ms = self.now_ms
+        self._leader_contact_ms = self.now_ms
         self._known_suspects.clear()
         self._terms_abstained.clear()
         self._arm_timeout()
@@ -615,7 +615,7 @@ class Raft:
             self.begin_rebuild()
             return
         self.following.on_heartbeat(message)
-        self.suspicion.heard_leader(message.source)
+        self.suspicion.on_leader_contact(message.source)
 
     def _on_snapshot_request(self, message: SnapshotRequest) -> None:
         self._follow(message.source)

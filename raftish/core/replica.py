@@ -44,8 +44,8 @@ class ReplicaState(Protocol):
     def send_when_durable(self, message: Message) -> None:
         """Send when this node's term and vote are durable."""
 
-    def resume_election_timer(self, heard_ms: float) -> None:
-        """Set the timers as if a heartbeat of the leader had arrived at `heard_ms`."""
+    def resume_election_timer(self, last_contact_ms: float) -> None:
+        """Set the timers as if a heartbeat of the leader had arrived at `last_contact_ms`."""
 
     def commit_to(self, index: int) -> None:
         """Advance the commit index. A leader steps down here if this commits its own removal."""

@@ -20,7 +20,7 @@ class Suspicion:
         # The next leader may overwrite the entry that the last one named.
         self._target = None
 
-    def heard_leader(self, leader: int) -> None:
+    def on_leader_contact(self, leader: int) -> None:
         """Ask the leader where its log ends, or clear the mark if this log has reached that entry."""
         raft = self._raft
         state = raft.outbox.hard_state
@@ -35,7 +35,7 @@ class Suspicion:
         # A response to an earlier incarnation may name an entry before those that were lost.
         if self._target is None and self._is_current(message):
             self._target = message
-            self.heard_leader(message.source)
+            self.on_leader_contact(message.source)
 
     def _is_current(self, message: CatchUpResponse) -> bool:
         return message.incarnation == self._raft.outbox.hard_state.incarnation

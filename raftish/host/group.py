@@ -110,7 +110,7 @@ class Group:
                 `GroupFailed`. The outcome stays open while the group has no leader, so callers need their own
                 timeout.
             linger_ms: The entries are replicated at once, but their flush, and with it their commit, may wait this
-                long for `hurry`. At most `LINGER_MS` is used.
+                long for `flush_now`. At most `LINGER_MS` is used.
 
         Raises:
             NotLeader: This node is not the leader.
@@ -125,7 +125,7 @@ class Group:
         if linger_ms:
             self._defer_flush(sum(map(len, payloads)), min(linger_ms, LINGER_MS))
         else:
-            self.hurry()
+            self.flush_now()
         return proposed
 
     @property
@@ -136,7 +136,7 @@ class Group:
     def propose_lazily(self, payload: bytes, done: Done) -> int:
         """Queue an entry and return the index that it will get.
 
-        The entry is proposed with the next proposal or barrier, on `hurry`, or after `LINGER_MS`. Call this only
+        The entry is proposed with the next proposal or barrier, on `flush_now`, or after `LINGER_MS`. Call this only
         when `propose` would be accepted. `done` is as for `propose`.
         """
         self._check()
@@ -149,7 +149,7 @@ class Group:
         self._lingering_bytes += len(payload)
         self._lingering_term = raft.term
         if self._lingering_bytes > MAX_LINGERING_BYTES:
-            self.hurry()
+            self.flush_now()
         else:
             self._hurry_within(LINGER_MS)
         return index
@@ -163,7 +163,7 @@ class Group:
             self._deferred_bytes > min(MAX_LINGERING_BYTES, config.max_inflight_bytes // 4)
             or self._deferred_appends > config.max_inflight_messages // 4
         ):
-            self.hurry()
+            self.flush_now()
         else:
             self._hurry_within(linger_ms)
 
@@ -180,9 +180,9 @@ class Group:
             self._host.scheduler.call_later(self._hurry_at_ms - due_ms, self._lingered, self._hurry_at_ms)
         else:
             self._linger_is_timed = False
-            self.hurry()
+            self.flush_now()
 
-    def hurry(self) -> None:
+    def flush_now(self) -> None:
         """Commit all proposals now, including the lazy ones and those whose flush is deferred."""
         self._propose_lingering()
         self._hurry_at_ms = None
@@ -192,7 +192,7 @@ class Group:
             self._host.wake(self)
 
     def _propose_lingering(self) -> None:
-        """Replicate the lazy proposals. Their flush waits for `hurry`, so that a commit finds none in progress."""
+        """Replicate the lazy proposals. Their flush waits for `flush_now`, so that a commit finds none in progress."""
         self._drop_stale()
         if not self._lingering:
             return
@@ -215,7 +215,7 @@ class Group:
     def change_members(self, change: Change, done: Done) -> Proposed:
         """Propose a membership change. Like `propose`, but may also raise `ChangeRefused`."""
         self._check()
-        self.hurry()
+        self.flush_now()
         proposed = self.raft.change_members(change, self._host.now_ms())
         self._proposals.append((proposed, done))
         self._host.wake(self)
@@ -241,7 +241,7 @@ class Group:
 
     def transfer(self, target: int) -> None:
         self._check()
-        self.hurry()
+        self.flush_now()
         self.raft.transfer(target, self._host.now_ms())
         self._host.wake(self)
 
@@ -265,7 +265,7 @@ class Group:
         """Replicate to `node` from scratch, because it has lost its log, and flush this leader's own log."""
         assert self.raft.leadership is not None
         self.raft.leadership.forget_progress(node)
-        self.hurry()
+        self.flush_now()
         self._host.wake(self)
 
     def _check(self) -> None:

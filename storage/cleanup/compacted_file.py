@@ -31,7 +31,7 @@ from storage.segment.format import (
 from storage.segment.layout import LogConfig
 from storage.segment.scan import ScannedEntry, Scanner
 from storage.segment.segment_file import Segment
-from storage.segment.settled import Owner, SettledPartition, write_now
+from storage.segment.sidecar import Owner, ResolvedPartition, write_now
 from wire.records.batch import parse_header
 
 WRITE_BYTES: Final = 4 << 20
@@ -151,7 +151,7 @@ class CompactedFile:
         self.segment.file().pwritev(self._pending, self._written)
         self._pending, self._written = [], self._position
 
-    def finish(self, topic: str, outcomes: Iterable[tuple[int, SettledPartition]] | None) -> int:
+    def finish(self, topic: str, outcomes: Iterable[tuple[int, ResolvedPartition]] | None) -> int:
         """Seal and flush the file, write its sidecar if `outcomes` are given, and return its size. Raises OSError."""
         segment = self.segment
         if segment.numbering is not None:

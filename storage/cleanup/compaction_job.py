@@ -8,7 +8,7 @@ from typing import Literal, Protocol
 import msgspec
 
 from storage.log.replicated.compacted_names import Compacted
-from storage.segment.settled import SettledPartition
+from storage.segment.sidecar import ResolvedPartition
 
 Task = Literal["compact", "trim", "join"]
 """`compact` keeps the last value of each key. `trim` only drops batches below the log start offsets, which every
@@ -36,7 +36,7 @@ class JobSegment(msgspec.Struct, frozen=True, kw_only=True):
     """Remove the tombstones of those `partitions` that are not `dirty`."""
     settled: bool = True
     """`outcomes` is final for every partition, so the new file gets a sidecar."""
-    outcomes: dict[int, SettledPartition]
+    outcomes: dict[int, ResolvedPartition]
 
 
 class Job(msgspec.Struct, frozen=True, kw_only=True):

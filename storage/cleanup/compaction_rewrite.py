@@ -25,7 +25,7 @@ from storage.segment.files import files_of
 from storage.segment.format import CorruptLog, segment_name
 from storage.segment.scan import ScannedEntry
 from storage.segment.segment_file import Segment
-from storage.segment.settled import SettledPartition
+from storage.segment.sidecar import ResolvedPartition
 from wire.errors import KafkaError
 from wire.records.batch import COMPRESSION_MASK, pack_batch
 from wire.records.encoding import Record, build_batch, iterate_records
@@ -263,8 +263,8 @@ def _join(disk: Disk, job: Job) -> Outcome:
     return Outcome(segments=[joined], joined=[one.segment_id for one in others])
 
 
-def _joined_outcomes(segments: Sequence[JobSegment]) -> dict[int, SettledPartition]:
-    found: dict[int, SettledPartition] = {}
+def _joined_outcomes(segments: Sequence[JobSegment]) -> dict[int, ResolvedPartition]:
+    found: dict[int, ResolvedPartition] = {}
     for one in segments:
         for partition, own in one.outcomes.items():
             before = found.get(partition)
@@ -273,7 +273,7 @@ def _joined_outcomes(segments: Sequence[JobSegment]) -> dict[int, SettledPartiti
             else:
                 # If the log starts inside this segment, the earlier outcomes have been forgotten.
                 first = before.first if own.first == before.end else own.first
-                found[partition] = SettledPartition(first, own.end, before.aborted + own.aborted)
+                found[partition] = ResolvedPartition(first, own.end, before.aborted + own.aborted)
     return found
 
 

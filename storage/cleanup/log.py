@@ -18,7 +18,7 @@ from storage.cleanup.policy import CleanupPolicy
 from storage.log.partition import PartitionLog
 from storage.log.replicated.compacted_names import Compacted
 from storage.segment.segment_file import PartitionIndex, Segment
-from storage.segment.settled import Aborted, SettledPartition
+from storage.segment.sidecar import Aborted, ResolvedPartition
 
 ROLL_OVERLAP_MS: Final = 60_000
 """A segment may still take appends for a moment after its successor was created, for example during a split."""
@@ -140,11 +140,11 @@ class CleanupLog(ABC):
         )
         return sorted(clipped, key=lambda aborted: aborted.first)
 
-    def outcomes(self, segment: Segment) -> Iterator[tuple[int, SettledPartition]]:
+    def outcomes(self, segment: Segment) -> Iterator[tuple[int, ResolvedPartition]]:
         """Yield each partition's known outcomes. Outcomes below the log start offset have been forgotten."""
         for number, extent in sorted(segment.indexes.items()):
             first = min(max(extent.start_offset, self.partition(number).log_start_offset), extent.end_offset)
-            yield number, SettledPartition(first, extent.end_offset, self.aborted_in(extent))
+            yield number, ResolvedPartition(first, extent.end_offset, self.aborted_in(extent))
 
     def newest_ms(self, extent: PartitionIndex, now_ms: int) -> int:
         """Return the time from which the extent's age is counted: that of its newest record.

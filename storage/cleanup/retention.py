@@ -30,7 +30,7 @@ class RetentionSweeps:
     def close(self) -> None:
         self._periodic.close()
 
-    def hurry(self) -> None:
+    def flush_now(self) -> None:
         """Sweep now, at most once per `HURRIED_INTERVAL_MS`, so that a lowered limit frees a full disk at once."""
         now_ms = self._scheduler.monotonic_ms()
         if now_ms >= self._hurry_after_ms:

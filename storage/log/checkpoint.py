@@ -15,7 +15,7 @@ from crc32c import crc32c
 from storage.io.disk import Disk, File
 from storage.log.partition import PartitionLog
 from storage.segment.format import TEMPORARY_SUFFIX, checkpoint_name, decode_checkpoint, encode_checkpoint
-from storage.segment.numbering import BYTES_PER_PLACE, Numbering
+from storage.segment.numbering import BYTES_PER_POSITION, Numbering
 from storage.segment.segment_file import PartitionIndex, Segment
 
 State = Literal["IDLE", "CAPTURED", "WRITING", "STOPPED"]
@@ -49,7 +49,7 @@ def capture(segment: Segment, partitions: Iterable[PartitionLog]) -> bytes:
     indexes = [[index.summary(), index.encode_blob()] for index in segment.indexes.values()]
     body = [segment.end, indexes, producers_snapshot(partitions)]
     if segment.numbering is not None:
-        places = segment.numbering.encode_places()
+        places = segment.numbering.encode_positions()
         body.append([segment.numbering.summary(), places])
     return encode_checkpoint(segment.salt, body)
 
@@ -76,9 +76,9 @@ def load(disk: Disk, directory: str, segment: Segment) -> Checkpoint | None:
     numbering = None
     if segment.header.numbered is not None:
         summary, places = numbers[0]
-        summary[3] = [0, len(places) // BYTES_PER_PLACE, crc32c(places)]
+        summary[3] = [0, len(places) // BYTES_PER_POSITION, crc32c(places)]
         numbering = Numbering.from_summary(segment.header.numbered, summary)
-        numbering.decode_places(places, file.path)
+        numbering.decode_positions(places, file.path)
     return Checkpoint(position, indexes, producers, numbering)
 
 

@@ -31,7 +31,7 @@ from wire.errors import KafkaError
 
 
 class RangeLog(SequencedRange):
-    """An unreplicated range log, created by `storage.recovery.range_recovery` or `storage.log.reshape`.
+    """An unreplicated range log, created by `storage.recovery.range_recovery` or `storage.log.split_merge`.
 
     `predecessors` are the logs whose partitions this one takes over after a split or merge.
     """

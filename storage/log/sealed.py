@@ -1,7 +1,7 @@
 """Reads a sealed segment file, in place or as a copy, without a broker, event loop or lock.
 
 A sealed segment is immutable. Its footer holds the index and the producer snapshot, and its sidecar
-(`storage.segment.settled`) the topic name and transaction outcomes. Both the entry CRC and the batch CRC are
+(`storage.segment.sidecar`) the topic name and transaction outcomes. Both the entry CRC and the batch CRC are
 verified. `committed` returns what a read_committed consumer would see, or raises if the outcomes are not available
 yet.
 
@@ -27,7 +27,7 @@ from storage.segment.log_starts import LogStarts, read_log_starts
 from storage.segment.producers import ProducerBudget, ProducerStates
 from storage.segment.scan import ScannedEntry, Scanner
 from storage.segment.segment_file import PartitionIndex, Segment
-from storage.segment.settled import Settled, read_settled
+from storage.segment.sidecar import Sidecar, read_sidecar
 from wire.errors import KafkaError
 from wire.records.batch import check_crc, parse_header
 from wire.records.search import first_at_or_after
@@ -37,7 +37,7 @@ class NotSealed(Exception):
     """The file has no footer: it is still being written, or the broker stopped before sealing it."""
 
 
-class NotSettled(Exception):
+class NotResolved(Exception):
     """The segment's transaction outcomes have not been written to its sidecar yet."""
 
 
@@ -61,16 +61,16 @@ class SealedSegment:
         """
         self._disk = disk
         self._segment = Segment.open_path(disk, path, SegmentCache())
-        self._settled: Settled | CorruptLog | None = None
+        self._settled: Sidecar | CorruptLog | None = None
         if self._segment.state != "SEALED":
             self._segment.close()
             raise NotSealed(f"{path}: it has no footer, so it is not sealed")
         # Read the sidecar now, because the broker may delete both files later.
-        self._read_settled()
+        self._read_sidecar()
 
-    def _read_settled(self) -> None:
+    def _read_sidecar(self) -> None:
         try:
-            self._settled = read_settled(self._disk, self.path, self._segment.salt)
+            self._settled = read_sidecar(self._disk, self.path, self._segment.salt)
         except CorruptLog as error:
             self._settled = error
 
@@ -114,10 +114,10 @@ class SealedSegment:
         return self._segment.indexes
 
     @property
-    def settled(self) -> Settled | None:
+    def settled(self) -> Sidecar | None:
         """The sidecar's contents, or None if it has not been written yet. Raises CorruptLog or OSError."""
         if self._settled is None:
-            self._read_settled()  # it may have been written since
+            self._read_sidecar()  # it may have been written since
         if isinstance(self._settled, CorruptLog):
             raise self._settled
         return self._settled
@@ -164,13 +164,13 @@ class SealedSegment:
     def committed(self, partition: int, from_offset: int = 0) -> Iterator[StoredBatch]:
         """Like `batches`, but omit aborted batches and offsets whose outcome is unknown.
 
-        Raises NotSettled if no sidecar covers the partition.
+        Raises NotResolved if no sidecar covers the partition.
         """
         settled = self.settled
         if settled is None:
-            raise NotSettled(f"{self.path}: its transaction outcomes are not in a .settled file yet")
+            raise NotResolved(f"{self.path}: its transaction outcomes are not in a .settled file yet")
         if partition not in settled.partitions:
-            raise NotSettled(f"{self.path}: the sidecar does not cover partition {partition}")
+            raise NotResolved(f"{self.path}: the sidecar does not cover partition {partition}")
         first = settled.partitions[partition].first
         skip = skip_aborted(settled, partition)
         for batch in self.batches(partition, max(from_offset, first)):
@@ -193,14 +193,14 @@ class SealedSegment:
     ) -> tuple[int, int] | None:
         """Return (offset, timestamp) of the first record at or after `timestamp_ms`, or None.
 
-        With `committed`, aborted records are ignored, and NotSettled is raised if no sidecar covers the partition.
+        With `committed`, aborted records are ignored, and NotResolved is raised if no sidecar covers the partition.
         """
         log = self._log(partition)
         skip: Skip | None = None
         if committed:
             settled = self.settled
             if settled is None or partition not in settled.partitions:
-                raise NotSettled(f"{self.path}: no sidecar covers partition {partition} yet")
+                raise NotResolved(f"{self.path}: no sidecar covers partition {partition} yet")
             skip = skip_aborted(settled, partition)
             log.log_start_offset = settled.partitions[partition].first
         try:
@@ -234,7 +234,7 @@ class SealedSegment:
         return log
 
 
-def skip_aborted(settled: Settled, partition: int) -> Skip:
+def skip_aborted(settled: Sidecar, partition: int) -> Skip:
     """Return a `Skip` function that selects the partition's aborted batches."""
     by_producer: dict[int, tuple[list[int], list[int]]] = {}
     found = settled.partitions.get(partition)

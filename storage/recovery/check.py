@@ -14,16 +14,16 @@ from typing import Final, Literal, NamedTuple
 from storage.io.disk import Disk
 from storage.recovery.chain_scan import ChainScan
 from storage.recovery.check_replica import Judged, a_numbered_header, ancestor_ids, judge
-from storage.recovery.check_settled import SettledCheck
+from storage.recovery.check_sidecar import SidecarCheck
 from storage.segment.cache import SegmentCache
 from storage.segment.format import (
     HEADER_BLOCK_BYTES,
     SEGMENT_SUFFIX,
-    SETTLED_SUFFIX,
+    SIDECAR_SUFFIX,
     CorruptLog,
     parse_name,
     segment_name,
-    settled_path,
+    sidecar_path,
 )
 from storage.segment.layout import LogConfig, RangeIdentity, SegmentInfo, tails
 from storage.segment.scan import ScannedEntry, Scanner
@@ -145,7 +145,7 @@ def _check_file(
     except CorruptLog as error:
         found.append(Finding(path, "corrupt", error.position, error.reason, 0, False, _size(disk, path)))
         return
-    outcomes = SettledCheck(disk, segment)
+    outcomes = SidecarCheck(disk, segment)
     try:
         finding = _check_entries(segment, outcomes)
         found.append(finding)
@@ -160,10 +160,10 @@ def _check_file(
 
 def _left_over(disk: Disk, folder: str, segments: list[str]) -> Iterator[Finding]:
     """Yield a finding for each sidecar without a segment."""
-    known = {settled_path(name) for name in segments}
+    known = {sidecar_path(name) for name in segments}
     for name in disk.list(folder):
         parsed = parse_name(name)
-        if parsed is not None and parsed.suffix == SETTLED_SUFFIX and name not in known:
+        if parsed is not None and parsed.suffix == SIDECAR_SUFFIX and name not in known:
             path = f"{folder}/{name}" if folder else name
             yield Finding(path, "left over", 0, "its segment is gone", 0, True, _size(disk, path))
 
@@ -176,7 +176,7 @@ def _size(disk: Disk, path: str) -> int:
         file.close()
 
 
-def _check_entries(segment: Segment, outcomes: SettledCheck) -> Finding:
+def _check_entries(segment: Segment, outcomes: SidecarCheck) -> Finding:
     sealed = segment.state == "SEALED"
     limit = segment.end if sealed else segment.file_size
     scanner = Scanner(segment.file(), segment.header, HEADER_BLOCK_BYTES, limit)

@@ -15,11 +15,11 @@ from storage.segment.format import (
     COMPACTED_NAME,
     LOG_STARTS_NAME,
     SEGMENT_SUFFIX,
-    SETTLED_SUFFIX,
+    SIDECAR_SUFFIX,
     TAKING_OVER_NAME,
     TEMPORARY_SUFFIX,
     parse_name,
-    settled_path,
+    sidecar_path,
 )
 
 _DIRECTORY_FILES = tuple(
@@ -52,7 +52,7 @@ def start_dir_chain(disk: Disk, directory: str, done: Callable[[OSError | None],
 
 def files_of(disk: Disk, segment_path: str) -> list[str]:
     """Return the paths to remove with a sealed segment, in order: its sidecar if it has one, then the segment."""
-    sidecar = settled_path(segment_path)
+    sidecar = sidecar_path(segment_path)
     return [sidecar, segment_path] if disk.exists(sidecar) else [segment_path]
 
 
@@ -74,7 +74,7 @@ def remove_orphans(
         parsed = parse_name(name)
         if parsed is None:
             continue
-        if parsed.suffix in (SEGMENT_SUFFIX, SETTLED_SUFFIX):
+        if parsed.suffix in (SEGMENT_SUFFIX, SIDECAR_SUFFIX):
             wanted = (parsed.segment_id, parsed.generation) in kept
         else:
             wanted = parsed.suffix == CHECKPOINT_SUFFIX and parsed.segment_id in checkpointed

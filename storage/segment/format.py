@@ -10,7 +10,7 @@ record value, cannot pass for one. All integers are big-endian.
     zeros           preallocated space (ACTIVE only)
     footer          end mark, index blobs, producers, summary, trailer (SEALED only; the trailer ends the file)
 
-The transaction outcomes of a sealed segment are stored in a sidecar file; see `storage.segment.settled`.
+The transaction outcomes of a sealed segment are stored in a sidecar file; see `storage.segment.sidecar`.
 
 The end mark is an entry without a batch. It is flushed before the rest of the footer is written, which lets
 recovery tell an unfinished footer from a damaged entry.
@@ -55,7 +55,7 @@ CONTROL_ENTRY_FLAGS: Final = frozenset({NOOP_FLAG, MEMBERS_FLAG, ROLL_FLAG})
 ENTRY_MAGIC: Final = 0xE5A7
 SEGMENT_SUFFIX: Final = ".seg"
 CHECKPOINT_SUFFIX: Final = ".ckpt"
-SETTLED_SUFFIX: Final = ".settled"
+SIDECAR_SUFFIX: Final = ".settled"
 TEMPORARY_SUFFIX: Final = ".tmp"
 LOG_STARTS_NAME: Final = "log-starts"
 TAKING_OVER_NAME: Final = "taking-over"
@@ -163,14 +163,14 @@ def segment_name(segment_id: int, generation: int = 0) -> str:
     return f"{segment_id:020d}{f'.{generation}' if generation else ''}{SEGMENT_SUFFIX}"
 
 
-def settled_name(segment_id: int, generation: int = 0) -> str:
+def sidecar_name(segment_id: int, generation: int = 0) -> str:
     """Return the sidecar's name for one generation of a segment."""
-    return settled_path(segment_name(segment_id, generation))
+    return sidecar_path(segment_name(segment_id, generation))
 
 
-def settled_path(segment_path: str) -> str:
+def sidecar_path(segment_path: str) -> str:
     """Return the sidecar's path for a segment file."""
-    return segment_path.removesuffix(SEGMENT_SUFFIX) + SETTLED_SUFFIX
+    return segment_path.removesuffix(SEGMENT_SUFFIX) + SIDECAR_SUFFIX
 
 
 def checkpoint_name(segment_id: int) -> str:

@@ -96,7 +96,7 @@ class RollEvent:
 
 
 @dataclass(frozen=True, slots=True)
-class ReshapeEvent:
+class SplitMergeEvent:
     """The child segments of a split or merge are durable.
 
     `children` lists (segment id, first partition, last partition). Together they cover the parents' partitions.

@@ -1,7 +1,7 @@
 """Maps Raft indexes to file positions and terms within one segment of a replicated range.
 
 Entries are numbered consecutively from the first index in the header block. A position is recorded about every
-`PLACE_EVERY_BYTES`, which bounds the scan needed to find an entry. See docs/raft.md, "The range log as a Raft log".
+`POSITION_EVERY_BYTES`, which bounds the scan needed to find an entry. See docs/raft.md, "The range log as a Raft log".
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from crc32c import crc32c
 
 from storage.segment.format import HEADER_BLOCK_BYTES, CorruptLog, Numbered
 
-PLACE_EVERY_BYTES: Final = 64 << 10
+POSITION_EVERY_BYTES: Final = 64 << 10
 
 
 class EntryLike(Protocol):
@@ -77,7 +77,7 @@ class Numbering:
         if not terms or terms[-1][1] != term:
             terms.append((index, term))
         positions = self.positions
-        if not positions or position - positions[-1] >= PLACE_EVERY_BYTES:
+        if not positions or position - positions[-1] >= POSITION_EVERY_BYTES:
             positions.append(position)
             self.places.append(index)
         return index
@@ -98,14 +98,14 @@ class Numbering:
             return None
         return self.terms[bisect_right(self.terms, index, key=_first) - 1][1]
 
-    def place_before(self, index: int) -> tuple[int, int]:
+    def position_before(self, index: int) -> tuple[int, int]:
         """Return (index, position) of the last sampled entry at or before `index`."""
         at = bisect_right(self.places, index) - 1
         return (self.places[at], self.positions[at]) if at >= 0 else (self.first_index, HEADER_BLOCK_BYTES)
 
     # Footers and checkpoints.
 
-    def encode_places(self) -> bytes:
+    def encode_positions(self) -> bytes:
         """Encode the sampled indexes, then their positions, little-endian."""
         parts: list[array[int]] = [self.places[:], self.positions[:]]
         if sys.byteorder == "big":
@@ -113,10 +113,10 @@ class Numbering:
                 part.byteswap()
         return b"".join(part.tobytes() for part in parts)
 
-    def decode_places(self, blob: bytes, path: str) -> None:
+    def decode_positions(self, blob: bytes, path: str) -> None:
         assert self.stored is not None
         position, count, crc = self.stored
-        if len(blob) != count * BYTES_PER_PLACE or crc32c(blob) != crc:
+        if len(blob) != count * BYTES_PER_POSITION or crc32c(blob) != crc:
             raise CorruptLog(path, position, "the Raft index of this segment is damaged")
         self.places, self.positions = array("Q"), array("I")
         self.places.frombytes(blob[: count * 8])
@@ -149,7 +149,7 @@ class Numbering:
         return numbering
 
 
-BYTES_PER_PLACE: Final = 12
+BYTES_PER_POSITION: Final = 12
 
 
 def _first(term: tuple[int, int]) -> int:

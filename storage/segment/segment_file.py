@@ -31,7 +31,7 @@ from storage.segment.format import (
 )
 from storage.segment.index import BYTES_PER_RUN, OffsetIndex
 from storage.segment.layout import LogConfig, RangeIdentity
-from storage.segment.numbering import BYTES_PER_PLACE, Numbering
+from storage.segment.numbering import BYTES_PER_POSITION, Numbering
 
 State = Literal["WRITABLE", "FULL", "SEALED"]
 
@@ -346,7 +346,7 @@ class Segment:
             list(self.producers_at),
         ]
         if self.numbering is not None:
-            places = self.numbering.encode_places()
+            places = self.numbering.encode_positions()
             self.numbering.stored = (summary_position, len(self.numbering.places), crc32c(places))
             pending.append(places)
             summary_position += len(places)
@@ -393,8 +393,8 @@ class Segment:
         assert numbering is not None
         if self.state == "SEALED" and not numbering.places and numbering.stored is not None:
             position, count, _ = numbering.stored
-            places = self.read(count * BYTES_PER_PLACE, position, cached_only=cached_only)
-            numbering.decode_places(bytes(places), self.path)
+            places = self.read(count * BYTES_PER_POSITION, position, cached_only=cached_only)
+            numbering.decode_positions(bytes(places), self.path)
         return numbering
 
     def load_producers(self) -> list[Any]:

@@ -17,7 +17,7 @@ from tests.simulation.engine.plan import FAULT_KINDS, Plan, draw_plan
 from tests.simulation.engine.shrink import shrink
 from tests.simulation.engine.simulation import simulate
 from tests.support.campaigns import campaign_size
-from tests.support.sim_node import batch
+from tests.support.sim.node import batch
 from wire.errors import KafkaError
 from wire.records.batch import parse_header
 

@@ -9,7 +9,7 @@ import pytest
 from tests.simulation.engine.cluster_plan import draw_for
 from tests.simulation.engine.simulation import simulate
 from tests.support.campaigns import campaign_size
-from tests.support.sim_disk import SimDisk, SimFile
+from tests.support.sim.disk import SimDisk, SimFile
 
 SEEDS = {1: campaign_size("SEALOG_SEEDS", 10, soak=150), 3: campaign_size("SEALOG_CLUSTER_SEEDS", 2, soak=40)}
 

@@ -48,7 +48,7 @@ class Resolution:
         self._pass_threshold = PASS_TRANSACTIONS
         self._timer: Timer | None = None
 
-    def settled_offset(self, partition: Partition) -> int:
+    def resolved_offset(self, partition: Partition) -> int:
         """Return the offset below which the outcome of every transaction is recorded under its segment."""
         unrecorded = [span(one.writes[partition])[0] for one in self._queue if one.writes.get(partition)]
         held = self._held.lowest(partition)

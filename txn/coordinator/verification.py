@@ -99,7 +99,7 @@ class Verification:
             )
         return None
 
-    def admit_write(
+    def verify_write(
         self,
         name: str | None,
         producer_id: int,
@@ -136,11 +136,11 @@ class Verification:
             transaction = self._open.begin(held)
             if record:
                 self._open.store_header(transaction)
-        self.admit_further(transaction, partition, implicit=implicit)
+        self.verify_further(transaction, partition, implicit=implicit)
         return transaction
 
-    def admit_further(self, transaction: Transaction, partition: TopicPartition, *, implicit: bool) -> None:
-        """Verify another partition of the same request, in the same event-loop iteration as `admit_write`.
+    def verify_further(self, transaction: Transaction, partition: TopicPartition, *, implicit: bool) -> None:
+        """Verify another partition of the same request, in the same event-loop iteration as `verify_write`.
 
         Raises KafkaError with INVALID_TXN_STATE or POLICY_VIOLATION.
         """

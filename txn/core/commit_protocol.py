@@ -199,7 +199,7 @@ class CommitProtocol:
 
         self._apply([*batch, *with_ops], applied, lambda failure: done(unavailable(failure)))
 
-    def settle_prepared(self, transaction: Transaction, done: Done, *, refused_ops: RefusedOps) -> None:
+    def resolve_prepared(self, transaction: Transaction, done: Done, *, refused_ops: RefusedOps) -> None:
         """Decide a transaction that an earlier coordinator left in PREPARING, by checking its positions (T1).
 
         A member of an undecided multi-producer transaction moves to PREPARED instead of COMMITTED.

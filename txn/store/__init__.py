@@ -17,7 +17,7 @@ The package is a self-contained library and does not interpret its records. See 
     replicated_snapshots
 """
 
-from txn.store.errors import (
+from txn.store.core.errors import (
     BatchLost,
     Conflict,
     CorruptStore,
@@ -31,8 +31,7 @@ from txn.store.errors import (
     TryAgain,
     UnknownFormat,
 )
-from txn.store.loading import TornTail
-from txn.store.ops import (
+from txn.store.core.ops import (
     ABSENT,
     ANY,
     WITHIN_BATCH,
@@ -45,11 +44,12 @@ from txn.store.ops import (
     Record,
     Value,
 )
+from txn.store.core.schema import IndexKey, IndexSpec, Options, Schema
+from txn.store.core.watches import Change, Entry, Event, Snapshot, Watch
+from txn.store.loading import TornTail
 from txn.store.recovery import RecoveryReport
 from txn.store.replicated import Replicated
-from txn.store.schema import IndexKey, IndexSpec, Options, Schema
 from txn.store.store import MetaStore, Stats
-from txn.store.watches import Change, Entry, Event, Snapshot, Watch
 
 __all__ = [
     "ABSENT",

@@ -29,7 +29,7 @@ class Listing:
     unfinished: tuple[str, ...]
 
 
-class Folder:
+class Directory:
     """The directory of one store."""
 
     def __init__(self, disk: Disk, path: str) -> None:

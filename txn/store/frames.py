@@ -17,8 +17,8 @@ from typing import NamedTuple
 from crc32c import crc32c
 
 from storage.io.zeros import used_bytes
-from txn.store.errors import CorruptStore, UnknownFormat
-from txn.store.schema import MAX_FRAME_BYTES
+from txn.store.core.errors import CorruptStore, UnknownFormat
+from txn.store.core.schema import MAX_FRAME_BYTES
 
 FORMAT_VERSION = 1
 HEADER_BYTES = 4096

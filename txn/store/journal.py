@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-from txn.store.errors import StoreFailed
-from txn.store.state import Batch
-from txn.store.uncommitted import UncommittedBatches
-from txn.store.waiters import Callback
+from txn.store.core.errors import StoreFailed
+from txn.store.core.state import Batch
+from txn.store.core.uncommitted import UncommittedBatches
+from txn.store.core.waiters import Callback
 
 
 class Journal(Protocol):
@@ -46,7 +46,7 @@ class Journal(Protocol):
         """
         ...
 
-    def hurry(self) -> None:
+    def flush_now(self) -> None:
         """Send appended batches now instead of waiting to group them with later ones."""
         ...
 

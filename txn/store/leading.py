@@ -16,10 +16,10 @@ from functools import partial
 from typing import Final, Protocol
 
 from storage.io.clock import Scheduler
-from txn.store.errors import BatchLost, NotLeading, OutcomeUnknown, StoreFailed
-from txn.store.state import Batch
-from txn.store.uncommitted import UncommittedBatches
-from txn.store.waiters import Callback, Waiters
+from txn.store.core.errors import BatchLost, NotLeading, OutcomeUnknown, StoreFailed
+from txn.store.core.state import Batch
+from txn.store.core.uncommitted import UncommittedBatches
+from txn.store.core.waiters import Callback, Waiters
 
 
 class Proposer(Protocol):
@@ -30,7 +30,7 @@ class Proposer(Protocol):
         ...
 
     def propose(self, payload: bytes, lost: Callable[[], None]) -> int:
-        """Propose a batch and return its lsn. Sending may be delayed until `hurry`.
+        """Propose a batch and return its lsn. Sending may be delayed until `flush_now`.
 
         `lost()` is called later if the batch can never commit. Raises `NotLeading` or `TryAgain`.
         """
@@ -40,7 +40,7 @@ class Proposer(Protocol):
         """Call `done(None)` when a majority has written all that was proposed, or `done(NotLeading)`."""
         ...
 
-    def hurry(self) -> None:
+    def flush_now(self) -> None:
         """Send pending proposals now, because a caller is waiting for them."""
         ...
 
@@ -111,8 +111,8 @@ class LeaderJournal:
         self._assigned_lsn = lsn
         self.uncommitted.append(batch)
 
-    def hurry(self) -> None:
-        self._proposer.hurry()
+    def flush_now(self) -> None:
+        self._proposer.flush_now()
 
     def when_written(self, callback: Callback) -> None:
         """Same as `when_durable`, because killing this process can lose any uncommitted batch."""
@@ -129,7 +129,7 @@ class LeaderJournal:
         if lsn <= self._durable_lsn or self.closed:
             self._wake()
         else:
-            self._proposer.hurry()
+            self._proposer.flush_now()
 
     def when_recorded(self, lsn: int, callback: Callback) -> None:
         if self._state is JournalState.LEADING:
@@ -147,7 +147,7 @@ class LeaderJournal:
         self._close_callbacks.append(done)
         if self._state is JournalState.LEADING:
             self._move(JournalState.CLOSING)
-            self._proposer.hurry()
+            self._proposer.flush_now()
         self._wake()
 
     # Called by the Raft group.
@@ -227,7 +227,7 @@ class FollowerJournal:
     def append(self, batch: Batch, payload: bytes) -> None:
         raise self.failure or NotLeading(self.leader)
 
-    def hurry(self) -> None:
+    def flush_now(self) -> None:
         """Do nothing, because this journal accepts no batches."""
 
     def when_written(self, callback: Callback) -> None:

@@ -16,10 +16,10 @@ from typing import Any
 import msgpack
 
 from txn.store import frames
-from txn.store.errors import CorruptStore
-from txn.store.files import Folder
+from txn.store.core.errors import CorruptStore
+from txn.store.core.ops import Record, Value
+from txn.store.files import Directory
 from txn.store.frames import Frame, FrameReader, Tail
-from txn.store.ops import Record, Value
 
 _new = tuple.__new__
 _RECORDS = repeat(Record)
@@ -70,7 +70,7 @@ class Image:
         return sum(end - frames.HEADER_BYTES for end in self.log_ends.values())
 
 
-def load(folder: Folder, durable_lsn: int = 0) -> Image | None:
+def load(folder: Directory, durable_lsn: int = 0) -> Image | None:
     """Read a store's directory, or return None if it has never held a store.
 
     Args:
@@ -105,7 +105,7 @@ def load(folder: Folder, durable_lsn: int = 0) -> Image | None:
     return image
 
 
-def load_snapshot(folder: Folder, image: Image, path: str | None = None) -> None:
+def load_snapshot(folder: Directory, image: Image, path: str | None = None) -> None:
     """Load snapshot `image.snapshot_number` into `image`. `path` overrides the file's location.
 
     A snapshot is flushed before it is renamed, so it cannot be torn and any damage raises `CorruptStore`.
@@ -140,7 +140,7 @@ def load_snapshot(folder: Folder, image: Image, path: str | None = None) -> None
     image.snapshot_bytes = tail.position - frames.HEADER_BYTES
 
 
-def _load_logs(folder: Folder, numbers: list[int], image: Image) -> None:
+def _load_logs(folder: Directory, numbers: list[int], image: Image) -> None:
     """Replay batches up to the first missing one, then check that the missing batch was not durable."""
     tails: dict[int, Tail] = {}
     suspect = 0
@@ -227,7 +227,7 @@ def _undecodable(path: str, frame: Frame, error: Exception) -> CorruptStore:
 class _Reading:
     """One pass over a file. Iterating yields its valid frames and then sets `tail`."""
 
-    def __init__(self, folder: Folder, path: str, kind: int, number: int) -> None:
+    def __init__(self, folder: Directory, path: str, kind: int, number: int) -> None:
         self._folder = folder
         self._path = path
         self._kind = kind

@@ -19,11 +19,11 @@ from enum import Enum
 from storage.io.clock import Scheduler, Timer
 from storage.io.disk import Disk, File
 from txn.store import frames
-from txn.store.errors import StoreFailed
-from txn.store.schema import Options
-from txn.store.state import Batch
-from txn.store.uncommitted import UncommittedBatches
-from txn.store.waiters import Callback, Waiters
+from txn.store.core.errors import StoreFailed
+from txn.store.core.schema import Options
+from txn.store.core.state import Batch
+from txn.store.core.uncommitted import UncommittedBatches
+from txn.store.core.waiters import Callback, Waiters
 
 
 class LogState(Enum):
@@ -140,7 +140,7 @@ class Log:
         self._append(frames.BATCH, lsn, payload)
         self._appended_lsn = lsn
 
-    def hurry(self) -> None:
+    def flush_now(self) -> None:
         """Do nothing: batches are written every iteration and flushed on demand or after the linger time."""
 
     def when_written(self, callback: Callback) -> None:

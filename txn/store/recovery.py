@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from storage.io.disk import File
 from txn.store import frames
-from txn.store.files import Folder
+from txn.store.files import Directory
 from txn.store.loading import READ_BYTES, Image, TornTail, load
 from txn.store.log import LogFile
 
@@ -41,7 +41,7 @@ class Recovered:
     report: RecoveryReport
 
 
-def recover(folder: Folder, durable_lsn: int = 0) -> Recovered:
+def recover(folder: Directory, durable_lsn: int = 0) -> Recovered:
     """Load and repair a store's directory and open its last log file. See `load` for `durable_lsn`.
 
     Raises `CorruptStore`, `UnknownFormat` or OSError.
@@ -77,7 +77,7 @@ def recover(folder: Folder, durable_lsn: int = 0) -> Recovered:
     return Recovered(image, current, report)
 
 
-def _remove_leftovers(folder: Folder, image: Image) -> list[str]:
+def _remove_leftovers(folder: Directory, image: Image) -> list[str]:
     disk = folder.disk
     listing = folder.list()
     removed = []
@@ -94,7 +94,7 @@ def _remove_leftovers(folder: Folder, image: Image) -> list[str]:
     return removed + left_over
 
 
-def _flush_logs(folder: Folder, image: Image) -> LogFile:
+def _flush_logs(folder: Directory, image: Image) -> LogFile:
     """Flush the replayed log files, because a killed process can leave unflushed bytes.
 
     Bytes that are not known to be durable are rewritten first. After a failed flush the kernel may mark unwritten

@@ -15,18 +15,18 @@ import msgpack
 
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
-from txn.store.errors import Diverged, InvalidOperation, NotLeading, StoreFailed
-from txn.store.files import Folder
+from txn.store.core.committed import CommittedState
+from txn.store.core.errors import Diverged, InvalidOperation, NotLeading, StoreFailed
+from txn.store.core.ops import Value
+from txn.store.core.schema import Options, Schema
+from txn.store.core.state import Batch, State
+from txn.store.core.uncommitted import UncommittedBatches
+from txn.store.core.watches import Watches
+from txn.store.files import Directory
 from txn.store.leading import FollowerJournal, LeaderJournal, Proposer
 from txn.store.loading import Image
-from txn.store.ops import Value
 from txn.store.replicated_snapshots import ReplicatedSnapshots, load_newest
-from txn.store.schema import Options, Schema
-from txn.store.settled import Settled
-from txn.store.state import Batch, State
 from txn.store.store import MetaStore, gc_disabled
-from txn.store.uncommitted import UncommittedBatches
-from txn.store.watches import Watches
 
 _NONE = UncommittedBatches()
 
@@ -35,7 +35,7 @@ class Replicated:
     """The state machine of a replicated store. Create it with `open`."""
 
     def __init__(
-        self, folder: Folder, schema: Schema, scheduler: Scheduler, options: Options, image: Image
+        self, folder: Directory, schema: Schema, scheduler: Scheduler, options: Options, image: Image
     ) -> None:
         self.applied_lsn = image.lsn
         """The index of the last applied Raft entry, whether or not it is a batch."""
@@ -68,7 +68,7 @@ class Replicated:
 
         Raises `CorruptStore`, `UnknownFormat`, OSError, or any exception from an index's key function.
         """
-        folder = Folder(disk, directory)
+        folder = Directory(disk, directory)
         with gc_disabled():
             return cls(folder, schema, scheduler, options or Options(), load_newest(folder))
 
@@ -180,7 +180,7 @@ class Replicated:
         self._committed_lsn = image.lsn
         self._committed_sequence = image.next_sequence
         self.note = image.note
-        self._watches.restart(Settled(self._state, _NONE, image.lsn))
+        self._watches.restart(CommittedState(self._state, _NONE, image.lsn))
         self._advance(image.lsn)
 
     # Shutdown.

@@ -17,19 +17,19 @@ from typing import Final
 from storage.io.clock import Scheduler
 from storage.io.disk import File
 from txn.store import frames
-from txn.store.files import Folder
+from txn.store.core.ops import Value
+from txn.store.core.schema import Options
+from txn.store.core.state import Batch, State
+from txn.store.core.waiters import Callback
+from txn.store.files import Directory
 from txn.store.loading import Image, load_snapshot
-from txn.store.ops import Value
-from txn.store.schema import Options
 from txn.store.snapshot_file import SnapshotFile
-from txn.store.state import Batch, State
-from txn.store.waiters import Callback
 
 NUMBER: Final = 1
 FETCHED: Final = "fetched"
 
 
-def load_newest(folder: Folder) -> Image:
+def load_newest(folder: Directory) -> Image:
     """Remove unfinished files, make the current snapshot durable and load it."""
     folder.make()
     listing = folder.list()
@@ -47,7 +47,7 @@ def load_newest(folder: Folder) -> Image:
     return image
 
 
-def _fetched_path(folder: Folder) -> str:
+def _fetched_path(folder: Directory) -> str:
     return f"{folder.path}/{FETCHED}" if folder.path else FETCHED
 
 
@@ -59,7 +59,7 @@ class ReplicatedSnapshots:
     """Writes, serves and installs the snapshots of one replica."""
 
     def __init__(
-        self, folder: Folder, scheduler: Scheduler, options: Options, state: State, snapshot_bytes: int
+        self, folder: Directory, scheduler: Scheduler, options: Options, state: State, snapshot_bytes: int
     ) -> None:
         self.written = 0
         self.last_error: OSError | None = None

@@ -13,11 +13,11 @@ from enum import Enum
 
 from storage.io.clock import Scheduler
 from txn.store import frames
-from txn.store.files import Folder
+from txn.store.core.schema import Options
+from txn.store.core.state import State
+from txn.store.files import Directory
 from txn.store.log import Log, LogFile, LogState
-from txn.store.schema import Options
 from txn.store.snapshot_file import SnapshotFile
-from txn.store.state import State
 
 
 class Phase(Enum):
@@ -44,7 +44,7 @@ class Snapshotter:
 
     def __init__(
         self,
-        folder: Folder,
+        folder: Directory,
         scheduler: Scheduler,
         options: Options,
         state: State,

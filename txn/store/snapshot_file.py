@@ -13,10 +13,10 @@ import msgpack
 
 from storage.io.clock import Scheduler
 from txn.store import frames
-from txn.store.files import Folder
-from txn.store.ops import Record, Value
-from txn.store.schema import Options
-from txn.store.state import Batch, State
+from txn.store.core.ops import Record, Value
+from txn.store.core.schema import Options
+from txn.store.core.state import Batch, State
+from txn.store.files import Directory
 
 Written = Callable[[OSError | None], None]
 
@@ -26,7 +26,7 @@ class SnapshotFile:
 
     def __init__(
         self,
-        folder: Folder,
+        folder: Directory,
         scheduler: Scheduler,
         options: Options,
         state: State,
@@ -86,7 +86,7 @@ class SnapshotFile:
         if self._is_over:
             return
         if not self._backlog:
-            taken = self._view.take(self._options.snapshot_turn_records)
+            taken = self._view.take(self._options.snapshot_step_records)
             if taken is None:
                 self._write_end()
                 return
@@ -95,7 +95,7 @@ class SnapshotFile:
         parts: list[bytes] = []
         count = 0
         size = 0
-        while self._backlog and size < self._options.snapshot_turn_bytes:
+        while self._backlog and size < self._options.snapshot_step_bytes:
             key, (value, version) = self._backlog.popleft()
             parts += (pack(key), pack(version), pack(value))
             size += len(parts[-1])

@@ -16,18 +16,18 @@ import msgpack
 
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
-from txn.store.errors import InvalidOperation, LimitExceeded, StoreFailed, TryAgain
-from txn.store.files import Folder
+from txn.store.core.committed import CommittedState
+from txn.store.core.errors import InvalidOperation, LimitExceeded, StoreFailed, TryAgain
+from txn.store.core.ops import Applied, Op, Record
+from txn.store.core.schema import IndexKey, Options, Schema
+from txn.store.core.state import Batch, State
+from txn.store.core.waiters import Callback
+from txn.store.core.watches import EventCallback, IndexRange, Watch, Watches
+from txn.store.files import Directory
 from txn.store.journal import Journal, Snapshots
 from txn.store.log import Log
-from txn.store.ops import Applied, Op, Record
 from txn.store.recovery import RecoveryReport, recover
-from txn.store.schema import IndexKey, Options, Schema
-from txn.store.settled import Settled
 from txn.store.snapshot import Snapshotter
-from txn.store.state import Batch, State
-from txn.store.waiters import Callback
-from txn.store.watches import EventCallback, IndexRange, Watch, Watches
 
 
 class Stats(NamedTuple):
@@ -93,7 +93,7 @@ class MetaStore:
             UnknownFormat: A file has an unsupported format version.
             OSError: A disk operation failed.
         """
-        folder = Folder(disk, directory)
+        folder = Directory(disk, directory)
         with gc_disabled():
             recovered = recover(folder, durable_lsn)
             options = options or Options()
@@ -207,7 +207,7 @@ class MetaStore:
         payload = self._encode(batch)
         journal.append(batch, payload)
         if not lazily:
-            journal.hurry()
+            journal.flush_now()
         state.commit(batch)
         if self._immediate_watches is not None:
             self._immediate_watches.publish(batch.lsn, batch.effects, batch.index_changes)
@@ -302,7 +302,7 @@ class MetaStore:
         """
         if (key is not None) + (prefix is not None) + (index is not None) != 1:
             raise ValueError("a watch needs exactly one of key, prefix and index")
-        settled = Settled(self._state, self._journal.unpublished, self._journal.durable_lsn)
+        settled = CommittedState(self._state, self._journal.unpublished, self._journal.durable_lsn)
         if key is not None:
             return self._watches.add_key(key, callback, settled.of_key(key))
         if prefix is not None:

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from broker.api.admin import assignments
-from broker.api.admin.describe_configs import topic_entries
+from broker.api.admin.configs.describe_configs import topic_entries
 from broker.api.context import AdminContext
 from broker.metadata.assignment import Assignment
 from broker.metadata.topic import TopicView

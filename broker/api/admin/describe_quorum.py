@@ -57,7 +57,7 @@ def _replica(call: Call, member: QuorumMember) -> Any:
         replica_id=member.node_id,
         replica_directory_id=None,
         log_end_offset=member.last_index,
-        last_fetch_timestamp=member.heard_ms,
+        last_fetch_timestamp=member.last_contact_ms,
         last_caught_up_timestamp=member.caught_up_ms,
     )
 

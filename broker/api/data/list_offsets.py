@@ -101,8 +101,8 @@ def _look_up(
             ErrorCode.unsupported_version, f"timestamp {timestamp} needs a later request version"
         )
     if timestamp not in _LOG_START:
-        yield from catch_up(_led_partition(node, call, name, wanted))
-    partition = _led_partition(node, call, name, wanted)
+        yield from catch_up(_leader_partition(node, call, name, wanted))
+    partition = _leader_partition(node, call, name, wanted)
     if current is not None and (committed or timestamp in _LOG_START) and partition not in current:
         raise _not_available(call)
     end = partition.readable_end(read_committed=committed)
@@ -121,7 +121,7 @@ def _look_up(
             # Second, so that it also covers what local retention removed during the first search.
             found = yield from _search_remote(node, partition, wanted_ms, found)
         except KafkaError:
-            _led_partition(
+            _leader_partition(
                 node, call, name, wanted
             )  # a topic that was deleted or moved meanwhile explains it better
             raise
@@ -136,7 +136,7 @@ def _look_up(
     }
 
 
-def _led_partition(node: DataContext, call: Call, name: str, wanted: ListOffsetsPartition) -> Partition:
+def _leader_partition(node: DataContext, call: Call, name: str, wanted: ListOffsetsPartition) -> Partition:
     """Return the partition if this node may report its offsets. Raises KafkaError."""
     partition = node.topics.partition(node.topics.get(name), wanted.partition_index)
     if not node.cluster.leads(partition):

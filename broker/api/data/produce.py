@@ -170,10 +170,10 @@ def _append(
         if transaction is None:
             if producer in call.refused_producers:
                 raise call.refused_producers[producer]
-            transaction = admission.admit_write(state.transactional_id, *producer, at, implicit=implicit)
+            transaction = admission.verify_write(state.transactional_id, *producer, at, implicit=implicit)
             state.admitted[producer] = transaction
         elif at not in transaction.partitions:
-            admission.admit_further(transaction, at, implicit=implicit)
+            admission.verify_further(transaction, at, implicit=implicit)
         try:
             appended = log.append(
                 partition.index,

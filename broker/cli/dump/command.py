@@ -16,12 +16,12 @@ from broker.cli.offline.stopped_node import Metadata, is_cluster_node
 from broker.replicas.raft.raft_log import CorruptRaftLog
 from storage.io.disk import Disk
 from storage.io.real_disk import RealDisk
-from storage.segment.format import SETTLED_SUFFIX, parse_name
+from storage.segment.format import SIDECAR_SUFFIX, parse_name
 from storage.segment.scan import ScannedEntry
 from txn.store import MetaStoreError, frames
 
 _SEGMENT_MAGIC = b"SEALOGSG"
-_SETTLED_MAGIC = b"SEALOGST"
+_SIDECAR_MAGIC = b"SEALOGST"
 _TOPIC_FOLDER = re.compile(r"(.+)\.[0-9a-f]{32}")
 _METADATA_FILE = re.compile(r"(log|snapshot)-\d{10}")
 
@@ -96,8 +96,8 @@ def _items(path: Path, wanted: Wanted) -> Iterator[Item]:
     file = disk.open_readonly(path.name)
     try:
         magic = file.pread(8, 0)
-        if magic == _SETTLED_MAGIC or path.name.endswith(SETTLED_SUFFIX):
-            items = segment_files.dump_settled(path.name, file.pread(file.size(), 0))
+        if magic == _SIDECAR_MAGIC or path.name.endswith(SIDECAR_SUFFIX):
+            items = segment_files.dump_sidecar(path.name, file.pread(file.size(), 0))
         elif magic == frames.FILE_MAGIC or _METADATA_FILE.fullmatch(path.name):
             items = metadata_files.dump_metadata_file(disk, path.name)
         else:

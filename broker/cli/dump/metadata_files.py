@@ -14,7 +14,7 @@ from storage.io.disk import Disk
 from storage.segment.scan import ScannedEntry
 from txn import keys
 from txn.store import CorruptStore, MetaStoreError, frames
-from txn.store.files import Folder
+from txn.store.files import Directory
 from txn.store.loading import READ_BYTES, load
 
 
@@ -94,7 +94,7 @@ def no_outcomes(entry: ScannedEntry, segment_id: int) -> str:
 def outcomes_of(disk: Disk, folder: str) -> Outcomes:
     """Return the outcome lookup of the store in `folder`. All outcomes are "unknown" if it cannot be loaded."""
     try:
-        image = load(Folder(disk, folder))
+        image = load(Directory(disk, folder))
     except (MetaStoreError, CorruptStore, OSError):
         image = None
     if image is None:

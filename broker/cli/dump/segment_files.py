@@ -19,7 +19,7 @@ from storage.segment.cache import SegmentCache
 from storage.segment.format import ENTRY_HEADER_BYTES, HEADER_BLOCK_BYTES, CorruptLog
 from storage.segment.scan import ControlEntry, ScannedEntry, Scanner
 from storage.segment.segment_file import Segment
-from storage.segment.settled import Settled, decode_settled, read_settled
+from storage.segment.sidecar import Sidecar, decode_sidecar, read_sidecar
 from wire.errors import KafkaError
 from wire.records.encoding import iterate_records
 
@@ -58,7 +58,7 @@ def dump_segment(disk: Disk, path: str, wanted: Wanted, outcomes: Outcomes) -> I
     try:
         settled = None
         try:
-            settled = read_settled(disk, path, segment.salt)
+            settled = read_sidecar(disk, path, segment.salt)
         except CorruptLog as error:
             yield problem(error.path, error.position, error.reason)
         yield _header(segment, settled)
@@ -76,7 +76,7 @@ def _may_hold(segment: Segment, wanted: Wanted) -> bool:
     return index is not None and index.end_offset > wanted.from_offset
 
 
-def _header(segment: Segment, settled: Settled | None) -> Item:
+def _header(segment: Segment, settled: Sidecar | None) -> Item:
     header = segment.header
     return {
         "kind": "segment",
@@ -98,7 +98,7 @@ def _header(segment: Segment, settled: Settled | None) -> Item:
     }
 
 
-def _footer(segment: Segment, settled: Settled | None, wanted: Wanted) -> Iterator[Item]:
+def _footer(segment: Segment, settled: Sidecar | None, wanted: Wanted) -> Iterator[Item]:
     try:
         producers = dict(segment.load_producers())
     except CorruptLog as error:
@@ -123,7 +123,7 @@ def _footer(segment: Segment, settled: Settled | None, wanted: Wanted) -> Iterat
         }
 
 
-def _entries(segment: Segment, settled: Settled | None, wanted: Wanted, outcomes: Outcomes) -> Iterator[Item]:
+def _entries(segment: Segment, settled: Sidecar | None, wanted: Wanted, outcomes: Outcomes) -> Iterator[Item]:
     sealed = segment.state == "SEALED"
     scanner = Scanner(
         segment.file(), segment.header, HEADER_BLOCK_BYTES, segment.end if sealed else segment.file_size
@@ -165,7 +165,7 @@ def _entries(segment: Segment, settled: Settled | None, wanted: Wanted, outcomes
         yield problem(segment.path, scanner.position, reason, damaged=False)
 
 
-def _outcome(entry: ScannedEntry, segment_id: int, settled: Settled | None, outcomes: Outcomes) -> str | None:
+def _outcome(entry: ScannedEntry, segment_id: int, settled: Sidecar | None, outcomes: Outcomes) -> str | None:
     header = entry.header
     if not header.is_transactional:
         return None
@@ -233,10 +233,10 @@ def as_text(data: bytes | None) -> Any:
         return {"base64": base64.b64encode(data).decode()}
 
 
-def dump_settled(path: str, data: bytes) -> Iterator[Item]:
+def dump_sidecar(path: str, data: bytes) -> Iterator[Item]:
     """Yield the content of a sidecar file."""
     try:
-        settled = decode_settled(data, path, None)
+        settled = decode_sidecar(data, path, None)
     except CorruptLog as error:
         yield problem(path, error.position, error.reason)
         return

@@ -29,7 +29,7 @@ from storage.segment.format import SEGMENT_SUFFIX, CorruptLog
 from storage.segment.layout import LogConfig, RangeIdentity
 from storage.segment.segment_file import Segment
 from txn import keys
-from txn.store.files import Folder
+from txn.store.files import Directory
 from txn.store.loading import Image, load_snapshot
 from txn.store.replicated_snapshots import NUMBER
 
@@ -85,7 +85,7 @@ class Metadata:
 
     def __init__(self, disk: Disk) -> None:
         image = Image()
-        folder = Folder(disk, METADATA_DIRECTORY)
+        folder = Directory(disk, METADATA_DIRECTORY)
         if disk.exists(folder.snapshot_path(NUMBER)):
             image.snapshot_number = NUMBER
             load_snapshot(folder, image)

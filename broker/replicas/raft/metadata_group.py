@@ -73,8 +73,8 @@ class _Proposer:
             raise TryAgain("too many metadata writes are uncommitted")
         return self._group.next_index
 
-    def hurry(self) -> None:
-        self._group.hurry()
+    def flush_now(self) -> None:
+        self._group.flush_now()
 
     def barrier(self, done: Done) -> None:
         self._barriers_started += 1

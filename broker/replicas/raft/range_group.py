@@ -178,7 +178,7 @@ class RangeGroup:
 
     def _hurry(self) -> None:
         assert self.group is not None
-        self.group.hurry()
+        self.group.flush_now()
 
     def restore(self, request: SnapshotRequest, done: Done) -> None:
         if self._restore is None:

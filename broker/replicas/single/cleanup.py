@@ -14,7 +14,7 @@ from storage.cleanup.cleaner import Cleaner
 from storage.cleanup.compaction_job import Worker
 from storage.cleanup.log_start_files import LogStartFiles
 from storage.cleanup.planner import JobLimits
-from storage.cleanup.settled_files import SettledFiles
+from storage.cleanup.sidecar_files import SidecarFiles
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
 from txn.coordinator.resolution import Resolution
@@ -37,16 +37,16 @@ class TopicCleanup:
         config = topics.config
         log_of = partial(TopicLog, topics=topics, resolution=resolution)
         self.removals = Removals(disk, scheduler)
-        self.settled_files = SettledFiles(disk, scheduler)
+        self.sidecar_files = SidecarFiles(disk, scheduler)
         self._log_start_files = LogStartFiles(disk, scheduler)
         topics.remove_later = self.removals.remove_folder
-        topics.on_segment_sealed = lambda topic, _: self.settled_files.check(log_of(topic))
+        topics.on_segment_sealed = lambda topic, _: self.sidecar_files.check(log_of(topic))
         changes.on_log_start_moved = lambda topic: self._log_start_files.check(log_of(topic))
         for topic in topics:
-            self.settled_files.check(log_of(topic))
+            self.sidecar_files.check(log_of(topic))
             self._log_start_files.check(log_of(topic))
         self._publisher = LayoutPublisher(
-            topics, log_of, store, self.removals, self.settled_files, disk, scheduler
+            topics, log_of, store, self.removals, self.sidecar_files, disk, scheduler
         )
         self.cleaner = Cleaner(
             scheduler,
@@ -64,12 +64,12 @@ class TopicCleanup:
             scheduler,
             interval_ms=config.retention_check_interval_ms,
         )
-        topics.disk_guard.while_full = self.retention.sweeps.hurry
+        topics.disk_guard.while_full = self.retention.sweeps.flush_now
 
     def close(self) -> None:
         self.cleaner.close()
         self._publisher.close()
         self.retention.close()
-        self.settled_files.close()
+        self.sidecar_files.close()
         self._log_start_files.close()
         self.removals.close()

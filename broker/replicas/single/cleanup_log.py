@@ -47,7 +47,7 @@ class TopicLog(CleanupLog):
 
     def cleanable_offset(self, number: int) -> int:
         # Until an outcome is recorded under its segment, recovery needs the transaction's batches.
-        return self._resolution.settled_offset(self.owner.partitions[number])
+        return self._resolution.resolved_offset(self.owner.partitions[number])
 
     def has_older_remote_records(self, number: int) -> bool:
         partition = self.owner.partitions[number]

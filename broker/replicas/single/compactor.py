@@ -18,10 +18,10 @@ from broker.replicas.single.cleanup_log import TopicLog
 from broker.replicas.single.removals import Removals
 from broker.replicas.single.topics import Topics
 from storage.cleanup.compaction_job import Job, Outcome, Rewritten
-from storage.cleanup.settled_files import SettledFiles
+from storage.cleanup.sidecar_files import SidecarFiles
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
-from storage.segment.format import CorruptLog, segment_name, settled_name
+from storage.segment.format import CorruptLog, segment_name, sidecar_name
 from storage.segment.layout import LayoutChanged
 from storage.segment.segment_file import Segment
 from txn.coordinator.outcomes import forget_segments, merge_resolved
@@ -41,7 +41,7 @@ class LayoutPublisher:
         log_of: Callable[[Topic], TopicLog],
         store: MetaStore,
         removals: Removals,
-        settled_files: SettledFiles,
+        sidecar_files: SidecarFiles,
         disk: Disk,
         scheduler: Scheduler,
     ) -> None:
@@ -49,7 +49,7 @@ class LayoutPublisher:
         self._log_of = log_of
         self._store = store
         self._removals = removals
-        self._settled_files = settled_files
+        self._sidecar_files = sidecar_files
         self._disk = disk
         self._scheduler = scheduler
         self._unopened: set[Topic] = set()
@@ -117,7 +117,7 @@ class LayoutPublisher:
             self._scheduler.call_later(OPEN_AGAIN_MS, self._switch, log, outcome)
             return
         forget_segments(self._store, self._scheduler, outcome.joined)
-        self._settled_files.check(log)
+        self._sidecar_files.check(log)
 
     def _replace(self, log: TopicLog, olds: list[Segment], one: Rewritten) -> None:
         cache = self._topics.cache
@@ -134,7 +134,7 @@ class LayoutPublisher:
     def _discard(self, log: TopicLog, rewritten: list[Rewritten]) -> None:
         for one in rewritten:
             if one.is_new:
-                for name_of in (settled_name, segment_name):
+                for name_of in (sidecar_name, segment_name):
                     # No retry: the next job uses the same names, and removes what is left under them.
                     with contextlib.suppress(OSError):
                         self._disk.remove(f"{log.directory}/{name_of(one.segment_id, one.generation)}")

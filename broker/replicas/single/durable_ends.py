@@ -1,8 +1,8 @@
 """Periodically records how far each log is durable, so that recovery can tell damage from a torn write.
 
 The durable watermark in an entry covers only earlier entries, so damage at the very end of a file looks like a torn
-write. The metadata store therefore keeps the durable end of each unsealed segment, and a `DurableNote` keeps that
-of the store. See docs/design.md, "Segment files".
+write. The metadata store therefore keeps the durable end of each unsealed segment, and a `DurableWatermarkFile`
+keeps that of the store. See docs/design.md, "Segment files".
 
 Recovery never truncates data that was durable at the last pass or clean stop. No request waits for a pass, because
 a stale or missing record is still a valid lower bound.
@@ -11,7 +11,7 @@ a stale or missing record is still a valid lower bound.
 from __future__ import annotations
 
 from broker.metadata.topic import Topic
-from broker.replicas.single.durable_note import DurableNote
+from broker.replicas.single.durable_note import DurableWatermarkFile
 from broker.replicas.single.topics import Topics
 from storage.io.clock import Periodic, Scheduler
 from txn import keys
@@ -23,7 +23,9 @@ INTERVAL_MS = 5_000
 class DurableEnds:
     """Records the durable end of each unsealed segment (in bytes) and the store's durable LSN."""
 
-    def __init__(self, topics: Topics, store: MetaStore, scheduler: Scheduler, of_store: DurableNote) -> None:
+    def __init__(
+        self, topics: Topics, store: MetaStore, scheduler: Scheduler, of_store: DurableWatermarkFile
+    ) -> None:
         self._topics = topics
         self._store = store
         self._of_store = of_store

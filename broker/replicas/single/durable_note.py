@@ -22,7 +22,7 @@ def _line(lsn: int) -> bytes:
     return text + b" %08x\n" % crc32c(text)
 
 
-class DurableNote:
+class DurableWatermarkFile:
     """Stays open while the node runs, and is overwritten in place within one sector."""
 
     def __init__(self, disk: Disk) -> None:

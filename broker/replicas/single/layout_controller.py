@@ -15,8 +15,8 @@ from broker.replicas.single import layouts
 from broker.replicas.single.layout_store import LayoutStore
 from broker.replicas.single.topics import Topics, storage_error
 from storage.log.range_log import RangeLog
-from storage.log.reshape import Reshape
-from storage.segment.layout import LayoutChanged, ReshapeEvent
+from storage.log.split_merge import SplitMerge
+from storage.segment.layout import LayoutChanged, SplitMergeEvent
 from wire.errors import ErrorCode, KafkaError
 
 MAX_ATTEMPTS = 3
@@ -44,7 +44,7 @@ class LayoutController:
         self._max_ranges = max_ranges
         self._waiting: dict[Topic, list[Callable[[], None]]] = {}
         """For each topic with a running change, the changes that are queued behind it."""
-        self._running: set[Reshape] = set()
+        self._running: set[SplitMerge] = set()
 
     def split(self, topic: Topic, at: Sequence[int], done: Done) -> None:
         """Split ranges so that one begins at each partition in `at`.
@@ -173,7 +173,7 @@ class LayoutController:
 
 
 class _Change:
-    """The `ReshapeOwner` of one running split or merge."""
+    """The `SplitMergeOwner` of one running split or merge."""
 
     def __init__(
         self, controller: LayoutController, topic: Topic, ended: Callable[[Exception | None], None]
@@ -181,14 +181,14 @@ class _Change:
         self._controller = controller
         self._topic = topic
         self._ended = ended
-        self._reshape: Reshape
+        self._split_merge: SplitMerge
 
     def begin(self, parents: list[RangeLog], spans: list[tuple[int, int]]) -> None:
-        self._reshape = self._controller._topics.reshape(self._topic, self, parents, spans)
-        self._controller._running.add(self._reshape)
-        self._reshape.start()
+        self._split_merge = self._controller._topics.reshape(self._topic, self, parents, spans)
+        self._controller._running.add(self._split_merge)
+        self._split_merge.start()
 
-    def publish(self, event: ReshapeEvent, done: Callable[[Exception | None], None]) -> None:
+    def publish(self, event: SplitMergeEvent, done: Callable[[Exception | None], None]) -> None:
         self._controller._layout_store.change(
             self._topic.name,
             lambda layout: layouts.with_children(layout, event.parents, event.children),
@@ -208,7 +208,7 @@ class _Change:
         self._end(error)
 
     def _end(self, error: Exception | None) -> None:
-        self._controller._running.discard(self._reshape)
+        self._controller._running.discard(self._split_merge)
         self._ended(error)
 
 

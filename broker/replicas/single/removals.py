@@ -8,7 +8,7 @@ from collections.abc import Callable
 from storage.io.clock import Scheduler, Timer
 from storage.io.disk import Disk
 from storage.segment.files import delete_files
-from storage.segment.format import settled_path
+from storage.segment.format import sidecar_path
 
 log = logging.getLogger("sealog")
 
@@ -50,7 +50,7 @@ class Removals:
         def remove_file() -> None:
             self._try(path, FIRST_RETRY_MS, removed, _nothing)
 
-        sidecar = settled_path(path)
+        sidecar = sidecar_path(path)
         if self._disk.exists(sidecar):
             self._try(sidecar, FIRST_RETRY_MS, _nothing, remove_file)
         else:

@@ -22,7 +22,7 @@ from storage.io.clock import Scheduler
 from storage.io.disk import Disk
 from storage.io.disk_guard import DiskGuard
 from storage.log.range_log import RangeLog
-from storage.log.reshape import Reshape, ReshapeOwner
+from storage.log.split_merge import SplitMerge, SplitMergeOwner
 from storage.recovery.range_recovery import RecoveryReport, create_range, open_ranges
 from storage.segment.cache import SegmentCache
 from storage.segment.layout import RangeHooks, RollEvent, SegmentInfo
@@ -303,11 +303,15 @@ class Topics:
             self.on_segment_sealed(topic, segment_id)
 
     def reshape(
-        self, topic: Topic, owner: ReshapeOwner, parents: Sequence[RangeLog], spans: Sequence[tuple[int, int]]
-    ) -> Reshape:
+        self,
+        topic: Topic,
+        owner: SplitMergeOwner,
+        parents: Sequence[RangeLog],
+        spans: Sequence[tuple[int, int]],
+    ) -> SplitMerge:
         """Prepare a split or merge. The caller starts it."""
         arguments = self._log_arguments(topic.name, topic.id, topic.config)
-        return Reshape(
+        return SplitMerge(
             self._disk,
             self._scheduler,
             owner,

@@ -22,7 +22,7 @@ from broker.peers.transactions import (
     CloseRequest,
     CloseResponse,
     ForgetSequencesRequest,
-    LedPartition,
+    LeaderPartition,
     RangeRetired,
     Refused,
     VerifyWriteRequest,
@@ -173,7 +173,7 @@ class WriteVerifier:
 
     def _ask(self, name: str, producer: Producer, pending: _Pending, *, implicit: bool) -> None:
         partitions = tuple(
-            LedPartition(group, *at, term, self._view.loss_term(group))
+            LeaderPartition(group, *at, term, self._view.loss_term(group))
             for at, (group, term) in pending.partitions.items()
         )
         request = VerifyWriteRequest(name, *producer, implicit, partitions)
@@ -228,7 +228,7 @@ class WriteVerifier:
 
     # Called by the Produce handler (`broker.api.context.WriteVerification`).
 
-    def admit_write(
+    def verify_write(
         self, name: str | None, producer_id: int, epoch: int, at: TopicPartition, *, implicit: bool
     ) -> Verified:
         """Return the transaction that may write to the partition.
@@ -244,10 +244,10 @@ class WriteVerifier:
         transaction = self._verified.get((producer_id, epoch))
         if transaction is None:
             raise _unverified(at)
-        self.admit_further(transaction, at, implicit=implicit)
+        self.verify_further(transaction, at, implicit=implicit)
         return transaction
 
-    def admit_further(self, transaction: Verified, at: TopicPartition, *, implicit: bool) -> None:
+    def verify_further(self, transaction: Verified, at: TopicPartition, *, implicit: bool) -> None:
         producer, partition = transaction.key[:2], self._topics.partition(self._topics.get(at[0]), at[1])
         if self._verified.get(producer) is not transaction or not self._is_verified(producer, partition):
             raise _unverified(at)
@@ -272,7 +272,7 @@ class WriteVerifier:
 
     # Requests from the coordinator. `respond(None)` makes it retry at the range's current leader.
 
-    def _led_replica(self, group: int) -> RangeReplica | None:
+    def _leader_replica(self, group: int) -> RangeReplica | None:
         """The range's log, if this node leads it and has committed in its term. The range may be retired."""
         replica = self._topics.replica_of(group)
         return (
@@ -283,7 +283,7 @@ class WriteVerifier:
 
     def _close(self, peer: int, request: CloseRequest, respond: Respond[CloseResponse]) -> None:
         key, group, terms = request.key, request.group, request.terms
-        log = self._led_replica(group)
+        log = self._leader_replica(group)
         of_range = self._topics.partitions_of(group)
         partitions = [of_range[index] for index in terms if index in of_range]
         if log is None or not partitions or max(terms.values()) > log.term:
@@ -340,7 +340,7 @@ class WriteVerifier:
     def _check_writes(
         self, peer: int, request: CheckWritesRequest, respond: Respond[CheckWritesResponse]
     ) -> None:
-        log = self._led_replica(request.group)
+        log = self._leader_replica(request.group)
         partitions = self._topics.partitions_of(request.group)
         if log is None or not partitions:
             respond(None)

@@ -20,7 +20,7 @@ from storage.segment.format import (
     decode_control_entry,
     entry_is_valid,
 )
-from storage.segment.numbering import MEMBERSHIP, NOOP, NORMAL, PLACE_EVERY_BYTES, Entry
+from storage.segment.numbering import MEMBERSHIP, NOOP, NORMAL, POSITION_EVERY_BYTES, Entry
 from storage.segment.payloads import encode_batch
 from storage.segment.segment_file import Segment
 from wire.errors import KafkaError
@@ -37,10 +37,10 @@ def read_entries(
     Raises CorruptLog, or as `Segment.read`.
     """
     numbering = segment.load_numbering(cached_only=cached_only)
-    index, position = numbering.place_before(first)
+    index, position = numbering.position_before(first)
     last = min(last, numbering.last_index)
     read = partial(segment.read, cached_only=cached_only)
-    data = memoryview(read(min(PLACE_EVERY_BYTES + max_bytes, segment.end - position), position))
+    data = memoryview(read(min(POSITION_EVERY_BYTES + max_bytes, segment.end - position), position))
     at = 0
     found: list[Entry] = []
     total = 0

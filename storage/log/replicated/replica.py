@@ -104,17 +104,19 @@ class RangeReplica(NumberedChain):
     def durable_lsn(self) -> int:
         return self._committed_lsn
 
-    def begin_leading(self, term: int, propose: Propose, barrier: Barrier, hurry: Callable[[], None]) -> None:
+    def begin_leading(
+        self, term: int, propose: Propose, barrier: Barrier, flush_now: Callable[[], None]
+    ) -> None:
         """Become the leader for `term`. All entries of the Raft log must already be written here.
 
-        `hurry` starts the flush of everything that was proposed.
+        `flush_now` starts the flush of everything that was proposed.
         """
         self.stop_leading()
         self._roll_back_pending()
         self._term = term
         self._propose = propose
         self._barrier = barrier
-        self._hurry = hurry
+        self._hurry = flush_now
 
     def follow(self, term: int) -> None:
         """Become a follower in `term`."""

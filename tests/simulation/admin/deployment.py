@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
-from tests.support.sim_node import SimClient, SimNode
-from tests.support.sim_producer import produce_fields
+from tests.support.sim.node import SimClient, SimNode
+from tests.support.sim.producer import produce_fields
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.admin.deployment import Deployment
-from tests.support.sim_admin import SET, TOPIC, change, delete_topic
-from tests.support.sim_node import SimClient, batch
-from tests.support.sim_producer import Producer, list_offset, produce_fields
+from tests.support.sim.admin import SET, TOPIC, change, delete_topic
+from tests.support.sim.node import SimClient, batch
+from tests.support.sim.producer import Producer, list_offset, produce_fields
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 

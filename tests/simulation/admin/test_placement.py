@@ -8,8 +8,8 @@ import pytest
 
 from broker.config.broker_config import Limits
 from tests.simulation.admin.deployment import Deployment, new_topic
-from tests.support.sim_admin import grow
-from tests.support.sim_node import batch
+from tests.support.sim.admin import grow
+from tests.support.sim.node import batch
 from wire.errors import ErrorCode
 
 PAST_ALL_COOLDOWNS_MS = 35_000

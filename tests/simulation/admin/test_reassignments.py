@@ -7,7 +7,7 @@ from typing import Any
 
 from broker.config.broker_config import Limits
 from tests.simulation.admin.deployment import Deployment
-from tests.support.sim_node import batch
+from tests.support.sim.node import batch
 from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode

@@ -21,9 +21,9 @@ from storage.tiered.reader import list_topics
 from storage.tiered.store import StoreError
 from tests.simulation.admin.deployment import Deployment
 from tests.simulation.cluster.harness.sim_ranges import values_in
-from tests.support import sim_admin
-from tests.support.sim_node import SimNode, batch
-from tests.support.sim_producer import produce_fields
+from tests.support.sim import admin as sim_admin
+from tests.support.sim.node import SimNode, batch
+from tests.support.sim.producer import produce_fields
 from wire.admin import layouts, private_api, restore
 from wire.apis import ApiKey
 from wire.errors import ErrorCode

@@ -7,9 +7,9 @@ import pytest
 from broker.config.topic_names import RESERVED
 from tests.simulation.admin.deployment import Deployment
 from tests.simulation.cleanup.world import World
-from tests.support.sim_admin import BROKER, SET, TOPIC, change, delete_records, describe
-from tests.support.sim_node import batch
-from tests.support.sim_producer import produce_fields
+from tests.support.sim.admin import BROKER, SET, TOPIC, change, delete_records, describe
+from tests.support.sim.node import batch
+from tests.support.sim.producer import produce_fields
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 from wire.records.encoding import Record, build_batch

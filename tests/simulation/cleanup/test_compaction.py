@@ -6,7 +6,7 @@ import pytest
 
 from tests.simulation.cleanup.world import World
 from tests.simulation.cluster.mutants.compaction_mutants import compacts_past_an_uncleanable_segment
-from tests.support.sim_producer import batches, fetch_one
+from tests.support.sim.producer import batches, fetch_one
 from wire.errors import ErrorCode
 from wire.records.batch import BATCH_HEADER_SIZE, pack_batch, parse_header
 from wire.records.encoding import Record, build_batch

@@ -8,8 +8,8 @@ import pytest
 
 from storage.cleanup.retention import HURRIED_INTERVAL_MS
 from tests.simulation.cleanup.world import World
-from tests.support.sim_disk import TOTAL_BYTES
-from tests.support.sim_node import batch
+from tests.support.sim.disk import TOTAL_BYTES
+from tests.support.sim.node import batch
 from wire.errors import ErrorCode
 
 RESERVE_BYTES = 256 << 20

@@ -9,7 +9,7 @@ import pytest
 from tests.simulation.cleanup.world import World
 from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer, values_in, write_more
 from tests.support.campaigns import campaign_size
-from tests.support.sim_producer import fetch_one
+from tests.support.sim.producer import fetch_one
 from wire.errors import ErrorCode
 
 RECORDS = [(b"k", b"value-%02d" % number) for number in range(8)]

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from tests.simulation.cleanup.world import World
-from tests.support.sim_disk import SimFile
+from tests.support.sim.disk import SimFile
 from wire.errors import ErrorCode
 
 DATA_BYTES = 100 * 16_000

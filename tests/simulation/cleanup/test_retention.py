@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.cleanup.world import SEGMENT_BYTES, World
-from tests.support.sim_producer import list_offset
+from tests.support.sim.producer import list_offset
 from wire.errors import ErrorCode
 
 BUDGET = SEGMENT_BYTES

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from pyspark_sealog.source.segment_files import committed_batches, find_topics
-from storage.segment.format import settled_path
+from storage.segment.format import sidecar_path
 from tests.simulation.cleanup.world import Pair, World
 from wire.errors import ErrorCode
 from wire.records.encoding import iterate_records
@@ -42,7 +42,7 @@ def assert_files_match_consumers(world: World, folder: Path) -> None:
     expected = {partition: world.read(partition) for partition in (0, 1)}
     for node in world.nodes:
         assert read_files(world, node, folder / str(node)) == expected
-        assert world.paths(node, ".settled") == [settled_path(segment.path) for segment in world.sealed(node)]
+        assert world.paths(node, ".settled") == [sidecar_path(segment.path) for segment in world.sealed(node)]
     world.assert_files_are_valid()
 
 

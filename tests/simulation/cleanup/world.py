@@ -9,10 +9,10 @@ from storage.log.sealed import NotSealed, SealedSegment
 from storage.recovery.check import check_directory
 from tests.simulation.admin.deployment import Deployment
 from tests.simulation.cluster.harness.sim_reshapes import layout
-from tests.support.sim_admin import SET, TOPIC, change
-from tests.support.sim_disk import SimDisk
-from tests.support.sim_node import SimClient
-from tests.support.sim_producer import Producer, batches, fetch_one, list_offset, produce_fields
+from tests.support.sim.admin import SET, TOPIC, change
+from tests.support.sim.disk import SimDisk
+from tests.support.sim.node import SimClient
+from tests.support.sim.producer import Producer, batches, fetch_one, list_offset, produce_fields
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 from wire.records.batch import TRANSACTIONAL_BIT, parse_header

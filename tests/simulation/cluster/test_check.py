@@ -16,7 +16,7 @@ from storage.segment.files import delete_files
 from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges
 from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, Transactor, take_turns
 from tests.simulation.cluster.test_moves import written
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.loop import SimScheduler
 
 
 def findings(disk):

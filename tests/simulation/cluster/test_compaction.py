@@ -9,7 +9,7 @@ import pytest
 
 from broker.metadata.records import directory
 from broker.peers.transfer import ListSegmentsRequest
-from broker.replicas.cleanup_log import needed_from
+from broker.replicas.retention.cleanup_log import needed_from
 from tests.simulation.cluster.harness.sim_compaction import (
     SETTINGS,
     SMALL,
@@ -25,8 +25,8 @@ from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.simulation.cluster.mutants.compaction_mutants import PLANTED, WITHIN
 from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
-from tests.support.sim_node import SimNode
-from tests.support.sim_producer import create_topic, produce_fields
+from tests.support.sim.node import SimNode
+from tests.support.sim.producer import create_topic, produce_fields
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 from wire.records.encoding import Record, build_batch

@@ -30,8 +30,8 @@ from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, Wri
 from tests.simulation.cluster.mutants.move_mutants import PLANTED, WITHIN
 from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
-from tests.support.sim_disk import SimDisk
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.disk import SimDisk
+from tests.support.sim.loop import SimScheduler
 
 SEEDS = [*range(campaign_size("SEALOG_MOVES_SEEDS", 2, soak=4)), 345]
 """In seed 345 a leader fails and loses the entry that added a new replica, while that replica has the entry."""

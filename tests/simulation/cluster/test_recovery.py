@@ -44,7 +44,7 @@ from tests.simulation.cluster.mutants.recovery_mutants import (
 from tests.simulation.cluster.test_moves import written
 from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
-from tests.support.sim_disk import PowerCut, SimDisk
+from tests.support.sim.disk import PowerCut, SimDisk
 from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode

@@ -10,7 +10,7 @@ import pytest
 from broker.metadata.records import directory
 from broker.replicas import snapshot_installs
 from broker.replicas.hosted import Stage
-from broker.replicas.log_starts import record
+from broker.replicas.retention.log_starts import record
 from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer
 from tests.support.campaigns import campaign_size
 from wire.apis import ApiKey

@@ -15,7 +15,7 @@ from broker.metadata.records import directory
 from broker.peers.ranges import LeaderChanges
 from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer
 from tests.support.campaigns import campaign_size
-from tests.support.sim_disk import SimDisk
+from tests.support.sim.disk import SimDisk
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from tests.simulation.engine.machine import Machine
 from tests.simulation.history import FinalEnds, FinalOffset, FinalRead
-from tests.support.sim_disk import Folder, SimDisk
+from tests.support.sim.disk import Directory, SimDisk
 
 OLD_SHARE = 0.6
 """The leading share of a file that may be damaged. Later entries prove that this part was durable."""
@@ -33,11 +33,11 @@ def flip_bits(machine: Machine, rng: random.Random) -> str:
     return f"{path} at {position} of {used}"
 
 
-def _files(folder: Folder, path: str) -> list[str]:
+def _files(folder: Directory, path: str) -> list[str]:
     found: list[str] = []
     for name, node in folder.cached.items():
         child = f"{path}/{name}" if path else name
-        if isinstance(node, Folder):
+        if isinstance(node, Directory):
             found += _files(node, child)
         elif node.durable:
             found.append(child)

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Generic, TypeVar
 
-from tests.support.sim_disk import PowerCut
+from tests.support.sim.disk import PowerCut
 
 T = TypeVar("T")
 START_MS = 1_700_000_000_000

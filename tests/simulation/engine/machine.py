@@ -17,7 +17,7 @@ from storage.cleanup.compaction_rewrite import rewrite
 from storage.segment.format import CorruptLog
 from tests.simulation.engine.loop import Loop, Process
 from tests.simulation.engine.network import Network
-from tests.support.sim_disk import PowerCut, SimDisk
+from tests.support.sim.disk import PowerCut, SimDisk
 from txn.coordinator.recovery import LostCommit
 from txn.store import MetaStoreError
 from wire.errors import KafkaError

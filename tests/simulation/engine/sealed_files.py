@@ -8,7 +8,7 @@ from typing import Any
 
 from tests.simulation.actors.actor import PADDING
 from tests.simulation.history import FinalEnds, FinalRead
-from tests.support.sim_disk import SimDisk
+from tests.support.sim.disk import SimDisk
 from wire.records.encoding import iterate_records
 
 

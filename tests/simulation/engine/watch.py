@@ -8,7 +8,7 @@ from tests.simulation.engine.network import Gone
 from tests.simulation.history import PlainAcked, Sent
 from wire.apis import ApiKey
 
-PATIENCE_MS = 30_000
+WAIT_LIMIT_MS = 30_000
 ENOUGH_MS = 2_000
 
 
@@ -29,7 +29,7 @@ class Watcher(Actor):
             await self.persist(lambda: writer.to_leader(topic, partition))
         connection = await self.persist(lambda: self.link.to_leader(topic, partition))
         fields = fetch_fields(
-            topic, {partition: end}, committed=committed, max_wait_ms=PATIENCE_MS, max_bytes=1 << 20
+            topic, {partition: end}, committed=committed, max_wait_ms=WAIT_LIMIT_MS, max_bytes=1 << 20
         )
         waiting = connection.send(ApiKey.FETCH, 11, **fields)
         await self.process.sleep(200)

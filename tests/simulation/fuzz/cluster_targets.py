@@ -35,8 +35,8 @@ from raftish.net.datagram import MAX_BEATS, Gate, Sender, heartbeat_key
 from raftish.net.handshake import Acceptor, HandshakeFailed, Initiator
 from tests.simulation.fuzz.mutations import mutated
 from tests.simulation.fuzz.target import Seeded, Target
-from tests.support.sim_disk import SimDisk
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.disk import SimDisk
+from tests.support.sim.loop import SimScheduler
 
 MEMBERS = Membership(frozenset({1, 2, 3}), frozenset({4}))
 SECRET = b"the cluster's secret"

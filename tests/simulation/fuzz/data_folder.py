@@ -16,14 +16,14 @@ from broker.app.node import Node, StartReport
 from broker.config.broker_config import BrokerConfig
 from broker.metadata.data_directory import ForeignDataDirectory
 from storage.segment.format import CorruptLog
-from tests.support.sim_admin import delete_records
-from tests.support.sim_bucket import SimBucket
-from tests.support.sim_disk import SimDisk
-from tests.support.sim_groups import Member, commit_offsets, committed
-from tests.support.sim_layout import seal
-from tests.support.sim_loop import SimScheduler
-from tests.support.sim_node import SimNode, batch
-from tests.support.sim_producer import Producer, create_topic, fetch_one, list_offset, produce_fields
+from tests.support.sim.admin import delete_records
+from tests.support.sim.bucket import SimBucket
+from tests.support.sim.disk import SimDisk
+from tests.support.sim.groups import Member, commit_offsets, committed
+from tests.support.sim.layout import seal
+from tests.support.sim.loop import SimScheduler
+from tests.support.sim.node import SimNode, batch
+from tests.support.sim.producer import Producer, create_topic, fetch_one, list_offset, produce_fields
 from txn.coordinator.recovery import LostCommit
 from txn.store import MetaStoreError
 from wire.apis import ApiKey

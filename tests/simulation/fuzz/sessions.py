@@ -13,8 +13,8 @@ from typing import Any
 from broker.net.session import Session
 from tests.simulation.fuzz import random_requests
 from tests.simulation.fuzz.data_folder import SETTINGS
-from tests.support.sim_node import SimClient, SimNode, batch
-from tests.support.sim_producer import Producer, create_topic, fetch_one, produce_fields
+from tests.support.sim.node import SimClient, SimNode, batch
+from tests.support.sim.producer import Producer, create_topic, fetch_one, produce_fields
 from wire import codec
 from wire.apis import APIS, ApiKey
 from wire.codec.header import parse_request_header

@@ -18,9 +18,9 @@ from tests.simulation.fuzz import cluster_targets, data_folder, random_requests,
 from tests.simulation.fuzz.target import Seeded, Target
 from tests.support.produce_checks import check_produce_decoder
 from tests.support.record_checks import check_validation, check_walkers_agree
-from tests.support.sim_disk import SimDisk
+from tests.support.sim.disk import SimDisk
 from txn.store import CorruptStore, UnknownFormat
-from txn.store.files import Folder
+from txn.store.files import Directory
 from txn.store.loading import load
 from wire import codec
 from wire.admin import private_api
@@ -224,7 +224,7 @@ def _check_store(data: bytes) -> None:
         if name.startswith("snapshot"):
             disk.replace("m/log-0000000002", _files("metadata/log-")[0][:4096])
         try:
-            image = load(Folder(disk, "m"))
+            image = load(Directory(disk, "m"))
         except (CorruptStore, UnknownFormat) as error:
             if "m/" not in str(error):
                 raise AssertionError("the error does not name the file") from error

@@ -23,7 +23,7 @@ import msgpack
 
 from tests.simulation.model.held_disk import HeldDisk
 from tests.simulation.model.world import CRASHES, Keep, World
-from tests.support.sim_disk import Folder, Inode
+from tests.support.sim.disk import Directory, Inode
 from txn.store import frames
 
 FIRST_MS = 1_700_000_000_000
@@ -62,7 +62,7 @@ def crash_key(world: World, how: str) -> int:
 # -- disk state
 
 
-def _left_by_crash(folder: Folder, path: str, keep: Keep) -> Iterator[Hashable]:
+def _left_by_crash(folder: Directory, path: str, keep: Keep) -> Iterator[Hashable]:
     """Yield the contents that survive a crash. A kill keeps both flushed and unflushed data."""
     all_of_it = {None: None, "all": True, "none": False}[keep(path) if callable(keep) else keep]
     yield (
@@ -72,7 +72,7 @@ def _left_by_crash(folder: Folder, path: str, keep: Keep) -> Iterator[Hashable]:
     )
     for name, node in (folder.durable if all_of_it is False else folder.cached).items():
         child = f"{path}/{name}" if path else name
-        if isinstance(node, Folder):
+        if isinstance(node, Directory):
             yield from _left_by_crash(node, child, keep)
             continue
         mode = keep(child) if callable(keep) else keep
@@ -88,7 +88,7 @@ def _files(disk: HeldDisk) -> Iterator[Hashable]:
     yield from _folder(disk, disk._root, "")
 
 
-def _folder(disk: HeldDisk, folder: Folder, path: str) -> Iterator[Hashable]:
+def _folder(disk: HeldDisk, folder: Directory, path: str) -> Iterator[Hashable]:
     if folder.pending:
         covered = disk.covered.get(("flush_dir", path), 0)
         soon = dict(folder.durable)
@@ -97,7 +97,7 @@ def _folder(disk: HeldDisk, folder: Folder, path: str) -> Iterator[Hashable]:
         yield path, tuple(sorted(folder.durable)), tuple(sorted(soon)), tuple(sorted(folder.cached))
     for name, node in folder.cached.items():
         child = f"{path}/{name}" if path else name
-        if isinstance(node, Folder):
+        if isinstance(node, Directory):
             yield from _folder(disk, node, child)
         else:
             yield child, _file(node, disk.covered.get(("flush", child), 0), child)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from storage.io.disk import FlushDone
-from tests.support.sim_disk import Inode, SimDisk, SimFile
+from tests.support.sim.disk import Inode, SimDisk, SimFile
 
 
 class HeldDisk(SimDisk):

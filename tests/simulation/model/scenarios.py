@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Any
 
 from tests.simulation.model.world import CRASHES, Script, Step, Txn, World
-from tests.support.sim_node import SimClient, batch
-from tests.support.sim_producer import Producer, create_topic, produce_fields
+from tests.support.sim.node import SimClient, batch
+from tests.support.sim.producer import Producer, create_topic, produce_fields
 from wire.admin import layouts, private_api
 from wire.admin import multi_producer as messages
 from wire.apis import ApiKey

@@ -15,8 +15,8 @@ from typing import Any
 from broker.app.node import Node, StartReport
 from broker.config.broker_config import BrokerConfig
 from tests.simulation.model.held_disk import HeldDisk
-from tests.support.sim_loop import SimScheduler
-from tests.support.sim_node import InlineCompaction, SimClient, SimNode
+from tests.support.sim.loop import SimScheduler
+from tests.support.sim.node import InlineCompaction, SimClient, SimNode
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode
 from wire.records.batch import parse_header

@@ -7,13 +7,13 @@ from unittest.mock import patch
 from broker.replicas.raft.metadata_group import MetadataGroup, Role
 from tests.support.fault_points import fault_point
 from txn.store import leading
-from txn.store.errors import BatchLost
-from txn.store.indexes import SecondaryIndex
+from txn.store.core.errors import BatchLost
+from txn.store.core.indexes import SecondaryIndex
+from txn.store.core.state import State
+from txn.store.core.watches import Watches
 from txn.store.leading import LeaderJournal
 from txn.store.replicated_snapshots import ReplicatedSnapshots
 from txn.store.snapshot_file import SnapshotFile
-from txn.store.state import State
-from txn.store.watches import Watches
 
 
 def keeps_uncommitted_batches():

@@ -16,8 +16,8 @@ from raftish.host.group import GroupFailed
 from raftish.host.host import Host
 from tests.simulation.raft.metadata_checker import Checker, Watcher, index_key, require
 from tests.support.peer_messages import endpoint
-from tests.support.sim_disk import SimDisk
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.disk import SimDisk
+from tests.support.sim.loop import SimScheduler
 from txn.store import (
     BatchLost,
     Check,
@@ -43,8 +43,8 @@ RAFT = Config(
 )
 OPTIONS = Options(
     snapshot_log_bytes=700,
-    snapshot_turn_records=5,
-    snapshot_turn_bytes=300,
+    snapshot_step_records=5,
+    snapshot_step_bytes=300,
     snapshot_pause_ms=1,
     allocate_bytes=1000,
 )

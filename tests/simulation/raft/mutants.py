@@ -145,7 +145,7 @@ def restart_forgets_leader_stickiness():
 
     def start(self, *args, **more):
         init(self, *args, **more)
-        self._heard_leader_ms = float("-inf")
+        self._leader_contact_ms = float("-inf")
 
     return patch.object(Raft, "__init__", start)
 

@@ -30,8 +30,8 @@ from storage.segment.producers import ProducerBudget, ProducerStates
 from tests.simulation.raft.checker import Checker, require
 from tests.simulation.raft.world import Disk as Device
 from tests.support.file_log import FileHardStates
-from tests.support.sim_disk import SimDisk
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.disk import SimDisk
+from tests.support.sim.loop import SimScheduler
 from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import TRANSACTIONAL_BIT, parse_header, validate_produced
 from wire.records.encoding import Record, build_batch

@@ -161,7 +161,7 @@ class World:
         self.blocked = set()
         self.drop = self.duplicate = 0.0
         self.delay_ms = 3.0
-        self.hears_late = None
+        self.receives_late = None
         self.starved = set()
         """Nodes that receive everything except appends."""
         self._contexts = 0
@@ -292,7 +292,7 @@ class World:
         if message.target in self.starved and isinstance(message, AppendRequest):
             return
         delay_ms = rng.random() * self.delay_ms
-        if message.target == self.hears_late:
+        if message.target == self.receives_late:
             delay_ms += 60
         self.at(delay_ms, self._deliver, message)
         if rng.random() < self.duplicate:
@@ -500,7 +500,7 @@ class World:
         rng = self.rng
         self.at(200 + rng.random() * 100, self._make_stale)
         self.blocked.clear()
-        self.hears_late = None
+        self.receives_late = None
         self.delay_ms = 1.0
         leaders = self.leaders()
         if not leaders:
@@ -511,7 +511,7 @@ class World:
         if draw < 0.2:
             self._cut_off(node.name)
         elif draw < 0.35:
-            self.hears_late = node.name
+            self.receives_late = node.name
             self.at(40 + rng.random() * 40, self._cut_off, node.name)
         elif draw < 0.45:
             self.blocked |= {(other, node.name) for other in others}

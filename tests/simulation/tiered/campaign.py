@@ -6,7 +6,7 @@ import random
 
 from tests.simulation.cluster.harness.sim_reshapes import layout
 from tests.simulation.tiered.world import TIERED, TieredWorld
-from tests.support.sim_producer import batches, fetch_fields
+from tests.support.sim.producer import batches, fetch_fields
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 from wire.records.batch import parse_header
@@ -29,7 +29,7 @@ class Campaign:
         # On a cluster each partition gets a range of its own, so three leaders compete for the manifest.
         assert world.create("t", PARTITIONS, settings=TIERED) is ErrorCode.none
         self._settle()
-        faults = [self._crash, self._isolate, self._reshape, self._delete_records, self._outage]
+        faults = [self._crash, self._isolate, self._split_merge, self._delete_records, self._outage]
         for _ in range(steps):
             bucket.failure_rate = self.random.choice([0.0, 0.02, 0.1])
             bucket.corruption_rate = self.random.choice([0.0, 0.1])
@@ -111,7 +111,7 @@ class Campaign:
         self.world.advance(3_000)
         self._settle()
 
-    def _reshape(self) -> None:
+    def _split_merge(self) -> None:
         world, at = self.world, self.random.randrange(1, PARTITIONS)
         left, right = (partition.log for partition in world.partitions(0)[at - 1 : at + 1])
         if world.is_cluster:

@@ -12,8 +12,8 @@ from broker.config.broker_config import BrokerConfig
 from storage.tiered.store import StoreError
 from tests.simulation.cluster.harness.sim_reshapes import layout
 from tests.simulation.tiered.world import EARLIEST, EARLIEST_LOCAL, LATEST_TIERED, TIERED, TieredWorld
-from tests.support.sim_admin import SET, TOPIC, change
-from tests.support.sim_producer import fetch_one
+from tests.support.sim.admin import SET, TOPIC, change
+from tests.support.sim.producer import fetch_one
 from wire.apis import ApiKey
 from wire.errors import ErrorCode, KafkaError
 

@@ -10,7 +10,7 @@ from tests.simulation.tiered.world import (
     MAX_TIMESTAMP,
     TieredWorld,
 )
-from tests.support.sim_producer import batches, fetch_fields, fetch_one
+from tests.support.sim.producer import batches, fetch_fields, fetch_one
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 

@@ -12,9 +12,9 @@ from storage.tiered import manifest as layout
 from storage.tiered.manifest import Manifest
 from storage.tiered.reader import RemoteLog, latest_commit, list_topics, read_batches
 from tests.simulation.cleanup.world import World
-from tests.support.sim_bucket import SimBucket
-from tests.support.sim_deployment import listed
-from tests.support.sim_producer import Producer, read_all
+from tests.support.sim.bucket import SimBucket
+from tests.support.sim.deployment import listed
+from tests.support.sim.producer import Producer, read_all
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 from wire.records.encoding import iterate_records

@@ -17,7 +17,7 @@ from raftish.core.config import Config
 from tests.simulation.actors.actor import produce_fields
 from tests.simulation.cluster.harness import sim_ranges
 from tests.support.peer_messages import peer_message
-from tests.support.sim_node import batch
+from tests.support.sim.node import batch
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 

@@ -20,7 +20,7 @@ from typing import Any
 from tests.simulation.actors.actor import fetch_fields, produce_fields
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.support import compiled
-from tests.support.sim_node import SimNode, batch
+from tests.support.sim.node import SimNode, batch
 from tests.system.bench.cluster_load import ClusterLoad
 from wire.apis import ApiKey
 from wire.errors import ErrorCode

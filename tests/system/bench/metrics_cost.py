@@ -17,7 +17,7 @@ from typing import NamedTuple
 from unittest.mock import patch
 
 from storage.io.real_disk import RealDisk
-from tests.support.sim_disk import SimDisk
+from tests.support.sim.disk import SimDisk
 from tests.system.bench.counts import OPERATIONS, ROOT, WARM_UP, count
 
 TIMES = 20

@@ -21,7 +21,7 @@ from bench.setting import KAFKA, SEALOG, Setting
 from bench.workloads import WORKLOADS
 from tests.support.broker_process import CHECKOUT
 from tests.support.campaigns import SOAK_VARIABLE
-from tests.support.kafka_process import require_kafka
+from tests.support.jvm.kafka_process import require_kafka
 from tests.support.shim import require
 
 # All tests share one JVM, so they run in one worker.

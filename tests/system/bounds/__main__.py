@@ -14,8 +14,8 @@ import time
 from pathlib import Path
 
 from tests.support.broker_process import BrokerProcess
-from tests.support.raw_batches import batch
-from tests.support.raw_kafka import RawKafka
+from tests.support.raw.batches import batch
+from tests.support.raw.kafka import RawKafka
 from tests.system.bounds.nuisances import NUISANCES, Nuisance, misbehave, nothing
 
 

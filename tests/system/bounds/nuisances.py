@@ -12,8 +12,8 @@ from multiprocessing.synchronize import Event
 
 from kio.schema.errors import ErrorCode
 
-from tests.support.raw_batches import batch
-from tests.support.raw_kafka import ConnectionClosed, RawKafka, api_key, encode_request
+from tests.support.raw.batches import batch
+from tests.support.raw.kafka import ConnectionClosed, RawKafka, api_key, encode_request
 
 Nuisance = Callable[[str, Event], None]
 """Takes the broker's HOST:PORT and runs until the event is set."""

@@ -28,8 +28,8 @@ from pathlib import Path
 from kio.schema.errors import ErrorCode
 
 from tests.support.broker_process import BrokerProcess
-from tests.support.raw_batches import batch
-from tests.support.raw_kafka import RawKafka
+from tests.support.raw.batches import batch
+from tests.support.raw.kafka import RawKafka
 from tests.system.bounds.nuisances import LARGE, NUISANCES, Nuisance, misbehave, nothing
 
 READ_BYTES = 256 << 10

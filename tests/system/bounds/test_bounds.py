@@ -16,9 +16,9 @@ import pytest
 from kio.schema.errors import ErrorCode
 
 from tests.support.broker_process import BrokerProcess
-from tests.support.raw_batches import batch
-from tests.support.raw_kafka import ConnectionClosed, RawKafka, api_key, encode_request
-from tests.support.raw_transactions import RawTransactions
+from tests.support.raw.batches import batch
+from tests.support.raw.kafka import ConnectionClosed, RawKafka, api_key, encode_request
+from tests.support.raw.transactions import RawTransactions
 from tests.system.bounds.nuisances import produce_of_one_batch
 from tests.system.clients.fixtures import Broker
 from tests.system.clients.scenario_tools import eventually

@@ -11,7 +11,7 @@ from broker.cli.client import LayoutClient
 from broker.cli.layout_render import draw
 from broker.cli.main import main
 from tests.support.broker_process import BrokerProcess
-from tests.support.raw_kafka import RawKafka
+from tests.support.raw.kafka import RawKafka
 from wire.admin.layouts import Response, Segment
 from wire.errors import ErrorCode, KafkaError
 

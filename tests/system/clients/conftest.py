@@ -19,7 +19,7 @@ import pytest
 
 from tests.support.broker_process import BrokerProcess
 from tests.support.left_out import leave_out
-from tests.support.raw_kafka import RawKafka
+from tests.support.raw.kafka import RawKafka
 from tests.support.shared_cluster import ENTRY_NODE, SharedCluster
 from tests.system.clients.adapters.adapter_confluent import Confluent
 from tests.system.clients.adapters.client_adapters import CLIENTS

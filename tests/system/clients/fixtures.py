@@ -4,7 +4,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.support.routing_kafka import RoutingKafka
+from tests.support.raw.routing import RoutingKafka
 from tests.system.clients.adapters.adapter_base import Client, Consumer, Producer
 
 

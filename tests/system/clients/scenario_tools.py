@@ -4,7 +4,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 
-from tests.support.routing_kafka import RoutingKafka
+from tests.support.raw.routing import RoutingKafka
 from tests.system.clients.adapters.adapter_base import Consumer, Partition, Producer, Record
 from tests.system.clients.fixtures import Opened
 

@@ -8,7 +8,7 @@ import kafka.admin
 from kafka import KafkaProducer
 from kafka.structs import TopicPartition
 
-from tests.support.raw_kafka import RawKafka
+from tests.support.raw.kafka import RawKafka
 from tests.system.clients.fixtures import Broker
 from tests.system.clients.scenario_tools import eventually
 

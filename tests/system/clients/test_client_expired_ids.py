@@ -12,7 +12,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.support.broker_process import BrokerProcess
-from tests.support.raw_kafka import RawKafka
+from tests.support.raw.kafka import RawKafka
 from tests.system.clients.adapters.adapter_base import CALL_TIMEOUT_S
 from tests.system.clients.adapters.client_adapters import MAIN_CLIENTS_BY_DEFAULT
 from tests.system.clients.fixtures import Opened

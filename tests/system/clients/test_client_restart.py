@@ -12,7 +12,7 @@ import pytest
 from kio.schema.errors import ErrorCode
 
 from tests.support.broker_process import BrokerProcess, ServerProcess
-from tests.support.raw_kafka import RawKafka
+from tests.support.raw.kafka import RawKafka
 from tests.system.clients.adapters.client_adapters import CLIENTS, MAIN_CLIENTS_BY_DEFAULT
 from tests.system.clients.features import shows
 from tests.system.clients.fixtures import Opened
@@ -26,7 +26,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
     folder = tmp_path_factory.mktemp("restarted")
     with_kafka = "SEALOG_TEST_BOOTSTRAP" in os.environ and os.environ.get("SEALOG_TEST_BROKER") != "sealog"
     if with_kafka:
-        from tests.support.kafka_process import KafkaProcess
+        from tests.support.jvm.kafka_process import KafkaProcess
 
         process: ServerProcess = KafkaProcess(folder / "data")
     else:

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.broker_process import BrokerProcess, free_port
 from tests.support.left_out import leave_out
-from tests.support.raw_kafka import RawKafka
+from tests.support.raw.kafka import RawKafka
 from tests.system.clients.adapters.api_recorder import ApiRecorder
 from tests.system.clients.adapters.client_adapters import CLIENTS
 from tests.system.clients.fixtures import Opened

@@ -10,7 +10,7 @@ from confluent_kafka.admin import AdminClient
 from tests.system.cluster.harness.brokers import Brokers
 from tests.system.crash.isolated import isolated
 
-PATIENCE_S = 60.0
+WAIT_LIMIT_S = 60.0
 
 
 def producer(brokers, name):
@@ -22,24 +22,24 @@ def producer(brokers, name):
             "transaction.timeout.ms": 60_000,
         }
     )
-    made.init_transactions(PATIENCE_S)
+    made.init_transactions(WAIT_LIMIT_S)
     return made
 
 
 def commit(made, value):
     """Commit one record to each of two topics, retrying until it succeeds. Returns the number of aborted attempts."""
     aborted = 0
-    ends = time.monotonic() + PATIENCE_S
+    ends = time.monotonic() + WAIT_LIMIT_S
     while True:
         try:
             made.begin_transaction()
             for topic in ("a", "b"):
                 made.produce(topic, f"{value} {aborted}")
-            made.commit_transaction(PATIENCE_S)
+            made.commit_transaction(WAIT_LIMIT_S)
         except KafkaException as error:
             if not error.args[0].txn_requires_abort() or time.monotonic() > ends:
                 raise
-            made.abort_transaction(PATIENCE_S)
+            made.abort_transaction(WAIT_LIMIT_S)
             aborted += 1
         else:
             return f"{value} {aborted}"
@@ -52,10 +52,10 @@ def read(brokers, topic, count):
     try:
         consumer.assign([TopicPartition(topic, 0, 0)])
         values = []
-        ends = time.monotonic() + PATIENCE_S
+        ends = time.monotonic() + WAIT_LIMIT_S
         while len(values) < count and time.monotonic() < ends:
             values += [m.value().decode() for m in consumer.consume(count, 0.5) if m.error() is None]
-        low, high = consumer.get_watermark_offsets(TopicPartition(topic, 0), PATIENCE_S)
+        low, high = consumer.get_watermark_offsets(TopicPartition(topic, 0), WAIT_LIMIT_S)
         assert low == 0
         assert high >= len(values)
         return values
@@ -74,20 +74,20 @@ def through_the_death_of_leaders(folder):
             made.begin_transaction()
             for topic in ("a", "b"):
                 made.produce(topic, f"open at kill {round_}")
-            made.flush(PATIENCE_S)
+            made.flush(WAIT_LIMIT_S)
             brokers.kill(leader)
             # The transaction survives the failover, so its producer decides how it ends.
             if round_ == 0:
-                made.abort_transaction(PATIENCE_S)
+                made.abort_transaction(WAIT_LIMIT_S)
             else:
-                made.commit_transaction(PATIENCE_S)
+                made.commit_transaction(WAIT_LIMIT_S)
                 committed.append(f"open at kill {round_}")
             committed += [commit(made, f"round {round_} {n}") for n in range(10)]
             brokers.leader(after=epoch)
             brokers.launch(leader)
         for topic in ("a", "b"):
             assert read(brokers, topic, len(committed)) == committed
-        metadata = AdminClient({"bootstrap.servers": brokers.bootstrap}).list_topics(timeout=PATIENCE_S)
+        metadata = AdminClient({"bootstrap.servers": brokers.bootstrap}).list_topics(timeout=WAIT_LIMIT_S)
         partition = metadata.topics["a"].partitions[0]
         assert sorted(partition.replicas) == [0, 1, 2]
 
@@ -103,11 +103,11 @@ def through_a_clean_stop(folder):
         epoch = brokers.epoch(leader)
         made.begin_transaction()
         made.produce("a", "before")
-        made.flush(PATIENCE_S)
+        made.flush(WAIT_LIMIT_S)
         assert brokers.terminate(leader) == 0
         brokers.leader(after=epoch)
         made.produce("a", "after")
-        made.commit_transaction(PATIENCE_S)
+        made.commit_transaction(WAIT_LIMIT_S)
         assert read(brokers, "a", 2) == ["before", "after"]
 
 
@@ -142,7 +142,7 @@ def test_a_node_with_another_secret_cannot_join(tmp_path):
 
 
 def wait_for_epoch(brokers, nodes, after):
-    ends = time.monotonic() + PATIENCE_S
+    ends = time.monotonic() + WAIT_LIMIT_S
     while max(map(brokers.epoch, nodes)) <= after:
         assert time.monotonic() < ends, brokers.logs()
         time.sleep(0.05)

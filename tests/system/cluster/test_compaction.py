@@ -15,7 +15,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from broker.cli.main import main
 from storage.segment.format import HEADER_BLOCK_BYTES, CorruptLog, decode_header_block, segment_name
 from tests.system.cluster.harness.brokers import Brokers
-from tests.system.cluster.test_retention import PATIENCE_S, wait_until
+from tests.system.cluster.test_retention import WAIT_LIMIT_S, wait_until
 from tests.system.cluster.test_split_merge import asked
 from tests.system.crash.isolated import isolated
 
@@ -45,7 +45,7 @@ def write(brokers, table, rounds, *, transactional):
         config["transactional.id"] = "writer"
     producer = Producer(config)
     if transactional:
-        producer.init_transactions(PATIENCE_S)
+        producer.init_transactions(WAIT_LIMIT_S)
     for number in range(rounds):
         aborted = transactional and number % 3 == 1
         if transactional:
@@ -60,8 +60,8 @@ def write(brokers, table, rounds, *, transactional):
                 producer.produce("table", value, name, partition=key % PARTITIONS)
             producer.poll(0)
         if transactional:
-            (producer.abort_transaction if aborted else producer.commit_transaction)(PATIENCE_S)
-    assert producer.flush(PATIENCE_S) == 0
+            (producer.abort_transaction if aborted else producer.commit_transaction)(WAIT_LIMIT_S)
+    assert producer.flush(WAIT_LIMIT_S) == 0
 
 
 def read(brokers):
@@ -79,7 +79,7 @@ def read(brokers):
     count, table, ended = 0, {}, set()
     try:
         while len(ended) < PARTITIONS:
-            message = consumer.poll(PATIENCE_S)
+            message = consumer.poll(WAIT_LIMIT_S)
             assert message is not None, "the end was never reached"
             error = message.error()
             if error is not None:
@@ -109,7 +109,7 @@ def generations(brokers, node):
 def through_compaction(folder):
     with CompactingBrokers(folder) as brokers:
         admin = AdminClient({"bootstrap.servers": brokers.bootstrap})
-        admin.create_topics([NewTopic("table", PARTITIONS, 3, config=TABLE)])["table"].result(PATIENCE_S)
+        admin.create_topics([NewTopic("table", PARTITIONS, 3, config=TABLE)])["table"].result(WAIT_LIMIT_S)
         table = {}
         write(brokers, table, 12, transactional=True)
         write(brokers, table, 30, transactional=False)
@@ -193,12 +193,12 @@ def has_finished_a_join(brokers, node, group):
     )
 
 
-def through_reshapes(folder):
+def through_splits_and_merges(folder):
     """Split and merge before and after compaction, with a node down during one of the changes."""
     with CompactingBrokers(folder) as brokers:
         admin = AdminClient({"bootstrap.servers": brokers.bootstrap})
         config = {**TABLE, "segment.ms": "1500", "delete.retention.ms": "3000"}
-        admin.create_topics([NewTopic("table", PARTITIONS, 3, config=config)])["table"].result(PATIENCE_S)
+        admin.create_topics([NewTopic("table", PARTITIONS, 3, config=config)])["table"].result(WAIT_LIMIT_S)
         table = {}
         write(brokers, table, 9, transactional=True)
         # The range may not have been compacted yet.
@@ -256,4 +256,4 @@ def through_reshapes(folder):
 
 @pytest.mark.soak
 def test_compaction_keeps_the_last_values_across_splits_and_merges(tmp_path):
-    isolated(through_reshapes, tmp_path)
+    isolated(through_splits_and_merges, tmp_path)

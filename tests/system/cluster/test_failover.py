@@ -23,9 +23,9 @@ from broker.metadata.cluster_view import METADATA, NO_NODE
 from tests.support.campaigns import campaign_size
 from tests.system.clients.adapters.adapter_confluent import Confluent
 from tests.system.clients.adapters.adapter_java import Java
+from tests.system.cluster.admin.test_operating import status, until
+from tests.system.cluster.admin.test_rolling_restart import PARTITIONS, read
 from tests.system.cluster.harness.brokers import Brokers
-from tests.system.cluster.test_operating import status, until
-from tests.system.cluster.test_rolling_restart import PARTITIONS, read
 from tests.system.crash.isolated import isolated
 
 KILLS = campaign_size("SEALOG_FAILOVER_KILLS", 3, soak=30)

@@ -9,10 +9,10 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from broker.cli.main import main
 from tests.system.clients.adapters.adapter_confluent import Confluent
 from tests.system.clients.adapters.adapter_java import Java
+from tests.system.cluster.admin.test_members import come_in
+from tests.system.cluster.admin.test_operating import address, status, until
+from tests.system.cluster.admin.test_rolling_restart import PARTITIONS, Transactions, read
 from tests.system.cluster.harness.brokers import TIMEOUT_S, Brokers
-from tests.system.cluster.test_members import come_in
-from tests.system.cluster.test_operating import address, status, until
-from tests.system.cluster.test_rolling_restart import PARTITIONS, Transactions, read
 from tests.system.crash.isolated import isolated
 
 

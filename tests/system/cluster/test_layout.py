@@ -1,6 +1,6 @@
 """Viewing and changing a topic's layout on a cluster of real processes.
 
-SEALOG_RESHAPE_ROUNDS sets the number of layout changes with kills (default 6).
+SEALOG_SPLIT_MERGE_ROUNDS sets the number of layout changes with kills (default 6).
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient
 
 from broker.cli.main import main
+from tests.system.cluster.admin.test_membership_changes import is_created
+from tests.system.cluster.admin.test_operating import status, until
 from tests.system.cluster.harness.brokers import STABLE_LEADERS, Brokers
-from tests.system.cluster.test_membership_changes import is_created
-from tests.system.cluster.test_operating import status, until
-from tests.system.cluster.test_replication import PATIENCE_S, read_by_kafka_python, write
+from tests.system.cluster.test_replication import WAIT_LIMIT_S, read_by_kafka_python, write
 from tests.system.cluster.test_split_merge import ROUNDS, Plain, asked
 from tests.system.crash.isolated import isolated
 from wire.errors import ErrorCode, KafkaError
@@ -89,7 +89,7 @@ def sealed_and_planned(folder):
         assert wrong.exit_code != 0
         assert "unknown_topic_or_partition" in wrong.output
         # Load statistics from the leaders eventually reach the node that is queried.
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + WAIT_LIMIT_S
         seen = set()
         while len(seen) < 3:
             write(producer, acked, range(len(acked), len(acked) + 2000))
@@ -138,7 +138,7 @@ def again(brokers, node):
 
 def changed(brokers, call, ranges):
     """Apply a layout change, retrying if the controller fails, a node is down, or the change takes too long."""
-    deadline = time.monotonic() + 2 * PATIENCE_S
+    deadline = time.monotonic() + 2 * WAIT_LIMIT_S
     while True:
         try:
             answer = asked(brokers, call)

@@ -11,18 +11,18 @@ from kafka import KafkaConsumer, KafkaProducer, TopicPartition
 from tests.system.cluster.harness.brokers import Brokers
 from tests.system.crash.isolated import isolated
 
-PATIENCE_S = 60.0
+WAIT_LIMIT_S = 60.0
 PARTITIONS = 6
 
 
 def leaders(admin):
-    topic = admin.list_topics("t", timeout=PATIENCE_S).topics["t"]
+    topic = admin.list_topics("t", timeout=WAIT_LIMIT_S).topics["t"]
     return {number: partition.leader for number, partition in topic.partitions.items()}
 
 
 def wait_for_leaders(admin, condition):
     """The node that answers may learn about a new leader later than the producer does."""
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + WAIT_LIMIT_S
     while not condition(found := set(leaders(admin).values())):
         assert time.monotonic() < deadline, found
         time.sleep(0.1)
@@ -35,7 +35,7 @@ def write(producer, acked, values):
 
     for value in values:
         producer.produce("t", str(value), partition=value % PARTITIONS, on_delivery=told)
-    assert producer.flush(PATIENCE_S) == 0
+    assert producer.flush(WAIT_LIMIT_S) == 0
 
 
 def offsets(ask, partitions):
@@ -43,7 +43,7 @@ def offsets(ask, partitions):
 
     Both raise KeyError for a partition that currently has no leader.
     """
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + WAIT_LIMIT_S
     while True:
         try:
             return ask(partitions)
@@ -58,7 +58,7 @@ def read_by_kafka_python(brokers):
     try:
         partitions = [TopicPartition("t", number) for number in range(PARTITIONS)]
         consumer.assign(partitions)
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + WAIT_LIMIT_S
         ends = offsets(consumer.end_offsets, partitions)
         consumer.seek_to_beginning(*partitions)
         found = {}
@@ -80,7 +80,7 @@ def read_as_group(brokers, group, count):
     try:
         consumer.subscribe(["t"])
         values = []
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + WAIT_LIMIT_S
         while len(values) < count and time.monotonic() < deadline:
             values += [m.value().decode() for m in consumer.consume(count, 0.5) if m.error() is None]
         consumer.commit(asynchronous=False)
@@ -92,7 +92,7 @@ def read_as_group(brokers, group, count):
 def through_kills(folder):
     with Brokers(folder) as brokers:
         admin = AdminClient({"bootstrap.servers": brokers.bootstrap})
-        admin.create_topics([NewTopic("t", PARTITIONS, 3)])["t"].result(PATIENCE_S)
+        admin.create_topics([NewTopic("t", PARTITIONS, 3)])["t"].result(WAIT_LIMIT_S)
         wait_for_leaders(admin, lambda found: found == {0, 1, 2})
         producer = Producer(
             {"bootstrap.servers": brokers.bootstrap, "enable.idempotence": True, "socket.timeout.ms": 3000}
@@ -114,7 +114,9 @@ def through_kills(folder):
         # The consumer group resumes from its committed offsets.
         assert sorted(read_as_group(brokers, "g", 600), key=int) == [str(n) for n in range(300, 900)]
         other = KafkaProducer(bootstrap_servers=brokers.bootstrap, acks="all")
-        placed = [other.send("t", b"more", partition=number).get(PATIENCE_S) for number in range(PARTITIONS)]
+        placed = [
+            other.send("t", b"more", partition=number).get(WAIT_LIMIT_S) for number in range(PARTITIONS)
+        ]
         other.close()
         assert [one.offset for one in placed] == [150] * PARTITIONS
         node = brokers.leader()

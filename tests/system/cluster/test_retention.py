@@ -13,7 +13,7 @@ from tests.system.cluster.harness.brokers import Brokers
 from tests.system.cluster.test_replication import offsets
 from tests.system.crash.isolated import isolated
 
-PATIENCE_S = 60.0
+WAIT_LIMIT_S = 60.0
 PARTITIONS = 3
 PARTS = [TopicPartition("t", number) for number in range(PARTITIONS)]
 
@@ -23,7 +23,7 @@ class RetainingBrokers(Brokers):
 
 
 def wait_until(condition, what):
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + WAIT_LIMIT_S
     while not (found := condition()):
         assert time.monotonic() < deadline, what
         time.sleep(0.1)
@@ -50,7 +50,7 @@ def write(brokers, acked, count):
             value = b"%d.%d." % (partition, number)
             producer.produce("t", value.ljust(1000, b"x"), partition=partition, on_delivery=told)
         producer.poll(0)
-    assert producer.flush(PATIENCE_S) == 0
+    assert producer.flush(WAIT_LIMIT_S) == 0
 
 
 def begins(brokers):
@@ -69,7 +69,7 @@ def check_all(brokers, acked):
         ends = offsets(consumer.end_offsets, PARTS)
         consumer.seek_to_beginning(*PARTS)
         first, last = {}, {}
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + WAIT_LIMIT_S
         while any(consumer.position(one) < ends[one] for one in PARTS):
             assert time.monotonic() < deadline, "the ends were not reached"
             for one, records in consumer.poll(500).items():
@@ -94,7 +94,7 @@ def through_retention(folder):
     with RetainingBrokers(folder) as brokers:
         admin = AdminClient({"bootstrap.servers": brokers.bootstrap})
         settings = {"segment.bytes": "65536", "retention.bytes": "200000"}
-        admin.create_topics([NewTopic("t", PARTITIONS, 3, config=settings)])["t"].result(PATIENCE_S)
+        admin.create_topics([NewTopic("t", PARTITIONS, 3, config=settings)])["t"].result(WAIT_LIMIT_S)
         acked = {number: {} for number in range(PARTITIONS)}
         write(brokers, acked, 600)
         wait_until(lambda: min(begins(brokers).values()) > 100, "nothing is deleted")
@@ -129,7 +129,7 @@ def through_retention(folder):
         wanted = {number: len(acked[number]) - 20 for number in range(PARTITIONS)}
         places = [Place("t", number, offset) for number, offset in wanted.items()]
         for one, future in admin.delete_records(places).items():
-            assert future.result(PATIENCE_S).low_watermark == wanted[one.partition]
+            assert future.result(WAIT_LIMIT_S).low_watermark == wanted[one.partition]
         brokers.launch(gone)
         brokers.leader()
         assert check_all(brokers, acked) == wanted

@@ -1,6 +1,6 @@
 """Repeated splits and merges on three real processes do not affect stock clients.
 
-SEALOG_RESHAPE_ROUNDS sets the number of rounds (default 6).
+SEALOG_SPLIT_MERGE_ROUNDS sets the number of rounds (default 6).
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from broker.cli.client import LayoutClient
 from tests.support.campaigns import campaign_size
 from tests.system.cluster.harness.brokers import Brokers
-from tests.system.cluster.test_replication import PATIENCE_S, read_by_kafka_python
+from tests.system.cluster.test_replication import WAIT_LIMIT_S, read_by_kafka_python
 from tests.system.crash.isolated import isolated
 
 PARTITIONS = 6
-ROUNDS = campaign_size("SEALOG_RESHAPE_ROUNDS", 3, soak=6)
+ROUNDS = campaign_size("SEALOG_SPLIT_MERGE_ROUNDS", 3, soak=6)
 
 
 class Load(threading.Thread):
@@ -41,12 +41,12 @@ class Load(threading.Thread):
 
     def end(self):
         self.is_over.set()
-        self.join(2 * PATIENCE_S)
+        self.join(2 * WAIT_LIMIT_S)
         assert not self.is_alive()
 
     def wait_for_progress(self):
         """Wait until another write is acknowledged."""
-        before, deadline = len(self.acked), time.monotonic() + PATIENCE_S
+        before, deadline = len(self.acked), time.monotonic() + WAIT_LIMIT_S
         while len(self.acked) == before:
             assert not self.errors, self.errors[:3]
             assert time.monotonic() < deadline, f"nothing is acknowledged:\n{self.brokers.logs()}"
@@ -71,7 +71,7 @@ class Plain(Load):
                 number += 1
             producer.poll(0)
             self.is_over.wait(0.02)
-        assert producer.flush(PATIENCE_S) == 0
+        assert producer.flush(WAIT_LIMIT_S) == 0
 
 
 class Transactional(Load):
@@ -85,7 +85,7 @@ class Transactional(Load):
                 "message.timeout.ms": 10_000,
             }
         )
-        producer.init_transactions(PATIENCE_S)
+        producer.init_transactions(WAIT_LIMIT_S)
         number = self.retries = 0
         self.aborted = set()
         while not self.is_over.is_set():
@@ -97,19 +97,19 @@ class Transactional(Load):
                     producer.poll(0)
                     time.sleep(0.01)
                 if number % 5:
-                    producer.commit_transaction(PATIENCE_S)
+                    producer.commit_transaction(WAIT_LIMIT_S)
                     self.acked |= dict.fromkeys(values)
                 else:
                     # librdkafka 2.16 does not retry messages once an abort has begun. After a leader change they
                     # would stay queued until they time out, so flush first.
-                    producer.flush(PATIENCE_S)
-                    producer.abort_transaction(PATIENCE_S)
+                    producer.flush(WAIT_LIMIT_S)
+                    producer.abort_transaction(WAIT_LIMIT_S)
                     self.aborted |= set(values)
             except KafkaException as error:
                 # The second case occurs if the transaction has already failed when the next message is produced.
                 if not (error.args[0].txn_requires_abort() or error.args[0].code() == KafkaError._STATE):
                     raise
-                producer.abort_transaction(PATIENCE_S)
+                producer.abort_transaction(WAIT_LIMIT_S)
                 self.aborted |= set(values)
                 self.retries += 1
             number += 1
@@ -134,7 +134,7 @@ class Reader(Load):
             deadline = None
             while deadline is None or (not self.wanted <= set(self.values) and time.monotonic() < deadline):
                 if self.is_over.is_set() and deadline is None:
-                    deadline = time.monotonic() + PATIENCE_S
+                    deadline = time.monotonic() + WAIT_LIMIT_S
                 for message in consumer.consume(1000, 0.2):
                     if message.error() is not None:
                         self.errors.append(message.error())
@@ -148,7 +148,7 @@ class Reader(Load):
 
 def asked(brokers, call):
     """Return the response of any node, retrying when a controller change closes the connection."""
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + WAIT_LIMIT_S
     while True:
         for address in brokers.bootstrap.split(","):
             try:
@@ -194,7 +194,7 @@ def judged(brokers, plain, transactional, reader):
 def while_it_is_used(folder):
     with Brokers(folder) as brokers:
         admin = AdminClient({"bootstrap.servers": brokers.bootstrap})
-        admin.create_topics([NewTopic("t", PARTITIONS, 3)])["t"].result(PATIENCE_S)
+        admin.create_topics([NewTopic("t", PARTITIONS, 3)])["t"].result(WAIT_LIMIT_S)
         plain, transactional, reader = Plain(brokers), Transactional(brokers), Reader(brokers)
         change_again_and_again(brokers, (plain, transactional))
         judged(brokers, plain, transactional, reader)
@@ -211,7 +211,7 @@ def test_splits_and_merges_do_not_affect_clients(tmp_path):
 def while_nodes_are_killed(folder):
     with Brokers(folder) as brokers:
         admin = AdminClient({"bootstrap.servers": brokers.bootstrap})
-        admin.create_topics([NewTopic("t", PARTITIONS, 3)])["t"].result(PATIENCE_S)
+        admin.create_topics([NewTopic("t", PARTITIONS, 3)])["t"].result(WAIT_LIMIT_S)
         plain, transactional, reader = Plain(brokers), Transactional(brokers), Reader(brokers)
 
         def kill(round_):

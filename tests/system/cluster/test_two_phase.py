@@ -19,7 +19,7 @@ from tests.simulation.cluster.harness.sim_two_phase import TwoPhaseTransactor
 from tests.support.campaigns import campaign_size
 from tests.system.cluster.harness.brokers import Brokers
 from tests.system.cluster.test_cluster_faults import chosen_seed
-from tests.system.cluster.test_replication import PATIENCE_S
+from tests.system.cluster.test_replication import WAIT_LIMIT_S
 from wire import codec
 from wire.codec.building import build_request
 
@@ -95,7 +95,7 @@ class Processes:
         return {partition: self._seen(partition) for partition in PARTITIONS}
 
     def _seen(self, partition):
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + WAIT_LIMIT_S
         while time.monotonic() < deadline:
             leader = self.leader("t", partition)[0]
             found = read_committed(self, leader, "t", partition) if leader in self.members else None

@@ -10,7 +10,7 @@ import pytest
 from rich.console import Console
 from rich.progress import track
 
-from tests.support.kafka_process import KafkaProcess
+from tests.support.jvm.kafka_process import KafkaProcess
 from tests.system.compare import suites  # noqa: F401  (registers the cases)
 from tests.system.compare.cases import CASES
 from tests.system.compare.report import Report

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 from uuid import UUID
 
-from tests.support.raw_batches import CONTROL, parse
+from tests.support.raw.batches import CONTROL, parse
 from tests.system.compare.plain import Plain
 from tests.system.compare.side import Side, Step
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple, Self
 
 from tests.support.broker_process import BrokerProcess
-from tests.support.kafka_process import KafkaProcess
+from tests.support.jvm.kafka_process import KafkaProcess
 from tests.support.shared_cluster import SharedCluster
 from tests.system.compare.cases import Case
 from tests.system.compare.compared import Found, differing

@@ -17,10 +17,10 @@ from kio.schema.errors import ErrorCode
 from kio.schema.index import schema_name_map
 from kio.static.constants import EntityType
 
-from tests.support.raw_batches import CONTROL, batch, parse
-from tests.support.raw_kafka import ConnectionClosed, make
-from tests.support.raw_transactions import RawTransactions
-from tests.support.routing_kafka import RoutingKafka
+from tests.support.raw.batches import CONTROL, batch, parse
+from tests.support.raw.kafka import ConnectionClosed, make
+from tests.support.raw.routing import RoutingKafka
+from tests.support.raw.transactions import RawTransactions
 from tests.support.shared_cluster import ENTRY_NODE, REPLICAS
 from tests.system.compare.plain import Plain, field_names, nested, plain
 

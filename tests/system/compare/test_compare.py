@@ -7,7 +7,7 @@ Use
 
 import pytest
 
-from tests.support.raw_kafka import RawKafka
+from tests.support.raw.kafka import RawKafka
 from tests.system.compare import suites  # noqa: F401  (registers the cases)
 from tests.system.compare.cases import CASES, served, some
 from tests.system.compare.differences import DIFFERENCES, on_purpose

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from kio.schema.errors import ErrorCode
 
-from tests.support.routing_kafka import RoutingKafka
+from tests.support.raw.routing import RoutingKafka
 from tests.system.compare.servers import KAFKA, ONE_NODE, SEALOGS, Servers
 from tests.system.compare.side import HANG_S
 

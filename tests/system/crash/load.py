@@ -48,7 +48,7 @@ TOPICS = ("crash-a", "crash-b")
 PARTITIONS = 4
 INPUT_TOPIC = "crash-input"
 GROUP = "crash-group"
-PATIENCE_S = 15.0
+WAIT_LIMIT_S = 15.0
 
 
 class ProducerFactory(Protocol):
@@ -125,7 +125,7 @@ class Load:
     def pause(self) -> None:
         """Wait until nothing is being sent and only abandoned transactions are open."""
         self._running.clear()
-        deadline = time.monotonic() + 6 * PATIENCE_S
+        deadline = time.monotonic() + 6 * WAIT_LIMIT_S
         for worker in self.workers:
             if not worker.idle.wait(max(0.0, deadline - time.monotonic())):
                 frame = sys._current_frames().get(worker.ident or 0)
@@ -148,7 +148,7 @@ class Load:
         self.stopping = True
         self._running.set()
         for worker in self.workers:
-            worker.join(PATIENCE_S)
+            worker.join(WAIT_LIMIT_S)
         for process in self._processes:
             process.end()
         self._raise_failures()
@@ -335,7 +335,7 @@ class TransactionalWorker(Worker):
 
     def patiently(self, what: str, call: Callable[[], None]) -> None:
         """Retry a call while its error is retriable. Raises the last such error, or any other error at once."""
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + WAIT_LIMIT_S
         while True:
             try:
                 call()
@@ -355,7 +355,7 @@ class TransactionalWorker(Worker):
         """Create and initialize a new producer with the same transactional id."""
         self.leave()
         self.had_to_abort = False
-        deadline = time.monotonic() + 2 * PATIENCE_S
+        deadline = time.monotonic() + 2 * WAIT_LIMIT_S
         while self.client is None:
             client = self.factory(self.load.address, self.name)
             try:
@@ -454,7 +454,7 @@ class PlainWorker(Worker):
 
     def before_rest(self) -> None:
         if self.load.paused and self.producer is not None:
-            self.producer.flush(PATIENCE_S)
+            self.producer.flush(WAIT_LIMIT_S)
 
     def close(self) -> None:
         if self.producer is not None:

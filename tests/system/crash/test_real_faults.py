@@ -26,9 +26,9 @@ from broker.cli.client import LayoutClient
 from tests.support import shim
 from tests.support.broker_process import BrokerProcess
 from tests.support.campaigns import campaign_size
-from tests.support.raw_batches import batch, parse
-from tests.support.raw_kafka import ConnectionClosed, RawKafka
-from tests.support.raw_transactions import RawTransactions
+from tests.support.raw.batches import batch, parse
+from tests.support.raw.kafka import ConnectionClosed, RawKafka
+from tests.support.raw.transactions import RawTransactions
 from wire.errors import KafkaError
 
 OK = ErrorCode.none

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.support.raw_kafka import RawKafka
+from tests.support.raw.kafka import RawKafka
 from tests.system.clients.adapters.adapter_base import Producer
 from tests.system.clients.adapters.adapter_go import FranzGo, Sarama
 from tests.system.clients.adapters.adapter_kafkajs import KafkaJs

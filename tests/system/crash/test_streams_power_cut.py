@@ -16,10 +16,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.streams_app import CountWords
+from tests.support.jvm.streams_app import CountWords
 from tests.system.clients.adapters.adapter_confluent import Confluent
 from tests.system.clients.fixtures import Opened
-from tests.system.clients.test_kafka_streams import Stream
+from tests.system.clients.specific.test_kafka_streams import Stream
 from tests.system.crash.rounds import PoweredMachine
 from tests.system.crash.test_client_power_cut import cut_power, machine
 

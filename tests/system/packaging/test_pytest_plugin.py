@@ -12,7 +12,7 @@ import pytest
 
 from pytest_sealog import BrokerError, SealogBroker
 from tests.support.broker_process import CHECKOUT, free_port
-from tests.support.raw_kafka import RawKafka
+from tests.support.raw.kafka import RawKafka
 from tests.system.operations.site import http
 
 

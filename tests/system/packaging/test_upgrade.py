@@ -14,7 +14,7 @@ from broker.cli.main import main
 from broker.metadata import data_directory, node_marker
 from raftish.net.handshake import SUPPORTED
 from tests.support.broker_process import CHECKOUT
-from tests.support.sim_disk import SimDisk
+from tests.support.sim.disk import SimDisk
 from tests.system.operations.site import TIMEOUT_S, until
 from tests.system.packaging import data_fixtures as fixtures
 

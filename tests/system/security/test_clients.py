@@ -14,8 +14,8 @@ from kafka.net.sasl.oauth import AbstractTokenProvider as KafkaPythonTokenProvid
 
 from tests.support.broker_process import CHECKOUT
 from tests.support.drivers import go_programs, node_package
-from tests.support.kafka_tools import KafkaTools
-from tests.support.streams_app import CountWords
+from tests.support.jvm.kafka_tools import KafkaTools
+from tests.support.jvm.streams_app import CountWords
 from tests.system.security.flows import DEADLINE_S, read, write
 from tests.system.security.secure_broker import PASSWORD
 

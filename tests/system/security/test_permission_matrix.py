@@ -3,8 +3,8 @@
 import pytest
 
 from tests.support.broker_process import free_port
-from tests.support.every_request import TOPICS, error_codes, every_request
-from tests.support.kafka_process import KafkaProcess
+from tests.support.jvm.kafka_process import KafkaProcess
+from tests.support.raw.every_request import TOPICS, error_codes, every_request
 from tests.support.secure import acl, creations
 from tests.system.security.flows import wait_for
 from tests.system.security.secure_broker import PASSWORD, SecureBroker

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.broker_process import BrokerProcess
+from tests.support.jvm.spark_packages import missing_spark_packages
 from tests.support.shared_cluster import SharedCluster
-from tests.support.spark_packages import missing_spark_packages
 from tests.support.toolchains import require_program
 
 if missing_spark_packages():
@@ -21,9 +21,9 @@ if missing_spark_packages():
 else:
     from pyspark.sql import SparkSession
 
-    from tests.system.spark.jars import shared_session_settings
+    from tests.system.spark.harness.jars import shared_session_settings
+    from tests.system.spark.harness.topics import Topics
     from tests.system.spark.session import make_session
-    from tests.system.spark.topics import Topics
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -13,8 +13,8 @@ from pyspark.sql import SparkSession
 
 from tests.support.broker_process import CHECKOUT, BrokerProcess, free_port
 from tests.support.toolchains import missing_toolchain, require_program
+from tests.system.spark.harness.topics import Topics
 from tests.system.spark.session import spark_environment
-from tests.system.spark.topics import Topics
 from wire.records.encoding import Record
 
 EXAMPLE = CHECKOUT / "examples" / "pipeline" / "declarative"

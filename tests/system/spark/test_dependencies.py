@@ -1,6 +1,6 @@
 """Reports when the Spark tests cannot run, so that they are not skipped silently."""
 
-from tests.support.spark_packages import missing_spark_packages
+from tests.support.jvm.spark_packages import missing_spark_packages
 from tests.support.toolchains import missing_toolchain
 
 

@@ -11,8 +11,8 @@ from pyspark_sealog.errors import SealogError
 from tests.support.broker_process import BrokerProcess
 from tests.support.campaigns import campaign_size
 from tests.system.cluster.harness.brokers import Brokers
-from tests.system.spark.topics import Topics, wait_until
-from tests.system.spark.without_jvm import QueryRun, batch_reader, read_numbers, rows, stream_reader
+from tests.system.spark.harness.topics import Topics, wait_until
+from tests.system.spark.harness.without_jvm import QueryRun, batch_reader, read_numbers, rows, stream_reader
 from wire.errors import KafkaError
 
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.broker_process import CHECKOUT, BrokerProcess
+from tests.system.spark.harness.topics import seal
 from tests.system.spark.session import retry_slow_start
-from tests.system.spark.topics import seal
 
 GUIDE = CHECKOUT / "docs" / "guides" / "spark.md"
 

@@ -12,7 +12,7 @@ from pyspark_sealog.client.encode import Rows
 from pyspark_sealog.client.partitions import TopicPartition
 from pyspark_sealog.sink.producer import Producer
 from tests.support.toolchains import require_program
-from tests.system.spark.topics import Topics
+from tests.system.spark.harness.topics import Topics
 
 Sealog = Callable[..., dict[str, str]]
 

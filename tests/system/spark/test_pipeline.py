@@ -15,7 +15,7 @@ from examples.pipeline.audit import compare
 from examples.pipeline.tables import END, expected_delays, flights, table
 from tests.support.broker_process import CHECKOUT
 from tests.support.toolchains import require_program
-from tests.system.spark.jars import delta_jars
+from tests.system.spark.harness.jars import delta_jars
 from tests.system.spark.session import spark_environment
 
 

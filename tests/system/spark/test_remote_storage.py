@@ -16,8 +16,8 @@ from storage.tiered.manifest import Manifest
 from storage.tiered.reader import RemoteLog, list_topics
 from storage.tiered.store import DirectoryStore
 from tests.support.broker_process import BrokerProcess
-from tests.system.spark.topics import Topics, wait_until
-from tests.system.spark.without_jvm import batch_reader, read_numbers
+from tests.system.spark.harness.topics import Topics, wait_until
+from tests.system.spark.harness.without_jvm import batch_reader, read_numbers
 from wire.apis import ApiKey
 
 

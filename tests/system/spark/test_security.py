@@ -16,9 +16,9 @@ from tests.support.broker_process import CHECKOUT, free_port
 from tests.support.certificates import write_certificate
 from tests.support.secure import IdentityProvider
 from tests.system.security.secure_broker import PASSWORD, SecureBroker
+from tests.system.spark.harness.topics import Topics, wait_until
+from tests.system.spark.harness.without_jvm import QueryRun, batch_reader, read_numbers, rows, save
 from tests.system.spark.session import run_to_end
-from tests.system.spark.topics import Topics, wait_until
-from tests.system.spark.without_jvm import QueryRun, batch_reader, read_numbers, rows, save
 from wire.apis import ApiKey
 from wire.client import AuthenticationError, ClientSecurity
 from wire.errors import KafkaError

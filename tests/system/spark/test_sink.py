@@ -14,10 +14,10 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from tests.support.broker_process import BrokerProcess
-from tests.system.spark.faults import FaultySource
+from tests.system.spark.harness.faults import FaultySource
+from tests.system.spark.harness.sink_queries import PARTITIONS, batches_stay_atomic, run, stream
+from tests.system.spark.harness.topics import Topics, wait_until
 from tests.system.spark.session import run_to_end
-from tests.system.spark.sink_queries import PARTITIONS, batches_stay_atomic, run, stream
-from tests.system.spark.topics import Topics, wait_until
 
 Sealog = Callable[..., dict[str, str]]
 

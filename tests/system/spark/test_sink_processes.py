@@ -13,11 +13,11 @@ from pyspark.sql import SparkSession
 
 from tests.support.broker_process import CHECKOUT, BrokerProcess
 from tests.support.toolchains import require_program
-from tests.system.spark.faults import FaultySource
+from tests.system.spark.harness.faults import FaultySource
+from tests.system.spark.harness.sink_queries import PARTITIONS, batches_stay_atomic, run, stream
+from tests.system.spark.harness.standalone import standalone
+from tests.system.spark.harness.topics import Topics, wait_until
 from tests.system.spark.session import spark_environment
-from tests.system.spark.sink_queries import PARTITIONS, batches_stay_atomic, run, stream
-from tests.system.spark.standalone import standalone
-from tests.system.spark.topics import Topics, wait_until
 
 DRIVER_TIMEOUT_S = 900.0
 
@@ -35,7 +35,7 @@ class Driver:
         plan = {"master": master, "conf": conf, "folder": str(folder), "queries": queries}
         with open(self.log, "ab") as log:
             self.process = subprocess.Popen(
-                [sys.executable, "-m", "tests.system.spark.driver", json.dumps(plan)],
+                [sys.executable, "-m", "tests.system.spark.harness.driver", json.dumps(plan)],
                 cwd=CHECKOUT,
                 env=spark_environment(),
                 stdin=subprocess.DEVNULL,

@@ -9,8 +9,8 @@ import pytest
 from pyspark_sealog.client.cluster import Cluster
 from pyspark_sealog.client.decode import HEADERS_TYPE
 from pyspark_sealog.errors import BatchConflictError, SealogError
-from tests.system.spark.topics import Topics
-from tests.system.spark.without_jvm import QueryRun, rows, save
+from tests.system.spark.harness.topics import Topics
+from tests.system.spark.harness.without_jvm import QueryRun, rows, save
 from wire.admin import multi_producer as messages
 
 

@@ -12,8 +12,8 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.streaming import StreamingQuery
 
+from tests.system.spark.harness.topics import Topics, wait_until
 from tests.system.spark.session import retry_slow_start, run_to_end
-from tests.system.spark.topics import Topics, wait_until
 from wire.records.encoding import Record
 
 Sealog = Callable[..., dict[str, str]]

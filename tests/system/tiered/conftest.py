@@ -6,7 +6,7 @@ from typing import NamedTuple
 import pytest
 
 from bench.systems.minio import MinioProcess
-from tests.support.spark_packages import missing_spark_packages
+from tests.support.jvm.spark_packages import missing_spark_packages
 from tests.support.toolchains import require_minio
 from tests.system.tiered.deployment import Deployment, Row, ends_of
 

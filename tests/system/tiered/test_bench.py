@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.broker_process import CHECKOUT
-from tests.support.kafka_process import require_kafka
+from tests.support.jvm.kafka_process import require_kafka
 from tests.support.toolchains import require_minio
 
 SCRIPT = """

@@ -22,8 +22,8 @@ from pyspark_sealog.client.settings import client_settings
 from pyspark_sealog.errors import OptionError, SealogError
 from storage.tiered.reader import READ_BYTES
 from tests.support.toolchains import require_program
+from tests.system.spark.harness.without_jvm import batch_reader, stream_reader
 from tests.system.spark.session import spark_environment
-from tests.system.spark.without_jvm import batch_reader, stream_reader
 from tests.system.tiered.conftest import History
 from tests.system.tiered.deployment import (
     FIRST_TIMESTAMP_MS,

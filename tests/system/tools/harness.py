@@ -17,8 +17,8 @@ from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
 
 from tests.support import shim
 from tests.support.broker_process import CHECKOUT, BrokerProcess
-from tests.support.java import jars
-from tests.support.kafka_process import CACHE
+from tests.support.jvm.java import jars
+from tests.support.jvm.kafka_process import CACHE
 from tests.support.toolchains import require_program
 from tests.system.cluster.harness.brokers import Brokers
 

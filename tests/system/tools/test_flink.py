@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.java import class_path
+from tests.support.jvm.java import class_path
 from tests.system.cluster.harness.brokers import Brokers
 from tests.system.tools.harness import (
     REPLICATED,

@@ -10,7 +10,7 @@ import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
 from tests.support.broker_process import free_port
-from tests.support.kafka_process import KafkaProcess
+from tests.support.jvm.kafka_process import KafkaProcess
 from tests.system.cluster.harness.brokers import Brokers
 from tests.system.tools.harness import (
     DEADLINE_S,

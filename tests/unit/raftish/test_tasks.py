@@ -20,7 +20,7 @@ from raftish.tasks import (
     sleep,
     timeout,
 )
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.loop import SimScheduler
 
 
 @pytest.fixture

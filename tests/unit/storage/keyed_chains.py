@@ -16,9 +16,9 @@ from storage.segment.cache import SegmentCache
 from storage.segment.numbering import NORMAL, Entry
 from storage.segment.payloads import Roll, encode_batch, encode_roll
 from storage.segment.segment_file import Segment
-from storage.segment.settled import SettledPartition
-from tests.support.sim_disk import SimDisk
-from tests.support.sim_loop import SimScheduler
+from storage.segment.sidecar import ResolvedPartition
+from tests.support.sim.disk import SimDisk
+from tests.support.sim.loop import SimScheduler
 from tests.unit.storage.replica_chains import Chain
 from wire.records.batch import assign
 from wire.records.encoding import Record, build_batch, iterate_records
@@ -109,7 +109,7 @@ def job_of(
                 pending=state(one).pending,
                 without_tombstones=one.segment_id in over,
                 outcomes={
-                    number: SettledPartition(index.start_offset, index.end_offset, list(aborted))
+                    number: ResolvedPartition(index.start_offset, index.end_offset, list(aborted))
                     for number, index in one.indexes.items()
                 },
             )

@@ -18,8 +18,8 @@ from storage.recovery.chain_scan import RecoveryReport
 from storage.recovery.range_recovery import create_range, open_ranges
 from storage.segment.cache import SegmentCache
 from storage.segment.layout import Appended, LogConfig, RollEvent, SegmentInfo
-from tests.support.sim_disk import PowerCut, SimDisk
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.disk import PowerCut, SimDisk
+from tests.support.sim.loop import SimScheduler
 from wire.records.batch import TRANSACTIONAL_BIT, BatchHeader, parse_header, validate_produced
 from wire.records.encoding import Record, build_batch
 

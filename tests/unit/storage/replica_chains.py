@@ -8,8 +8,8 @@ from storage.log.replicated.install_snapshot import SnapshotStaging
 from storage.log.replicated.replica import RangeReplica
 from storage.segment.numbering import NOOP, NORMAL, Entry
 from storage.segment.payloads import Roll, encode_roll
-from tests.support.sim_disk import SimDisk
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.disk import SimDisk
+from tests.support.sim.loop import SimScheduler
 from tests.unit.storage.replica_model import FOLDER, PARTITIONS, TOPIC, batch_entry, create
 
 PER_SEGMENT = 5

@@ -16,8 +16,8 @@ from storage.segment.layout import LogConfig, RangeHooks, RangeIdentity
 from storage.segment.numbering import MEMBERSHIP, NOOP, NORMAL, Entry
 from storage.segment.payloads import Batch, Roll, decode, encode_batch, encode_roll
 from storage.segment.producers import ProducerBudget, ProducerStates
-from tests.support.sim_disk import PowerCut, SimDisk
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.disk import PowerCut, SimDisk
+from tests.support.sim.loop import SimScheduler
 from wire.records.batch import assign, parse_header
 from wire.records.encoding import Record, build_batch
 

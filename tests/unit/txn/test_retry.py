@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.loop import SimScheduler
 from txn.coordinator.outcomes import delete_in_batches
 from txn.store import StoreFailed, TryAgain
 from txn.sweep import Sweep

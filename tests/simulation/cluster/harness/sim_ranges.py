@@ -21,10 +21,10 @@ from broker.replicas.raft.term_tasks import TermTasks
 from storage.cleanup.compaction_rewrite import rewrite
 from storage.segment.format import CorruptLog
 from tests.simulation.cluster.harness.sim_link import RAFT, Link, RelayedTo, nothing_is_lost
-from tests.support.sim_bucket import SimBucket, SimWorkers
-from tests.support.sim_disk import SimDisk
-from tests.support.sim_loop import SimScheduler
-from tests.support.sim_node import SimClient, batch
+from tests.support.sim.bucket import SimBucket, SimWorkers
+from tests.support.sim.disk import SimDisk
+from tests.support.sim.loop import SimScheduler
+from tests.support.sim.node import SimClient, batch
 from txn.store import MetaStoreError
 from wire.apis import ApiKey
 from wire.errors import ErrorCode, KafkaError

@@ -22,7 +22,7 @@ from tests.simulation.cluster.harness.sim_transactors import (
     headers,
     take_turns,
 )
-from tests.support.sim_disk import PowerCut
+from tests.support.sim.disk import PowerCut
 
 NOW_MS = 1_000_000
 

@@ -7,7 +7,7 @@ from collections import Counter
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from broker.replicas.topics import AbsentRange
 from tests.simulation.cluster.harness.sim_ranges import WAIT_MS, SimRanges, headers_and_values
-from tests.support.sim_node import batch
+from tests.support.sim.node import batch
 from txn import keys
 from wire.admin import multi_producer as messages
 from wire.admin import private_api

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterator
 from unittest import mock
 
-from broker.replicas.cleanup_log import ReplicaLog
+from broker.replicas.retention.cleanup_log import ReplicaLog
 from storage.cleanup import compaction_rewrite, replica_compaction
 from storage.log.replicated import ancestry, compacted_names, install_snapshot
 from storage.log.replicated.install_snapshot import SnapshotStaging

@@ -66,7 +66,7 @@ def failover_commits_preparing_transactions():
     """A new coordinator commits a PREPARING transaction without checking its positions (violates T3)."""
     return patch.object(
         CommitProtocol,
-        "settle_prepared",
+        "resolve_prepared",
         lambda self, transaction, done, *, refused_ops: (self.finish_commit(transaction), done(None)),
     )
 
@@ -75,7 +75,7 @@ def failover_aborts_preparing_transactions():
     """A new coordinator aborts a PREPARING transaction, which the old one may have reported as committed."""
     return patch.object(
         CommitProtocol,
-        "settle_prepared",
+        "resolve_prepared",
         lambda self, transaction, done, *, refused_ops: self._record_abort(transaction, refused_ops(), done),
     )
 
@@ -167,7 +167,7 @@ def takes_any_refusal_for_proof_of_a_lost_transaction():
 
 
 def flushes_transactional_writes_at_once():
-    return patch.object(Group, "_defer_flush", lambda self, size_bytes, linger_ms: self.hurry())
+    return patch.object(Group, "_defer_flush", lambda self, size_bytes, linger_ms: self.flush_now())
 
 
 def acknowledges_writes_before_replication():

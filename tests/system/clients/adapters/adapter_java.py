@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.support.java import class_path
-from tests.support.kafka_process import require_kafka
+from tests.support.jvm.java import class_path
+from tests.support.jvm.kafka_process import require_kafka
 from tests.system.clients.adapters.remote import RemoteClient
 
 SOURCES = Path(__file__).parents[1] / "drivers" / "java"

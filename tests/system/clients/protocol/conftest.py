@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.support.routing_kafka import RoutingKafka
+from tests.support.raw.routing import RoutingKafka
 from tests.support.shared_cluster import REPLICAS
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 import pytest
 from kio.schema.errors import ErrorCode
 
-from tests.support.raw_batches import (
+from tests.support.raw.batches import (
     CONTROL,
     TIMESTAMP_MS,
     batch,
@@ -18,8 +18,8 @@ from tests.support.raw_batches import (
     record,
     zip_bomb,
 )
-from tests.support.raw_kafka import ConnectionClosed, RawKafka, api_key, encode_request
-from tests.support.raw_transactions import RawTransactions
+from tests.support.raw.kafka import ConnectionClosed, RawKafka, api_key, encode_request
+from tests.support.raw.transactions import RawTransactions
 from tests.system.clients.fixtures import Broker
 from tests.system.clients.scenario_tools import eventually
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from kio.schema.errors import ErrorCode
 
-from tests.support.raw_kafka import RawKafka
+from tests.support.raw.kafka import RawKafka
 from tests.system.clients.scenario_tools import eventually
 
 TopicFactory = Callable[..., str]

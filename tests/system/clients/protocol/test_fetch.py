@@ -12,9 +12,9 @@ import crc32c
 import pytest
 from kio.schema.errors import ErrorCode
 
-from tests.support.raw_batches import HEADER, HEADER_SIZE, batch, parse
-from tests.support.raw_kafka import RawKafka
-from tests.support.raw_transactions import RawTransactions
+from tests.support.raw.batches import HEADER, HEADER_SIZE, batch, parse
+from tests.support.raw.kafka import RawKafka
+from tests.support.raw.transactions import RawTransactions
 from tests.system.clients.fixtures import Broker
 from tests.system.clients.scenario_tools import eventually, expect_last_stable_offset
 

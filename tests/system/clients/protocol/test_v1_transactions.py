@@ -8,8 +8,8 @@ from collections.abc import Callable
 import pytest
 from kio.schema.errors import ErrorCode
 
-from tests.support.raw_kafka import RawKafka
-from tests.support.raw_transactions import RawTransactions, committed_offset, read_committed, settled_offset
+from tests.support.raw.kafka import RawKafka
+from tests.support.raw.transactions import RawTransactions, committed_offset, read_committed, resolved_offset
 from tests.system.clients.scenario_tools import expect_last_stable_offset
 
 TopicFactory = Callable[..., str]
@@ -84,7 +84,7 @@ def test_offsets_in_a_transaction(
         raw.call("find_coordinator", 4, key_type=0, coordinator_keys=[group])
     assert committed_offset(raw, group, name) == (-1, ErrorCode.unstable_offset_commit)
     assert producer.end(commit=True, version=END).error_code is ErrorCode.none
-    assert settled_offset(raw, group, name) == 5
+    assert resolved_offset(raw, group, name) == 5
 
 
 def test_fencing_errors_follow_the_version(topic: TopicFactory, producer: RawTransactions) -> None:

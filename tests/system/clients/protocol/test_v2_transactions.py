@@ -8,9 +8,9 @@ from collections.abc import Callable
 import pytest
 from kio.schema.errors import ErrorCode
 
-from tests.support.raw_batches import batch
-from tests.support.raw_kafka import RawKafka
-from tests.support.raw_transactions import RawTransactions, committed_offset, read_committed, settled_offset
+from tests.support.raw.batches import batch
+from tests.support.raw.kafka import RawKafka
+from tests.support.raw.transactions import RawTransactions, committed_offset, read_committed, resolved_offset
 from tests.system.clients.fixtures import Broker
 
 TopicFactory = Callable[..., str]
@@ -217,17 +217,17 @@ def test_offsets_need_no_add_offsets(
     assert committed_offset(raw, group, name) == (-1, ErrorCode.unstable_offset_commit)
     assert committed_offset(raw, group, name, stable=False) == (-1, ErrorCode.none)
     producer.commit()
-    assert settled_offset(raw, group, name) == 7
+    assert resolved_offset(raw, group, name) == 7
 
     assert producer.commit_offset(group, name, 9) is ErrorCode.none
     producer.abort()
-    assert settled_offset(raw, group, name) == 7
+    assert resolved_offset(raw, group, name) == 7
 
     assert (
         producer.commit_offset(group, name, 9, generation=3, member="nobody") is ErrorCode.unknown_member_id
     )
     producer.abort()
-    assert settled_offset(raw, group, name) == 7
+    assert resolved_offset(raw, group, name) == 7
 
 
 def test_offsets_are_there_when_the_commit_is_answered(

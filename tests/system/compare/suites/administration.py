@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from tests.support.raw_batches import batch
+from tests.support.raw.batches import batch
 from tests.support.shared_cluster import ENTRY_NODE
 from tests.system.compare.cases import case, served
 from tests.system.compare.side import Side

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 from uuid import UUID
 
-from tests.support.raw_batches import TIMESTAMP_MS, batch
+from tests.support.raw.batches import TIMESTAMP_MS, batch
 from tests.system.compare.cases import case, served, some
 from tests.system.compare.servers import OLD_TOPIC
 from tests.system.compare.side import Side

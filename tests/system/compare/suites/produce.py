@@ -4,7 +4,7 @@ import gzip
 from collections.abc import Mapping
 from uuid import UUID
 
-from tests.support.raw_batches import GZIP, TIMESTAMP_MS, batch, batch_of, record
+from tests.support.raw.batches import GZIP, TIMESTAMP_MS, batch, batch_of, record
 from tests.system.compare.cases import case, served, some
 from tests.system.compare.side import Side
 from tests.system.compare.suites.data import NO_TOPIC, UNKNOWN_TOPIC, fetch

@@ -4,7 +4,7 @@ import gzip
 
 import lz4.frame
 
-from tests.support.raw_batches import GZIP, TIMESTAMP_MS, batch, batch_of, record
+from tests.support.raw.batches import GZIP, TIMESTAMP_MS, batch, batch_of, record
 from tests.system.compare.cases import CASES, Case, case
 from tests.system.compare.side import Side
 from tests.system.compare.suites.data import list_offsets

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from tests.support.raw_transactions import RawTransactions
+from tests.support.raw.transactions import RawTransactions
 from tests.system.compare.cases import case, served
 from tests.system.compare.side import Side
 

@@ -1,6 +1,6 @@
 """Comparison cases for the admin APIs that describe and abort transactions and producers."""
 
-from tests.support.raw_batches import batch
+from tests.support.raw.batches import batch
 from tests.system.compare.cases import case, served
 from tests.system.compare.side import Side
 from tests.system.compare.suites.data import fetch

@@ -10,7 +10,7 @@ import duckdb
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition
 from pyiceberg.table import StaticTable
 
-from tests.system.spark.jars import TABLE_FORMAT
+from tests.system.spark.harness.jars import TABLE_FORMAT
 
 TIMEOUT_S = 120
 

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from tests.system.cluster.harness.brokers import Brokers
-from tests.system.spark.jars import TABLE_FORMAT, runtime_setting
+from tests.system.spark.harness.jars import TABLE_FORMAT, runtime_setting
+from tests.system.spark.harness.standalone import standalone
+from tests.system.spark.harness.topics import Topics, wait_until
 from tests.system.spark.session import spark_environment
-from tests.system.spark.standalone import standalone
 from tests.system.spark.tables.readers import RECORD_COLUMNS, consume, read_table, transact
-from tests.system.spark.topics import Topics, wait_until
 
 
 @pytest.mark.soak

@@ -17,9 +17,9 @@ from pyspark_sealog.tables.job import JobSettings, TableJob
 from pyspark_sealog.tables.position import Position
 from pyspark_sealog.tables.rows import Format
 from tests.support.schema_registry import avro_record, framed, record_schema, register, stub_registry
-from tests.system.spark.jars import TABLE_FORMAT, runtime_setting
+from tests.system.spark.harness.jars import TABLE_FORMAT, runtime_setting
+from tests.system.spark.harness.topics import Topics
 from tests.system.spark.tables.readers import RECORD_COLUMNS, consume, count_files, read_table, transact
-from tests.system.spark.topics import Topics
 
 TableClass = TABLE_FORMATS[TABLE_FORMAT]
 

@@ -9,8 +9,8 @@ from uuid import UUID
 import pytest
 
 from broker.config.broker_config import Limits
-from tests.support.sim_node import SimClient, SimNode
-from tests.support.sim_producer import create_topic
+from tests.support.sim.node import SimClient, SimNode
+from tests.support.sim.producer import create_topic
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 

@@ -17,9 +17,9 @@ import pytest
 
 from broker.api.table import HANDLERS
 from broker.net.session import Session
-from tests.support.raw_batches import batch
-from tests.support.sim_deployment import NODE_COUNTS, SimDeployment
-from tests.support.sim_node import SimClient
+from tests.support.raw.batches import batch
+from tests.support.sim.deployment import NODE_COUNTS, SimDeployment
+from tests.support.sim.node import SimClient
 from wire import codec
 from wire.apis import APIS, ApiKey
 from wire.codec.schema import FieldSchema, fields_of, message_class
@@ -89,8 +89,8 @@ class Probe:
         """Send the frames, and run the loop until all responses are there."""
         self._measure(lambda: self._session.received(frames))
         found: list[bytes] = []
-        run_turn = self._scheduler.run_turn
-        self._scheduler.run_turn = lambda: self._measure(run_turn)
+        run_iteration = self._scheduler.run_iteration
+        self._scheduler.run_iteration = lambda: self._measure(run_iteration)
 
         def is_complete() -> bool:
             while self.response:
@@ -102,7 +102,7 @@ class Probe:
         try:
             self._scheduler.run_until(is_complete, max_ms=120_000)
         finally:
-            del self._scheduler.run_turn
+            del self._scheduler.run_iteration
         assert not self.closed
         return found
 
@@ -334,7 +334,7 @@ def test_a_fetch_that_pauses_does_not_miss_a_write() -> None:
             ApiKey.FETCH, 11, max_wait=30_000, min_bytes=1, max_bytes=1 << 20, topics=topics
         )
         for _ in range(offset):
-            brokers.scheduler.run_turn()
+            brokers.scheduler.run_iteration()
         writer.send(ApiKey.PRODUCE, 12, acks=-1, timeout=30_000, topic_data=data)
         start_ms = brokers.scheduler.now_ms()
         assert brokers.response(reader, request).responses[0].partitions[0].records

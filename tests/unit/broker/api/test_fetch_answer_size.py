@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from broker.config.broker_config import Limits
-from tests.support.sim_node import SimClient, SimNode, batch
-from tests.support.sim_producer import batches, create_topic, fetch_fields, produce_fields
+from tests.support.sim.node import SimClient, SimNode, batch
+from tests.support.sim.producer import batches, create_topic, fetch_fields, produce_fields
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 

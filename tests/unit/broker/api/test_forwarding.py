@@ -12,8 +12,8 @@ from broker.api.table import HANDLERS, PERMISSIONS
 from broker.config.broker_config import BrokerConfig
 from broker.net.forwarding_client import LeaderRelay
 from broker.security.access import AccessControl
-from tests.support.sim_loop import SimScheduler
-from tests.support.sim_node import SimClient
+from tests.support.sim.loop import SimScheduler
+from tests.support.sim.node import SimClient
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 

@@ -13,8 +13,8 @@ from types import FrameType
 from typing import Any
 
 from tests.support import compiled
-from tests.support.sim_node import SimClient, SimNode, batch
-from tests.support.sim_producer import Producer, create_topic, fetch_fields, produce_fields
+from tests.support.sim.node import SimClient, SimNode, batch
+from tests.support.sim.producer import Producer, create_topic, fetch_fields, produce_fields
 from wire import codec
 from wire.apis import ApiKey
 from wire.codec.building import build_request

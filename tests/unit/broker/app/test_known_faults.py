@@ -14,8 +14,8 @@ import random
 import pytest
 
 from broker.config.broker_config import Limits
-from tests.support.sim_node import SimClient, SimNode, batch
-from tests.support.sim_producer import (
+from tests.support.sim.node import SimClient, SimNode, batch
+from tests.support.sim.producer import (
     Producer,
     batches,
     create_topic,
@@ -25,7 +25,7 @@ from tests.support.sim_producer import (
     produce_fields,
     read_all,
 )
-from tests.support.sim_transactions import Caller
+from tests.support.sim.transactions import Caller
 from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -139,7 +139,7 @@ def test_a_new_transaction_never_joins_the_one_that_completes(turns: int) -> Non
     ended = producer.end_request(True)
     next_one = Caller(world.client(), "p", producer.producer_id, producer.epoch + 1)
     for _ in range(turns):
-        if not world.scheduler.run_turn() and (due := world.scheduler._next_due()) is not None:
+        if not world.scheduler.run_iteration() and (due := world.scheduler._next_due()) is not None:
             world.scheduler._now_ms = max(due, world.scheduler._now_ms)
     answered = ended in producer.client.answers
     code = next_one.produce(12, b"second")
@@ -366,7 +366,7 @@ def test_offset_fetch_is_not_stale_after_a_lost_commit_response(v2: bool, turns:
     reader = world.client()
     seen: list[tuple[int, ErrorCode]] = []
     for _ in range(turns):
-        if not world.scheduler.run_turn() and (due := world.scheduler._next_due()) is not None:
+        if not world.scheduler.run_iteration() and (due := world.scheduler._next_due()) is not None:
             world.scheduler._now_ms = max(due, world.scheduler._now_ms)
         seen.append(stable_offset(reader))
     acknowledged = number in producer.client.answers

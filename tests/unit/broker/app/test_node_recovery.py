@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.sim_groups import Member
-from tests.support.sim_node import SimNode, batch
-from tests.support.sim_producer import Producer, create_topic, list_offset, produce_fields, read_all
+from tests.support.sim.groups import Member
+from tests.support.sim.node import SimNode, batch
+from tests.support.sim.producer import Producer, create_topic, list_offset, produce_fields, read_all
 from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -112,7 +112,7 @@ def test_interrupted_commit_is_atomic_and_its_outcome_is_final(v2: bool, cut_at:
     producer.send("t", {0: [b"a"], 1: [b"b"]})
     number = producer.end_request(True)
     for _ in range(cut_at):
-        if not world.scheduler.run_turn():
+        if not world.scheduler.run_iteration():
             due = world.scheduler._next_due()
             if due is None:
                 break
@@ -399,7 +399,7 @@ def test_deleting_a_topic_lets_its_open_transaction_commit() -> None:
 
 def test_foreign_data_directory_is_rejected() -> None:
     from broker.metadata.data_directory import ForeignDataDirectory, claim
-    from tests.support.sim_disk import SimDisk
+    from tests.support.sim.disk import SimDisk
 
     disk = SimDisk()
     disk.replace("SEALOG", b"sealog format 99\n")

@@ -28,7 +28,7 @@ from broker.net.call import Call
 from broker.net.pacing import Pacer
 from broker.security.caller import ANONYMOUS, Caller
 from tests.support.broker_process import BrokerProcess
-from tests.support.sim_node import SimNode
+from tests.support.sim.node import SimNode
 from txn import keys
 from wire.admin import private_api
 from wire.admin.cluster import Add, Drain, Range, Remove, Response, Status

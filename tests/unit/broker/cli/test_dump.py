@@ -13,10 +13,10 @@ from click.testing import CliRunner, Result
 from broker.cli.main import main
 from raftish.core.membership import Membership, encode
 from storage.segment.numbering import MEMBERSHIP, NOOP, Entry
-from tests.support.sim_layout import seal
-from tests.support.sim_node import SimNode, batch
-from tests.support.sim_producer import Producer, create_topic, produce_fields
-from tests.support.sim_sealed import export
+from tests.support.sim.layout import seal
+from tests.support.sim.node import SimNode, batch
+from tests.support.sim.producer import Producer, create_topic, produce_fields
+from tests.support.sim.sealed import export
 from tests.unit.storage.replica_chains import Chain
 from wire.apis import ApiKey
 from wire.records.encoding import Record, build_batch

@@ -11,7 +11,7 @@ import pytest
 from broker.controller.placement_driver import PlacementDriver
 from broker.metadata.node_registry import NodeRecord, after
 from broker.metadata.placement import AddReplica, MoveLeader, Policy, RangeView, RemoveReplica
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.loop import SimScheduler
 
 
 class Cluster:
@@ -61,7 +61,7 @@ class Cluster:
                 left = tuple(node for node in one.replicas if node != move.node)
                 self.by_name[move.range] = replace(one, replicas=left, current=frozenset(left), learners=())
             case MoveLeader() if one.leader == move.source and move.target in one.replicas:
-                self.by_name[move.range] = replace(one, leader=move.target, led_since_ms=now_ms)
+                self.by_name[move.range] = replace(one, leader=move.target, leader_since_ms=now_ms)
 
     def _promote(self, name):
         one = self.by_name[name]

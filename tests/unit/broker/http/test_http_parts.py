@@ -14,7 +14,7 @@ from broker.config.broker_config import ConfigError
 from broker.http import listener, metrics
 from broker.http.api import PREVIEW_BYTES, Payload, payload
 from broker.security.visibility import UNRESTRICTED
-from tests.support.sim_node import SimNode
+from tests.support.sim.node import SimNode
 from wire.apis import ApiKey
 
 

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from broker.metadata.cluster_view import NO_NODE, Broker, Leadership
 from broker.metadata.read_replica import NONE, Replica, follower_error, preferred
 from broker.replicas.single.view import SingleBrokerView
-from tests.support.sim_node import SimNode, batch
-from tests.support.sim_producer import create_topic, fetch_fields, produce_fields
+from tests.support.sim.node import SimNode, batch
+from tests.support.sim.producer import create_topic, fetch_fields, produce_fields
 from wire.apis import ApiKey
 from wire.errors import ErrorCode, KafkaError
 

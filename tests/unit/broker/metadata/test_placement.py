@@ -13,7 +13,7 @@ from broker.metadata.placement import (
     AddReplica,
     MoveLeader,
     NodeView,
-    NoPlace,
+    PlacementError,
     Policy,
     RangeView,
     RemoveReplica,
@@ -137,7 +137,7 @@ def test_cooldowns_delay_leader_moves_except_when_draining():
     assert moves(returned, led) == []
     later = LATE_MS + POLICY.return_cooldown_ms
     assert moves(returned, led, now_ms=later) == ["t 0 1>3"]
-    young = [replace(one, led_since_ms=later - 1) for one in led]
+    young = [replace(one, leader_since_ms=later - 1) for one in led]
     assert moves(returned, young, now_ms=later) == []
     # Draining ignores the cooldown.
     assert len(moves(nodes("draining", "up", "up"), young, now_ms=later)) == 2
@@ -202,7 +202,7 @@ def test_new_range_is_spread_over_racks_and_least_loaded_nodes():
     ("states", "factor"), [(("up", "up"), 3), (("up", "draining", "up"), 3), (("up", "away", "away"), 3)]
 )
 def test_placement_fails_without_enough_usable_nodes(states, factor):
-    with pytest.raises(NoPlace, match="replicas are asked for"):
+    with pytest.raises(PlacementError, match="replicas are asked for"):
         place(nodes(*states), Usage(), factor)
 
 

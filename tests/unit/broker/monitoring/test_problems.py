@@ -10,7 +10,7 @@ import pytest
 from broker.monitoring.logs import JsonFormatter, TextFormatter
 from broker.monitoring.monitor import DiskSpace
 from broker.monitoring.problems import LOG_DELAY_MS, LOGGED_PER_KIND, Finding, Kind, Problems
-from tests.support.sim_node import SimNode
+from tests.support.sim.node import SimNode
 
 GIB = 1 << 30
 

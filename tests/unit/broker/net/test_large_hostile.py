@@ -17,7 +17,7 @@ from broker.api.data.produce import PARTITION_COST_US
 from broker.net.large_requests import LargeRequests
 from broker.net.pacing import BUDGET_US
 from broker.net.session import Session
-from tests.support.sim_node import SimClient, SimNode, batch
+from tests.support.sim.node import SimClient, SimNode, batch
 from wire.apis import MAX_ITEMS, ApiKey
 from wire.framing import LARGE_FRAME_BYTES
 from wire.records.batch import BATCH_HEADER_SIZE
@@ -174,7 +174,7 @@ def test_request_with_many_partitions_does_not_block_other_clients(records: byte
     asked = other.send(ApiKey.API_VERSIONS, 2)
     waited = 0
     for _ in range(many * PARTITION_COST_US // BUDGET_US - 2):
-        world.scheduler.run_turn()
+        world.scheduler.run_iteration()
         assert 30 not in client.answers
         waited += asked not in other.answers
     assert waited <= 2

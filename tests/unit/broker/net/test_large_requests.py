@@ -18,7 +18,7 @@ import pytest
 from kio.schema.errors import ErrorCode
 
 from broker.net.large_requests import PIECE_BYTES, REST_MS, LargeRequests
-from tests.support.sim_node import SimClient, SimNode, batch
+from tests.support.sim.node import SimClient, SimNode, batch
 from wire import codec
 from wire.apis import ApiKey
 from wire.codec.header import MAX_OTHER_REQUEST_BYTES
@@ -217,7 +217,7 @@ def test_large_produce_yields_to_other_clients_and_keeps_request_order() -> None
     asked = other.send(ApiKey.API_VERSIONS, 2)
     ends = [end_offsets(world)]
     while end_offsets(world) < 2 * PARTITIONS + 1:
-        world.scheduler.run_turn()
+        world.scheduler.run_iteration()
         ends.append(end_offsets(world))
         assert asked in other.answers or len(ends) < 4, "others are served meanwhile"
     assert max(after - before for before, after in pairwise(ends)) <= 3
@@ -228,7 +228,7 @@ def test_large_produce_yields_to_other_clients_and_keeps_request_order() -> None
 def test_appending_stops_when_connection_is_lost() -> None:
     world, client = world_of_topic()
     send(client, 0)
-    world.scheduler.run_turn()
+    world.scheduler.run_iteration()
     appended = end_offsets(world)
     client.session.lost()
     world.scheduler.advance(100)
@@ -259,7 +259,7 @@ def test_remaining_batches_are_refused_when_transaction_ends_during_produce() ->
         timeout=1000,
         topic_data=[{"name": "t", "partition_data": parts(made)}],
     )
-    world.scheduler.run_turn()
+    world.scheduler.run_iteration()
     ended = other.send(
         ApiKey.END_TXN,
         3,

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from broker.config.broker_config import Limits
-from tests.support.sim_node import SimClient, SimNode, batch
-from tests.support.sim_producer import batches, create_topic, fetch_fields, produce_fields
+from tests.support.sim.node import SimClient, SimNode, batch
+from tests.support.sim.producer import batches, create_topic, fetch_fields, produce_fields
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -77,7 +77,7 @@ def test_prefetch_hints_are_issued_before_read_ahead_reads() -> None:
     fetch(client, dict.fromkeys(range(3), 0), partition_bytes=2_500)
     before = reads(world)
     while not world.disk.hints:
-        assert world.scheduler.run_turn()
+        assert world.scheduler.run_iteration()
     assert reads(world) == before
     settle(world)
     # The hints cover two responses, the remainders of runs, and the bytes between batches.

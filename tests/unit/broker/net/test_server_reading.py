@@ -26,7 +26,7 @@ from broker.net.server import (
     Server,
     discard,
 )
-from tests.support.sim_node import SimNode
+from tests.support.sim.node import SimNode
 from wire import codec
 from wire.apis import ApiKey
 from wire.framing import FrameError

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 from broker.peers.transactions import OutcomesResponse, PartitionOutcomes
 from broker.replicas.transactions.resolution import ClusterResolution, Reports
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.loop import SimScheduler
 from txn.coordinator.resolution import PASS_DELAY_MS
 from txn.participant.buffer import PartitionTransactions
 from txn.store import Delete

@@ -7,8 +7,8 @@ import pytest
 from broker.api.table import API_TABLE
 from broker.net import forwarded
 from broker.security.caller import Caller
-from tests.support.every_request import TOPICS, error_codes, every_request
-from tests.support.sim_node import batch
+from tests.support.raw.every_request import TOPICS, error_codes, every_request
+from tests.support.sim.node import batch
 from tests.unit.broker.api import test_fairness as fairness
 from tests.unit.broker.security.world import ADDRESS, World
 from wire import codec

@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker.api.admin.config_resources import GROUP_RESOURCE, TOPIC_RESOURCE
+from broker.api.admin.configs.config_resources import GROUP_RESOURCE, TOPIC_RESOURCE
 from broker.api.admin.describe_quorum import METADATA_TOPIC
 from tests.unit.broker.security.world import ADDRESS, World
 from wire.apis import ApiKey

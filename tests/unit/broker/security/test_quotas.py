@@ -6,7 +6,7 @@ import pytest
 
 from broker.config.broker_config import Limits
 from broker.security.quotas import DEFAULT, QuotaEntity, QuotaKind, Quotas
-from tests.support.sim_node import batch
+from tests.support.sim.node import batch
 from tests.unit.broker.security.world import World
 from wire.apis import ApiKey
 from wire.codec import to_ms

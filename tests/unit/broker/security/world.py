@@ -9,7 +9,7 @@ from broker.security.caller import Caller
 from broker.security.mechanisms import LoginFailed
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.support.secure import acl, creations
-from tests.support.sim_node import SimClient, SimNode
+from tests.support.sim.node import SimClient, SimNode
 from wire.admin import private_api
 from wire.apis import APIS, ApiKey
 

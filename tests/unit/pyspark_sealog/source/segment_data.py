@@ -7,11 +7,11 @@ from pathlib import Path
 import pyarrow as pa
 
 from pyspark_sealog.data_source import DefaultSource
-from tests.support.sim_admin import delete_records
-from tests.support.sim_layout import seal
-from tests.support.sim_node import SimNode
-from tests.support.sim_producer import Producer, batches, create_topic, fetch_one, list_offset, produce_fields
-from tests.support.sim_sealed import all_settled, export
+from tests.support.sim.admin import delete_records
+from tests.support.sim.layout import seal
+from tests.support.sim.node import SimNode
+from tests.support.sim.producer import Producer, batches, create_topic, fetch_one, list_offset, produce_fields
+from tests.support.sim.sealed import all_resolved, export
 from wire.apis import ApiKey
 from wire.records.batch import parse_header
 from wire.records.encoding import Record, build_batch, iterate_records
@@ -96,7 +96,7 @@ def node_with_history() -> SimNode:
         seal(world, partition)
     delete_records(world.client(), "t", {0: 3, 2: 2})
     world.scheduler.advance(8_000)
-    assert all_settled(world)
+    assert all_resolved(world)
     return world
 
 

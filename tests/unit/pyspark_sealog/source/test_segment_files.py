@@ -9,8 +9,8 @@ import pytest
 
 from pyspark_sealog.data_source import DefaultSource
 from storage.segment.log_starts import decode_log_starts
-from tests.support.sim_admin import delete_records
-from tests.support.sim_node import SimNode
+from tests.support.sim.admin import delete_records
+from tests.support.sim.node import SimNode
 from tests.unit.pyspark_sealog.source.segment_data import (
     export_topic,
     node_with_history,

@@ -17,8 +17,8 @@ from raftish.host.host import Host
 from raftish.net.codec import decode, encode
 from raftish.net.datagram import Gate, Sender
 from tests.support.file_log import FileHardStates, FileLog
-from tests.support.sim_disk import SimDisk
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.disk import SimDisk
+from tests.support.sim.loop import SimScheduler
 
 CONFIG = Config(election_timeout_ms=200, heartbeat_ms=40, retry_ms=100)
 SECRET = b"s"
@@ -197,7 +197,7 @@ def test_lingering_proposal_is_sent_with_the_next_one():
     cluster.scheduler.advance(2 * LINGER_MS)
     assert leader.raft.log.last_index == first + 3
     lazily(b"e")
-    leader.hurry()
+    leader.flush_now()
     assert leader.raft.log.last_index == first + 4
     # A large proposal does not linger.
     lazily(bytes(MAX_LINGERING_BYTES + 1))

@@ -6,7 +6,7 @@ import pytest
 
 from raftish.net.envelope import PROTOCOL_VERSION, Kind, MessageCodec, PeerMessage, Request
 from raftish.net.rpc import DEFAULT_RETRY, REPORT_INTERVAL_MS, Retry, RpcEndpoint, RpcFailed
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.loop import SimScheduler
 
 
 class Hello(PeerMessage, frozen=True, tag=1):

@@ -13,8 +13,8 @@ from storage.log.replicated.log_start import SegmentDeleter
 from storage.log.replicated.replica import RangeReplica
 from storage.recovery.check import check_directory
 from storage.segment.format import CorruptLog, segment_name
-from tests.support.sim_disk import PowerCut, SimDisk
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.disk import PowerCut, SimDisk
+from tests.support.sim.loop import SimScheduler
 from tests.unit.storage.keyed_chains import KEYS, KeyedChain, KeyedRange, compact, last_values, records
 from tests.unit.storage.log.test_replica_child import FIRST_OF_CHILD, made, opened, retire
 from tests.unit.storage.replica_chains import copy_sealed

@@ -10,9 +10,9 @@ from storage.cleanup.compaction_rewrite import rewrite
 from storage.log.replicated.compacted_names import read_names
 from storage.recovery.check import check_directory
 from storage.segment.format import CorruptLog, segment_name
-from storage.segment.settled import Aborted
-from tests.support.sim_disk import PowerCut, SimDisk
-from tests.support.sim_loop import SimScheduler
+from storage.segment.sidecar import Aborted
+from tests.support.sim.disk import PowerCut, SimDisk
+from tests.support.sim.loop import SimScheduler
 from tests.unit.storage.keyed_chains import (
     KEYS,
     PER_SEGMENT,

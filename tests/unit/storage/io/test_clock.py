@@ -1,7 +1,7 @@
 """Deferred calls."""
 
 from storage.io.clock import Paced
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.loop import SimScheduler
 
 
 def test_paced_call_runs_soon_and_coalesces_requests_within_the_interval():

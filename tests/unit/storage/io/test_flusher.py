@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from storage.io.flusher import GroupFlusher, notify_all_callbacks
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.loop import SimScheduler
 
 
 class FakeOwner:

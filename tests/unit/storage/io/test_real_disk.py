@@ -272,7 +272,7 @@ def test_completion_after_the_loop_closed_is_dropped(tmp_path: Path) -> None:
 
 
 def test_file_of_another_disk_is_refused(disk: RealDisk) -> None:
-    from tests.support.sim_disk import SimDisk
+    from tests.support.sim.disk import SimDisk
 
     other = SimDisk().open("f", create=True)
     with pytest.raises(TypeError):

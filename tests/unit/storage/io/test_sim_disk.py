@@ -6,8 +6,8 @@ import errno
 
 import pytest
 
-from tests.support.sim_disk import SECTOR_BYTES, PowerCut, SimDisk
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.disk import SECTOR_BYTES, PowerCut, SimDisk
+from tests.support.sim.loop import SimScheduler
 
 
 def disk_with_file(content: bytes = b"") -> SimDisk:

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from storage.log.reshape import Reshape
+from storage.log.split_merge import SplitMerge
 from storage.segment.layout import RangeHooks
 from storage.segment.numbering import NORMAL, Entry
 from storage.segment.payloads import Roll, encode_roll
-from tests.support.sim_disk import SimDisk
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.disk import SimDisk
+from tests.support.sim.loop import SimScheduler
 from tests.unit.storage.range_model import fill, hand_owner
 from tests.unit.storage.replica_model import batch_entry, create
 
@@ -47,7 +47,7 @@ def test_split_does_not_leave_a_failed_write_behind() -> None:
         switched=lambda children: pytest.fail("the children continue a parent that lacks a batch"),
         abandoned=abandoned.append,
     )
-    Reshape(
+    SplitMerge(
         owner.disk,
         owner.scheduler,
         layout,

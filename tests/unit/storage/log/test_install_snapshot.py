@@ -12,8 +12,8 @@ from storage.log.replicated.log_start import SegmentDeleter
 from storage.recovery.check import check_directory
 from storage.segment.format import CorruptLog, segment_name
 from storage.segment.layout import LogConfig
-from tests.support.sim_disk import PowerCut, SimDisk
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.disk import PowerCut, SimDisk
+from tests.support.sim.loop import SimScheduler
 from tests.unit.storage.replica_chains import PER_SEGMENT, Chain, aside_of, content, copy_sealed, noop
 from tests.unit.storage.replica_model import FOLDER, batch_entry, open_one, states
 

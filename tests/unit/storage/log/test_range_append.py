@@ -62,11 +62,11 @@ def test_one_iteration_is_one_write_grouped_by_partition() -> None:
     for number in range(10):
         owner.append(number % 2, b"x" * 30)
     assert owner.disk.writes[PATH] == 0
-    owner.scheduler.run_turn()
+    owner.scheduler.run_iteration()
     assert owner.disk.writes[PATH] == 1
     assert [index.runs for index in owner.log.active.indexes.values()] == [1, 1]
     owner.append(0, b"later")
-    owner.scheduler.run_turn()
+    owner.scheduler.run_iteration()
     assert owner.disk.writes[PATH] == 2
 
 
@@ -141,11 +141,11 @@ def test_written_comes_before_durable() -> None:
     owner = make(flush_ms=5)
     told = Told(owner)
     told.when_written("nothing")
-    owner.scheduler.run_turn()
+    owner.scheduler.run_iteration()
     told.when_durable("durable", owner.append(0, b"x").lsn)
     told.when_written("written")
     assert told.names == ["nothing"]
-    owner.scheduler.run_turn()
+    owner.scheduler.run_iteration()
     assert told.names == ["nothing", "written"]
     owner.scheduler.advance(6)
     assert told.names == ["nothing", "written", "durable"]

@@ -80,7 +80,7 @@ def test_limit_above_the_high_watermark_raises(three: Owner) -> None:
     three.append(0, b"queued")
     with pytest.raises(AssertionError, match="high watermark"):
         three.log.read(0, 0, limit_offset=10, max_bytes=10)
-    three.scheduler.run_turn()
+    three.scheduler.run_iteration()
     with pytest.raises(AssertionError, match="high watermark"):
         three.log.read(0, 0, limit_offset=10, max_bytes=10)
     assert bases(three, 9) == []
@@ -236,7 +236,7 @@ def test_transactional_batches_for_recovery(mixed: Owner) -> None:
     assert [(meta.base_offset, meta.txn_seq) for meta in found] == [(1, 1), (2, 2), (3, 3), (5, 5), (6, 6)]
     assert [meta.base_offset for meta in mixed.log.transactional_batches(0, 3)] == [3, 5, 6]
     mixed.append(0, b"not durable", producer_id=9, transactional=True)
-    mixed.scheduler.run_turn()
+    mixed.scheduler.run_iteration()
     assert [meta.base_offset for meta in mixed.log.transactional_batches(0, 6)] == [6]
     mixed.log.partition(0).advance_log_start(5)
     assert [meta.base_offset for meta in mixed.log.transactional_batches(0, 0)] == [5, 6]
@@ -251,7 +251,7 @@ def test_batch_at(three: Owner) -> None:
     for offset in (-1, 9, 100):
         assert three.log.batch_at(0, offset) is None
     three.append(0, b"not durable")
-    three.scheduler.run_turn()
+    three.scheduler.run_iteration()
     assert three.log.batch_at(0, 9) is None
     assert three.log.batch_at(2, 0) is None
 

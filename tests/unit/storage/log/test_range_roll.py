@@ -125,10 +125,10 @@ def test_parent_and_child_in_one_round_count_together() -> None:
     owner.disk.flush_delay_ms = delay
     owner.append(2, b"lingering")
     owner.log.request_flush()
-    owner.scheduler.run_turn()
+    owner.scheduler.run_iteration()
     # While this round runs, more goes to the parent, then to the child: the next round has both.
     owner.append(0, b"the parent's last")
-    owner.scheduler.run_turn()
+    owner.scheduler.run_iteration()
     owner.answer()
     appended = owner.append(1, b"the child's first")
     told: list[Exception | None] = []
@@ -261,7 +261,7 @@ def test_close_at_any_point_of_a_roll(turns: int) -> None:
     owner = hand_owner()
     fill(owner, lambda: owner.log._roller.state != "IDLE")
     for _ in range(turns):
-        owner.scheduler.run_turn()
+        owner.scheduler.run_iteration()
         if owner.asked:
             owner.answer()
             owner.append(0, b"in the child")

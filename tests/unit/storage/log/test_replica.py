@@ -25,13 +25,13 @@ from storage.segment.format import (
     encode_header_block,
 )
 from storage.segment.layout import RollEvent, SegmentInfo
-from storage.segment.numbering import MEMBERSHIP, NOOP, NORMAL, PLACE_EVERY_BYTES, Entry, Numbering
+from storage.segment.numbering import MEMBERSHIP, NOOP, NORMAL, POSITION_EVERY_BYTES, Entry, Numbering
 from storage.segment.payloads import BadPayload, Batch, Roll, decode, encode_roll
 from storage.segment.scan import ControlEntry, Scanner
 from storage.segment.segment_file import Segment
 from tests.support.campaigns import campaign_size
-from tests.support.sim_disk import SimDisk
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.disk import SimDisk
+from tests.support.sim.loop import SimScheduler
 from tests.unit.storage.range_model import make_batch
 from tests.unit.storage.replica_model import (
     FOLDER,
@@ -145,11 +145,11 @@ def test_entry_positions_are_sparse_and_survive_a_footer() -> None:
     numbering = Numbering(10)
     for number in range(1000):
         numbering.add(4096 + number * 1000, 1 + number // 400)
-    assert len(numbering.places) == -(-1000 * 1000 // (PLACE_EVERY_BYTES // 1000 * 1000 + 1000))
+    assert len(numbering.places) == -(-1000 * 1000 // (POSITION_EVERY_BYTES // 1000 * 1000 + 1000))
     assert [numbering.term_at(index) for index in (9, 10, 409, 410, 1009, 1010)] == [None, 1, 1, 2, 3, None]
-    index, position = numbering.place_before(500)
+    index, position = numbering.position_before(500)
     assert position == 4096 + (index - 10) * 1000
-    assert 500 - PLACE_EVERY_BYTES // 1000 <= index <= 500
+    assert 500 - POSITION_EVERY_BYTES // 1000 <= index <= 500
     numbering.truncate(411)
     assert (numbering.last_index, numbering.terms) == (410, [(10, 1), (410, 2)])
     assert max(numbering.places) <= 410

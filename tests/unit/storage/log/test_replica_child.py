@@ -17,8 +17,8 @@ from storage.segment.files import delete_files
 from storage.segment.format import ANCESTORS_NAME, CorruptLog, segment_name
 from storage.segment.numbering import NOOP, NORMAL, Entry
 from storage.segment.payloads import Roll, encode_roll
-from tests.support.sim_disk import PowerCut, SimDisk
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.disk import PowerCut, SimDisk
+from tests.support.sim.loop import SimScheduler
 from tests.unit.storage.replica_chains import Chain, noop
 from tests.unit.storage.replica_model import FOLDER, PARTITIONS, SMALL, TOPIC, batch_entry, hooks, states
 

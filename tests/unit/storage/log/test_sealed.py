@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from storage.log.sealed import NotSealed, NotSettled, SealedSegment, TimePoint, open_sealed
-from storage.segment.format import GUARDED_BYTES, CorruptLog, settled_path
-from tests.support.sim_layout import seal
-from tests.support.sim_node import SimNode, batch
-from tests.support.sim_producer import Producer, create_topic, produce_fields
-from tests.support.sim_sealed import export, sealed_paths, segment_paths
+from storage.log.sealed import NotResolved, NotSealed, SealedSegment, TimePoint, open_sealed
+from storage.segment.format import GUARDED_BYTES, CorruptLog, sidecar_path
+from tests.support.sim.layout import seal
+from tests.support.sim.node import SimNode, batch
+from tests.support.sim.producer import Producer, create_topic, produce_fields
+from tests.support.sim.sealed import export, sealed_paths, segment_paths
 from wire.apis import ApiKey
 
 ROOT = Path(__file__).resolve().parents[4]
@@ -76,7 +76,7 @@ def test_another_process_reads_it(path: Path) -> None:
     ]
     copy = path.parent.parent / "a copy.seg"
     shutil.copy(path, copy)
-    shutil.copy(settled_path(str(path)), settled_path(str(copy)))
+    shutil.copy(sidecar_path(str(path)), sidecar_path(str(copy)))
     assert read(copy) == found
 
 
@@ -98,7 +98,7 @@ def test_every_offset_is_found(path: Path) -> None:
 
 def test_open_segment_stays_readable_after_its_file_is_removed(path: Path) -> None:
     with open_sealed(str(path)) as segment:
-        Path(settled_path(str(path))).unlink()
+        Path(sidecar_path(str(path))).unlink()
         path.unlink()
         assert [batch.base_offset for batch in segment.committed(0)] == [0, 4, 6]
         assert segment.topic == "t"
@@ -144,7 +144,7 @@ def test_unusable_files_raise_clear_errors(world: SimNode, path: Path, tmp_path:
         assert (segment.settled, segment.topic) == (None, None)
         assert len(list(segment.batches(0))) == 4
         for call in (lambda: next(segment.committed(0)), lambda: segment.offset_for_timestamp(0, 0)):
-            with pytest.raises(NotSettled, match="alone"):
+            with pytest.raises(NotResolved, match="alone"):
                 call()
         assert segment.offset_for_timestamp(0, 0, committed=False) is not None
 

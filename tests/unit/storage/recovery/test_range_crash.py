@@ -13,7 +13,7 @@ from collections.abc import Callable
 import pytest
 
 from storage.segment.format import segment_name
-from tests.support.sim_disk import PowerCut
+from tests.support.sim.disk import PowerCut
 from tests.unit.storage.range_model import DIRECTORY, SMALL, Crashes, Owner
 
 LIVES = 5

@@ -93,7 +93,7 @@ def test_torn_tail_is_cut_and_reported() -> None:
     owner = make(8)
     entries = entries_of(owner)
     owner.append(0, b"y" * 500)
-    owner.scheduler.run_turn()
+    owner.scheduler.run_iteration()
     end = entries[-1].end
     written = owner.disk.content(ONE)[end:].rstrip(b"\0")
     owner.power_cut(0, keep="none")
@@ -121,9 +121,9 @@ def test_old_bytes_never_come_back() -> None:
     owner = make(4)
     end = entries_of(owner)[-1].end
     owner.append(0, b"first" + b"x" * 50)
-    owner.scheduler.run_turn()
+    owner.scheduler.run_iteration()
     owner.append(0, b"second" + b"x" * 49)
-    owner.scheduler.run_turn()
+    owner.scheduler.run_iteration()
     content = owner.disk.content(ONE)
     first = len(content[end:].rstrip(b"\0")) // 2
     owner.power_cut(0, keep="none")
@@ -132,7 +132,7 @@ def test_old_bytes_never_come_back() -> None:
     owner.recover()
     assert owner.report.cuts[0].position == end
     owner.append(0, b"third" + b"x" * 50)
-    owner.scheduler.run_turn()
+    owner.scheduler.run_iteration()
     owner.kill()
     owner.recover()
     assert [batch.base_offset for batch in owner.batches[0]] == [0, 1, 2]
@@ -179,7 +179,7 @@ def test_damage_behind_what_was_flushed_is_a_torn_tail() -> None:
     entries = entries_of(owner)
     for _ in range(6):
         owner.append(0, b"unflushed")
-        owner.scheduler.run_turn()
+        owner.scheduler.run_iteration()
     owner.power_cut(0, keep="all")
     owner.disk.overwrite(ONE, entries[-1].end + 40, b"\xff\xff")
     owner.recover()

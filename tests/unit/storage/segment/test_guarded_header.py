@@ -22,8 +22,8 @@ from storage.segment.numbering import NOOP, Entry
 from storage.segment.producers import ProducerBudget, ProducerStates
 from storage.segment.scan import Scanner
 from storage.segment.segment_file import Segment
-from tests.support.sim_disk import SimDisk
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.disk import SimDisk
+from tests.support.sim.loop import SimScheduler
 from tests.unit.storage.range_model import DIRECTORY, Owner, make_batch
 from tests.unit.storage.replica_model import create as create_replica
 from wire.errors import ErrorCode, KafkaError

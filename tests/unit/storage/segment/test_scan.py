@@ -13,7 +13,7 @@ from storage.segment.format import (
     segment_name,
 )
 from storage.segment.scan import CHUNK_BYTES, ScannedEntry, Scanner
-from tests.support.sim_disk import SimDisk
+from tests.support.sim.disk import SimDisk
 from tests.unit.storage.range_model import DIRECTORY, SMALL, Owner
 
 PATH = f"{DIRECTORY}/{segment_name(1)}"

@@ -14,7 +14,7 @@ from storage.segment.cache import SegmentCache
 from storage.segment.format import GUARDED_BYTES, HEADER_BLOCK_BYTES, CorruptLog, segment_name
 from storage.segment.layout import MAX_SEGMENT_BYTES, LogConfig, RangeIdentity
 from storage.segment.segment_file import PartitionIndex, Segment
-from tests.support.sim_disk import SimDisk
+from tests.support.sim.disk import SimDisk
 
 IDENTITY = RangeIdentity("d", uuid.UUID(int=5), 0, 3, 1)
 CONFIG = LogConfig(preallocate_first_bytes=1000, preallocate_max_bytes=8000)

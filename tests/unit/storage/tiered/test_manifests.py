@@ -13,7 +13,7 @@ from storage.tiered.jobs import live_bytes
 from storage.tiered.manifest import Entry, Extent, Manifest, PartitionState
 from storage.tiered.reader import RemoteLog, list_topics, read_document
 from storage.tiered.store import CorruptObject
-from tests.support.sim_bucket import SimBucket
+from tests.support.sim.bucket import SimBucket
 
 EMPTY = Manifest(
     topic="a-b",

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.support.sim_disk import SimDisk
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.disk import SimDisk
+from tests.support.sim.loop import SimScheduler
 from txn.core.id_blocks import IdBlocks
 from txn.store import MetaStore, Schema, TryAgain
 

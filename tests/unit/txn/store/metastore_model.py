@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from tests.support.sim_disk import SimDisk
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.disk import SimDisk
+from tests.support.sim.loop import SimScheduler
 from txn.store import (
     ABSENT,
     ANY,
@@ -42,8 +42,8 @@ SCHEMA = Schema(indexes={"n": IndexSpec("/i/", index_key)})
 OPTIONS = Options(
     allocate_bytes=3000,
     snapshot_log_bytes=1000,
-    snapshot_turn_records=3,
-    snapshot_turn_bytes=120,
+    snapshot_step_records=3,
+    snapshot_step_bytes=120,
     flush_linger_ms=20,
     mark_idle_ms=50,
 )

@@ -9,7 +9,7 @@ import random
 
 import pytest
 
-from tests.support.sim_disk import PowerCut
+from tests.support.sim.disk import PowerCut
 from tests.unit.txn.store.metastore_model import Pair, random_ops
 from txn.store import Put
 
@@ -28,7 +28,7 @@ def serve(pair: Pair, seed: int) -> None:
             pair.wait_written()
         choice = rng.random()
         if choice < 0.4:
-            pair.scheduler.run_turn()
+            pair.scheduler.run_iteration()
         elif choice < 0.7:
             pair.scheduler.advance(rng.choice([1, 4, 30, 80]))
         if number == BATCHES // 2:

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from txn.store.errors import CorruptStore, UnknownFormat
+from txn.store.core.errors import CorruptStore, UnknownFormat
 from txn.store.frames import (
     BATCH,
     FRAME_HEADER_BYTES,

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from txn.store.errors import InvalidOperation
-from txn.store.ops import Delete, Op, Put, Record
-from txn.store.schema import IndexSpec, Schema
-from txn.store.state import State
+from txn.store.core.errors import InvalidOperation
+from txn.store.core.ops import Delete, Op, Put, Record
+from txn.store.core.schema import IndexSpec, Schema
+from txn.store.core.state import State
 
 
 def by_value(key: str, value: Any) -> Any:

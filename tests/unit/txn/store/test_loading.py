@@ -10,8 +10,8 @@ from typing import Any
 import msgpack
 import pytest
 
-from tests.support.sim_disk import PowerCut, SimDisk
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.disk import PowerCut, SimDisk
+from tests.support.sim.loop import SimScheduler
 from txn.store import (
     CorruptStore,
     IndexSpec,
@@ -201,7 +201,7 @@ class TestDurableDamage:
 
     def test_any_flipped_byte_of_a_closed_store_is_harmless_or_refused(self) -> None:
         """No batch is lost silently."""
-        options = Options(allocate_bytes=512, snapshot_log_bytes=2000, snapshot_turn_records=4)
+        options = Options(allocate_bytes=512, snapshot_log_bytes=2000, snapshot_step_records=4)
         scheduler = SimScheduler()
         disk = SimDisk(scheduler)
         store, _ = open_store(disk, options)
@@ -415,7 +415,7 @@ class TestWholeFramesThatMakeNoSense:
 
 class TestSnapshotDamage:
     def make(self) -> SimDisk:
-        options = Options(allocate_bytes=4096, snapshot_log_bytes=2000, snapshot_turn_records=4)
+        options = Options(allocate_bytes=4096, snapshot_log_bytes=2000, snapshot_step_records=4)
         return make(40, closed=False, options=options)
 
     def snapshot(self, disk: SimDisk) -> str:

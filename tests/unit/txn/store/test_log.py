@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.support.sim_disk import SimDisk
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.disk import SimDisk
+from tests.support.sim.loop import SimScheduler
 from txn.store import MetaStore, Options, Put, Schema, StoreFailed
 from txn.store.log import LogState
 
@@ -86,7 +86,7 @@ def test_when_durable_for_a_durable_lsn_fires_soon_but_not_inside_the_call() -> 
     world.store.when_durable(lsn, world.tell("now"))
     world.store.when_durable(0, world.tell("nothing"))
     assert world.told == []
-    world.scheduler.run_turn()
+    world.scheduler.run_iteration()
     assert world.told == [("nothing", None), ("now", None)]
     assert world.flushes == flushed
 
@@ -118,7 +118,7 @@ def test_one_flush_is_in_flight_and_the_next_covers_all_later_batches() -> None:
 def test_flush_starts_in_the_iteration_that_requests_it() -> None:
     world = World(flush_delay_ms=10)
     world.store.when_durable(world.put(), world.tell("durable"))
-    world.scheduler.run_turn()
+    world.scheduler.run_iteration()
     assert world.disk.flushes_in_flight == 1
 
 

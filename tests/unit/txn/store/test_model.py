@@ -40,7 +40,7 @@ class StoreMachine(RuleBasedStateMachine):
     @rule(turns=st.integers(1, 4))
     def turn(self, turns: int) -> None:
         for _ in range(turns):
-            self.pair.scheduler.run_turn()
+            self.pair.scheduler.run_iteration()
 
     @rule(delay_ms=st.sampled_from([1, 5, 30, 200]))
     def advance(self, delay_ms: int) -> None:

@@ -8,8 +8,8 @@ from typing import Any
 import msgpack
 import pytest
 
-from tests.support.sim_disk import SimDisk
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.disk import SimDisk
+from tests.support.sim.loop import SimScheduler
 from txn.store import (
     ABSENT,
     BatchLost,
@@ -37,7 +37,7 @@ from txn.store import (
 from txn.store.loading import Image
 
 SCHEMA = Schema(indexes={"at": IndexSpec("/i/", lambda key, value: (value,) if type(value) is int else None)})
-OPTIONS = Options(snapshot_turn_records=2, snapshot_pause_ms=1)
+OPTIONS = Options(snapshot_step_records=2, snapshot_pause_ms=1)
 
 
 class Node:
@@ -57,7 +57,7 @@ class Node:
     def next_lsn(self) -> int:
         return self.last + 1
 
-    def hurry(self):
+    def flush_now(self):
         """No-op: this proposer never delays proposals."""
 
     def propose(self, payload: bytes, lost: Callable[[], None]) -> int:
@@ -292,7 +292,7 @@ def test_snapshot_holds_the_committed_state_and_its_position() -> None:
     node.replicated.snapshots.published = published.append
     node.replicated.snapshot(["a note"])
     node.replicated.snapshot(["another"])
-    node.scheduler.run_turn()
+    node.scheduler.run_iteration()
     store.apply([Put("/2", "y"), Delete("/5")])
     node.replicated.follow(None)
     node.scheduler.run_until_idle()

@@ -6,17 +6,17 @@ import errno
 
 import pytest
 
-from tests.support.sim_disk import SimDisk
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.disk import SimDisk
+from tests.support.sim.loop import SimScheduler
 from txn.store import Delete, MetaStore, Options, Put, PutSequential, Record, Schema, StoreFailed
-from txn.store.ops import Applied
+from txn.store.core.ops import Applied
 from txn.store.snapshot import Phase
 
 OPTIONS = Options(
     allocate_bytes=4096,
     snapshot_log_bytes=4000,
-    snapshot_turn_records=4,
-    snapshot_turn_bytes=1000,
+    snapshot_step_records=4,
+    snapshot_step_bytes=1000,
     snapshot_pause_ms=1,
 )
 
@@ -93,7 +93,7 @@ def test_one_iteration_writes_a_bounded_number_of_records() -> None:
     counts = []
     before = 0
     while not world.store.stats().snapshots:
-        world.scheduler.run_turn() or world.scheduler.advance(1)
+        world.scheduler.run_iteration() or world.scheduler.advance(1)
         work = world.store._snapshots._work
         if work is not None and work.records != before:
             counts.append(work.records - before)
@@ -103,7 +103,7 @@ def test_one_iteration_writes_a_bounded_number_of_records() -> None:
 
 
 def test_one_iteration_writes_a_bounded_number_of_bytes() -> None:
-    world = World(Options(allocate_bytes=4096, snapshot_log_bytes=4000, snapshot_turn_bytes=250))
+    world = World(Options(allocate_bytes=4096, snapshot_log_bytes=4000, snapshot_step_bytes=250))
     world.fill(40)
     world.settle()
     snapshot = "m/snapshot-0000000002"
@@ -117,7 +117,7 @@ def test_concurrent_changes_are_served_but_not_in_the_snapshot() -> None:
     world.fill(40)
     expected = None
     for number in range(60):
-        world.scheduler.run_turn()
+        world.scheduler.run_iteration()
         world.scheduler.advance(0.5)
         work = world.store._snapshots._work
         if work is not None:
@@ -232,9 +232,9 @@ class TestGivenUp:
         world.disk.flush_delay_ms = 1
         world.fill(40)
         while world.store._snapshots._work is None:
-            world.scheduler.run_turn() or world.scheduler.advance(0.5)
+            world.scheduler.run_iteration() or world.scheduler.advance(0.5)
         while world.disk.writes["m/snapshot-0000000002.new"] < frame:
-            world.scheduler.run_turn() or world.scheduler.advance(0.5)
+            world.scheduler.run_iteration() or world.scheduler.advance(0.5)
         world.disk.fail("write", "snapshot", error=errno.ENOSPC)
         world.settle()
         assert world.store.stats().snapshot_error is not None
@@ -263,7 +263,7 @@ class TestGivenUp:
         world.fill(40)
         world.store.when_durable(40, lambda error: None)
         while "log-0000000002" not in world.disk.list("m"):
-            world.scheduler.run_turn() or world.scheduler.advance(0.5)
+            world.scheduler.run_iteration() or world.scheduler.advance(0.5)
         assert world.store.durable_lsn == 40
         world.disk.flush_delay_ms = 0
         world.disk.fail("write", "log")
@@ -319,7 +319,7 @@ class TestGivenUp:
         world.disk.flush_delay_ms = 1
         world.fill(40)
         while world.store._snapshots._work is None:
-            world.scheduler.run_turn() or world.scheduler.advance(0.5)
+            world.scheduler.run_iteration() or world.scheduler.advance(0.5)
         world.fill(1)
         world.disk.fail("flush", "log")
         world.settle()
@@ -346,7 +346,7 @@ def test_closing_at_any_moment_leaves_nothing_unfinished(turns: int) -> None:
     world.fill(30)
     expected = world.contents()
     for _ in range(turns):
-        world.scheduler.run_turn() or world.scheduler.advance(1)
+        world.scheduler.run_iteration() or world.scheduler.advance(1)
     closed: list[object] = []
     world.store.close(closed.append)
     world.settle()

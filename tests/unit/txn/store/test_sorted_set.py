@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from txn.store.sorted_set import MAX_BUFFERED, LazySortedSet
+from txn.store.core.sorted_set import MAX_BUFFERED, LazySortedSet
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from txn.store.errors import Conflict, InvalidOperation, LimitExceeded
-from txn.store.ops import ABSENT, WITHIN_BATCH, Check, Delete, Op, Put, PutSequential, Record
-from txn.store.schema import IndexSpec, Schema
-from txn.store.state import Batch, State
+from txn.store.core.errors import Conflict, InvalidOperation, LimitExceeded
+from txn.store.core.ops import ABSENT, WITHIN_BATCH, Check, Delete, Op, Put, PutSequential, Record
+from txn.store.core.schema import IndexSpec, Schema
+from txn.store.core.state import Batch, State
 
 SCHEMA = Schema(
     indexes={"by-n": IndexSpec("/i/", lambda key, value: value if type(value) is tuple else None)}

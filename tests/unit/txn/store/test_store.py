@@ -13,8 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from storage.io.real_disk import RealDisk
-from tests.support.sim_disk import SimDisk
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.disk import SimDisk
+from tests.support.sim.loop import SimScheduler
 from txn.store import (
     ABSENT,
     Check,
@@ -30,7 +30,7 @@ from txn.store import (
     PutSequential,
     Schema,
 )
-from txn.store.ops import Applied
+from txn.store.core.ops import Applied
 
 SCHEMA = Schema(
     indexes={"n": IndexSpec("/i/", lambda key, value: (value,) if type(value) is int else None)},
@@ -175,7 +175,7 @@ class TestLimits:
             {"max_batch_bytes": 0},
             {"max_key_bytes": -1},
             {"max_value_bytes": 0},
-            {"snapshot_turn_records": 0},
+            {"snapshot_step_records": 0},
             {"max_batch_bytes": 128 * 1024 * 1024},
         ],
     )
@@ -269,7 +269,7 @@ class AsyncioScheduler:
 
 async def test_on_a_real_disk_and_loop(tmp_path: Path) -> None:
     options = Options(
-        allocate_bytes=65536, snapshot_log_bytes=20_000, snapshot_turn_records=20, mark_idle_ms=20
+        allocate_bytes=65536, snapshot_log_bytes=20_000, snapshot_step_records=20, mark_idle_ms=20
     )
 
     async def serve() -> dict[str, Any]:

@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from txn.store.ops import Delete, Put, Record
-from txn.store.schema import Schema
-from txn.store.state import State
+from txn.store.core.ops import Delete, Put, Record
+from txn.store.core.schema import Schema
+from txn.store.core.state import State
 
 
 def make(names: list[str]) -> State:

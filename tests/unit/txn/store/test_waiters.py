@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.sim_loop import SimScheduler
-from txn.store.waiters import Waiters
+from tests.support.sim.loop import SimScheduler
+from txn.store.core.waiters import Waiters
 
 
 def test_waiters_fire_in_lsn_order_then_in_arrival_order() -> None:

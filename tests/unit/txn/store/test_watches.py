@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.sim_disk import SimDisk
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.disk import SimDisk
+from tests.support.sim.loop import SimScheduler
 from txn.store import (
     Change,
     Delete,

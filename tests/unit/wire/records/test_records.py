@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from kafka.record.default_records import DefaultRecordBatch, DefaultRecordBatchBuilder
 
-from tests.support.raw_batches import record as raw_record
+from tests.support.raw.batches import record as raw_record
 from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import (
     BATCH_HEADER_SIZE,

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.support.raw_batches import batch_of, record
+from tests.support.raw.batches import batch_of, record
 from tests.support.record_checks import NOW_MS, RULES, check_validation
 from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import (

@@ -11,7 +11,7 @@ import pytest
 
 from broker.config.broker_settings import FIELDS
 from broker.config.topic_settings import SETTINGS
-from tests.support.sim_admin import (
+from tests.support.sim.admin import (
     APPEND,
     BROKER,
     DELETE,
@@ -21,11 +21,11 @@ from tests.support.sim_admin import (
     change,
     describe,
     replace,
-    run_turns,
+    run_iterations,
     send,
 )
-from tests.support.sim_node import SimClient, SimNode, batch
-from tests.support.sim_producer import Producer, batches, create_topic, fetch_one, list_offset, produce_fields
+from tests.support.sim.node import SimClient, SimNode, batch
+from tests.support.sim.producer import Producer, batches, create_topic, fetch_one, list_offset, produce_fields
 from wire.apis import ApiKey
 from wire.codec.building import timestamp_ms
 from wire.errors import ErrorCode
@@ -179,7 +179,7 @@ class TestTopics:
                 resources=({"resource_type": TOPIC, "resource_name": "t", "configs": configs},),
                 validate_only=False,
             )
-            run_turns(world, turns)
+            run_iterations(world, turns)
             done = number in client.answers
             answered += done
             world.cut_power(keep=keep)

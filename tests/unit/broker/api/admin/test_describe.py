@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from broker.api.admin.describe_topic_partitions import MAX_PARTITIONS
-from tests.support.sim_admin import delete_records, grow, send
-from tests.support.sim_node import SimClient, SimNode
-from tests.support.sim_producer import create_topic
+from tests.support.sim.admin import delete_records, grow, send
+from tests.support.sim.node import SimClient, SimNode
+from tests.support.sim.producer import create_topic
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 

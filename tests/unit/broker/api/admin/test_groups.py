@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from tests.support.sim_groups import Member, commit_offsets, committed
-from tests.support.sim_node import SimClient, SimNode
-from tests.support.sim_producer import Producer, create_topic
+from tests.support.sim.groups import Member, commit_offsets, committed
+from tests.support.sim.node import SimClient, SimNode
+from tests.support.sim.producer import Producer, create_topic
 from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -355,7 +355,7 @@ class TestExpiry:
         member.settle()
 
     def test_retention_and_interval_can_be_changed_at_runtime(self) -> None:
-        from tests.support.sim_admin import BROKER, SET, change
+        from tests.support.sim.admin import BROKER, SET, change
 
         world = world_with_topics()
         commit_offsets(world.client(), "g", {("t", 0): 1})
@@ -399,7 +399,7 @@ class TestExpiry:
         world.scheduler.run_until(lambda: all(number in client.answers for number in numbers))
         left = set()
         while world.node.store.count(keys.GROUPS):
-            if not world.scheduler.run_turn():
+            if not world.scheduler.run_iteration():
                 due = world.scheduler._next_due()
                 assert due is not None
                 world.scheduler._now_ms = due

@@ -10,9 +10,9 @@ from broker.config.broker_config import Limits
 from storage.recovery.check import check_directory
 from storage.segment.format import SEGMENT_SUFFIX
 from storage.segment.layout import SegmentInfo, chain_of, tails
-from tests.support.sim_admin import delete_topic, grow, grow_fields, run_turns, send
-from tests.support.sim_node import SimClient, SimNode, batch
-from tests.support.sim_producer import Producer, create_topic, list_offset, produce_fields, read_all
+from tests.support.sim.admin import delete_topic, grow, grow_fields, run_iterations, send
+from tests.support.sim.node import SimClient, SimNode, batch
+from tests.support.sim.producer import Producer, create_topic, list_offset, produce_fields, read_all
 from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -103,7 +103,7 @@ def test_adding_partitions_is_atomic_under_crashes(ending: str) -> None:
         client = world.client()
         send(client, "t", {0: [b"kept"]})
         number = client.send(ApiKey.CREATE_PARTITIONS, 3, **grow_fields({"t": 4}))
-        run_turns(world, turns)
+        run_iterations(world, turns)
         answer = client.answers.get(number)
         if kind == "kill":
             world.kill()
@@ -213,7 +213,7 @@ def test_topic_deleted_while_it_grows_stays_deleted() -> None:
         world = world_with_topic(limits=Limits(partitions=4))
         client, other = world.client(), world.client()
         number = client.send(ApiKey.CREATE_PARTITIONS, 3, **grow_fields({"t": 4}))
-        run_turns(world, turns)
+        run_iterations(world, turns)
         assert delete_topic(other, "t") is ErrorCode.none
         world.scheduler.advance(1_000)
         code = client.answers[number].results[0].error_code
@@ -282,7 +282,7 @@ def test_waiting_write_fails_when_its_topic_is_deleted() -> None:
     assert grow(other, "t", 5) is ErrorCode.none
     both = {4: batch(b"x"), 0: batch(b"y")}
     client.send(ApiKey.PRODUCE, 9, **produce_fields("t", both))
-    world.scheduler.run_turn()  # a flush is in progress, so later writes wait for the next one
+    world.scheduler.run_iteration()  # a flush is in progress, so later writes wait for the next one
     number = client.send(ApiKey.PRODUCE, 9, **produce_fields("t", both))
     assert delete_topic(other, "t") is ErrorCode.none
     create_topic(other, "t", 1)

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.sim_admin import change, delete_records, delete_topic, grow, run_turns, send
-from tests.support.sim_node import SimClient, SimNode
-from tests.support.sim_producer import Producer, create_topic, fetch_fields, fetch_one, list_offset, read_all
+from tests.support.sim.admin import change, delete_records, delete_topic, grow, run_iterations, send
+from tests.support.sim.node import SimClient, SimNode
+from tests.support.sim.producer import Producer, create_topic, fetch_fields, fetch_one, list_offset, read_all
 from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -117,7 +117,7 @@ def test_acknowledged_deletion_survives_a_power_cut_at_any_moment(keep: str) -> 
         world = world_with_records(4, flush_linger_ms=60_000)
         client = world.client()
         number = client.send(ApiKey.DELETE_RECORDS, 2, **delete_fields(3))
-        run_turns(world, turns)
+        run_iterations(world, turns)
         done = number in client.answers
         answered += done
         world.cut_power(keep=keep)

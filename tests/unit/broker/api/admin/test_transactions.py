@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from tests.support.sim_admin import grow, send
-from tests.support.sim_node import SimClient, SimNode, batch
-from tests.support.sim_producer import Producer, create_topic, list_offset, produce_fields, read_all
+from tests.support.sim.admin import grow, send
+from tests.support.sim.node import SimClient, SimNode, batch
+from tests.support.sim.producer import Producer, create_topic, list_offset, produce_fields, read_all
 from wire.apis import ApiKey
 from wire.codec.building import timestamp_ms, to_ms
 from wire.errors import ErrorCode

@@ -1,6 +1,6 @@
 import pytest
 
-from tests.support.sim_deployment import NODE_COUNTS, SimDeployment
+from tests.support.sim.deployment import NODE_COUNTS, SimDeployment
 
 
 @pytest.fixture(params=NODE_COUNTS, ids=lambda nodes: f"{nodes}-nodes")

@@ -8,9 +8,9 @@ from broker.config.broker_config import Limits
 from broker.net import fetch_session
 from broker.net.fetch_session_cache import EVICTION_MS
 from tests.support.secure import acl, creations
-from tests.support.sim_deployment import NODE_COUNTS
-from tests.support.sim_node import SimNode, batch
-from tests.support.sim_producer import Producer, batches, create_topic, produce_fields
+from tests.support.sim.deployment import NODE_COUNTS
+from tests.support.sim.node import SimNode, batch
+from tests.support.sim.producer import Producer, batches, create_topic, produce_fields
 from tests.unit.broker.api.test_work_per_operation import CountedClient, Counter
 from tests.unit.broker.security.world import World
 from wire.admin import layouts

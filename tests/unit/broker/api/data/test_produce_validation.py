@@ -7,10 +7,10 @@ import random
 
 import pytest
 
-from tests.support.raw_batches import CONTROL, GZIP, batch, batch_of, record
-from tests.support.sim_admin import BROKER, SET, TOPIC, change
-from tests.support.sim_deployment import NODE_COUNTS, SimDeployment, produced, send_produce
-from tests.support.sim_node import SimClient
+from tests.support.raw.batches import CONTROL, GZIP, batch, batch_of, record
+from tests.support.sim.admin import BROKER, SET, TOPIC, change
+from tests.support.sim.deployment import NODE_COUNTS, SimDeployment, produced, send_produce
+from tests.support.sim.node import SimClient
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 from wire.records.batch import BATCH_HEADER_SIZE, COMPRESSION_ZSTD, parse_header, rewrite_batch

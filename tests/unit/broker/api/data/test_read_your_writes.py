@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.support.raw_batches import batch
-from tests.support.sim_deployment import SimDeployment, listed, produced, send_list_offsets, send_produce
-from tests.support.sim_node import SimClient
+from tests.support.raw.batches import batch
+from tests.support.sim.deployment import SimDeployment, listed, produced, send_list_offsets, send_produce
+from tests.support.sim.node import SimClient
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 from wire.records.batch import COMPRESSION_ZSTD

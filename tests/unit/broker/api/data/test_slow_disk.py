@@ -6,9 +6,9 @@ import errno
 
 import pytest
 
-from tests.support.sim_deployment import SimDeployment, produced, send_produce
-from tests.support.sim_node import SimNode, batch
-from tests.support.sim_producer import Producer, fetch_fields, produce_fields
+from tests.support.sim.deployment import SimDeployment, produced, send_produce
+from tests.support.sim.node import SimNode, batch
+from tests.support.sim.producer import Producer, fetch_fields, produce_fields
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 from wire.records.batch import parse_header

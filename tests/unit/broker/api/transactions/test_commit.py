@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from storage.log.range_chain import LINGERING_BYTES, QUICK_FLUSH_MS, SLOW_FLUSHES
-from tests.support.sim_node import SimNode
-from tests.support.sim_producer import Producer, create_topic, fetch_fields, list_offset, read_all
+from tests.support.sim.node import SimNode
+from tests.support.sim.producer import Producer, create_topic, fetch_fields, list_offset, read_all
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.sim_producer import Producer, list_offset, read_all
+from tests.support.sim.producer import Producer, list_offset, read_all
 from tests.unit.broker.api.transactions.test_multi_producer import World, member
 from txn import keys
 from wire.errors import ErrorCode

@@ -6,10 +6,10 @@ from functools import partial
 
 import pytest
 
-from tests.support.sim_admin import SET, TOPIC, change, delete_records, delete_topic, run_turns
-from tests.support.sim_layout import files_on_disk, seal
-from tests.support.sim_node import SimNode
-from tests.support.sim_producer import Producer, create_topic, list_offset, read_all
+from tests.support.sim.admin import SET, TOPIC, change, delete_records, delete_topic, run_iterations
+from tests.support.sim.layout import files_on_disk, seal
+from tests.support.sim.node import SimNode
+from tests.support.sim.producer import Producer, create_topic, list_offset, read_all
 from txn import keys
 from txn.store import Options
 from wire.errors import ErrorCode
@@ -58,7 +58,7 @@ def test_deleting_the_topic(world: SimNode) -> None:
 
 def test_deleting_the_records(world: SimNode) -> None:
     assert delete_records(world.client(), "t", {0: ABORTS - 10}) == {0: (ErrorCode.none, ABORTS - 10)}
-    run_turns(world, 20)
+    run_iterations(world, 20)
     assert aborted(world) == 2 + 10
     world.scheduler.advance(5_000)
     assert read_all(world.client(), "t") == ([], ABORTS)
@@ -77,7 +77,7 @@ def test_retention(world: SimNode) -> None:
 @pytest.mark.parametrize("turn", [1, 7, 10])
 def test_interrupted_deletion_is_completed_after_a_restart(world: SimNode, turn: int) -> None:
     assert delete_topic(world.client(), "t") is ErrorCode.none
-    run_turns(world, turn)
+    run_iterations(world, turn)
     between = aborted(world)
     world.cut_power(keep="none") if turn == 7 else world.kill()
     world.scheduler.advance(5_000)

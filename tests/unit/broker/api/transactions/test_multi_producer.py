@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.sim_node import SimClient, SimNode
-from tests.support.sim_producer import Producer, create_topic, list_offset, read_all
+from tests.support.sim.node import SimClient, SimNode
+from tests.support.sim.producer import Producer, create_topic, list_offset, read_all
 from txn import keys
 from wire.admin import multi_producer as messages
 from wire.admin import private_api
@@ -302,7 +302,7 @@ def test_interrupted_commit_is_complete_or_undecided(cut_at: int, keep: str) -> 
         )
     )
     for _ in range(cut_at):
-        if not world.scheduler.run_turn():
+        if not world.scheduler.run_iteration():
             due = world.scheduler._next_due()
             if due is None or due > world.scheduler._now_ms + 1_000:
                 break

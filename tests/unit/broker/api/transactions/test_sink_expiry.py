@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.sim_producer import read_all
+from tests.support.sim.producer import read_all
 from tests.unit.broker.api.transactions.test_multi_producer import World
 from txn import keys
 from txn.multi_producer import sink_expiry

@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.sim_node import SimNode
-from tests.support.sim_producer import Producer, create_topic, list_offset, read_all
-from tests.support.sim_transactions import Caller, set_epoch
+from tests.support.sim.node import SimNode
+from tests.support.sim.producer import Producer, create_topic, list_offset, read_all
+from tests.support.sim.transactions import Caller, set_epoch
 from txn import keys
 from txn.transaction import MAX_EPOCH
 from wire.errors import ErrorCode

@@ -11,9 +11,9 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.support.sim_node import SimNode
-from tests.support.sim_producer import Producer, create_topic, list_offset, read_all
-from tests.support.sim_transactions import Caller
+from tests.support.sim.node import SimNode
+from tests.support.sim.producer import Producer, create_topic, list_offset, read_all
+from tests.support.sim.transactions import Caller
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 

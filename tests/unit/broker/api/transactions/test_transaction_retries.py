@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from tests.support.sim_admin import run_turns
-from tests.support.sim_node import SimNode
-from tests.support.sim_producer import Producer, create_topic, list_offset, read_all
-from tests.support.sim_transactions import Caller
+from tests.support.sim.admin import run_iterations
+from tests.support.sim.node import SimNode
+from tests.support.sim.producer import Producer, create_topic, list_offset, read_all
+from tests.support.sim.transactions import Caller
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -320,7 +320,7 @@ def test_commit_rejected_by_a_failed_flush_does_not_succeed_after_a_crash(v2: bo
         assert producer.send("t", {0: [b"x"]}) == {0: OK}
         world.disk.fail("flush", "topics")
         producer.end_request(commit=True)
-        run_turns(world, turns)
+        run_iterations(world, turns)
         if stop == "cut_power":
             world.cut_power(keep="all")
         else:

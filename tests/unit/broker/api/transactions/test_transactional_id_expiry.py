@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from tests.support.sim_admin import BROKER, SET, change, describe
-from tests.support.sim_node import SimNode, batch
-from tests.support.sim_producer import Producer, create_topic, produce_fields, read_all
-from tests.support.sim_transactions import Caller
+from tests.support.sim.admin import BROKER, SET, change, describe
+from tests.support.sim.node import SimNode, batch
+from tests.support.sim.producer import Producer, create_topic, produce_fields, read_all
+from tests.support.sim.transactions import Caller
 from tests.unit.broker.api.transactions.test_multi_producer import World as GroupWorld
 from tests.unit.broker.api.transactions.test_two_phase_commit import TwoPhaseProducer
 from txn import keys

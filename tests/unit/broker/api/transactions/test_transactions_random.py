@@ -12,9 +12,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.sim_admin import run_turns
-from tests.support.sim_node import SimNode
-from tests.support.sim_producer import Producer, create_topic, list_offset, read_all
+from tests.support.sim.admin import run_iterations
+from tests.support.sim.node import SimNode
+from tests.support.sim.producer import Producer, create_topic, list_offset, read_all
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -91,7 +91,7 @@ class Worker:
         response.
         """
         number = producer.end_request(commit)
-        run_turns(self.world, self.random.randint(0, 8))
+        run_iterations(self.world, self.random.randint(0, 8))
         answer = producer.client.answers.get(number)
         if answer is not None and answer.error_code is OK:
             self.done += commit
@@ -143,7 +143,7 @@ def test_each_number_is_processed_exactly_once(seed: int) -> None:
         elif dice < 0.05:
             world.scheduler.advance(TIMEOUT_MS + 1_000)
         elif dice < 0.15:
-            run_turns(world, random_.randint(1, 5))
+            run_iterations(world, random_.randint(1, 5))
         elif dice < 0.2 and zombies:
             # A zombie keeps its old identity until it is fenced, and then starts as a new instance.
             dies = next(zombies[random_.randrange(len(zombies))])

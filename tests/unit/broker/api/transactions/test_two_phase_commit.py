@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.sim_node import SimNode
-from tests.support.sim_producer import Producer, create_topic, list_offset, read_all
+from tests.support.sim.node import SimNode
+from tests.support.sim.producer import Producer, create_topic, list_offset, read_all
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 

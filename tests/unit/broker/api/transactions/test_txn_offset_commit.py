@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from tests.support.sim_groups import Member, committed, subscription
-from tests.support.sim_node import SimNode
-from tests.support.sim_producer import Producer, create_topic
-from tests.support.sim_transactions import Caller
+from tests.support.sim.groups import Member, committed, subscription
+from tests.support.sim.node import SimNode
+from tests.support.sim.producer import Producer, create_topic
+from tests.support.sim.transactions import Caller
 from tests.unit.broker.api.test_consumer_groups import Member as ConsumerMember
 from wire.apis import ApiKey
 from wire.errors import ErrorCode

@@ -10,8 +10,8 @@ from broker.metadata.fatal import Fatal
 from broker.metadata.node_marker import make_dir_durable
 from broker.replicas.raft.hard_states import SECTOR_BYTES, SLOT_BYTES, HardStateTable
 from raftish.core.entries import HardState
-from tests.support.sim_disk import SimDisk
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.disk import SimDisk
+from tests.support.sim.loop import SimScheduler
 
 PATH = "raft/hard-states"
 

@@ -10,8 +10,8 @@ from broker.replicas.raft.raft_log import MARK, CorruptRaftLog, FileLog
 from raftish.core import membership
 from raftish.core.entries import Entry, Kind
 from raftish.core.membership import Membership
-from tests.support.sim_disk import SimDisk
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.disk import SimDisk
+from tests.support.sim.loop import SimScheduler
 
 
 def entry(term, index, size=100):

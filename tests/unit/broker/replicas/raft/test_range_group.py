@@ -12,8 +12,8 @@ from raftish.core.membership import Membership
 from raftish.core.messages import AppendRequest, CatchUpResponse, Heartbeat
 from raftish.host.host import Host
 from tests.support.file_log import FileHardStates
-from tests.support.sim_disk import SimDisk
-from tests.support.sim_loop import SimScheduler
+from tests.support.sim.disk import SimDisk
+from tests.support.sim.loop import SimScheduler
 from tests.unit.storage.replica_model import FOLDER, batch_entry, create, open_one
 
 GROUP = 16

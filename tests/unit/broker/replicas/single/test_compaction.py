@@ -10,10 +10,10 @@ import pytest
 
 from broker.config.broker_config import Limits
 from storage.segment.format import segment_name
-from tests.support.sim_admin import run_turns
-from tests.support.sim_layout import files_on_disk, seal
-from tests.support.sim_node import SimClient, SimNode
-from tests.support.sim_producer import (
+from tests.support.sim.admin import run_iterations
+from tests.support.sim.layout import files_on_disk, seal
+from tests.support.sim.node import SimClient, SimNode
+from tests.support.sim.producer import (
     Producer,
     batches,
     create_topic,
@@ -275,7 +275,7 @@ def test_the_power_cut_test_covers_the_whole_compaction() -> None:
     world = world_that_compacts()
     turns = 0
     while 1 not in generations(world) or len(files_on_disk(world)) > 4:
-        run_turns(world, 1)
+        run_iterations(world, 1)
         turns += 1
     assert turns < TURNS - 2
 
@@ -285,7 +285,7 @@ def test_the_power_cut_test_covers_the_whole_compaction() -> None:
 def test_a_power_cut_at_every_loop_iteration_of_a_compaction(turn: int, keep: str) -> None:
     world = world_that_compacts()
     expected = {6 + key: (b"%d" % key, b"2") for key in range(3)}
-    run_turns(world, turn)
+    run_iterations(world, turn)
     world.cut_power(keep=keep)
     found = read(world.client())
     assert found == expected or found == {

@@ -8,12 +8,12 @@ from broker.replicas.single.layout_controller import Arranged
 from storage.cleanup.compaction import JOIN_AT_LEAST
 from storage.log.sealed import SealedSegment
 from storage.recovery.check import check_directory
-from tests.support.sim_admin import delete_records, run_turns
-from tests.support.sim_disk import PowerCut
-from tests.support.sim_layout import files_on_disk, seal
-from tests.support.sim_node import SimNode
-from tests.support.sim_producer import Producer, batches, create_topic, fetch_one, list_offset, produce_fields
-from tests.support.sim_sealed import all_settled, sealed_paths
+from tests.support.sim.admin import delete_records, run_iterations
+from tests.support.sim.disk import PowerCut
+from tests.support.sim.layout import files_on_disk, seal
+from tests.support.sim.node import SimNode
+from tests.support.sim.producer import Producer, batches, create_topic, fetch_one, list_offset, produce_fields
+from tests.support.sim.sealed import all_resolved, sealed_paths
 from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -120,7 +120,7 @@ def test_small_neighbours_become_one() -> None:
     assert_whole(world, from_offsets=True)
     assert world.node.store.count(keys.RESOLVED) == 1
     assert world.node.store.count(keys.ABORTED) <= 1
-    assert all_settled(world)
+    assert all_resolved(world)
     with SealedSegment(world.disk, sealed_paths(world)[0]) as segment:
         found = [r.value for b in segment.committed(0) for r in iterate_records(b.data)]
         assert found == [value for _, value in expected().values()]
@@ -163,7 +163,7 @@ def test_a_power_cut_at_every_disk_operation() -> None:
         topic = world.node.topics.get("t")
         assert topic is not None
         while not any(segment.header.generation for segment in topic.segments().values()):
-            run_turns(world, 1)
+            run_iterations(world, 1)
         world.disk.stop_after(change)
         over = False
         with suppress(PowerCut):
@@ -177,7 +177,7 @@ def test_a_power_cut_at_every_disk_operation() -> None:
         world.scheduler.advance(4_000)
         assert_whole(world)
         assert len(layout(world)) == 2
-        assert all_settled(world)
+        assert all_resolved(world)
         if over:
             break
         cuts += 1

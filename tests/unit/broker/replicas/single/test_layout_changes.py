@@ -11,11 +11,11 @@ import pytest
 from broker.config.broker_config import Limits
 from broker.replicas.single import layout_controller, layouts
 from broker.replicas.single.layout_controller import Arranged
-from storage.segment.layout import LayoutChanged, ReshapeEvent, SegmentInfo
-from tests.support.sim_admin import run_turns
-from tests.support.sim_layout import files_named, files_on_disk
-from tests.support.sim_node import SimNode, batch
-from tests.support.sim_producer import Producer, create_topic, list_offset, produce_fields, read_all
+from storage.segment.layout import LayoutChanged, SegmentInfo, SplitMergeEvent
+from tests.support.sim.admin import run_iterations
+from tests.support.sim.layout import files_named, files_on_disk
+from tests.support.sim.node import SimNode, batch
+from tests.support.sim.producer import Producer, create_topic, list_offset, produce_fields, read_all
 from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode, KafkaError
@@ -185,13 +185,13 @@ def test_a_producer_that_meets_a_change_waits_for_one_flush_more_at_most(turn: i
     world.disk.flush_delay_ms = lambda path: 5.0
     client = world.client()
     answers = split(world, 3)
-    run_turns(world, turn)
+    run_iterations(world, turn)
     sent = []
     for number in range(4):
         data = {0: batch(b"a%d" % number, producer_id=7, epoch=0, sequence=number)}
         data |= {5: batch(b"b%d" % number, producer_id=7, epoch=0, sequence=number)}
         sent.append((client.send(ApiKey.PRODUCE, 9, **produce_fields("t", data)), world.scheduler._now_ms))
-        run_turns(world, 1)
+        run_iterations(world, 1)
     for number, at_ms in sent:
         world.scheduler.run_until(lambda number=number: number in client.answers)
         results = client.answers[number].responses[0].partition_responses
@@ -219,7 +219,7 @@ def test_the_power_cut_test_covers_the_whole_change(change: str) -> None:
     assert topic is not None
     turns = 0
     while not answers or topic.retired:
-        run_turns(world, 1)
+        run_iterations(world, 1)
         turns += 1
     assert turns < TURNS - 2
 
@@ -246,7 +246,7 @@ def test_a_power_cut_at_any_loop_iteration_leaves_the_old_layout_or_the_new(
         if step % 4 == 1:
             data = {p: batch(b"plain %d" % step) for p in range(PARTITIONS)}
             numbers.append((plain.send(ApiKey.PRODUCE, 9, **produce_fields("t", data)), b"plain %d" % step))
-        run_turns(world, 1)
+        run_iterations(world, 1)
     answered = bool(answers)
     acknowledged = [value for number, value in numbers if number in plain.answers]
     for number, _ in numbers:
@@ -295,11 +295,11 @@ def test_a_lost_conditional_write_is_tried_again_and_leaves_nothing_behind(
 ) -> None:
     world = world_with_topic()
     publish = layout_controller._Change.publish
-    lost: list[ReshapeEvent] = []
+    lost: list[SplitMergeEvent] = []
     times = 0
 
     def lose(
-        change: layout_controller._Change, event: ReshapeEvent, then: Callable[[Exception | None], None]
+        change: layout_controller._Change, event: SplitMergeEvent, then: Callable[[Exception | None], None]
     ) -> None:
         if len(lost) < times:
             lost.append(event)
@@ -351,7 +351,7 @@ def test_deleting_the_topic_ends_a_change_of_its_ranges(turn: int) -> None:
     producer.send("t", {p: [b"x"] for p in range(PARTITIONS)})
     producer.send("other", {0: [b"y"]})
     answers = split(world, 3)
-    run_turns(world, turn)
+    run_iterations(world, turn)
     assert producer.send("t", {0: [b"z"]}) == {0: ErrorCode.none}
     answer = world.client().ask(
         ApiKey.DELETE_TOPICS, 6, topics=({"name": "t", "topic_id": None},), timeout=30_000
@@ -483,7 +483,7 @@ def test_two_hundred_random_changes_under_load_with_crashes(seed: int) -> None:
                 partition, value = rng.randrange(PARTITIONS), b"%d" % step
                 assert producer.send("t", {partition: [value]}) == {partition: ErrorCode.none}
                 written.append((partition, value))
-                run_turns(world, rng.randrange(6))
+                run_iterations(world, rng.randrange(6))
             commit = rng.random() < 0.7
             assert producer.end(commit=commit) is ErrorCode.none
             if commit:

@@ -14,11 +14,11 @@ from collections.abc import Callable
 import pytest
 
 from broker.replicas.single.layout_controller import Arranged
-from tests.support.sim_disk import PowerCut
-from tests.support.sim_layout import files_named, files_on_disk
-from tests.support.sim_node import SimNode, batch
-from tests.support.sim_producer import Producer, create_topic, list_offset, produce_fields, read_all
-from tests.support.sim_sealed import all_settled, committed_on_disk
+from tests.support.sim.disk import PowerCut
+from tests.support.sim.layout import files_named, files_on_disk
+from tests.support.sim.node import SimNode, batch
+from tests.support.sim.producer import Producer, create_topic, list_offset, produce_fields, read_all
+from tests.support.sim.sealed import all_resolved, committed_on_disk
 from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode, KafkaError
@@ -169,11 +169,11 @@ class Story:
                     assert list_offset(client, "t", partition, at=T0 + 1_000 * plain) == offset
         assert files_on_disk(self.world) == files_named(self.world)
 
-    def check_settled(self, committed: set[Producer]) -> None:
+    def check_sidecar(self, committed: set[Producer]) -> None:
         """Once everything is resolved, the sealed segments' files give the same result."""
         self.world.scheduler.advance(5_000)
         assert self.world.node.store.count(keys.TXNS) == 0
-        assert all_settled(self.world)
+        assert all_resolved(self.world)
         for partition in range(PARTITIONS):
             wanted = self.expected(partition, committed)
             sealed = committed_on_disk(self.world, partition)
@@ -237,7 +237,7 @@ def tell_of_a_kill(cut_at: int, *, v2: bool, first_commits: bool) -> None:
     story.world.disk.stop_after(1 << 40)
     committed = {story.first if first_commits else story.second}
     story.check_readers(committed)
-    story.check_settled(committed)
+    story.check_sidecar(committed)
 
 
 def tell_of_a_power_cut(cut_at: int, keep: str, *, v2: bool, first_commits: bool) -> None:

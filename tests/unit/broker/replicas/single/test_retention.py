@@ -7,8 +7,8 @@ import logging
 
 import pytest
 
-from storage.segment.format import settled_path
-from tests.support.sim_admin import (
+from storage.segment.format import sidecar_path
+from tests.support.sim.admin import (
     APPEND,
     BROKER,
     DELETE,
@@ -18,11 +18,11 @@ from tests.support.sim_admin import (
     change,
     delete_topic,
     describe,
-    run_turns,
+    run_iterations,
 )
-from tests.support.sim_layout import files_named, files_on_disk, seal
-from tests.support.sim_node import SimNode, batch
-from tests.support.sim_producer import (
+from tests.support.sim.layout import files_named, files_on_disk, seal
+from tests.support.sim.node import SimNode, batch
+from tests.support.sim.producer import (
     Producer,
     create_topic,
     fetch_one,
@@ -30,7 +30,7 @@ from tests.support.sim_producer import (
     produce_fields,
     read_all,
 )
-from tests.support.sim_sealed import segment_paths, sidecars
+from tests.support.sim.sealed import segment_paths, sidecars
 from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -228,7 +228,7 @@ def test_the_crash_tests_cover_the_whole_deletion() -> None:
     before = len(files_on_disk(world))
     turns = 0
     while len(files_on_disk(world)) == before:
-        run_turns(world, 1)
+        run_iterations(world, 1)
         turns += 1
     assert turns < TURNS - 2
 
@@ -237,7 +237,7 @@ def test_the_crash_tests_cover_the_whole_deletion() -> None:
 @pytest.mark.parametrize("turn", range(TURNS))
 def test_a_power_cut_at_every_loop_iteration(turn: int, keep: str) -> None:
     world = world_that_begins_to_delete()
-    run_turns(world, turn)
+    run_iterations(world, turn)
     shown = list_offset(world.client(), "t", at=-2) if turn % 5 == 0 else 0
     world.cut_power(keep=keep)
     start = list_offset(world.client(), "t", at=-2)
@@ -255,7 +255,7 @@ def test_a_power_cut_at_every_loop_iteration(turn: int, keep: str) -> None:
 def test_a_kill_at_every_loop_iteration(turn: int) -> None:
     """The process is killed during one sweep and again during the next. Written data survives."""
     world = world_that_begins_to_delete()
-    run_turns(world, turn)
+    run_iterations(world, turn)
     for _ in range(2):
         world.kill()
         start = list_offset(world.client(), "t", at=-2)
@@ -263,7 +263,7 @@ def test_a_kill_at_every_loop_iteration(turn: int) -> None:
         assert values == [b"%d" % number for number in range(start, 3) if number != 1]
         assert files_on_disk(world) == files_named(world), "no orphan"
         world.scheduler.advance(1_000)
-        run_turns(world, turn // 2)
+        run_iterations(world, turn // 2)
     world.scheduler.advance(5_000)
     assert list_offset(world.client(), "t") == 3
     assert list_offset(world.client(), "t", at=-2) >= 2
@@ -280,11 +280,11 @@ def test_a_file_that_cannot_be_removed_is_tried_again(part: str, caplog: pytest.
     seal(world)
     world.scheduler.advance(5_000)
     (old, _) = segment_paths(world)
-    assert sidecars(world) == [settled_path(old)]
+    assert sidecars(world) == [sidecar_path(old)]
     world.disk.fail("remove", part, error=errno.EBUSY, times=3)
     caplog.set_level(logging.INFO, "sealog")
     world.scheduler.advance(HOUR_MS + 20_000)
-    failed = old if part == ".seg" else settled_path(old)
+    failed = old if part == ".seg" else sidecar_path(old)
     said = [record.getMessage() for record in caplog.records if failed in record.getMessage()]
     assert len(segment_paths(world)) == 1
     assert sidecars(world) == world.node.cleanup.removals.waiting == []

@@ -1,0 +1,1 @@
+"""Handlers of the APIs that describe and change settings."""

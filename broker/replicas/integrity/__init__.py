@@ -1,0 +1,1 @@
+"""Finds damaged, stale and wiped replicas, and rebuilds them from their peers."""

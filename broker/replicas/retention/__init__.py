@@ -1,0 +1,1 @@
+"""Retention, compaction and tiered storage for a cluster node's replicas."""

@@ -1,0 +1,198 @@
+"""The background cleanup of a cluster node: retention, compaction and the sidecar files.
+
+A range's leader applies the retention policy. It rolls segments through the Raft log and asks the controller to record
+new log start offsets, so all replicas agree on both. Each replica then deletes, trims and compacts its own files at its
+own pace. Replicas need not agree on that, because none removes a record that readers must see.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Final
+
+from broker.replicas.hosted import HostedReplica, Stage
+from broker.replicas.manager import ReplicaManager
+from broker.replicas.retention.cleanup_log import ReplicaLog
+from broker.replicas.retention.log_starts import LogStarts
+from broker.replicas.topics import RangeTopics
+from storage.cleanup.cleaner import Cleaner
+from storage.cleanup.compaction_job import Job, Outcome, Worker
+from storage.cleanup.log_start_files import LogStartFiles
+from storage.cleanup.planner import JobLimits, has_candidates
+from storage.cleanup.retention import (
+    RetentionSweeps,
+    new_log_starts,
+    old_segments,
+    roll_expired_segments,
+    roll_old_segments,
+)
+from storage.cleanup.sidecar_files import SidecarFiles
+from storage.io.clock import Scheduler
+from storage.io.disk import Disk
+from txn.participant.partition import Partition
+from wire.errors import KafkaError
+
+logger = logging.getLogger("sealog")
+
+CHECK_AGAIN_MS: Final = 1_000
+RANGES_PER_ITERATION: Final = 200
+"""A retention sweep lets the event loop run after this many ranges."""
+
+
+class ReplicaCleanup:
+    """Starts on construction and runs until `close`. It is also the `Publisher` of its `Cleaner`.
+
+    Args:
+        resolved: Returns the offset below which all of a partition's transaction outcomes are recorded.
+    """
+
+    def __init__(
+        self,
+        disk: Disk,
+        scheduler: Scheduler,
+        topics: RangeTopics,
+        replica_manager: ReplicaManager,
+        log_starts: LogStarts,
+        worker: Worker,
+        resolved: Callable[[Partition], int],
+    ) -> None:
+        self._scheduler = scheduler
+        self._topics = topics
+        self._replica_manager = replica_manager
+        self._log_starts = log_starts
+        self._resolved = resolved
+        self._moving: set[int] = set()
+        """Ranges whose new log start offsets are not recorded yet."""
+        self._unchecked: set[int] = set()
+        self._changed = replica_manager.changes.reader()
+        self._cleanable: set[int] = set()
+        """Ranges that may need the cleaner before they next change. Each retention sweep reconsiders all others."""
+        self._is_closed = False
+        self._sidecar_files = SidecarFiles(disk, scheduler)
+        self._log_start_files = LogStartFiles(disk, scheduler)
+        config = topics.config
+        self.retention_sweeps = RetentionSweeps(
+            scheduler, config.retention_check_interval_ms, self._apply_retention
+        )
+        self.cleaner: Cleaner[ReplicaLog] = Cleaner(
+            scheduler,
+            worker,
+            self,
+            interval_ms=config.compaction_interval_ms,
+            limits=JobLimits(config.limits.compaction_keys, config.disk_reserve_bytes),
+        )
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.retention_sweeps.close()
+        self.cleaner.close()
+        self._sidecar_files.close()
+        self._log_start_files.close()
+
+    def _log_of(self, hosted: HostedReplica) -> ReplicaLog | None:
+        topic = self._topics.get(hosted.record.topic)
+        if topic is None or topic.id.bytes != hosted.record.topic_id or hosted.compaction is None:
+            return None
+        log = ReplicaLog(hosted, topic, self._replica_manager, self._topics, self._resolved)
+        return log if log.is_open else None
+
+    def log_of_group(self, group: int) -> ReplicaLog | None:
+        """Return this node's replica of a range, if it is open and serves its partitions."""
+        hosted = self._replica_manager.hosted.get(group)
+        return self._log_of(hosted) if hosted is not None else None
+
+    # Sidecar files.
+
+    def changed(self, group: int) -> None:
+        """A replica was opened, has sealed a segment or has new log start offsets: update its sidecar files."""
+        hosted = self._replica_manager.hosted.get(group)
+        if self._is_closed or hosted is None or hosted.stage is not Stage.HERE or hosted.record.retired:
+            return
+        hosted.note_change()
+        log = self._log_of(hosted)
+        if log is not None:
+            self._sidecar_files.check(log)
+            self._log_start_files.check(log)
+        elif group not in self._unchecked:
+            # The replica does not serve its partitions yet.
+            self._unchecked.add(group)
+            self._scheduler.call_later(CHECK_AGAIN_MS, self._check_again, group)
+
+    def _check_again(self, group: int) -> None:
+        self._unchecked.discard(group)
+        self.changed(group)
+
+    # Retention.
+
+    def _apply_retention(self) -> None:
+        self._sweep(list(self._replica_manager.hosted.values()))
+
+    def _sweep(self, replicas: list[HostedReplica]) -> None:
+        if self._is_closed:
+            return
+        if len(replicas) > RANGES_PER_ITERATION:
+            self._scheduler.call_soon(self._sweep, replicas[RANGES_PER_ITERATION:])
+        for hosted in replicas[:RANGES_PER_ITERATION]:
+            log = self._log_of(hosted)
+            if log is None:
+                continue
+            if self._needs_cleaner(log):
+                self._cleanable.add(hosted.number)
+            if hosted.deleter is not None and not hosted.record.retired:
+                # The newest sealed segment is always kept, and may have been superseded since the last sweep.
+                hosted.deleter.drop()
+            if not log.leads or hosted.number in self._moving:
+                continue
+            starts = new_log_starts(log, self._scheduler.now_ms())
+            if starts:
+                self._moving.add(hosted.number)
+                self._log_starts.move_log_starts(log.owner, starts, partial(self._moved, log))
+            else:
+                self._moved(log, None)
+
+    def _moved(self, log: ReplicaLog, error: KafkaError | None) -> None:
+        self._moving.discard(log.hosted.number)
+        if error is not None:
+            logger.info("%s: retention will be retried: %s", log.directory, error)
+        if log.is_open and not roll_old_segments(log, self._scheduler.now_ms()):
+            roll_expired_segments(log)
+
+    # The `Publisher` interface.
+
+    def logs(self) -> Iterator[ReplicaLog]:
+        """Return only the logs that the cleaner may have work for."""
+        logs = []
+        groups, self._cleanable = self._cleanable.union(self._changed()), set()
+        for group in sorted(groups):
+            hosted = self._replica_manager.hosted.get(group)
+            log = self._log_of(hosted) if hosted is not None else None
+            if log is not None and self._needs_cleaner(log):
+                logs.append(log)
+                self._cleanable.add(group)
+        return iter(logs)
+
+    def _needs_cleaner(self, log: ReplicaLog) -> bool:
+        next_sweep_ms = self._scheduler.now_ms() + self._topics.config.retention_check_interval_ms
+        return has_candidates(log) or bool(old_segments(log, next_sweep_ms))
+
+    def begin(self, log: ReplicaLog) -> None:
+        log.compaction.begin()
+
+    def abandon(self, log: ReplicaLog) -> None:
+        if log.compaction.is_working:
+            log.compaction.give_up()
+
+    def publish(
+        self, log: ReplicaLog, job: Job, outcome: Outcome, done: Callable[[Exception | None], None]
+    ) -> None:
+        def adopted(error: Exception | None) -> None:
+            self.changed(log.hosted.number)
+            done(error)
+
+        if not log.compaction.is_working:
+            done(OSError(f"{log.directory} was closed during the job"))
+            return
+        joined = [(one.segment_id, one.generation) for one in job.segments[:-1]] if outcome.joined else []
+        log.compaction.adopt(outcome.segments, adopted, joined=joined)

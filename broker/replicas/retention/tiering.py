@@ -1,0 +1,68 @@
+"""Connects tiered storage to the replicas and the controller of a cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from uuid import UUID
+
+from broker.peers.ranges import CommitManifest
+from broker.replicas.retention.cleanup import ReplicaCleanup
+from broker.replicas.retention.cleanup_log import ReplicaLog
+from broker.replicas.retention.log_starts import Done, LogStarts
+from broker.replicas.topics import RangeTopics, ReplicatedTopic
+from storage.segment.format import CorruptLog
+from storage.tiered.jobs import Description
+from txn.store import MetaStore
+
+
+class ClusterEngine:
+    """The `broker.tiering.interfaces.Engine` of a cluster node.
+
+    Args:
+        send: Sends a message to the controller. It may be lost.
+    """
+
+    def __init__(
+        self,
+        topics: RangeTopics,
+        cleanup: ReplicaCleanup,
+        log_starts: LogStarts,
+        *,
+        cluster_id: Callable[[], str],
+        send: Callable[[CommitManifest], None],
+        controller_store: Callable[[], MetaStore | None],
+    ) -> None:
+        self._topics = topics
+        self._cleanup = cleanup
+        self._log_starts = log_starts
+        self._cluster_id = cluster_id
+        self._send = send
+        self._controller_store = controller_store
+
+    def topic(self, topic_id: UUID) -> ReplicatedTopic | None:
+        return self._topics.get_by_id(topic_id)
+
+    def describe(self, topic: ReplicatedTopic) -> Description:
+        lasts = [last for _, last in topic.groups]
+        bounds = tuple(zip([0, *(last + 1 for last in lasts)], lasts, strict=False))
+        # The records of a topic's ranges can go before the topic does, while a metadata snapshot is applied.
+        first = self._topics.ranges.get(topic.group_of(0))
+        factor = first.factor if first is not None else 1
+        return Description(topic.name, topic.id, self._cluster_id(), topic.config, factor, bounds)
+
+    def led_logs(self, topic: ReplicatedTopic) -> Iterator[ReplicaLog]:
+        logs = (self._cleanup.log_of_group(group) for group, _ in topic.groups)
+        return (log for log in logs if log is not None and log.leads)
+
+    def commit(self, request: CommitManifest) -> None:
+        self._send(request)
+
+    def move_local_starts(self, topic: ReplicatedTopic, offsets: Mapping[int, int], done: Done) -> None:
+        self._log_starts.move_log_starts(topic, offsets, done, local_only=True)
+
+    def report_damage(self, log: ReplicaLog, damage: CorruptLog) -> None:
+        """The replica is rebuilt from its peers, and the range's next leader uploads its own copy."""
+        log.replica.damage = damage
+
+    def controller_store(self) -> MetaStore | None:
+        return self._controller_store()

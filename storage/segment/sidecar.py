@@ -1,0 +1,241 @@
+"""The sidecar file with a sealed segment's transaction outcomes: `<segment>[.<generation>].settled`.
+
+Together with its sidecar, a sealed segment can be read without the metadata store. A sidecar is written only when
+all outcomes in the segment are final, so it never changes. It is flushed before it is renamed, is protected by
+CRCs, and is tied to one segment file by that file's salt. A lost sidecar is written again.
+
+    header    64 bytes: magic, version, the segment's salt, body size, body CRC, and a header CRC in the last 4
+    body      a sequence of msgpack objects:
+              [topic, topic id, segment id, generation]
+              then for each partition, in chunks: [partition, first, end, [producer id, first, last, ...]]
+
+The segment's owner supplies the outcomes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import struct
+import uuid
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, NamedTuple
+
+import msgpack
+from crc32c import crc32c
+
+from storage.io.clock import Scheduler
+from storage.io.disk import Disk, File
+from storage.segment.format import TEMPORARY_SUFFIX, CorruptLog, UnknownFormat, sidecar_path
+
+SIDECAR_VERSION: Final = 1
+SIDECAR_HEADER_BYTES: Final = 64
+RANGES_PER_STEP: Final = 2_000
+"""Aborted ranges written per event-loop iteration."""
+
+_MAGIC: Final = b"SEALOGST"
+# magic, version, salt, body size, body CRC
+_HEADER: Final = struct.Struct(">8sH2xIQI")
+_CRC: Final = struct.Struct(">I")
+
+
+class Aborted(NamedTuple):
+    """Every transactional batch of this producer id with a base offset within first..last is aborted."""
+
+    producer_id: int
+    first: int
+    last: int
+
+
+class ResolvedPartition(NamedTuple):
+    """The outcomes of the offsets in [first, end). Everything that is not in `aborted` is committed.
+
+    Offsets below `first` were deleted before the file was written, and their outcomes are unknown.
+    """
+
+    first: int
+    end: int
+    aborted: list[Aborted]
+
+
+class Owner(NamedTuple):
+    """Identifies the segment that a sidecar describes."""
+
+    topic: str
+    topic_id: uuid.UUID
+    segment_id: int
+    generation: int
+
+
+class Sidecar(NamedTuple):
+    """The contents of a sidecar."""
+
+    owner: Owner
+    partitions: dict[int, ResolvedPartition]
+
+
+Partitions = Iterable[tuple[int, ResolvedPartition]]
+
+
+def _pieces(owner: Owner, partitions: Partitions) -> Iterator[bytes]:
+    """Yield the encoded body in pieces of bounded size."""
+    yield msgpack.packb([owner.topic, owner.topic_id.bytes, owner.segment_id, owner.generation])
+    for partition, found in partitions:
+        for at in range(0, max(1, len(found.aborted)), RANGES_PER_STEP):
+            flat = [value for one in found.aborted[at : at + RANGES_PER_STEP] for value in one]
+            yield msgpack.packb([partition, found.first, found.end, flat])
+
+
+def write_steps(
+    disk: Disk, segment_path: str, salt: int, owner: Owner, partitions: Partitions
+) -> Iterator[File]:
+    """Write the sidecar under its temporary name, yielding the open file after each piece. Raises OSError."""
+    path = sidecar_path(segment_path) + TEMPORARY_SUFFIX
+    if disk.exists(path):
+        disk.remove(path)  # left by an interrupted write
+    file = disk.open(path, create=True)
+    try:
+        position = SIDECAR_HEADER_BYTES
+        crc = 0
+        for piece in _pieces(owner, partitions):
+            crc = crc32c(piece, crc)
+            position += file.pwritev((piece,), position)
+            yield file
+        header = _HEADER.pack(_MAGIC, SIDECAR_VERSION, salt, position - SIDECAR_HEADER_BYTES, crc)
+        header += bytes(SIDECAR_HEADER_BYTES - _CRC.size - len(header))
+        file.pwritev((header + _CRC.pack(crc32c(header)),), 0)
+    except BaseException:
+        file.close()
+        raise
+    yield file
+
+
+def write_now(disk: Disk, segment_path: str, salt: int, owner: Owner, partitions: Partitions) -> None:
+    """Write, flush and rename the sidecar synchronously. The caller must flush the directory. Raises OSError."""
+    for file in write_steps(disk, segment_path, salt, owner, partitions):
+        written = file
+    try:
+        written.flush()
+    finally:
+        written.close()
+    path = sidecar_path(segment_path)
+    disk.rename(path + TEMPORARY_SUFFIX, path)
+
+
+class SidecarWriter:
+    """Writes one sidecar in the background, one piece per event-loop iteration, and flushes it off the loop.
+
+    Args:
+        wanted: Called before the rename. If it returns False, the segment has changed and the file is discarded.
+        done: Called with None, or with the OSError that prevented the write. Startup removes any leftovers.
+    """
+
+    def __init__(
+        self,
+        disk: Disk,
+        scheduler: Scheduler,
+        segment_path: str,
+        steps: Iterator[File],
+        wanted: Callable[[], bool],
+        done: Callable[[OSError | None], None],
+    ) -> None:
+        self._disk = disk
+        self._scheduler = scheduler
+        self._path = sidecar_path(segment_path)
+        self._steps = steps
+        self._wanted = wanted
+        self._done = done
+        self._file: File | None = None
+        self._stopped = False
+        scheduler.call_soon(self._step)
+
+    def stop(self) -> None:
+        """Abandon the write at shutdown. `done` is not called."""
+        self._stopped = True
+        if self._file is not None:
+            self._file.close()
+
+    def _step(self) -> None:
+        if self._stopped:
+            return
+        try:
+            self._file = next(self._steps)
+        except StopIteration:
+            assert self._file is not None
+            self._disk.start_flush(self._file, self._flushed)
+            return
+        except OSError as error:
+            self._end(error)
+            return
+        self._scheduler.call_soon(self._step)
+
+    def _flushed(self, error: OSError | None) -> None:
+        if self._stopped:
+            return
+        assert self._file is not None
+        self._file.close()
+        if error is not None or not self._wanted():
+            self._end(error)
+            return
+        try:
+            self._disk.rename(self._path + TEMPORARY_SUFFIX, self._path)
+            self._disk.start_flush_dir(self._path.rpartition("/")[0], self._named)
+        except OSError as failure:
+            self._end(failure)
+
+    def _named(self, error: OSError | None) -> None:
+        # The file is complete even if the rename is not durable. Startup rewrites a missing sidecar.
+        if not self._stopped:
+            self._done(error)
+
+    def _end(self, error: OSError | None) -> None:
+        with contextlib.suppress(OSError):
+            self._disk.remove(self._path + TEMPORARY_SUFFIX)
+        self._done(error)
+
+
+def read_sidecar(disk: Disk, segment_path: str, salt: int) -> Sidecar | None:
+    """Read a segment's sidecar, or return None if it has none. Raises CorruptLog, UnknownFormat or OSError."""
+    path = sidecar_path(segment_path)
+    try:
+        file = disk.open_readonly(path)
+    except FileNotFoundError:
+        return None
+    try:
+        return decode_sidecar(file.pread(file.size(), 0), path, salt)
+    finally:
+        file.close()
+
+
+def decode_sidecar(data: bytes, path: str, salt: int | None) -> Sidecar:
+    """Decode a sidecar. `salt` is that of the expected segment, or None to accept any.
+
+    Raises:
+        CorruptLog: The file is damaged or belongs to another segment.
+        UnknownFormat: The file has an unsupported version.
+    """
+    if len(data) < SIDECAR_HEADER_BYTES:
+        raise CorruptLog(path, len(data), "the file ends inside its header")
+    if data[:8] != _MAGIC:
+        raise CorruptLog(path, 0, "this is not a .settled file")
+    (crc,) = _CRC.unpack_from(data, SIDECAR_HEADER_BYTES - _CRC.size)
+    if crc != crc32c(data[: SIDECAR_HEADER_BYTES - _CRC.size]):
+        raise CorruptLog(path, 0, "the header is damaged")
+    _, version, found_salt, size, body_crc = _HEADER.unpack_from(data)
+    if version != SIDECAR_VERSION:
+        raise UnknownFormat(
+            path, 0, f"format version {version} is unknown, this program reads {SIDECAR_VERSION}"
+        )
+    body = memoryview(data)[SIDECAR_HEADER_BYTES:]
+    if len(body) != size or crc32c(body) != body_crc:
+        raise CorruptLog(path, SIDECAR_HEADER_BYTES, "the outcomes are damaged")
+    if salt not in (None, found_salt):
+        raise CorruptLog(path, 0, "the sidecar belongs to another segment file")
+    unpacker = msgpack.Unpacker(use_list=True, max_buffer_size=len(body) + 1)
+    unpacker.feed(body)
+    topic, topic_id, segment_id, generation = next(unpacker)
+    partitions: dict[int, ResolvedPartition] = {}
+    for partition, first, end, flat in unpacker:
+        found = partitions.setdefault(partition, ResolvedPartition(first, end, []))
+        values = iter(flat)
+        found.aborted.extend(map(Aborted, values, values, values))
+    return Sidecar(Owner(topic, uuid.UUID(bytes=topic_id), segment_id, generation), partitions)

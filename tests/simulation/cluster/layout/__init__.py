@@ -1,0 +1,1 @@
+"""Splits, merges and seals on the simulated cluster."""

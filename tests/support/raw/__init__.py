@@ -1,0 +1,1 @@
+"""A Kafka client that sends exactly what a test tells it to."""

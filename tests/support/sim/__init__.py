@@ -1,0 +1,1 @@
+"""A simulated disk, event loop and node, and minimal clients for them."""

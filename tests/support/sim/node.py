@@ -1,0 +1,186 @@
+"""A complete broker node on a simulated disk and event loop, and a client that sends it real wire bytes."""
+
+from __future__ import annotations
+
+import random
+import uuid
+from collections.abc import Sequence
+from typing import Any
+
+from broker.app.node import Node, StartReport
+from broker.config.broker_config import BrokerConfig
+from broker.net.session import Session
+from broker.security.caller import Caller
+from storage.cleanup.compaction_job import Job, JobDone
+from storage.cleanup.compaction_rewrite import rewrite
+from storage.segment.format import CorruptLog
+from tests.support.sim.bucket import SimBucket, SimWorkers
+from tests.support.sim.disk import SimDisk
+from tests.support.sim.loop import SimScheduler
+from wire import codec
+from wire.codec.building import build_request
+from wire.records.batch import TRANSACTIONAL_BIT
+from wire.records.encoding import Record, build_batch
+
+
+class SimClient:
+    """One client connection, which encodes requests and decodes responses. It is the transport of its `Session`."""
+
+    def __init__(self, node: Node, scheduler: SimScheduler, *, caller: Caller | None = None) -> None:
+        self._scheduler = scheduler
+        self._received = bytearray()
+        self._asked: list[tuple[int, int, int]] = []
+        self._correlation_id = 0
+        self.answers: dict[int, Any] = {}
+        self.answered_at_ms: dict[int, float] = {}
+        self.closed = False
+        self.reading = True
+        self.session = Session(node, self, "sim", caller=caller)
+
+    # The transport interface, called by the session.
+
+    def write(self, buffers: Sequence[Any]) -> None:
+        size = 0
+        for buffer in buffers:
+            self._received += buffer
+            size += len(memoryview(buffer).cast("B"))
+        while len(self._received) >= 4:
+            length = int.from_bytes(self._received[:4], "big") + 4
+            if len(self._received) < length:
+                break
+            frame = bytes(self._received[4:length])
+            del self._received[:length]
+            key, version, correlation_id = self._asked.pop(0)
+            answered_id, entity = codec.decode_response(key, version, frame)
+            assert answered_id == correlation_id, "answers must come in the order of the requests"
+            self.answers[correlation_id] = entity
+            self.answered_at_ms[correlation_id] = self._scheduler._now_ms
+        self.session.written(size)
+
+    def close(self) -> None:
+        self.closed = True
+
+    def set_reading(self, reading: bool) -> None:
+        self.reading = reading
+
+    # The interface for tests.
+
+    def send(self, key: int, version: int, /, *, answered: bool = True, **fields: Any) -> int:
+        """Send a request. Returns its correlation id, which is the key of its response in `answers`."""
+        self._correlation_id += 1
+        if answered:
+            self._asked.append((key, version, self._correlation_id))
+        entity = build_request(key, version, None, **fields)
+        self.session.received(codec.encode_request(key, version, self._correlation_id, "sim", entity))
+        return self._correlation_id
+
+    def ask(self, key: int, version: int, /, **fields: Any) -> Any:
+        """Send a request and run the event loop until the response arrives."""
+        number = self.send(key, version, **fields)
+        self._scheduler.run_until(lambda: number in self.answers or self.closed)
+        assert not self.closed, "the broker closed the connection"
+        return self.answers[number]
+
+
+class InlineCompaction:
+    """A compaction worker that runs each job on the event loop, 1 ms after it is submitted."""
+
+    def __init__(self, disk: SimDisk, scheduler: SimScheduler) -> None:
+        self._disk = disk
+        self._scheduler = scheduler
+
+    def run(self, job: Job, done: JobDone) -> None:
+        self._scheduler.call_later(1, self._work, job, done)
+
+    def _work(self, job: Job, done: JobDone) -> None:
+        try:
+            outcome = rewrite(self._disk, job)
+        except (OSError, CorruptLog) as error:
+            done(str(error))
+        else:
+            done(outcome)
+
+
+class SimNode:
+    """A single broker that can be killed or lose power, and then restart from what is left on its disk."""
+
+    def __init__(self, *, seed: int = 0, flush_delay_ms: float = 1.0, **config: Any) -> None:
+        self.scheduler = SimScheduler()
+        self.disk = SimDisk(self.scheduler, flush_delay_ms=flush_delay_ms)
+        self.config = BrokerConfig(**config)
+        self.bucket = SimBucket(seed)
+        self._random = random.Random(seed)
+        self._seed = seed
+        self.boot_id = "boot-0"
+        self.node: Node
+        self.report: StartReport
+        self.start()
+
+    def _new_uuid(self) -> uuid.UUID:
+        return uuid.UUID(int=self._random.getrandbits(128), version=4)
+
+    def start(self) -> None:
+        ready: list[Exception | None] = []
+        self.node = Node(
+            self.disk,
+            self.scheduler,
+            self.config,
+            boot_id=self.boot_id,
+            new_uuid=self._new_uuid,
+            advertised=("sim", 9092),
+            compaction_worker=InlineCompaction(self.disk, self.scheduler),
+            remote_workers=SimWorkers(self.bucket, self.disk, self.scheduler),
+        )
+        self.report = self.node.start(ready.append)
+        self.scheduler.run_until(lambda: bool(ready))
+        assert ready == [None], ready
+
+    def client(self) -> SimClient:
+        return SimClient(self.node, self.scheduler)
+
+    def _new_loop(self) -> None:
+        """Drop the callbacks and timers of the old process, and advance time by 10 ms."""
+        now_ms = self.scheduler.now_ms()
+        self.scheduler = SimScheduler(start_ms=now_ms + 10)
+
+    def kill(self) -> None:
+        """Simulate SIGKILL and restart. The kernel keeps running, so no write is lost."""
+        self._new_loop()
+        self.disk = self.disk.kill(self.scheduler)
+        self.start()
+
+    def cut_power(self, *, keep: str = "random") -> None:
+        """Cut the power and restart with a new boot id. Only flushed data is guaranteed to survive."""
+        self._new_loop()
+        self._seed += 1
+        self.disk = self.disk.crash(self._seed, keep=keep, scheduler=self.scheduler)
+        self.boot_id = f"boot-{self._seed}"
+        self.start()
+
+    def restart(self) -> None:
+        """Stop cleanly and restart with a new boot id."""
+        stopped: list[Exception | None] = []
+        self.node.stop(stopped.append)
+        self.scheduler.run_until(lambda: bool(stopped))
+        self._new_loop()
+        self.disk = self.disk.crash(self._seed, keep="none", scheduler=self.scheduler)
+        self.boot_id = f"boot-after-{self.boot_id}"
+        self.start()
+
+
+def batch(
+    *values: bytes,
+    producer_id: int = -1,
+    epoch: int = -1,
+    sequence: int = -1,
+    transactional: bool = False,
+    timestamp: int = 1_700_000_000_000,
+) -> bytes:
+    """Build a record batch as a producer would send it."""
+    return build_batch(
+        [Record(None, value, timestamp=timestamp) for value in values],
+        producer_id=producer_id,
+        producer_epoch=epoch,
+        base_sequence=sequence,
+        attributes=TRANSACTIONAL_BIT if transactional else 0,
+    )

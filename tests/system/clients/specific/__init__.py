@@ -1,0 +1,1 @@
+"""Tests of features that only one client or tool has."""

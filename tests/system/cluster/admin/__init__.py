@@ -1,0 +1,1 @@
+"""An operator's procedures on a cluster of real processes."""

@@ -1,0 +1,1 @@
+"""Drivers, fault injection and fixtures for the Spark tests."""

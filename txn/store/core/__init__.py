@@ -1,0 +1,1 @@
+"""The metadata store's in-memory state, indexes and watches. No I/O."""

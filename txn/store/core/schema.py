@@ -1,0 +1,88 @@
+"""A store's static configuration: indexes, sharding rule and limits."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from txn.store.core.ops import Value
+
+IndexKey = tuple[Any, ...]
+"""The sort key of an index entry. Elements are int, str, bytes or bool, with the same types in every entry."""
+
+
+@dataclass(frozen=True, slots=True)
+class IndexSpec:
+    """An index over the records whose key starts with `prefix`.
+
+    `key_of(key, value)` returns the record's index key, or None to leave the record out. It must be a pure
+    function, because indexes are not stored but rebuilt at every startup.
+    """
+
+    prefix: str
+    key_of: Callable[[str, Value], IndexKey | None]
+
+
+def whole_store(key: str) -> str:
+    """The default sharding rule, which puts all keys in one partition."""
+    return ""
+
+
+@dataclass(frozen=True, slots=True)
+class Schema:
+    """The indexes and sharding rule of a store. The owner declares them at startup; they are not stored.
+
+    `partition_of(key)` names the key's partition. Keys of one partition stay on one shard, so a batch within one
+    partition remains atomic when the store is sharded. The owner is responsible for keeping batches within a
+    partition: the store exposes the rule as `MetaStore.partition_of` but does not enforce it.
+    """
+
+    indexes: Mapping[str, IndexSpec] = field(default_factory=dict)
+    partition_of: Callable[[str], str] = whole_store
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """Limits and timing of a store. Sizes refer to the encoded form."""
+
+    max_batch_bytes: int = 16 * 1024 * 1024
+    max_key_bytes: int = 4096
+    max_value_bytes: int = 4 * 1024 * 1024
+    flush_linger_ms: float = 20
+    """How long a batch that no caller waits for may stay unflushed."""
+    written_is_durable: bool = False
+    """Make `when_written` wait for durability. Needed if another process takes over without this page cache."""
+    mark_idle_ms: float = 1000
+    """After this idle time the log records its durable lsn, so that later damage is not taken for a torn tail."""
+    allocate_bytes: int = 4 * 1024 * 1024
+    """The log file is preallocated in steps of this size."""
+    snapshot_log_bytes: int = 64 * 1024 * 1024
+    """A snapshot is due when the log since the last one exceeds both this size and that snapshot's size."""
+    snapshot_step_records: int = 100
+    """Maximum number of records that a snapshot writes per event-loop iteration."""
+    snapshot_step_bytes: int = 256 * 1024
+    """A snapshot step ends with the record that reaches this size."""
+    snapshot_pause_ms: float = 2
+    """The pause between two snapshot steps."""
+
+    def __post_init__(self) -> None:
+        for name in (
+            "max_batch_bytes",
+            "max_key_bytes",
+            "max_value_bytes",
+            "allocate_bytes",
+            "snapshot_log_bytes",
+        ):
+            if getattr(self, name) <= 0:
+                raise ValueError(f"{name} must be positive")
+        if self.snapshot_step_records <= 0 or self.snapshot_step_bytes <= 0:
+            raise ValueError("snapshot_step_records and snapshot_step_bytes must be positive")
+        if self.max_batch_bytes + self.snapshot_step_bytes > MAX_FRAME_BYTES:
+            raise ValueError(
+                f"max_batch_bytes and snapshot_step_bytes must stay below {MAX_FRAME_BYTES} together"
+            )
+
+
+MAX_FRAME_BYTES = 128 * 1024 * 1024
+"""The largest frame that recovery accepts, regardless of the options it was written with."""

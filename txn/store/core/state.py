@@ -1,0 +1,311 @@
+"""The store's in-memory state: a sorted map of records and its indexes. No I/O and no clock.
+
+`plan` validates a batch and computes its net effect without changing anything, so `commit` cannot fail. A batch is
+therefore atomic, and readers never see part of one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import islice
+
+from msgspec import Struct
+
+from txn.store.core.errors import Conflict, InvalidOperation, LimitExceeded
+from txn.store.core.indexes import IndexChange, SecondaryIndex
+from txn.store.core.ops import (
+    ABSENT,
+    ANY,
+    SEQUENCE_DIGITS,
+    WITHIN_BATCH,
+    Check,
+    Delete,
+    Effect,
+    Op,
+    Put,
+    PutSequential,
+    Record,
+    Value,
+)
+from txn.store.core.schema import IndexKey, Schema
+from txn.store.core.sorted_set import LazySortedSet
+from txn.store.core.view import FrozenView
+
+_FIRST_CHUNK = 32
+_CHUNK = 512
+_new = tuple.__new__  # equivalent to a NamedTuple's constructor, at half the cost
+_MAX_SEQUENCE = 10**SEQUENCE_DIGITS - 1
+
+
+class Batch(Struct, frozen=True):
+    """A validated batch, ready for `commit`. `effects` is empty if it changes no record."""
+
+    lsn: int
+    next_sequence: int
+    effects: list[Effect]
+    index_changes: list[IndexChange]
+    assigned: tuple[str, ...]
+
+
+class State:
+    """Records, indexes and the two counters (lsn, sequence)."""
+
+    def __init__(
+        self,
+        schema: Schema,
+        *,
+        max_key_bytes: int,
+        records: dict[str, Record] | None = None,
+        lsn: int = 0,
+        next_sequence: int = 1,
+    ) -> None:
+        self.lsn = lsn
+        self.next_sequence = next_sequence
+        self._max_key_bytes = max_key_bytes
+        self._short_key = max_key_bytes // 4
+        """A character takes up to 4 bytes: a key of so many is short enough without being encoded."""
+        self._records: dict[str, Record] = {} if records is None else records
+        self._keys = LazySortedSet(self._records)
+        self._indexes = {name: SecondaryIndex(name, spec) for name, spec in schema.indexes.items()}
+        by_prefix: dict[str, list[SecondaryIndex]] = {}
+        for index in self._indexes.values():
+            by_prefix.setdefault(index.prefix, []).append(index)
+            index.rebuild(self._records)
+        self._indexes_by_prefix = tuple(by_prefix.items())
+        self._indexed_prefixes = tuple(by_prefix)
+        self._plans = 0
+        self._view: FrozenView | None = None
+
+    def replace(self, records: dict[str, Record], lsn: int, next_sequence: int) -> None:
+        """Replace the whole state. No view may be frozen. Exceptions from index key functions propagate."""
+        assert self._view is None, "a frozen view of it is being read"
+        self._records = records
+        self._keys = LazySortedSet(records)
+        for index in self._indexes.values():
+            index.rebuild(records)
+        self.lsn = lsn
+        self.next_sequence = next_sequence
+
+    def __len__(self) -> int:
+        return len(self._records)
+
+    def get(self, key: str) -> Record | None:
+        return self._records.get(key)
+
+    # -- changing
+
+    def plan(self, ops: Sequence[Op], lsn: int = 0) -> Batch:
+        """Validate a batch and compute its effects. Each operation sees the effects of the preceding ones.
+
+        `lsn` is the lsn to give the batch; 0 means the next one. Raises `Conflict`, `InvalidOperation` or
+        `LimitExceeded`.
+        """
+        lsn = lsn or self.lsn + 1
+        next_sequence = self.next_sequence
+        short = self._short_key
+        written: dict[str, Record | None] = {}
+        assigned: list[str] = []
+        for op in ops:
+            if type(op) is Put:
+                key = op.key
+                if type(key) is not str or not 0 < len(key) <= short:
+                    self._check_key(key)
+                if op.expect != ANY:
+                    self._expect(key, op.expect, written)
+                written[key] = _new(Record, (op.value, lsn))
+            elif type(op) is Delete:
+                if op.expect != ANY:
+                    self._expect(op.key, op.expect, written)
+                written[op.key] = None
+            elif type(op) is PutSequential:
+                key, next_sequence = self._next_key(op.prefix, next_sequence, written)
+                self._check_key(key)
+                written[key] = Record(op.value, lsn)
+                assigned.append(key)
+            elif type(op) is Check:
+                self._expect(op.key, op.expect, written)
+            else:
+                raise InvalidOperation(f"not an operation: {op!r}")
+        return self._batch(lsn, next_sequence, written, tuple(assigned))
+
+    def plan_given(
+        self, lsn: int, next_sequence: int, puts: Mapping[str, Value], deletes: Iterable[str]
+    ) -> Batch:
+        """Rebuild a batch from the net effects that another node planned against the same state.
+
+        Raises:
+            ValueError: The states have diverged: the lsn is not newer, or a deleted key does not exist.
+        """
+        if lsn <= self.lsn:
+            raise ValueError(f"batch {lsn} after batch {self.lsn}")
+        written: dict[str, Record | None] = {key: _new(Record, (value, lsn)) for key, value in puts.items()}
+        for key in deletes:
+            if key not in self._records:
+                raise ValueError(f"batch {lsn} deletes {key}, which is not there")
+            written[key] = None
+        return self._batch(lsn, next_sequence, written, ())
+
+    def _batch(
+        self, lsn: int, next_sequence: int, written: dict[str, Record | None], assigned: tuple[str, ...]
+    ) -> Batch:
+        records = self._records
+        effects: list[Effect] = []
+        index_changes: list[IndexChange] = []
+        self._plans += 1
+        for key, new in written.items():
+            old = records.get(key)
+            if new is None and old is None:
+                continue
+            effect = key, old, new
+            effects.append(effect)
+            if not key.startswith(self._indexed_prefixes):
+                continue
+            for prefix, indexes in self._indexes_by_prefix:
+                if key.startswith(prefix):
+                    for index in indexes:
+                        change = index.plan(effect, self._plans)
+                        if change is not None:
+                            index_changes.append(change)
+        return Batch(lsn, next_sequence, effects, index_changes, assigned)
+
+    def commit(self, batch: Batch) -> None:
+        """Apply the most recently planned batch."""
+        assert batch.lsn > self.lsn, f"batch {batch.lsn} after {self.lsn}"
+        records = self._records
+        view = self._view
+        for key, old, new in batch.effects:
+            if view is not None:
+                view.keep(key, old)
+            if new is None:
+                del records[key]
+                self._keys.remove(key)
+            else:
+                if old is None:
+                    self._keys.add(key)
+                records[key] = new
+        for change in batch.index_changes:
+            change.owner.apply(change)
+        self.lsn = batch.lsn
+        self.next_sequence = batch.next_sequence
+
+    def undo(self, batches: Sequence[Batch], lsn: int, next_sequence: int) -> None:
+        """Roll back the most recent batches, given oldest first, and restore `lsn` and `next_sequence`.
+
+        A frozen view is not affected.
+        """
+        for batch in reversed(batches):
+            for change in reversed(batch.index_changes):
+                change.owner.revert(change)
+            for key, old, new in reversed(batch.effects):
+                if self._view is not None:
+                    self._view.keep(key, new)
+                if old is None:
+                    del self._records[key]
+                    self._keys.remove(key)
+                else:
+                    if new is None:
+                        self._keys.add(key)
+                    self._records[key] = old
+        self.lsn = lsn
+        self.next_sequence = next_sequence
+
+    def _check_key(self, key: object) -> None:
+        if type(key) is not str or not key:
+            raise InvalidOperation(f"a key must be a string that is not empty, not {key!r}")
+        limit = self._max_key_bytes
+        if len(key) > self._short_key and len(key.encode("utf-8", "surrogatepass")) > limit:
+            raise LimitExceeded(f"the key {key[:100]}... is longer than {limit} bytes")
+
+    def _expect(self, key: str, expect: int, written: dict[str, Record | None]) -> None:
+        if expect < ANY:
+            raise InvalidOperation(f"{key}: invalid expected version {expect}")
+        if key in written:
+            actual = ABSENT if written[key] is None else WITHIN_BATCH
+        else:
+            record = self._records.get(key)
+            actual = ABSENT if record is None else record.version
+        if expect not in (ANY, actual):
+            raise Conflict(key, expect, actual)
+
+    def _next_key(self, prefix: str, number: int, written: dict[str, Record | None]) -> tuple[str, int]:
+        if type(prefix) is not str:
+            raise InvalidOperation(f"a prefix must be a string, not {prefix!r}")
+        while number <= _MAX_SEQUENCE:
+            key = f"{prefix}{number:0{SEQUENCE_DIGITS}d}"
+            number += 1
+            # A plain Put may have used a key of the same form. Never overwrite it.
+            if key not in self._records and key not in written:
+                return key, number
+        raise LimitExceeded("the sequence numbers are exhausted")
+
+    # -- reading
+
+    def count(self, prefix: str) -> int:
+        """Return the number of records under `prefix`, without iterating over them."""
+        if not prefix:
+            return len(self._records)
+        end = _end_of(prefix)
+        high = len(self._records) if end is None else self._keys.rank(end)
+        return high - self._keys.rank(prefix)
+
+    def scan(self, prefix: str, after: str | None, limit: int | None) -> Iterator[tuple[str, Record]]:
+        """Yield up to `limit` records under `prefix` with keys greater than `after`, in key order.
+
+        The state may change during iteration. Deleted records are skipped, changed records are returned with their
+        current value, and added records may be missed.
+        """
+        start = prefix
+        above = after is not None and after >= prefix
+        if after is not None and above:
+            start = after
+        stop = _end_of(prefix)
+        size = _FIRST_CHUNK
+        left = len(self._records) if limit is None else limit
+        while left > 0:
+            keys = self._keys.between(start, stop, size, above=above)
+            for key in keys:
+                record = self._records.get(key)
+                if record is not None:
+                    yield key, record
+                    left -= 1
+                    if left == 0:
+                        return
+            if len(keys) < size:
+                return
+            start, above, size = keys[-1], True, _CHUNK
+
+    def scan_index(
+        self, name: str, low: IndexKey | None, high: IndexKey | None, limit: int | None
+    ) -> Iterator[tuple[IndexKey, str]]:
+        """Entries with low <= index key < high, in order; at most `limit`."""
+        entries = self._index(name).scan(low, high)
+        return entries if limit is None else islice(entries, limit)
+
+    def _index(self, name: str) -> SecondaryIndex:
+        index = self._indexes.get(name)
+        if index is None:
+            raise KeyError(f"no index named {name}")
+        return index
+
+    # -- freezing
+
+    def freeze(self, without: Iterable[Batch] = ()) -> FrozenView:
+        """Return a frozen view for a snapshot. Only one may exist at a time; call `release` when finished.
+
+        `without` lists the most recent batches, oldest first, whose effects the view excludes.
+        """
+        assert self._view is None, "one view at a time"
+        view = self._view = FrozenView(self._records, self._keys)
+        for batch in without:
+            for key, old, _ in batch.effects:
+                view.keep(key, old)
+        return view
+
+    def release(self) -> None:
+        self._view = None
+
+
+def _end_of(prefix: str) -> str | None:
+    """Return the smallest string greater than all strings with this prefix, or None if there is none."""
+    stem = prefix.rstrip("\U0010ffff")
+    return stem[:-1] + chr(ord(stem[-1]) + 1) if stem else None
