@@ -113,20 +113,19 @@ def drops_the_log_before_the_snapshot_is_durable():
     return patch.object(ReplicatedSnapshots, "begin", mutant)
 
 
-MUTANTS = {
-    keeps_uncommitted_batches: 5,
-    rolls_back_oldest_first: 20,
-    applies_before_the_commit: 5,
-    counts_batches_in_place_of_entries: 5,
-    snapshot_without_the_applied_index: 5,
-    snapshot_includes_uncommitted_batches: 20,
-    does_not_roll_back_indexes: 5,
-    watches_lost_at_a_restore: 20,
-    watches_start_from_uncommitted_state: 20,
-    leads_before_it_has_caught_up: 20,
-    reports_unknown_outcomes_as_lost: 5,
-    reports_proposals_as_durable: 5,
-    confirms_reads_by_itself: 20,
-    drops_the_log_before_the_snapshot_is_durable: 20,
-}
-"""For each fault: the number of seeds within which it must be detected."""
+MUTANTS = (
+    keeps_uncommitted_batches,
+    rolls_back_oldest_first,
+    applies_before_the_commit,
+    counts_batches_in_place_of_entries,
+    snapshot_without_the_applied_index,
+    snapshot_includes_uncommitted_batches,
+    does_not_roll_back_indexes,
+    watches_lost_at_a_restore,
+    watches_start_from_uncommitted_state,
+    leads_before_it_has_caught_up,
+    reports_unknown_outcomes_as_lost,
+    reports_proposals_as_durable,
+    confirms_reads_by_itself,
+    drops_the_log_before_the_snapshot_is_durable,
+)

@@ -14,6 +14,8 @@ from tests.support.coverage import without_tracing
 
 CHUNK = 20
 FAULTS_MS = 700
+SEARCH_SEEDS = 30
+"""Some planted faults show in only one seed of four, and any change of timing changes which ones."""
 
 
 def chunks(first, seeds, soak):
@@ -57,7 +59,7 @@ def test_a_planted_fault_is_found(mutant):
     def run(seed):
         live_through_faults(seed, 3 if seed % 2 else 5)
 
-    seed = must_be_found(run, mutant, 0, MUTANTS[mutant])
+    seed = must_be_found(run, mutant, 0, SEARCH_SEEDS)
     run(seed)  # The same seed passes without the fault.
 
 

@@ -26,23 +26,28 @@ def test_a_random_history_loses_nothing(size: int, seed: int) -> None:
 PLANTED: dict[str, tuple[int, dict[str, Any]]] = {
     "a segment is uploaded before its transactions end": (
         1,
-        {"tiering.is-resolved": lambda log, extent: True},
+        {fault_point("tiering.is-resolved"): lambda log, extent: True},
     ),
-    "an upload is not read back": (1, {"tiering.verify-upload": lambda store, key, blocks: None}),
+    "an upload is not read back": (
+        1,
+        {fault_point("tiering.verify-upload"): lambda store, key, blocks: None},
+    ),
     "local records are deleted before their upload": (
         1,
         {
-            "tiering.deletable-below": lambda log, record, number: log.last_stable_offset(number),
-            "tiering.uploaded-only": lambda store, topic_id, offsets: dict(offsets),
+            fault_point("tiering.deletable-below"): lambda log, record, number: log.last_stable_offset(
+                number
+            ),
+            fault_point("tiering.uploaded-only"): lambda store, topic_id, offsets: dict(offsets),
         },
     ),
     "a manifest is committed whatever its version": (
         3,
-        {"tiering.manifest-follows": lambda known, request: True},
+        {fault_point("tiering.manifest-follows"): lambda known, request: True},
     ),
     "a sweep deletes all that its manifest does not list": (
         3,
-        {"tiering.is-decided": lambda manifest, key: True},
+        {fault_point("tiering.is-decided"): lambda manifest, key: True},
     ),
 }
 
@@ -51,8 +56,8 @@ PLANTED: dict[str, tuple[int, dict[str, Any]]] = {
 def test_a_planted_fault_is_found(fault: str) -> None:
     size, replacements = PLANTED[fault]
     with ExitStack() as stack:
-        for name, replacement in replacements.items():
-            stack.enter_context(patch.object(*fault_point(name), replacement))
+        for point, replacement in replacements.items():
+            stack.enter_context(patch.object(*point, replacement))
         for seed in range(20):
             try:
                 Campaign(size, seed).run(STEPS)

@@ -14,6 +14,7 @@ def test_the_reference_has_a_row_for_every_option_and_for_no_other() -> None:
     assert set(re.findall(r"`([\w.]+)`", "".join(first_cells))) - {"json"} == {
         *option_parsing.SOURCE_OPTIONS,
         *option_parsing.SEGMENT_OPTIONS,
+        f"{option_parsing.STORE_OPTION_PREFIX}NAME",
         *option_parsing.SINK_OPTIONS,
         *option_parsing.CLIENT_OPTIONS,
         *option_parsing.REJECTED_OPTIONS,
