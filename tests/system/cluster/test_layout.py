@@ -105,6 +105,7 @@ def sealed_and_planned(folder):
         assert read_by_kafka_python(brokers) == acked
 
 
+@pytest.mark.soak
 def test_any_node_can_seal_a_topic_and_report_the_policy(tmp_path):
     isolated(sealed_and_planned, tmp_path)
 

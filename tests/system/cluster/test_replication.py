@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 
+import pytest
 from confluent_kafka import Consumer, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 from kafka import KafkaConsumer, KafkaProducer, TopicPartition
@@ -136,5 +137,6 @@ def read_by_kafka_python_counted(brokers):
         consumer.close()
 
 
+@pytest.mark.soak
 def test_nothing_acknowledged_is_lost_when_nodes_are_killed(tmp_path):
     isolated(through_kills, tmp_path)

@@ -40,7 +40,9 @@ def interrupt_restore(deployment: Deployment, request: str, victim: str) -> None
 @pytest.mark.parametrize(
     ("old_nodes", "new_nodes", "interruptions"),
     [
-        (1, 1, [(BEFORE_CREATION, "brokers"), (BEFORE_TAKEOVER, "brokers")]),
+        pytest.param(
+            1, 1, [(BEFORE_CREATION, "brokers"), (BEFORE_TAKEOVER, "brokers")], marks=pytest.mark.soak
+        ),
         (1, 3, [(DURING_TAKEOVER, "store")]),
         pytest.param(
             3, 1, [(BEFORE_CREATION, "store"), (DURING_TAKEOVER, "brokers")], marks=pytest.mark.soak

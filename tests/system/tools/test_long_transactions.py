@@ -47,7 +47,7 @@ def test_a_single_broker_loses_power(tmp_path: Path) -> None:
         assert sorted(read_values(broker.address, "orders")) == VALUES
 
 
-@pytest.mark.parametrize("failure", ["controller killed", "power cut"])
+@pytest.mark.parametrize("failure", [pytest.param("controller killed", marks=pytest.mark.soak), "power cut"])
 def test_a_cluster_fails(tmp_path: Path, failure: str) -> None:
     with ClusterWithPowerSwitch(tmp_path) as cluster:
         create_topic(cluster.bootstrap, "orders", PARTITIONS, 3, REPLICATED)

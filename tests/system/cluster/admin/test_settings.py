@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import (
     AdminClient,
@@ -91,5 +92,6 @@ def change_settings_and_restart(folder):
                 assert bad not in brokers.log(node), brokers.log(node)[-3000:]
 
 
+@pytest.mark.soak
 def test_stock_admin_client_changes_settings_of_three_processes(tmp_path):
     isolated(change_settings_and_restart, tmp_path)

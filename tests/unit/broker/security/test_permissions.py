@@ -7,9 +7,9 @@ import pytest
 from broker.api.table import API_TABLE
 from broker.net import forwarded
 from broker.security.caller import Caller
+from tests.simulation.scale import test_fairness as fairness
 from tests.support.raw.every_request import TOPICS, error_codes, every_request
 from tests.support.sim.node import batch
-from tests.unit.broker.api import test_fairness as fairness
 from tests.unit.broker.security.world import ADDRESS, World
 from wire import codec
 from wire.admin import cluster, layouts, multi_producer, restore

@@ -16,6 +16,7 @@ import pytest
 from broker.groups.consumer.group import PARTITION_BYTES, ConsumerGroup, size_bytes
 from broker.groups.consumer.member import MemberState
 from broker.groups.group import PENDING_BYTES
+from tests.support.campaigns import campaign_size
 from tests.unit.broker.groups.consumer.consumer_clients import ClassicConsumer, Consumer
 from tests.unit.broker.groups.consumer.consumer_world import GROUP, ConsumerWorld
 from wire.errors import ErrorCode
@@ -377,7 +378,7 @@ def silence(chaos: Chaos) -> None:
     check_books(chaos)
 
 
-@pytest.mark.parametrize("seed", range(80))
+@pytest.mark.parametrize("seed", range(campaign_size("SEALOG_GROUP_SEEDS", 40, soak=200)))
 def test_invariants_hold_under_random_faults(seed: int) -> None:
     chaos = Chaos(seed)
     for _ in range(STEPS):
