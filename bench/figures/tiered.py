@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -47,11 +48,16 @@ def run(
     result = Result(
         "tiered",
         "Tiered storage",
-        "One broker and MinIO on the same machine and disk. MinIO stands in for a remote service, so it runs at the "
-        "lowest CPU priority; its writes still compete with the broker's. Records have 1 KB of random bytes.",
+        "One broker and MinIO on the same machine. MinIO stands in for a remote service: while commits are measured, "
+        "it runs at the lowest CPU priority and stores its objects in memory, so that its flushes do not delay the "
+        "broker's. Records have 1 KB of random bytes.",
     )
-    with MinioProcess(folder / "minio", niceness=19) as minio:
+    with (
+        tempfile.TemporaryDirectory(dir="/dev/shm") as memory,
+        MinioProcess(Path(memory) / "minio", niceness=19) as minio,
+    ):
         _commits(folder, minio, commit_s, rounds, result)
+    with MinioProcess(folder / "minio") as minio:
         _memory(folder, minio, history_mib, segment_kib, result)
         _spark(folder, minio, rows, rounds, result)
     return result

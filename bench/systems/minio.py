@@ -5,6 +5,7 @@ The program is conda-forge's `minio-server`. It is installed into .cache on firs
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import http.client
 import shutil
@@ -12,6 +13,7 @@ import subprocess
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Self
 
 from bench.systems.server_process import CHECKOUT, ServerProcess
 
@@ -108,6 +110,15 @@ class MinioProcess(ServerProcess):
         # Without --certs-dir, MinIO creates ~/.minio.
         options = ("--quiet", "--address", self.address, "--certs-dir", f"{self.data}-certs")
         return ["nice", "-n", str(self._niceness), str(self._program), "server", *options, str(self.data)]
+
+    def start(self) -> Self:
+        super().start()
+        assert self.process is not None
+        # With Linux's autogroups, a process in its own session competes as a group, whatever its own nice value is.
+        with contextlib.suppress(FileNotFoundError):
+            if self._niceness:
+                Path(f"/proc/{self.process.pid}/autogroup").write_text(str(self._niceness))
+        return self
 
     def is_ready(self) -> bool:
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=5)

@@ -101,7 +101,7 @@ class RemoteWorkers:
             if key in self._documents:
                 self._documents.move_to_end(key)
                 return self._documents[key][0]
-        data = self._bucket.store.get(key)
+        data = bytes(self._bucket.store.get(key))
         document = manifest.decode(data, kind, key)
         with self._lock:
             if key not in self._documents:

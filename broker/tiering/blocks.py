@@ -106,7 +106,7 @@ def load_block(
         stored = log.index(entry).partitions[partition]
         for block in stored.blocks:
             if block.end > offset:
-                data = read_blocks(bucket.store, layout.data_key(directory, entry.name), [block])
+                data = bytes(read_blocks(bucket.store, layout.data_key(directory, entry.name), [block]))
                 aborted = tuple(one for one in stored.aborted if one[2] >= block.start and one[1] < block.end)
                 found = CachedBlock(min(offset, block.start), block.end, data, aborted)
                 if layout.version_of(entry.name) >> layout.OWNER_SHIFT < version >> layout.OWNER_SHIFT:

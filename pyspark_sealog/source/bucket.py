@@ -141,18 +141,24 @@ def _chunks(log: RemoteLog, wanted: OffsetRange, committed: bool) -> Iterator[Ch
         if extent.start > position:
             raise CorruptObject(f"the manifest of {wanted.part} lists no segment with offset {position}")
         end = min(extent.end, wanted.end)
-        batches: list[Batch] = []
-        size_bytes = 0
-        for batch in reader.read_batches(
+        for data, found, until in reader.download(
             log.store, log.directory, entry.name, partition, position, end, committed=committed
         ):
-            batches.append(Batch(parse_header(batch.data), batch.data, BATCH_HEADER_SIZE, len(batch.data)))
-            size_bytes += len(batch.data)
-            if size_bytes >= reader.READ_BYTES and batch.last_offset + 1 < end:
-                yield Chunk(batches, position, batch.last_offset + 1)
-                batches, size_bytes, position = [], 0, batch.last_offset + 1
-        yield Chunk(batches, position, end)
-        position = end
+            # All batches refer to one buffer, so `decode` need not copy them together.
+            batches = [
+                Batch(
+                    parse_header(one.data),
+                    data,
+                    one.position + BATCH_HEADER_SIZE,
+                    one.position + len(one.data),
+                )
+                for one in found
+            ]
+            yield Chunk(batches, position, min(until, end))
+            position = min(until, end)
+        if position < end:
+            yield Chunk([], position, end)
+            position = end
 
 
 class BucketLog:

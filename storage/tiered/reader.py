@@ -31,7 +31,7 @@ from wire.records.search import TimedOffset
 T = TypeVar("T")
 
 READ_BYTES: Final = 8 << 20
-"""`read_batches` requests adjacent blocks together, up to this size."""
+"""`download` requests adjacent blocks together, up to this size."""
 _LOAD_ATTEMPTS: Final = 5
 _COMMIT_NAME: Final = re.compile(r"[0-9]{20}-[0-9a-f]+")
 _BATCH_HEAD: Final = struct.Struct(">qi9xhi8xqq")
@@ -47,10 +47,20 @@ class RemoteBatch(NamedTuple):
     max_timestamp: int
     is_aborted: bool
     data: memoryview
+    position: int
+    """Where `data` starts in the result of `read_blocks`."""
+
+
+class Download(NamedTuple):
+    """The bytes of one request, the wanted batches in them, and the offset that follows the last block."""
+
+    data: bytes | memoryview
+    batches: list[RemoteBatch]
+    end: int
 
 
 def read_document(store: ObjectStore, key: str, kind: type[T]) -> T:
-    return layout.decode(store.get(key), kind, key)
+    return layout.decode(bytes(store.get(key)), kind, key)
 
 
 def latest_commit(store: ObjectStore, directory: str) -> str | None:
@@ -205,7 +215,7 @@ class RemoteLog:
         return split_batches(read_blocks(self.store, layout.data_key(self.directory, segment.name), [block]))
 
 
-def read_blocks(store: ObjectStore, key: str, blocks: Sequence[Block]) -> bytes:
+def read_blocks(store: ObjectStore, key: str, blocks: Sequence[Block]) -> bytes | memoryview:
     """Read and verify adjacent blocks with one request. The result is a plain sequence of record batches."""
     first = blocks[0].position
     data = store.get(key, first, sum(block.size_bytes for block in blocks))
@@ -216,7 +226,9 @@ def read_blocks(store: ObjectStore, key: str, blocks: Sequence[Block]) -> bytes:
     return data
 
 
-def split_batches(data: bytes, aborted: Iterable[tuple[int, int, int]] = ()) -> Iterator[RemoteBatch]:
+def split_batches(
+    data: bytes | memoryview, aborted: Iterable[tuple[int, int, int]] = ()
+) -> Iterator[RemoteBatch]:
     """Yield the batches in the result of `read_blocks`. `aborted` is `PartitionBlocks.aborted`."""
     by_producer: dict[int, tuple[list[int], list[int]]] = {}
     for producer_id, first, last in sorted(aborted):
@@ -232,8 +244,38 @@ def split_batches(data: bytes, aborted: Iterable[tuple[int, int, int]] = ()) -> 
             number = bisect_right(firsts, base_offset) - 1
             is_aborted = number >= 0 and lasts[number] >= base_offset
         end = at + _LENGTH_END + length
-        yield RemoteBatch(base_offset, base_offset + delta, timestamp, is_aborted, view[at:end])
+        yield RemoteBatch(base_offset, base_offset + delta, timestamp, is_aborted, view[at:end], at)
         at = end
+
+
+def download(
+    store: ObjectStore, directory: str, segment: str, partition: int, start: int, end: int, *, committed: bool
+) -> Iterator[Download]:
+    """Read a partition's batches in one segment that overlap offsets `start` to `end` (exclusive), request by request.
+
+    The first and last batch may contain records outside those offsets.
+
+    Args:
+        directory: `Manifest.directory`.
+        segment: `Entry.name`.
+        committed: Omit aborted batches, as a read_committed consumer does.
+    """
+    index = read_document(store, layout.entry_key(directory, Entry(segment, 0, ())), SegmentIndex)
+    stored = index.partitions[partition]
+    groups: list[list[Block]] = []
+    for block in stored.blocks:
+        if block.end > start and block.start < end:
+            if not groups or block.position + block.size_bytes - groups[-1][0].position > READ_BYTES:
+                groups.append([])
+            groups[-1].append(block)
+    for group in groups:
+        data = read_blocks(store, layout.data_key(directory, segment), group)
+        batches = [
+            batch
+            for batch in split_batches(data, stored.aborted)
+            if batch.last_offset >= start and batch.base_offset < end and not (committed and batch.is_aborted)
+        ]
+        yield Download(data, batches, group[-1].end)
 
 
 def read_batches(
@@ -245,32 +287,7 @@ def read_batches(
     end: int,
     *,
     committed: bool = True,
-    index: SegmentIndex | None = None,
 ) -> Iterator[RemoteBatch]:
-    """Yield a partition's batches in one segment that overlap offsets `start` to `end`, exclusive.
-
-    The first and last batch may contain records outside those offsets.
-
-    Args:
-        directory: `Manifest.directory`.
-        segment: `Entry.name`.
-        committed: Omit aborted batches, as a read_committed consumer does.
-        index: The segment's index, if the caller has read it.
-    """
-    index = index or read_document(store, layout.entry_key(directory, Entry(segment, 0, ())), SegmentIndex)
-    stored = index.partitions[partition]
-    groups: list[list[Block]] = []
-    for block in stored.blocks:
-        if block.end > start and block.start < end:
-            if not groups or block.position + block.size_bytes - groups[-1][0].position > READ_BYTES:
-                groups.append([])
-            groups[-1].append(block)
-    for group in groups:
-        data = read_blocks(store, layout.data_key(directory, segment), group)
-        for batch in split_batches(data, stored.aborted):
-            if (
-                batch.last_offset >= start
-                and batch.base_offset < end
-                and not (committed and batch.is_aborted)
-            ):
-                yield batch
+    """Yield the batches that `download` finds with the same arguments."""
+    for found in download(store, directory, segment, partition, start, end, committed=committed):
+        yield from found.batches

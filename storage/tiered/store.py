@@ -34,7 +34,7 @@ class ObjectStore(Protocol):
         """Store the concatenated chunks durably. Readers see the whole object or none of it."""
         ...
 
-    def get(self, key: str, position: int = 0, size_bytes: int | None = None) -> bytes:
+    def get(self, key: str, position: int = 0, size_bytes: int | None = None) -> bytes | memoryview:
         """Return the object, or `size_bytes` of it from `position`. Raises `ObjectNotFound`."""
         ...
 

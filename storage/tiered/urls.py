@@ -99,10 +99,10 @@ class CloudStore:
         with self._store_errors("write", key):
             self._store.put(key, body, chunk_size=_PART_BYTES, max_concurrency=_CONCURRENT_PARTS)
 
-    def get(self, key: str, position: int = 0, size_bytes: int | None = None) -> bytes:
+    def get(self, key: str, position: int = 0, size_bytes: int | None = None) -> bytes | memoryview:
         with self._store_errors("read", key):
             if size_bytes is not None:
-                return bytes(self._store.get_range(key, start=position, length=size_bytes))
+                return memoryview(self._store.get_range(key, start=position, length=size_bytes))
             return bytes(self._store.get(key).bytes())[position:]
 
     def keys(self, prefix: str) -> Iterator[str]:
