@@ -96,7 +96,7 @@ MUTANTS = {
     begins_from_parents_that_have_not_ended: (1, 30),
     succeeds_parents_that_have_not_ended: (1, 30),
     commit_skips_retired_parents: (0, 40),
-    forgets_parents_that_transactions_need: (6, 60),
+    forgets_parents_that_transactions_need: (22, 60),
     forgets_outcomes_of_inherited_segments: (0, 40),
     resolves_only_the_last_segment: (26, 60),
     begins_in_the_first_term: (0, 30),
