@@ -58,7 +58,7 @@ def main() -> None:
 @click.option(
     "--quick",
     is_flag=True,
-    help="Measure every target in about ten minutes, with more noise. The full run takes over an hour.",
+    help="Measure every target in about 13 minutes, with more noise. The full run takes over an hour.",
 )
 @click.option("--tiny", is_flag=True, hidden=True)
 @click.option("--only", metavar="NAME[,NAME...]", help=f"Run only these workloads: {', '.join(WORKLOADS)}.")

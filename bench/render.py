@@ -46,10 +46,9 @@ def pictures(result: Result) -> dict[str, Plot]:
     return {f"{result.name}-{number}.png": plot for number, plot in enumerate(result.plots, 1)}
 
 
-def scorecard(report: Report, *, only_headlines: bool = False) -> Table:
+def scorecard(report: Report) -> Table:
     """Return the targets of all workloads in one table."""
-    targets = [one for result in report.results for one in result.targets]
-    return _targets([one for one in targets if one.is_headline or not only_headlines])
+    return _targets([one for result in report.results for one in result.targets])
 
 
 def _targets(targets: Sequence[Target]) -> Table:

@@ -33,7 +33,7 @@ class Target:
     detail: str = ""
     """The measurements from which `value` was computed."""
     is_headline: bool = False
-    """Whether the README shows it."""
+    """Whether the chart of the targets shows it."""
 
     @classmethod
     def ratio(

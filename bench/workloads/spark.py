@@ -98,7 +98,7 @@ def _create(system: ServerProcess, topic: str, partitions: int) -> None:
     from pyspark_sealog.client.settings import client_settings
 
     with Cluster(client_settings(_options(system))) as cluster:
-        cluster._checked = True  # Skip the check that the server is sealog, so that this works on Kafka too.
+        cluster._is_sealog = True  # Skips the check of the server, so that this works on Kafka too.
         cluster.create_topic(topic, partitions)
 
 
