@@ -42,7 +42,10 @@ def test_a_failing_workload_loses_only_its_own_result(
     assert ([one.name for one in saved.results], saved.failed) == (["first", "last"], ["broken"])
 
 
-def test_publishing_replaces_the_generated_sections_and_images(tmp_path: Path) -> None:
+def test_publishing_replaces_the_generated_sections_and_images(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(publish, "README_ROWS", ("one rate", "one CPU", "a row of the failed workload"))
     page, readme = tmp_path / publish.PAGE, tmp_path / "README.md"
     page.parent.mkdir(parents=True)
     for file in (page, readme):
@@ -62,8 +65,10 @@ def test_publishing_replaces_the_generated_sections_and_images(tmp_path: Path) -
         assert text.endswith("after\n")
         assert "stale" not in text
         assert "broken" in text
-        assert "| one rate | 300 against 100 /s | 3.00 | at least 2 | yes |" in text
-        assert "| one CPU | 3.00 against 2.00 ms | 1.50 | at most 1 | NO |" in text
+    assert "| one rate | 300 against 100 /s | 3.00 | at least 2 | yes |" in page.read_text()
+    assert "| one CPU | 3.00 against 2.00 ms | 1.50 | at most 1 | NO |" in page.read_text()
+    assert "| one rate | 300 against 100 /s | 3.00 | higher |" in readme.read_text()
+    assert "| one CPU | 3.00 against 2.00 ms | 1.50 | lower |" in readme.read_text()
     assert "one detail" in page.read_text()
     assert "one detail" not in readme.read_text()
     linked = {(page.parent / link).resolve() for link in re.findall(r"\]\((.*\.png)\)", page.read_text())}
