@@ -4,7 +4,7 @@
     for manifest in list_topics(store):
         log = RemoteLog(store, manifest)
         for entry, extent in log.segments(partition=0, start=1000):
-            for batch in read_batches(store, manifest.directory, entry.name, 0, 1000, extent.end):
+            for found in download(store, manifest.directory, entry.name, 0, 1000, extent.end, committed=True):
                 ...
 
 Everything blocks, verifies checksums, and may raise `StoreError`. Retention can delete an object after a manifest
@@ -276,18 +276,3 @@ def download(
             if batch.last_offset >= start and batch.base_offset < end and not (committed and batch.is_aborted)
         ]
         yield Download(data, batches, group[-1].end)
-
-
-def read_batches(
-    store: ObjectStore,
-    directory: str,
-    segment: str,
-    partition: int,
-    start: int,
-    end: int,
-    *,
-    committed: bool = True,
-) -> Iterator[RemoteBatch]:
-    """Yield the batches that `download` finds with the same arguments."""
-    for found in download(store, directory, segment, partition, start, end, committed=committed):
-        yield from found.batches

@@ -10,7 +10,7 @@ from typing import Any
 from broker.config.broker_config import RemoteStorageConfig
 from storage.tiered import manifest as layout
 from storage.tiered.manifest import Manifest
-from storage.tiered.reader import RemoteLog, latest_commit, list_topics, read_batches
+from storage.tiered.reader import RemoteLog, download, latest_commit, list_topics
 from tests.simulation.cleanup.world import World
 from tests.support.sim.bucket import SimBucket
 from tests.support.sim.deployment import listed
@@ -137,9 +137,16 @@ class TieredWorld(World):
                 values = [
                     record.value
                     for entry, _ in RemoteLog(store, manifest).segments(partition)
-                    for batch in read_batches(
-                        store, manifest.directory, entry.name, partition, state.start, state.end
+                    for found in download(
+                        store,
+                        manifest.directory,
+                        entry.name,
+                        partition,
+                        state.start,
+                        state.end,
+                        committed=True,
                     )
+                    for batch in found.batches
                     for record in iterate_records(batch.data)
                 ]
                 assert _ids(values) == _ids(self.expected(partition, state.start, state.end, committed=True))

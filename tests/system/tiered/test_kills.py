@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from bench.systems.minio import MinioProcess
-from storage.tiered.reader import RemoteLog, read_batches
+from storage.tiered.reader import RemoteLog, download
 from tests.system.tiered.deployment import PARTITIONS, Deployment, Row, wait_until
 from wire.records.encoding import iterate_records
 
@@ -27,7 +27,10 @@ def committed_in_bucket(deployment: Deployment) -> list[Row]:
         Row(partition, batch.base_offset + delta, int(record.value))
         for partition in range(PARTITIONS)
         for entry, extent in log.segments(partition)
-        for batch in read_batches(log.store, log.directory, entry.name, partition, extent.start, extent.end)
+        for found in download(
+            log.store, log.directory, entry.name, partition, extent.start, extent.end, committed=True
+        )
+        for batch in found.batches
         for delta, record in enumerate(iterate_records(bytes(batch.data)))
     ]
 
