@@ -53,7 +53,10 @@ class CachedBlock:
         return bool(self._last_offsets) and self._last_offsets[-1] >= offset
 
     def forget_leader_epochs(self) -> None:
-        """Mark the batches' leader epochs as unknown. Those of another cluster would look like epochs to come."""
+        """Set the batches' leader epochs to -1 (unknown).
+
+        Batches from before a restore have the old cluster's epochs, which may be higher than the current leader's.
+        """
         data = bytearray(self._data)
         for position in self._positions[:-1]:
             _LEADER_EPOCH.pack_into(data, position + _LEADER_EPOCH_AT, -1)

@@ -91,7 +91,10 @@ def is_tiered(topic_record: Mapping[str, Any]) -> bool:
 
 
 def commit(store: MetaStore, request: CommitManifest) -> None:
-    """Record a manifest if it is the successor of the recorded one. Otherwise do nothing: the sender will notice."""
+    """Record a manifest if it is the successor of the recorded one. Otherwise do nothing.
+
+    There is no response. The sender learns the result from its copy of the `/tiered/` record.
+    """
     topic = store.get(keys.topic(request.topic))
     if topic is None or topic.value["id"] != request.topic_id:
         return

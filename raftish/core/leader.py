@@ -211,9 +211,9 @@ class Leadership:
         if now_ms < self._quorum_until_ms:
             # Responses received since the last computation can only extend this deadline.
             return True
-        heard = {node: self.quiescence.last_contact_ms(node) for node in self.progress}
-        heard[self._id] = now_ms
-        last_contact_ms = self._raft.membership.majority_of(heard, NEVER)
+        contacts = {node: self.quiescence.last_contact_ms(node) for node in self.progress}
+        contacts[self._id] = now_ms
+        last_contact_ms = self._raft.membership.majority_of(contacts, NEVER)
         self._quorum_until_ms = last_contact_ms + self._config.election_timeout_ms
         return now_ms < self._quorum_until_ms
 

@@ -6,8 +6,8 @@ from __future__ import annotations
 class NodeLiveness:
     """The latest node heartbeat of each peer. All Raft groups of a node share one instance.
 
-    The driver calls `Raft.node_restarted` on every group if `has_restarted` is true, before it calls `heard`, and
-    `Raft.node_lost` for each node that `expire` returns.
+    The driver calls `Raft.node_restarted` on every group if `has_restarted` is true, before it calls
+    `on_heartbeat`, and `Raft.node_lost` for each node that `expire` returns.
 
     Args:
         timeout_ms: A node is unreachable after this long without a heartbeat.
@@ -31,7 +31,7 @@ class NodeLiveness:
         """
         return self._incarnations.get(node, incarnation) != incarnation
 
-    def heard(self, node: int, incarnation: int, now_ms: float) -> None:
+    def on_heartbeat(self, node: int, incarnation: int, now_ms: float) -> None:
         self._incarnations[node] = incarnation
         self.last_contact_ms[node] = now_ms
 

@@ -157,7 +157,7 @@ class Host:
         is_back = not self._liveness.is_reachable(peer)
         if self._liveness.has_restarted(peer, incarnation):
             self._tell_groups(peer, Raft.node_restarted)
-        self._liveness.heard(peer, incarnation, now_ms)
+        self._liveness.on_heartbeat(peer, incarnation, now_ms)
         if is_back:
             self._peers[peer] = None
             for group in self._groups_with(peer):

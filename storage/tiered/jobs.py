@@ -134,7 +134,7 @@ def stage_update(update: Update, bucket: Bucket) -> Staged | None:
     base = bucket.log(blank.directory, update.base).manifest if update.base else blank
     count = update.description.ranges[-1][1] + 1
     if count < len(base.partitions):
-        return None  # The caller has not heard of the new partitions yet.
+        return None  # The caller's metadata lacks the new partitions.
     partitions = [*base.partitions, *[PartitionState()] * (count - len(base.partitions))]
     for number, local in update.led.items():
         if local.high_watermark > partitions[number].high_watermark:

@@ -219,7 +219,11 @@ class CommitProtocol:
         self._participants.when_writes_durable(transaction, standing)
 
     def undecided(self, transactions: Iterable[keys.TxnKey], *, term: int) -> list[keys.TxnKey]:
-        """Return those transactions whose outcome nobody can know yet. `term` is this coordinator's."""
+        """Return the transactions for which no client can have received a commit or abort response yet.
+
+        Args:
+            term: The Raft term of this coordinator.
+        """
         committing = {transaction.key: transaction.state for transaction in self.committing}
 
         def is_undecided(key: keys.TxnKey) -> bool:
@@ -228,9 +232,8 @@ class CommitProtocol:
             if state is None and (header := self._store.get(keys.txn(key))) is not None:
                 state = STATES[header.value["state"]]
             if state is State.PREPARING:
-                return (
-                    keys.term_of(key[2]) == term
-                )  # An earlier coordinator may have acknowledged the commit.
+                # An earlier coordinator may have acknowledged the commit.
+                return keys.term_of(key[2]) == term
             return state in (State.OPEN, State.PREPARED)
 
         return list(filter(is_undecided, transactions))

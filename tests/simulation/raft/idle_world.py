@@ -99,7 +99,7 @@ class IdleWorld(World):
         now_ms = self.clock(node)
         if node.liveness.has_restarted(source, incarnation):
             node.raft.node_restarted(source, now_ms)
-        node.liveness.heard(source, incarnation, now_ms)
+        node.liveness.on_heartbeat(source, incarnation, now_ms)
         if message is not None:
             self._deliver(message)
         self.checker.node_heartbeat(source, target, node.raft.term, now_ms)

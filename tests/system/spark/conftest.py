@@ -72,7 +72,7 @@ def admin(spark_bootstrap: str) -> "Iterator[Topics]":
 @pytest.fixture(scope="session")
 def spark(tmp_path_factory: pytest.TempPathFactory) -> "Iterator[SparkSession]":
     require_program("java", "Spark cannot be tested")
-    # Jars cannot be added later, and the tests of tables and of the Kafka connector share this session.
+    # Jars cannot be added later, and the tests of tables and of the Kafka connector use the same SparkSession.
     settings = shared_session_settings() if shutil.which("mvn") else {}
     session = make_session("local[2,4]", tmp_path_factory.mktemp("warehouse"), **settings)
     yield session
