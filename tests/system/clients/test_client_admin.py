@@ -1,6 +1,7 @@
 """The Python admin clients: their changes take effect, and their descriptions are accurate."""
 
 from collections.abc import Callable
+from functools import partial
 
 import confluent_kafka
 import confluent_kafka.admin as librdkafka
@@ -26,6 +27,24 @@ def filled(broker: Broker, topic: str, group: str, records: int = 10) -> None:
     consumer.close()
 
 
+def wait_until_applied(broker: Broker, is_applied: Callable[[RawKafka], bool]) -> None:
+    """Wait for every node of a cluster. As in Kafka, a node may apply a change after the controller's response."""
+    for address in (broker.bootstrap, *broker.other_nodes) if broker.other_nodes else ():
+        with RawKafka(address) as node:
+            eventually(partial(is_applied, node), f"the change on {address}")
+
+
+def has_partitions(topic: str, count: int, node: RawKafka) -> bool:
+    response = node.call("metadata", 9, topics=[{"name": topic}], allow_auto_topic_creation=False)
+    return len(response.topics[0].partitions) == count
+
+
+def has_message_limit(topic: str, limit: str, node: RawKafka) -> bool:
+    resource = {"resource_type": 2, "resource_name": topic, "configuration_keys": ["max.message.bytes"]}
+    (result,) = node.call("describe_configs", 4, resources=[resource]).results
+    return [one.value for one in result.configs] == [limit]
+
+
 def test_librdkafka(
     broker: Broker, raw: RawKafka, topic: Callable[..., str], unique: Callable[[str], str]
 ) -> None:
@@ -34,6 +53,7 @@ def test_librdkafka(
     admin = librdkafka.AdminClient({"bootstrap.servers": broker.bootstrap})
 
     admin.create_partitions([librdkafka.NewPartitions(name, 4)])[name].result()
+    wait_until_applied(broker, partial(has_partitions, name, 4))
     assert len(admin.list_topics(name).topics[name].partitions) == 4
     (described,) = admin.describe_topics(confluent_kafka.TopicCollection([name])).values()
     assert [one.id for one in described.result().partitions] == [0, 1, 2, 3]
@@ -51,6 +71,7 @@ def test_librdkafka(
     )
     for future in admin.incremental_alter_configs([resource]).values():
         future.result()
+    wait_until_applied(broker, partial(has_message_limit, name, "2000000"))
     wanted = librdkafka.ConfigResource(librdkafka.ConfigResource.Type.TOPIC, name)
     shown = admin.describe_configs([wanted])[wanted].result()
     assert shown["max.message.bytes"].value == "2000000"
@@ -82,12 +103,14 @@ def test_kafka_python(
     admin = kafka.admin.KafkaAdminClient(bootstrap_servers=broker.bootstrap)
     try:
         admin.create_partitions({name: kafka.admin.NewPartitions(total_count=3)})
+        wait_until_applied(broker, partial(has_partitions, name, 3))
         (described,) = admin.describe_topics([name])
         assert len(described["partitions"]) == 3
         resource = kafka.admin.ConfigResource(
             kafka.admin.ConfigResourceType.TOPIC, name, configs={"max.message.bytes": "2000000"}
         )
         admin.alter_configs([resource])
+        wait_until_applied(broker, partial(has_message_limit, name, "2000000"))
         assert "2000000" in str(
             admin.describe_configs([kafka.admin.ConfigResource(kafka.admin.ConfigResourceType.TOPIC, name)])
         )
