@@ -176,7 +176,7 @@ class DataContext(NodeContext, Protocol):
 
 
 class CoordinatorContext(NodeContext, Protocol):
-    """For handlers that run on the coordinator of transactions and consumer groups."""
+    """For handlers that run on a coordinator shard (`broker.coordinator.shard.CoordinatorShard`)."""
 
     @property
     def store(self) -> MetaStore: ...
@@ -284,8 +284,14 @@ class PartitionPlacement(Protocol):
         ...
 
 
-class AdminContext(CoordinatorContext, Protocol):
+class AdminContext(NodeContext, Protocol):
     """For handlers that change the cluster metadata. They run on the controller."""
+
+    @property
+    def store(self) -> MetaStore: ...
+
+    @property
+    def shard(self) -> CoordinatorContext: ...
 
     @property
     def topics(self) -> TopicAdmin: ...

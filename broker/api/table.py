@@ -6,6 +6,7 @@ The permissions follow Apache Kafka 4.3, error code by error code. `wire.apis` h
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from enum import Enum, auto
 from typing import Any, Final, NamedTuple
 
 from broker.api import api_versions
@@ -111,14 +112,24 @@ Handler = Callable[[Any, Call, Any], None]
 """Takes a context of `broker.api.context`, the call, and the decoded request. It answers once, now or later."""
 
 
+class RunsOn(Enum):
+    """Where a request is handled, which decides the handler's context."""
+
+    ANY_NODE = auto()
+    """The node that receives it."""
+    CONTROLLER = auto()
+    """The metadata leader. Other nodes forward it."""
+    SHARD = auto()
+    """The coordinator shard of the request's transactional id, sink or consumer group."""
+
+
 class Api(NamedTuple):
     """One row of the API table."""
 
     handler: Handler
     permissions: Rule
     """Checked before the handler runs, so the handler gets only the authorized part of a request."""
-    on_any_node: bool = False
-    """Whether every node of a cluster answers the request itself. Otherwise it is forwarded to the controller."""
+    runs_on: RunsOn = RunsOn.CONTROLLER
 
 
 API_TABLE: Final[Mapping[int, Api]] = {
@@ -128,43 +139,52 @@ API_TABLE: Final[Mapping[int, Api]] = {
             need(WRITE, TRANSACTIONAL_ID, "transactional_id", PRODUCED.refuse_all),
             need_on_each(WRITE, TOPIC, PRODUCED),
         ),
-        on_any_node=True,
+        runs_on=RunsOn.ANY_NODE,
     ),
-    ApiKey.FETCH: Api(fetch.handle, requires(CHECKED_BY_FETCH), on_any_node=True),
+    ApiKey.FETCH: Api(fetch.handle, requires(CHECKED_BY_FETCH), runs_on=RunsOn.ANY_NODE),
     ApiKey.LIST_OFFSETS: Api(
         list_offsets.handle,
         requires(need_on_each(DESCRIBE, TOPIC, topic_items(BY_INDEX, BY_INDEX))),
-        on_any_node=True,
+        runs_on=RunsOn.ANY_NODE,
     ),
     ApiKey.METADATA: Api(metadata.handle, requires(topic_checks.metadata)),
     ApiKey.OFFSET_COMMIT: Api(
         offset_commit.handle,
         requires(need(READ, GROUP, "group_id", COMMITTED.refuse_all), need_on_each(READ, TOPIC, COMMITTED)),
+        runs_on=RunsOn.SHARD,
     ),
-    ApiKey.OFFSET_FETCH: Api(offset_fetch.handle, requires(coordinator_checks.offset_fetch)),
+    ApiKey.OFFSET_FETCH: Api(
+        offset_fetch.handle, requires(coordinator_checks.offset_fetch), runs_on=RunsOn.SHARD
+    ),
     ApiKey.FIND_COORDINATOR: Api(find_coordinator.handle, requires(coordinator_checks.find_coordinator)),
-    ApiKey.JOIN_GROUP: Api(join_group.handle, requires(in_group(READ, protocol_name=""))),
-    ApiKey.HEARTBEAT: Api(heartbeat.handle, requires(in_group(READ))),
-    ApiKey.LEAVE_GROUP: Api(leave_group.handle, requires(in_group(READ))),
-    ApiKey.SYNC_GROUP: Api(sync_group.handle, requires(in_group(READ))),
+    ApiKey.JOIN_GROUP: Api(
+        join_group.handle, requires(in_group(READ, protocol_name="")), runs_on=RunsOn.SHARD
+    ),
+    ApiKey.HEARTBEAT: Api(heartbeat.handle, requires(in_group(READ)), runs_on=RunsOn.SHARD),
+    ApiKey.LEAVE_GROUP: Api(leave_group.handle, requires(in_group(READ)), runs_on=RunsOn.SHARD),
+    ApiKey.SYNC_GROUP: Api(sync_group.handle, requires(in_group(READ)), runs_on=RunsOn.SHARD),
     ApiKey.DESCRIBE_GROUPS: Api(
         describe_groups.handle,
         requires(need_on_each(DESCRIBE, GROUP, GROUPS), coordinator_checks.group_operations),
+        runs_on=RunsOn.SHARD,
     ),
     ApiKey.LIST_GROUPS: Api(
         list_groups.handle,
         requires(unless_on_cluster(DESCRIBE, list_describable(GROUP, "groups", "group_id"))),
+        runs_on=RunsOn.SHARD,
     ),
-    ApiKey.SASL_HANDSHAKE: Api(sasl.handshake, PUBLIC, on_any_node=True),
+    ApiKey.SASL_HANDSHAKE: Api(sasl.handshake, PUBLIC, runs_on=RunsOn.ANY_NODE),
     ApiKey.API_VERSIONS: Api(api_versions.handle, PUBLIC),
     ApiKey.CREATE_TOPICS: Api(create_topics.handle, audited(topic_checks.create_topics)),
     ApiKey.DELETE_TOPICS: Api(delete_topics.handle, audited(topic_checks.delete_topics)),
     ApiKey.DELETE_RECORDS: Api(
         delete_records.handle,
         audited(need_on_each(DELETE, TOPIC, topic_items(BY_INDEX, BY_INDEX, low_watermark=-1))),
-        on_any_node=True,
+        runs_on=RunsOn.ANY_NODE,
     ),
-    ApiKey.INIT_PRODUCER_ID: Api(init_producer_id.handle, requires(coordinator_checks.init_producer_id)),
+    ApiKey.INIT_PRODUCER_ID: Api(
+        init_producer_id.handle, requires(coordinator_checks.init_producer_id), runs_on=RunsOn.SHARD
+    ),
     ApiKey.OFFSET_FOR_LEADER_EPOCH: Api(
         offset_for_leader_epoch.handle,
         requires(
@@ -172,20 +192,25 @@ API_TABLE: Final[Mapping[int, Api]] = {
                 CLUSTER_ACTION, need_on_each(DESCRIBE, TOPIC, topic_items(BY_EPOCH, BY_EPOCH, name="topic"))
             )
         ),
-        on_any_node=True,
+        runs_on=RunsOn.ANY_NODE,
     ),
     ApiKey.ADD_PARTITIONS_TO_TXN: Api(
-        add_partitions_to_txn.handle, requires(coordinator_checks.add_partitions_to_txn)
+        add_partitions_to_txn.handle, requires(coordinator_checks.add_partitions_to_txn), runs_on=RunsOn.SHARD
     ),
     ApiKey.ADD_OFFSETS_TO_TXN: Api(
         add_offsets_to_txn.handle,
         requires(need(WRITE, TRANSACTIONAL_ID, "transactional_id", error()), in_group(READ)),
+        runs_on=RunsOn.SHARD,
     ),
-    ApiKey.END_TXN: Api(end_txn.handle, requires(need(WRITE, TRANSACTIONAL_ID, "transactional_id", error()))),
+    ApiKey.END_TXN: Api(
+        end_txn.handle,
+        requires(need(WRITE, TRANSACTIONAL_ID, "transactional_id", error())),
+        runs_on=RunsOn.SHARD,
+    ),
     ApiKey.WRITE_TXN_MARKERS: Api(
         write_txn_markers.handle,
         audited(unless_on_cluster(CLUSTER_ACTION, need_on_cluster(ALTER, coordinator_checks.refuse_markers))),
-        on_any_node=True,
+        runs_on=RunsOn.ANY_NODE,
     ),
     ApiKey.TXN_OFFSET_COMMIT: Api(
         txn_offset_commit.handle,
@@ -194,6 +219,7 @@ API_TABLE: Final[Mapping[int, Api]] = {
             need(READ, GROUP, "group_id", COMMITTED.refuse_all),
             need_on_each(READ, TOPIC, COMMITTED),
         ),
+        runs_on=RunsOn.SHARD,
     ),
     ApiKey.DESCRIBE_ACLS: Api(acls.describe, requires(need_on_cluster(DESCRIBE, error()))),
     ApiKey.CREATE_ACLS: Api(
@@ -210,9 +236,9 @@ API_TABLE: Final[Mapping[int, Api]] = {
         alter_configs.handle, audited(topic_checks.configs(Operation.ALTER_CONFIGS, "responses"))
     ),
     ApiKey.DESCRIBE_LOG_DIRS: Api(
-        describe_log_dirs.handle, requires(need_on_cluster(DESCRIBE, error())), on_any_node=True
+        describe_log_dirs.handle, requires(need_on_cluster(DESCRIBE, error())), runs_on=RunsOn.ANY_NODE
     ),
-    ApiKey.SASL_AUTHENTICATE: Api(sasl.authenticate, PUBLIC, on_any_node=True),
+    ApiKey.SASL_AUTHENTICATE: Api(sasl.authenticate, PUBLIC, runs_on=RunsOn.ANY_NODE),
     ApiKey.CREATE_PARTITIONS: Api(
         create_partitions.handle,
         audited(need_on_each(ALTER, TOPIC, named_items("topics", "results", "name", "name"))),
@@ -220,6 +246,7 @@ API_TABLE: Final[Mapping[int, Api]] = {
     ApiKey.DELETE_GROUPS: Api(
         delete_groups.handle,
         audited(need_on_each(DELETE, GROUP, named_items("groups_names", "results", "group_id"))),
+        runs_on=RunsOn.SHARD,
     ),
     ApiKey.ELECT_LEADERS: Api(elect_leaders.handle, ELECT_LEADERS_API),
     ApiKey.INCREMENTAL_ALTER_CONFIGS: Api(
@@ -234,6 +261,7 @@ API_TABLE: Final[Mapping[int, Api]] = {
     ApiKey.OFFSET_DELETE: Api(
         offset_delete.handle,
         audited(in_group(DELETE), coordinator_checks.offset_delete(need_on_each(READ, TOPIC, COMMITTED))),
+        runs_on=RunsOn.SHARD,
     ),
     ApiKey.DESCRIBE_CLIENT_QUOTAS: Api(
         quotas.describe, requires(need_on_cluster(Operation.DESCRIBE_CONFIGS, error()))
@@ -249,12 +277,12 @@ API_TABLE: Final[Mapping[int, Api]] = {
     ),
     ApiKey.DESCRIBE_QUORUM: Api(describe_quorum.handle, requires(need_on_cluster(DESCRIBE, error()))),
     ApiKey.DESCRIBE_CLUSTER: Api(
-        describe_cluster.handle, requires(topic_checks.cluster_operations), on_any_node=True
+        describe_cluster.handle, requires(topic_checks.cluster_operations), runs_on=RunsOn.ANY_NODE
     ),
     ApiKey.DESCRIBE_PRODUCERS: Api(
         describe_producers.handle,
         requires(need_on_each(READ, TOPIC, topic_items(("topics", "partition_indexes", None), BY_INDEX))),
-        on_any_node=True,
+        runs_on=RunsOn.ANY_NODE,
     ),
     ApiKey.DESCRIBE_TRANSACTIONS: Api(
         describe_transactions.handle,
@@ -266,13 +294,17 @@ API_TABLE: Final[Mapping[int, Api]] = {
             ),
             coordinator_checks.transaction_topics,
         ),
+        runs_on=RunsOn.SHARD,
     ),
     ApiKey.LIST_TRANSACTIONS: Api(
         list_transactions.handle,
         requires(list_describable(TRANSACTIONAL_ID, "transaction_states", "transactional_id")),
+        runs_on=RunsOn.SHARD,
     ),
     ApiKey.CONSUMER_GROUP_HEARTBEAT: Api(
-        consumer_group_heartbeat.handle, requires(in_group(READ), coordinator_checks.subscription)
+        consumer_group_heartbeat.handle,
+        requires(in_group(READ), coordinator_checks.subscription),
+        runs_on=RunsOn.SHARD,
     ),
     ApiKey.CONSUMER_GROUP_DESCRIBE: Api(
         consumer_group_describe.handle,
@@ -281,6 +313,7 @@ API_TABLE: Final[Mapping[int, Api]] = {
             coordinator_checks.assigned_topics,
             coordinator_checks.group_operations,
         ),
+        runs_on=RunsOn.SHARD,
     ),
     ApiKey.LIST_CONFIG_RESOURCES: Api(
         list_config_resources.handle, requires(need_on_cluster(Operation.DESCRIBE_CONFIGS, error()))
@@ -288,8 +321,8 @@ API_TABLE: Final[Mapping[int, Api]] = {
     ApiKey.DESCRIBE_TOPIC_PARTITIONS: Api(
         describe_topic_partitions.handle, requires(topic_checks.describe_topic_partitions)
     ),
-    ApiKey.SEALOG_MULTI_PRODUCER: Api(multi_producer.handle, MULTI_PRODUCER_API),
-    ApiKey.SEALOG_INSPECT: Api(inspection.handle, INSPECT_API, on_any_node=True),
+    ApiKey.SEALOG_MULTI_PRODUCER: Api(multi_producer.handle, MULTI_PRODUCER_API, runs_on=RunsOn.SHARD),
+    ApiKey.SEALOG_INSPECT: Api(inspection.handle, INSPECT_API, runs_on=RunsOn.ANY_NODE),
     ApiKey.SEALOG_LAYOUT: Api(layout.handle, LAYOUT_API),
     ApiKey.SEALOG_CLUSTER: Api(cluster.handle, CLUSTER_API),
     ApiKey.SEALOG_RESTORE: Api(restore.handle, RESTORE_API),

@@ -25,6 +25,9 @@ from broker.app.transaction_services import RangeTransactions
 from broker.config.broker_config import BrokerConfig
 from broker.controller.controller import Controller
 from broker.controller.member_changes import MemberChanges
+from broker.coordinator.local_shards import LocalShards
+from broker.coordinator.services import NodeServices
+from broker.coordinator.shard import CoordinatorShard
 from broker.metadata.cluster_view import NO_NODE, Broker
 from broker.metadata.fatal import Fatal
 from broker.metadata.followed_settings import FollowedSettings
@@ -226,11 +229,13 @@ class ClusterNode:
             metadata=lambda: self.membership.group,
             default_replication_factor=config.default_replication_factor,
         )
+        self.shards = LocalShards()
         self.transactions = RangeTransactions(
             scheduler,
             self.rpc,
             self.topics,
             self.view,
+            self.shards,
             metadata=lambda: self.metadata.view,
             nodes=self.membership.members,
         )
@@ -324,6 +329,18 @@ class ClusterNode:
         )
         self._has_caught_up = False
         self._probe = ClusterProbe(self)
+        self.shard_services = NodeServices(
+            settings=self._settings.settings,
+            topics=self.topics,
+            cluster=self.view,
+            cluster_id=self._cluster_id,
+            topic_access=self.access.authorizer,
+            new_uuid=new_uuid,
+            rpc=self.rpc,
+            stats=self._probe.transaction_stats,
+            participants=self.transactions.participants,
+            resolution=self.transactions.settlement,
+        )
         self.monitor = Monitor(self._probe, scheduler, lambda: self._settings.settings.current)
         self.node: RequestRouter = RequestRouter(
             self._settings.settings,
@@ -423,8 +440,7 @@ class ClusterNode:
 
     def _reconfigured(self, config: BrokerConfig) -> None:
         self.topics.reconfigure(config)
-        if self.node.controller is not None:
-            self.node.controller.reconfigure()
+        self.shards.reconfigure()
 
     def _on_range_deleted(self, group: int, record: RangeRecord | None) -> None:
         self.leaderships.forget(group)
@@ -505,21 +521,25 @@ class ClusterNode:
             self._settings.settings,
             self.topics,
             self.view,
-            topic_access=self.access.authorizer,
             tiering=self.tiering,
             members=self.membership.voters,
             peer_address=self.membership.peer_address,
             transfer_leadership=self.leaderships.request_transfer,
             new_uuid=self._new_uuid,
-            participants=self.transactions.participants(term_tasks),
-            settlement=self.transactions.settlement(store, term_tasks),
             leaders=self.transactions.leader_client(term_tasks),
-            stats=self._probe.transaction_stats,
-            confirm=self.metadata.confirm,
-            loss_term=self.metadata.group.raft.loss_term,
+            load_shard=lambda: CoordinatorShard(
+                store,
+                0,
+                term,
+                self.metadata.group.raft.loss_term,
+                term_tasks,
+                self.shard_services,
+                self.metadata.confirm,
+            ),
         )
 
     def _serve(self, controller: Controller, term_tasks: TermTasks) -> None:
+        self.shards.add(controller.shard)
         self.transactions.lead(controller)
         self.node.serve_as(controller, self.metadata.begin_confirmation)
         MemberChanges(
@@ -535,6 +555,9 @@ class ClusterNode:
 
     def _stop_serving(self, term_tasks: TermTasks) -> None:
         self.node.serve_as(None)
+        self.shards.remove(0)
+        if self._metadata_leader.controller is not None:
+            self._metadata_leader.controller.shard.close()
         self.transactions.follow(term_tasks)
         self.membership.directory.extra_addresses = {}
 

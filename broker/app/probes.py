@@ -187,7 +187,8 @@ class ClusterProbe(_Probe):
         return self._member.node
 
     def _coordinator(self) -> CoordinatorContext | None:
-        return self._member.node.controller
+        controller = self._member.node.controller
+        return controller.shard if controller is not None else None
 
     def _metadata(self) -> MetaStore:
         return self._member.metadata.view

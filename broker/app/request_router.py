@@ -1,6 +1,6 @@
 """Decides where each Kafka request is handled on a cluster node.
 
-The APIs marked `on_any_node` are answered from the local replicas and view of the cluster. The others need the
+The APIs marked `RunsOn.ANY_NODE` are answered from the local replicas and view of the cluster. The others need the
 controller: they run here if this node is the controller, and are forwarded otherwise.
 
 Writes wait while a split, a merge or a leadership transfer is in progress. A starting node forwards Metadata and delays
@@ -19,16 +19,17 @@ from typing_extensions import Buffer
 
 from broker.api.admin.configs import describe_configs
 from broker.api.admin.configs.config_resources import BROKER_RESOURCE
-from broker.api.context import AdminContext, DataContext
+from broker.api.context import AdminContext, CoordinatorContext, DataContext
 from broker.api.data import metadata
 from broker.api.data.produce import IMPLICIT_ADD_VERSION, TOPIC_ID_VERSION
 from broker.api.forwarding import Relay, forward
 from broker.api.groups import list_groups
-from broker.api.table import API_TABLE, HANDLERS, PERMISSIONS, Handler
+from broker.api.table import API_TABLE, HANDLERS, PERMISSIONS, Handler, RunsOn
 from broker.api.transactions import list_transactions
 from broker.config.broker_config import BrokerConfig
 from broker.config.broker_settings import BrokerSettings
 from broker.controller.controller import Controller
+from broker.coordinator.shard import CoordinatorShard
 from broker.metadata.cluster_view import NO_NODE
 from broker.monitoring.monitor import Monitor
 from broker.net.call import Call, Steps
@@ -109,7 +110,7 @@ class RequestRouter:
         self.permissions = PERMISSIONS
         self.handlers: dict[int, Handler] = {
             **{
-                key: api.handler if api.on_any_node else self._at_the_leader(api.handler)
+                key: api.handler if api.runs_on is RunsOn.ANY_NODE else self._at_the_leader(api.handler)
                 for key, api in API_TABLE.items()
             },
             **{key: self._when_caught_up(handler) for key, handler in self._of_data.items()},
@@ -162,7 +163,8 @@ class RequestRouter:
                 # The handler may answer from memory, which a newer controller may have overtaken. Metadata is exempt,
                 # because clients expect it to be stale at times.
                 call.confirm_before_answer(self._begin_confirmation())
-            handler(controller, call, request)
+            on_shard = API_TABLE[call.api_key].runs_on is RunsOn.SHARD
+            handler(controller.shard if on_shard else controller, call, request)
             if not call.answered:
                 self._remember(call)
 
@@ -381,5 +383,9 @@ class RequestRouter:
 
 
 if TYPE_CHECKING:
-    # The handler table is untyped, so mypy checks here that both targets have what the handlers declare.
-    _CONTEXTS: tuple[type[DataContext], type[AdminContext]] = RequestRouter, Controller
+    # The handler table is untyped, so mypy checks here that the targets have what the handlers declare.
+    _CONTEXTS: tuple[type[DataContext], type[AdminContext], type[CoordinatorContext]] = (
+        RequestRouter,
+        Controller,
+        CoordinatorShard,
+    )

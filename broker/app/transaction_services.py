@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from broker.controller.controller import Controller
+from broker.coordinator.local_shards import LocalShards
 from broker.metadata.cluster_view import NO_NODE
 from broker.peers.transactions import AbortRequest, ReadBarrierRequest, TransactionDecided, VerifyWriteRequest
 from broker.replicas.leader_client import LeaderClient
@@ -46,6 +47,7 @@ class RangeTransactions:
         rpc: RpcEndpoint,
         topics: RangeTopics,
         view: RangesView,
+        shards: LocalShards,
         *,
         metadata: Callable[[], MetaStore],
         nodes: Callable[[], Any],
@@ -53,6 +55,7 @@ class RangeTransactions:
         self._rpc = rpc
         self._topics = topics
         self._view = view
+        self._shards = shards
         self._nodes = nodes
         self.controller: Controller | None = None
         self.outcomes = Outcomes(
@@ -63,8 +66,12 @@ class RangeTransactions:
             scheduler, rpc, self.outcomes, self.admissions, self._coordinator, metadata
         )
         self._reports = Reports(topics, view, self.outcomes, rpc)
-        rpc.serve(VerifyWriteRequest, self._by_the_controller(lambda at, *call: at.writes.verify(*call)))
-        rpc.serve(AbortRequest, self._by_the_controller(Controller.abort_by_administrator))
+        rpc.serve(
+            VerifyWriteRequest, self._by_the_controller(lambda at, *call: at.shard.writes.verify(*call))
+        )
+        rpc.serve(
+            AbortRequest, self._by_the_controller(lambda at, *call: at.shard.abort_by_administrator(*call))
+        )
         rpc.serve(ReadBarrierRequest, self._by_the_controller(Controller.read_barrier))
         rpc.on(
             TransactionDecided,
@@ -105,8 +112,7 @@ class RangeTransactions:
 
     def _dropped(self, partition: Partition) -> None:
         self.outcomes.forget(partition)
-        if self.controller is not None:
-            self.controller.forget_partition(partition)
+        self._shards.forget_partition(partition)
 
     # The coordinator.
 

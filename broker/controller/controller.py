@@ -1,17 +1,16 @@
 """The controller: the services that the leader of the metadata group runs for the whole cluster.
 
-It manages topics, settings, placement, transactions, consumer groups and producer ids. Its work runs on a scheduler
-that ends with the term (`TermTasks`), and the next leader rebuilds it from the store.
+It manages topics, settings and placement, and hosts the coordinator shard. Its work runs on a scheduler that ends
+with the term (`TermTasks`), and the next leader rebuilds it from the store.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
-from functools import partial
-from typing import Any
 from uuid import UUID
 
+from broker.config.broker_config import BrokerConfig
 from broker.config.broker_settings import BrokerSettings, Level
 from broker.config.listeners import join_address
 from broker.controller.balancing import RangeBalancer
@@ -19,11 +18,9 @@ from broker.controller.dead_nodes import DeadNodeDetector
 from broker.controller.merging import Merging
 from broker.controller.range_placement import RangePlacement
 from broker.controller.reassigner import Reassigner
-from broker.controller.services import StoreServices
 from broker.controller.split_merge import SplitMergeController
 from broker.controller.topic_changes import ControllerTopics
-from broker.controller.write_verification import WriteVerification
-from broker.groups.consumer.topics import TopicAccess
+from broker.coordinator.shard import CoordinatorShard
 from broker.metadata import succession
 from broker.metadata.cluster_view import Broker
 from broker.metadata.followed_settings import record_of
@@ -31,48 +28,29 @@ from broker.metadata.node_registry import NodeRegistry, views
 from broker.metadata.placement import NodeView
 from broker.metadata.records import RangeRecord
 from broker.peers.transactions import (
-    AbortRequest,
-    Ack,
     ReadBarrierRequest,
     ReadBarrierResponse,
-    Refused,
 )
 from broker.replicas.leader_client import LeaderClient
 from broker.replicas.raft.term_tasks import TermTasks
 from broker.replicas.retention import log_starts
 from broker.replicas.topics import RangeTopics
 from broker.replicas.transactions import outcome_records
-from broker.replicas.transactions.outcomes import RECOVERED_TERM
-from broker.replicas.transactions.participants import Participants
-from broker.replicas.transactions.resolution import ClusterResolution
 from broker.replicas.view import RangesView
 from broker.tiering.service import Tiering
 from raftish.net.rpc import Respond
 from storage.io.clock import Periodic
 from txn import keys
-from txn.coordinator.coordinator import Coordinator, TxnConfig
-from txn.coordinator.load import LoadResult, take_over
-from txn.coordinator.resolution import deletions
-from txn.core.commit_protocol import CommitProtocol
-from txn.core.id_blocks import IdBlocks
 from txn.core.identities import unavailable
-from txn.core.offsets import GroupOffsets
-from txn.core.stats import TransactionStats
-from txn.multi_producer.state import MultiProducerTransaction
-from txn.participant.partition import Partition
-from txn.retry import apply_with_retry
-from txn.store import Conflict, MetaStore, Op, Put, StoreFailed
-from txn.transaction import AbortCause, State, Transaction, TransactionalId
+from txn.store import Conflict, Delete, InvalidOperation, MetaStore, Put, StoreFailed
 from wire.errors import ErrorCode, KafkaError
 
 log = logging.getLogger("sealog")
 
 NODES_MS = 1000
-FENCE_TERM = "untraced_fence"  # a stored key, which keeps an earlier name
-"""In the record `keys.NODE`: the term of the last coordinator that found that metadata may have been lost."""
 
 
-class Controller(StoreServices):
+class Controller:
     """The context for handlers that run on the controller. The constructor raises StoreFailed."""
 
     def __init__(
@@ -88,19 +66,12 @@ class Controller(StoreServices):
         peer_address: Callable[[int], str],
         transfer_leadership: Callable[[int, int, int], None],
         new_uuid: Callable[[], UUID],
-        participants: Participants,
-        settlement: ClusterResolution,
         leaders: LeaderClient,
-        stats: TransactionStats,
-        confirm: Callable[[Callable[[Exception | None], None]], None],
-        loss_term: int,
-        topic_access: TopicAccess,
+        load_shard: Callable[[], CoordinatorShard],
         tiering: Tiering,
     ) -> None:
-        """`topics` must contain every topic in `store`. `loss_term` is `Raft.loss_term` of the metadata group, and
-        `confirm` is `MetadataGroup.confirm`.
-        """
-        super().__init__(scheduler, settings.current, new_uuid)
+        """`topics` must contain every topic in `store`."""
+        self.scheduler = scheduler
         # Shared with the node, which applies committed settings like any other node.
         self.settings = settings
         self.store = store
@@ -113,17 +84,16 @@ class Controller(StoreServices):
         self._ranges = topics
         self._members = members
         self._peer_address = peer_address
-        self._participants = participants
-        self._settlement = settlement
-        self.offsets = GroupOffsets(store)
-        self._ending = CommitProtocol(store, scheduler, self.offsets, settlement, participants, stats)
-        self._load_transactions(loss_term)
-        self.writes = WriteVerification(store, scheduler, self.coordinator, topics, confirm)
+        record = store.get(keys.NODE)
+        self.cluster_id: str = record.value["cluster_id"] if record is not None else new_uuid().hex[:22]
+        if record is None:
+            store.apply([Put(keys.NODE, {"cluster_id": self.cluster_id})])
+        self.shard = load_shard()
+        self.taken_over_lsn = self.shard.loaded_lsn
+        """Durable before this controller serves a request."""
+        outcome_records.forget_gone(store, scheduler, succession.alive(topics.ranges))
         self._log_starts_lsn = self.taken_over_lsn
         """No log start was recorded after this position in the metadata."""
-        self.groups = self._open_groups(topic_access)
-        self.arm_group_timer()
-        self.offset_expiry = self._open_offset_expiry()
         self.registry = NodeRegistry(store, scheduler.now_ms)
         self._nodes = Periodic(scheduler, NODES_MS, self.register_nodes)
         self.register_nodes()
@@ -172,146 +142,18 @@ class Controller(StoreServices):
         )
 
     @property
+    def config(self) -> BrokerConfig:
+        """The settings in force, dynamic changes included."""
+        return self.settings.current
+
+    @property
     def is_active_leader(self) -> bool:
         """Whether requests can be served now. They wait during a leadership transfer and while Raft is full."""
         return self.store.takes()
 
-    # Transactions.
-
-    def _load_transactions(self, loss_term: int) -> None:
-        """Load the previous coordinator's transactions in one batch. See docs/design.md, "Coordinator failover"."""
-        record = self.store.get(keys.NODE)
-        before: dict[str, Any] = record.value if record is not None else {}
-        self.cluster_id: str = before.get("cluster_id") or self._new_uuid().hex[:22]
-        nothing_lost = RECOVERED_TERM in before and loss_term <= before[RECOVERED_TERM]
-        fence_term = before[FENCE_TERM] if nothing_lost else self.term
-        producer_ids = IdBlocks(self.store, keys.PRODUCER_IDS)
-        found = take_over(
-            self.store,
-            self._find_partition,
-            lambda: producer_ids.allocate()[0],
-            self.scheduler.now_ms(),
-            nothing_lost=nothing_lost,
-        )
-        begun = {"cluster_id": self.cluster_id, RECOVERED_TERM: self.term, FENCE_TERM: fence_term}
-        self.taken_over_lsn = self.store.apply([*found.ops, Put(keys.NODE, begun)]).lsn
-        """Durable before this controller serves a request, so that its successor knows the last serving term."""
-        config, limits = self.config, self.config.limits
-        self.coordinator = Coordinator(
-            self.store,
-            self.scheduler,
-            self.offsets,
-            self._ending,
-            TxnConfig(
-                max_timeout_ms=config.transaction_max_timeout_ms,
-                durable_threshold_ms=config.durable_transaction_threshold_ms,
-                two_phase_commit=config.transaction_two_phase_commit,
-                max_open_transactions=limits.open_transactions,
-                max_open_transactions_per_principal=limits.open_transactions_per_principal,
-                max_producer_ids_per_principal=limits.producer_ids_per_principal,
-                max_transactional_ids=limits.transactional_ids,
-            ),
-            term=self.term,
-            fence_term=fence_term,
-            loss_needs_new_epoch=True,
-        )
-        self.coordinator.restore(found.ids.values(), found.groups.values())
-        self.coordinator.ends.forget_producer = partial(self._participants.forget_producer, term=self.term)
-        self._configure_id_expiry()
-        self._resume_transactions(found)
-
-    def _find_partition(self, name: str, index: int) -> Partition | None:
-        topic = self.topics.get(name)
-        return topic.partitions[index] if topic is not None and index < len(topic.partitions) else None
-
-    def _resume_transactions(self, found: LoadResult) -> None:
-        outcome_records.forget_gone(self.store, self.scheduler, succession.alive(self._ranges.ranges))
-        for transaction in found.committed:
-            self._settlement.finished(transaction)
-        for transaction in found.open:
-            for group_id, offsets in list(transaction.offsets.items()):
-                self.offsets.hold(transaction, group_id, offsets)
-            if transaction.membership is not None:
-                group = found.groups[transaction.membership[:2]]
-                group.members[transaction.key] = transaction
-        for transaction in found.preparing:
-            self._decide(
-                transaction, found.groups.get(transaction.membership[:2]) if transaction.membership else None
-            )
-        for group in found.groups.values():
-            self._wait_for_votes(group)
-        self._ending.stats.aborts[AbortCause.RECOVERY] += len(found.aborted)
-        for transaction in found.aborted:
-            held = self.coordinator.get(transaction.transactional_id)
-            if held is not None and not held.busy:
-                held.busy = True
-            else:
-                held = None
-            self._participants.close(transaction, partial(self._closed, transaction, held), commit=False)
-
-    def _closed(self, transaction: Transaction, held: TransactionalId | None, _: KafkaError | None) -> None:
-        """No range leader accepts writes of this aborted transaction any more."""
-        ops = deletions(transaction.key, transaction.op_count)
-        apply_with_retry(self.store, self.scheduler, ops, lambda _: None, lambda _: None, lazily=True)
-        if held is not None:
-            self.coordinator.release(held)
-
-    def _decide(self, transaction: Transaction, group: MultiProducerTransaction | None) -> None:
-        """Decide a PREPARING transaction (T3). Requests for its id or its multi-producer transaction wait."""
-        held = self.coordinator.get(transaction.transactional_id)
-        if held is not None and held.open is not transaction:
-            # Its EndTxn was answered and the next transaction has begun; only the COMMITTED record is missing.
-            held = None
-        for group_id, offsets in list(transaction.offsets.items()):
-            self.offsets.hold(transaction, group_id, offsets)
-        if held is not None:
-            held.busy = True
-        if group is not None:
-            group.members[transaction.key] = transaction
-
-        def done(error: KafkaError | None) -> None:
-            if held is not None:
-                self.coordinator.open.closed(held)
-            if group is not None:
-                if transaction.state is not State.PREPARED:
-                    group.members.pop(transaction.key, None)
-                self._wait_for_votes(group)
-
-        def refused() -> list[Op]:
-            if held is None:
-                return []
-            held.commit_refused()
-            return [Put(keys.txid(held.name), held.record())]
-
-        self._ending.resolve_prepared(transaction, done, refused_ops=refused)
-
-    @staticmethod
-    def _wait_for_votes(group: MultiProducerTransaction) -> None:
-        """Block a multi-producer transaction while the vote of any member is undecided."""
-        group.busy = any(member.state is State.PREPARING for member in group.members.values())
-        if not group.busy:
-            group.resume()
-
     # fault point: split-merge.parent-is-needed
     def _is_needed(self, group: int) -> bool:
-        """Whether a transaction without an outcome wrote to the range, or its leader has yet to answer."""
-        living = [held.open for held in self.coordinator.transactional_ids() if held.open is not None]
-        return self._participants.awaits(group) or any(
-            group == place[0]
-            for transaction in (*living, *self.coordinator.open_transactions())
-            for place in transaction.terms
-        )
-
-    def abort_by_administrator(self, request: AbortRequest, respond: Respond[Ack | Refused]) -> None:
-        """Serve `AbortRequest`."""
-        if not self.is_active_leader:
-            respond(None)
-            return
-
-        def ended(error: KafkaError | None) -> None:
-            respond(Ack() if error is None else Refused(error.code, error.message))
-
-        self.coordinator.open.abort_by_administrator(request.producer_id, ended)
+        return self.shard.is_needed(group)
 
     def read_barrier(self, request: ReadBarrierRequest, respond: Respond[ReadBarrierResponse]) -> None:
         """Serve `ReadBarrierRequest`, after confirming that no later coordinator has decided anything."""
@@ -320,7 +162,7 @@ class Controller(StoreServices):
             if error is not None:
                 respond(None)
                 return
-            undecided = self._ending.undecided(request.transactions, term=self.term)
+            undecided = self.shard.ending.undecided(request.transactions, term=self.term)
             respond(ReadBarrierResponse(undecided, min(self._log_starts_lsn, self.store.durable_lsn)))
 
         self.store.when_replicated(confirmed)
@@ -342,11 +184,6 @@ class Controller(StoreServices):
         before = record.before if record is not None else ()
         gone = {group, *before} - succession.alive(self._ranges.ranges)
         outcome_records.forget_ranges(self.store, self.scheduler, sorted(gone))
-
-    def forget_partition(self, partition: Partition) -> None:
-        """Remove a partition of a deleted topic from all transactions."""
-        self.coordinator.forget_partition(partition)
-        self._settlement.forget_partition(partition)
 
     # Nodes.
 
@@ -398,6 +235,33 @@ class Controller(StoreServices):
             return
         self.store.when_durable(lsn, lambda error: done(unavailable(error) if error is not None else None))
 
-    def reconfigure(self) -> None:
-        """Apply this node's changed settings to the controller's services."""
-        self._reconfigure()
+    def stored_settings(self, record_key: str) -> dict[str, str]:
+        """Return the stored settings, including writes that are not durable yet, as the base for the next change."""
+        record = self.store.get(record_key)
+        return dict(record.value) if record is not None else {}
+
+    def configure_group(
+        self, group_id: str, values: dict[str, str], done: Callable[[KafkaError | None], None]
+    ) -> None:
+        """Replace a consumer group's settings with validated `values`. They apply from each member's next heartbeat.
+
+        Args:
+            done: Called when the settings are durable, or with POLICY_VIOLATION if `limits.groups` other groups have
+                settings, or INVALID_REQUEST if the id is too long.
+        """
+        key, limit = keys.group_config(group_id), self.config.limits.groups
+        if values and self.store.get(key) is None and self.store.count(keys.GROUP_CONFIGS) >= limit:
+            done(
+                KafkaError(
+                    ErrorCode.policy_violation, f"at most {limit} groups (limits.groups) may have settings"
+                )
+            )
+            return
+        try:
+            lsn = self.store.apply([Put(key, values) if values else Delete(key)]).lsn
+        except InvalidOperation:
+            done(KafkaError(ErrorCode.invalid_request, "the group id is too long"))
+        except StoreFailed as failure:
+            done(unavailable(failure))
+        else:
+            self.store.when_durable(lsn, lambda error: done(unavailable(error) if error else None))

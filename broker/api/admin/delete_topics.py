@@ -83,7 +83,7 @@ def _delete(node: AdminContext, topic: TopicView, done: Any) -> None:
         is_refused = error is not None
         done(error)
 
-    node.topics.delete(topic, node.offsets.delete_topic_ops(topic.name), deleted)
+    node.topics.delete(topic, node.shard.offsets.delete_topic_ops(topic.name), deleted)
     # Not in `deleted`: a transaction may commit before the deletion is durable.
     if not is_refused:
-        node.offsets.forget_pending(topic.name)
+        node.shard.offsets.forget_pending(topic.name)

@@ -71,7 +71,7 @@ def _replicate(node: AdminContext, call: Call, topic: TopicView, factor: int) ->
 
 def _describe(node: AdminContext, topic: Topic) -> messages.Response:
     open_in: dict[int, int] = {}
-    for transaction in node.coordinator.open_transactions():
+    for transaction in node.shard.coordinator.open_transactions():
         written = {
             segment_id
             for partition, segments in transaction.writes.items()

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any, Final
 
-from broker.api.context import CoordinatorContext
+from broker.api.context import AdminContext
 from broker.api.security.changes import (
     READ_COST_US,
     WRITE_COST_US,
@@ -30,9 +30,7 @@ MAX_SALT_BYTES: Final = 256
 
 
 @stepwise
-def describe(
-    node: CoordinatorContext, call: Call, request: DescribeUserScramCredentialsRequest
-) -> Steps[None]:
+def describe(node: AdminContext, call: Call, request: DescribeUserScramCredentialsRequest) -> Steps[None]:
     security = node.config.security
     names = [user.name for user in request.users or ()] or records.user_names(node.store, security)
     results: list[dict[str, Any]] = []
@@ -54,7 +52,7 @@ def describe(
 
 
 @stepwise
-def alter(node: CoordinatorContext, call: Call, request: AlterUserScramCredentialsRequest) -> Steps[None]:
+def alter(node: AdminContext, call: Call, request: AlterUserScramCredentialsRequest) -> Steps[None]:
     """All changes to one user succeed or fail together."""
     changes: dict[str, list[Any]] = {}
     requested: tuple[Any, ...] = (*request.deletions, *request.upsertions)

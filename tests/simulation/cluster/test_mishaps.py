@@ -59,7 +59,7 @@ def test_late_message_about_a_lost_transaction_causes_no_duplicate_in_the_next(s
     cluster.advance(50)
     member = cluster.members[scene.controller]
     if question == "forget":
-        member.node.controller.coordinator.ends.forget_producer(one.producer_id)
+        member.node.controller.shard.coordinator.ends.forget_producer(one.producer_id)
     else:
         request = CloseRequest((one.producer_id, one.epoch, 1), scene.group, {scene.place: 0}, False, True)
         member.transactions.leader_client(cluster.scheduler).call(scene.group, request)
@@ -139,7 +139,7 @@ def test_stale_outcome_report_does_not_shrink_an_aborted_offset_range(scene):
         report = PartitionOutcomes(
             scene.place, limit, False, [(segment, limit)], [(segment, 11, limit - 1, 7)]
         )
-        controller._settlement._on_report(scene.group, 0, OutcomesResponse([report]))
+        controller.shard.resolution._on_report(scene.group, 0, OutcomesResponse([report]))
     assert controller.store.get(keys.resolved(segment)).value == {scene.place: 20}
     assert list(controller.store.get(keys.aborted(segment, scene.place, 11)).value) == [19, 7]
 

@@ -164,10 +164,10 @@ def test_topic_deleted_while_a_committed_record_is_retried_regains_no_offsets():
     with patch.object(CommitProtocol, "finish_commit", finish_while_the_store_is_full):
         ended = cluster.ask(member.node_id, ApiKey.END_TXN, 5, **identity, committed=True)
     assert ended.error_code is ErrorCode.none
-    assert controller.offsets.is_pending("g", "deleted", 0), "the COMMITTED record awaits its retry"
+    assert controller.shard.offsets.is_pending("g", "deleted", 0), "the COMMITTED record awaits its retry"
     cluster.ask(member.node_id, ApiKey.DELETE_TOPICS, 4, topic_names=("deleted",), timeout=1000)
-    cluster.run_until(lambda: not controller.offsets.pending_count)
-    assert list(controller.offsets.committed_partitions("g")) == [("kept", 0)]
+    cluster.run_until(lambda: not controller.shard.offsets.pending_count)
+    assert list(controller.shard.offsets.committed_partitions("g")) == [("kept", 0)]
 
 
 def test_leader_repeats_where_a_transaction_wrote_when_its_responses_are_lost():

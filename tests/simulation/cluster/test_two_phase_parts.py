@@ -206,7 +206,7 @@ def test_verification_from_before_a_close_does_not_admit_a_write():
     controller = cluster.controller()
     leader, term = cluster.leader("t", 0)
     close = cluster.members[leader].transactions.admissions._close
-    held = controller.node.controller.coordinator.get("y").open
+    held = controller.node.controller.shard.coordinator.get("y").open
     group = controller.topics.get("t").group_of(0)
     request, answers = CloseRequest(held.key, group, {0: term}, True, False), []
     close(controller.node_id, request, answers.append)
@@ -296,7 +296,7 @@ def test_administrator_can_abort_a_kept_transaction():
     outlive(cluster, "the coordinator")
     ended = []
     controller = cluster.controller().node.controller
-    controller.coordinator.open.abort_by_administrator(first.producer_id, ended.append)
+    controller.shard.coordinator.open.abort_by_administrator(first.producer_id, ended.append)
     cluster.run_until(lambda: ended)
     assert ended == [None]
-    assert controller.coordinator.get("y").open is None
+    assert controller.shard.coordinator.get("y").open is None

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from unittest.mock import patch
 
 from broker.api.data import list_offsets
-from broker.controller import write_verification
+from broker.coordinator import write_verification
 from broker.peers.transactions import CheckWritesResponse, PartitionOutcomes
 from broker.replicas.transactions import participants
 from broker.replicas.transactions.resolution import ClusterResolution

@@ -36,10 +36,10 @@ _Waiting = list[tuple[Transaction, Response]]
 
 
 class WriteVerification:
-    """Serves `VerifyWriteRequest` during one term of the controller.
+    """Serves `VerifyWriteRequest` during one term of a shard.
 
     Args:
-        confirm: `MetadataGroup.confirm`.
+        confirm: Calls back after a barrier of the shard's Raft group.
     """
 
     def __init__(

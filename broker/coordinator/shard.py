@@ -1,0 +1,226 @@
+"""A coordinator shard during one term of its leader: transactions, consumer groups and committed offsets.
+
+All of its state comes from its store, and all of its work runs on a scheduler that ends with the term. The next leader
+builds a new shard from the store.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from broker.config.broker_config import BrokerConfig
+from broker.coordinator import configs
+from broker.coordinator.services import NodeServices
+from broker.coordinator.transaction_load import LoadedTransactions
+from broker.coordinator.write_verification import WriteVerification
+from broker.groups import Groups, group_views
+from broker.groups.group_store import GroupStore
+from broker.groups.offset_expiry import OffsetExpiry
+from broker.peers.transactions import AbortRequest, Ack, Refused
+from broker.replicas.raft.term_tasks import TermTasks
+from broker.replicas.transactions.outcomes import RECOVERED_TERM
+from raftish.net.rpc import Respond
+from storage.io.clock import Timer
+from txn import keys
+from txn.coordinator.coordinator import Coordinator
+from txn.coordinator.load import take_over
+from txn.core.commit_protocol import CommitProtocol
+from txn.core.id_blocks import IdBlocks
+from txn.core.offsets import GroupOffsets
+from txn.participant.partition import Partition
+from txn.store import MetaStore, Put
+from wire.errors import KafkaError
+
+FENCE_TERM: Final = "fence_term"
+"""In the shard's own record: the term of the last leader that found that records may have been lost."""
+
+Confirm = Callable[[Callable[[Exception | None], None]], None]
+
+
+class CoordinatorShard:
+    """The context of the coordinator's request handlers (`broker.api.context.CoordinatorContext`)."""
+
+    def __init__(
+        self,
+        store: MetaStore,
+        number: int,
+        term: int,
+        loss_term: int,
+        scheduler: TermTasks,
+        services: NodeServices,
+        confirm: Confirm,
+    ) -> None:
+        """Load the shard. It may serve once `loaded_lsn` is durable.
+
+        Args:
+            term: The term of the Raft group whose log holds `store`.
+            loss_term: `Raft.loss_term` of that group.
+            confirm: Calls back after a barrier of that group.
+
+        Raises:
+            StoreFailed: This node no longer leads the shard.
+        """
+        self.store = store
+        self.number = number
+        self.term = term
+        self.scheduler = scheduler
+        self.settings = services.settings
+        self.topics = services.topics
+        self.cluster = services.cluster
+        self._services = services
+        self.participants = services.participants(scheduler)
+        self.resolution = services.resolution(store, scheduler)
+        self.offsets = GroupOffsets(store)
+        self.ending = CommitProtocol(
+            store, scheduler, self.offsets, self.resolution, self.participants, services.stats
+        )
+        self._load_transactions(loss_term)
+        self.writes = WriteVerification(store, scheduler, self.coordinator, self.topics, confirm)
+        self._group_timer: Timer | None = None
+        self._group_timer_at_ms = 0
+        self._load_groups()
+
+    @property
+    def config(self) -> BrokerConfig:
+        """The settings in force, dynamic changes included."""
+        return self.settings.current
+
+    @property
+    def cluster_id(self) -> str:
+        return self._services.cluster_id()
+
+    @property
+    def is_active_leader(self) -> bool:
+        """Whether requests can be served now. They wait during a leadership transfer and while Raft is full."""
+        return self.store.takes()
+
+    def reconfigure(self) -> None:
+        """Apply this node's current settings."""
+        config = self.config
+        self.coordinator.limit_timeouts(config.transaction_max_timeout_ms)
+        interval_ms = config.transaction_remove_expired_transaction_cleanup_interval_ms
+        self.coordinator.id_expiry.configure(config.transactional_id_expiration_ms, interval_ms)
+        self.coordinator.sink_expiry.configure(config.sink_expiration_ms, interval_ms)
+        self.groups.reconfigure(configs.group_config(config))
+        self.offset_expiry.configure(
+            config.offsets_retention_minutes * 60_000, config.offsets_retention_check_interval_ms
+        )
+
+    def close(self) -> None:
+        """Cancel the shard's calls to other nodes. The caller ends the scheduler."""
+        self._services.rpc.cancel_calls(self.scheduler)
+
+    # Transactions.
+
+    def _load_transactions(self, loss_term: int) -> None:
+        """Load the previous leader's transactions in one batch. See docs/design.md, "Coordinator failover"."""
+        record = self.store.get(keys.NODE)
+        before: dict[str, Any] = record.value if record is not None else {}
+        nothing_lost = RECOVERED_TERM in before and loss_term <= before[RECOVERED_TERM]
+        fence_term = before[FENCE_TERM] if nothing_lost else self.term
+        producer_ids = IdBlocks(self.store, keys.PRODUCER_IDS)
+        found = take_over(
+            self.store,
+            self._find_partition,
+            lambda: producer_ids.allocate()[0],
+            self.scheduler.now_ms(),
+            nothing_lost=nothing_lost,
+        )
+        begun = {**before, RECOVERED_TERM: self.term, FENCE_TERM: fence_term}
+        self.loaded_lsn = self.store.apply([*found.ops, Put(keys.NODE, begun)]).lsn
+        """Durable before the shard serves a request, so that the next leader knows the last serving term."""
+        self.coordinator = Coordinator(
+            self.store,
+            self.scheduler,
+            self.offsets,
+            self.ending,
+            configs.transaction_config(self.config),
+            term=self.term,
+            fence_term=fence_term,
+            loss_needs_new_epoch=True,
+        )
+        self.coordinator.restore(found.ids.values(), found.groups.values())
+        self.coordinator.ends.forget_producer = partial(self.participants.forget_producer, term=self.term)
+        LoadedTransactions(
+            self.store,
+            self.scheduler,
+            self.coordinator,
+            self.offsets,
+            self.ending,
+            self.participants,
+            self.resolution,
+        ).resume(found)
+
+    def _find_partition(self, name: str, index: int) -> Partition | None:
+        topic = self.topics.get(name)
+        return topic.partitions[index] if topic is not None and index < len(topic.partitions) else None
+
+    def is_needed(self, group: int) -> bool:
+        """Whether a transaction without an outcome wrote to the range, or its leader has yet to answer."""
+        living = [held.open for held in self.coordinator.transactional_ids() if held.open is not None]
+        return self.participants.awaits(group) or any(
+            group == place[0]
+            for transaction in (*living, *self.coordinator.open_transactions())
+            for place in transaction.terms
+        )
+
+    def abort_by_administrator(self, request: AbortRequest, respond: Respond[Ack | Refused]) -> None:
+        """Serve `AbortRequest`."""
+        if not self.is_active_leader:
+            respond(None)
+            return
+
+        def ended(error: KafkaError | None) -> None:
+            respond(Ack() if error is None else Refused(error.code, error.message))
+
+        self.coordinator.open.abort_by_administrator(request.producer_id, ended)
+
+    def forget_partition(self, partition: Partition) -> None:
+        """Remove a partition of a deleted topic from all transactions."""
+        self.coordinator.forget_partition(partition)
+        self.resolution.forget_partition(partition)
+
+    # Consumer groups.
+
+    def _load_groups(self) -> None:
+        stored = GroupStore(self.store, self.scheduler, self.arm_group_timer)
+        self.groups = groups = Groups(
+            configs.group_config(self.config),
+            configs.consumer_config(self.config),
+            self.topics,
+            access=self._services.topic_access,
+            new_member_id=lambda client_id: f"{client_id}-{self._services.new_uuid()}",
+            store=stored.change,
+            overrides=partial(configs.with_group_settings, self.settings),
+        )
+        groups.load(stored.load(), self.scheduler.monotonic_ms())
+        self.arm_group_timer()
+        self.offset_expiry = OffsetExpiry(
+            self.store,
+            self.scheduler,
+            self.offsets,
+            groups.describe,
+            lambda: [group.group_id for group in group_views.all_groups(self)],
+            lambda group_id: groups.delete(group_id, lambda _: None),
+            stored.empty_since_ms,
+        )
+
+    def arm_group_timer(self) -> None:
+        """Call after anything that may have moved a group's next deadline."""
+        deadline_ms = self.groups.next_deadline()
+        if deadline_ms is None:
+            return
+        if self._group_timer is not None:
+            if self._group_timer_at_ms <= deadline_ms:
+                return
+            self._group_timer.cancel()
+        self._group_timer_at_ms = deadline_ms
+        delay_ms = max(0, deadline_ms - self.scheduler.monotonic_ms())
+        self._group_timer = self.scheduler.call_later(delay_ms, self._tick_groups)
+
+    def _tick_groups(self) -> None:
+        self._group_timer = None
+        self.groups.tick(self.scheduler.monotonic_ms())
+        self.arm_group_timer()
