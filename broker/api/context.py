@@ -19,14 +19,13 @@ from broker.config.broker_settings import BrokerSettings, Level
 from broker.groups import Groups
 from broker.metadata.assignment import Assignment
 from broker.metadata.cluster_view import ClusterView
-from broker.metadata.layout_policy import Decision
+from broker.metadata.layout_policy import Arranged, Decision
 from broker.metadata.reassignments import Progress, Targets
 from broker.metadata.restored import Restored
 from broker.metadata.topic import TopicView
 from broker.monitoring.monitor import Monitor
 from broker.net.fetch_session_cache import FetchSessionCache
 from broker.net.read_ahead import Budget
-from broker.replicas.single.layout_controller import Arranged
 from broker.security.access import AccessControl
 from broker.tiering.service import Tiering
 from storage.io.clock import Scheduler

@@ -10,12 +10,13 @@ from __future__ import annotations
 from typing import Final
 
 from broker.peers.membership import CommitIndexRequest, CommitIndexResponse
-from broker.replicas.raft.metadata_group import MetadataGroup
+from broker.replicas.raft.metadata_group import MetadataGroup, Role
 from raftish.net.rpc import Respond, Retry, RpcEndpoint
 from raftish.tasks import sleep
 from storage.io.clock import Scheduler
 
 POLL_MS: Final = 50
+SOLE_MEMBER_POLL_MS: Final = 1
 _RETRY: Final = Retry(first_ms=POLL_MS, max_ms=POLL_MS)
 
 
@@ -33,6 +34,11 @@ def serve_commit_index(rpc: RpcEndpoint, metadata: MetadataGroup) -> None:
 
 async def catch_up(scheduler: Scheduler, rpc: RpcEndpoint, metadata: MetadataGroup) -> None:
     """Return once this node has applied the metadata up to a commit index that the leader has confirmed."""
+    if set(metadata.group.raft.membership) == {rpc.node_id}:
+        # The only member has every entry, and has applied them all when it begins to lead.
+        while metadata.role is not Role.LEADING:
+            await sleep(scheduler, SOLE_MEMBER_POLL_MS)
+        return
     await sleep(scheduler, POLL_MS)  # no leader is known right after the start
     committed = await rpc.call(lambda: metadata.group.leader, CommitIndexRequest(), _RETRY)
     while metadata.replicated.applied_lsn < committed.index:

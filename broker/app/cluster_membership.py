@@ -50,7 +50,7 @@ class ClusterMembership:
     """Joins the cluster, sends this node's heartbeats, and knows which nodes are members and which are live.
 
     Args:
-        peers: The peer addresses in `--peers`.
+        peers: The peer addresses in `--peers`. Without any, the node sends nothing and has no heartbeat timer.
         process_id: A random number that identifies this process.
         on_lost_state: Called with the reason if the data directory is wiped or stale. See `LostState.mark`.
         on_tick: Called once per heartbeat interval after the node has joined.
@@ -62,7 +62,7 @@ class ClusterMembership:
 
     Raises:
         OSError: The join state cannot be read or written.
-        Fatal: An unsafe recovery was interrupted.
+        Fatal: An unsafe recovery was interrupted, or the node needs `--peers`.
     """
 
     def __init__(
@@ -94,13 +94,15 @@ class ClusterMembership:
         make_dir_durable(disk, METADATA_DIRECTORY)
         self.join = NodeJoin(
             node.rpc,
-            list(peers),
+            list(peers) or [self._node_id],
             disk,
             new_directory_id,
             has_nothing=lambda: not node.metadata.replicated.applied_lsn,
             on_wiped=on_lost_state,
             fatal=fatal,
         )
+        if not self.join.is_done:
+            self._check_is_alone(self.join.bootstrap.founders)
         self.generations = Generations(
             self._node_id, disk, scheduler, process_id, is_new=not self.join.is_done, on_stale=on_lost_state
         )
@@ -116,6 +118,15 @@ class ClusterMembership:
         self.join.peer_directory = self.directory
         self.directory.hints = self.join.addresses
         node.rpc.on(NodeHeartbeat, self._on_heartbeat)
+
+    def joined(self, group: Group) -> None:
+        """Take the members from the metadata group from now on. Raises `Fatal` if the node needs `--peers`."""
+        self._check_is_alone(tuple(group.raft.membership))
+        self.group = group
+
+    def _check_is_alone(self, members: Collection[int]) -> None:
+        if not self._configured_peers and set(members) != {self._node_id}:
+            raise Fatal(f"it belongs to a cluster of the nodes {sorted(members)}; start it with --peers")
 
     def watch(self, view: MetaStore) -> None:
         """Keep the stored peer addresses up to date with the metadata."""

@@ -1,8 +1,8 @@
-"""A cluster node without its sockets: builds the node's parts, connects them, and starts and stops them.
+"""A node without its sockets: builds the node's parts, connects them, and starts and stops them.
 
 The disk, the scheduler, the network and randomness are passed in, so the simulator runs this same class. One Raft
 `Host` drives the metadata group and the groups of all ranges. See docs/internals/peer-protocol.md for what the
-nodes send.
+nodes send. A single broker is a node without peers: the only voter of all its groups.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from broker.replicas.integrity.scrubber import Scrubber
 from broker.replicas.load_reports import LoadReports
 from broker.replicas.loader import ReplicaEvents
 from broker.replicas.manager import ReplicaManager
-from broker.replicas.raft.boot_id import mark_suspect_after_reboot
+from broker.replicas.raft.boot_id import mark_clean_stop, mark_suspect_after_reboot
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
 from broker.replicas.raft.peer_directory import Address, Links, peer_endpoint
@@ -82,6 +82,7 @@ RECONCILE_MS: Final = 10
 """The minimum interval at which changes of records and leaders wake the controller."""
 CHECKPOINT_WAIT_HEARTBEATS: Final = 3
 """How long a stopping node waits for its logs to be committed, so that it can write their checkpoints."""
+SERVING_POLL_MS: Final = 1
 _CANDIDACIES: Final = (PreVoteRequest, VoteRequest)
 
 
@@ -111,7 +112,7 @@ class ClusterNode:
         """Load the node's state from `disk`. Blocks.
 
         Args:
-            peers: The peer addresses in `--peers`, by node id.
+            peers: The peer addresses in `--peers`, by node id. Empty for a single broker.
             jitter: Returns a random number between 0 and 1, for election timeouts.
             relay: Forwards client requests to the controller.
             on_ready: Called when the node has joined the metadata group.
@@ -130,6 +131,7 @@ class ClusterNode:
         self.other_listeners: dict[str, Address] = {}
         """The advertised addresses of the additional listeners, by name."""
         self.access = AccessControl(config.security, scheduler)
+        self._disk = disk
         self._scheduler = scheduler
         self._config = config
         self._heartbeat_ms = raft_config.heartbeat_ms
@@ -138,6 +140,7 @@ class ClusterNode:
         self._on_controller = on_controller
         self._fatal = fatal
         self._tasks = TaskScope()
+        may_rebuild = config.repair_damaged_replicas and bool(peers)
         process_id = new_uuid().int >> 76
         self.rpc = peer_endpoint(node_id, network, scheduler, first_call_id=process_id)
         self.membership = ClusterMembership(
@@ -157,16 +160,14 @@ class ClusterNode:
         mark_suspect_after_reboot(disk, self._hard_states, boot_id)
         self.host = Host(
             node_id,
-            replace(raft_config, detects_lost_entries=config.repair_damaged_replicas),
+            replace(raft_config, detects_lost_entries=may_rebuild),
             scheduler,
             self._hard_states,
             network,
             jitter,
             tick_ms=raft_config.heartbeat_ms / 4,
         )
-        self._lost_state: LostState = LostState(
-            disk, self._hard_states, self.host, may_rebuild=config.repair_damaged_replicas
-        )
+        self._lost_state: LostState = LostState(disk, self._hard_states, self.host, may_rebuild=may_rebuild)
         self.metadata: MetadataGroup = self._lost_state.open_metadata(
             lambda: MetadataGroup(
                 node_id,
@@ -207,8 +208,10 @@ class ClusterNode:
             ),
             fatal=fatal,
             rpc=self.rpc,
-            config=config,
+            disk_reserve_bytes=config.disk_reserve_bytes,
+            repairs_damage=may_rebuild,
         )
+        self.replica_manager.disk_guard.while_full = self._while_disk_is_full
         self.topics.on_changed = self.replica_manager.changes.note
         self.log_starts = LogStarts(
             scheduler,
@@ -228,6 +231,7 @@ class ClusterNode:
             live_nodes=self.membership.live_nodes,
             metadata=lambda: self.membership.group,
             default_replication_factor=config.default_replication_factor,
+            has_peers=bool(peers),
         )
         self.shards = LocalShards()
         self.transactions = RangeTransactions(
@@ -377,6 +381,21 @@ class ClusterNode:
         self._tasks.spawn(self._join())
         self.membership.directory.tick()
 
+    def when_serving(self, done: Callable[[], None]) -> None:
+        """Call `done` when this node is the controller and leads all its intact ranges. Only for a single broker."""
+
+        async def wait() -> None:
+            while not (self.has_started and self.node.controller and self.replica_manager.leads_all):
+                await sleep(self._scheduler, SERVING_POLL_MS)
+            done()
+
+        self._tasks.spawn(wait())
+
+    def announce(self) -> None:
+        """Record the client address, if `advertised` was set after `start`."""
+        if self.node.controller is not None:
+            self.node.controller.register_nodes()
+
     # Joining.
 
     async def _join(self) -> None:
@@ -386,10 +405,10 @@ class ClusterNode:
             if METADATA_GROUP not in self._hard_states:
                 self._hard_states.add(METADATA_GROUP, 0)
             await completion(self._hard_states.when_all_durable)
-        except OSError as error:
+            self._join_metadata_group()
+        except (OSError, Fatal) as error:
             self._fatal(error)
             return
-        self._join_metadata_group()
         self._on_ready()
         # Announce the client address at once: the controller places no replicas on a node that it has not heard from.
         self.membership.directory.tick()
@@ -401,6 +420,7 @@ class ClusterNode:
         # Deferred, so that the watches first deliver the records that were just applied.
         await next_iteration(self._scheduler)
         self.replica_manager.on_caught_up()
+        self._on_tick()
         try:
             await self._lost_state.on_replicas_known()
         except OSError as error:
@@ -413,7 +433,7 @@ class ClusterNode:
     def _join_metadata_group(self) -> None:
         state = self._hard_states.state(METADATA_GROUP)
         self.metadata.join(self.host, state, Membership(frozenset(self.membership.join.bootstrap.founders)))
-        self.membership.group = self.metadata.group
+        self.membership.joined(self.metadata.group)
         view = self.metadata.view
         self._settings.watch(view)
         self.access.watch(view)
@@ -433,10 +453,12 @@ class ClusterNode:
             self.replica_manager.on_metadata_applied, self.metadata.replicated.applied_lsn
         )
         # A range's leader applies retention for all replicas, so another node's full disk counts too.
-        if self.is_disk_full or not self.membership.live_nodes().isdisjoint(
-            self.membership.directory.disk_full
-        ):
+        if not self.membership.live_nodes().isdisjoint(self.membership.directory.disk_full):
             self.cleanup.retention_sweeps.flush_now()
+
+    def _while_disk_is_full(self) -> None:
+        self.leaderships.give_up_ranges()
+        self.cleanup.retention_sweeps.flush_now()
 
     def _reconfigured(self, config: BrokerConfig) -> None:
         self.topics.reconfigure(config)
@@ -649,9 +671,21 @@ class ClusterNode:
                 await sleep(self._scheduler, self._heartbeat_ms)
         self.leaderships.close()
         self._metadata_leader.follow()
-        self._close(done)
+        # A replica that this process has not opened may still have unflushed writes of a killed one.
+        has_opened_all = self.has_started and self.replica_manager.is_intact
+        self._close()
 
-    def _close(self, done: Callable[[], None]) -> None:
+        def flushed(error: Exception | None) -> None:
+            if error is None and has_opened_all:
+                try:
+                    mark_clean_stop(self._disk, self._hard_states)
+                except OSError as failure:
+                    log.error("cannot record the clean stop: %s", failure)
+            done()
+
+        self.metadata.log.when_all_durable(flushed)
+
+    def _close(self) -> None:
         self._repair.close()
         self.rebuilds.close()
         self.tiering.close()
@@ -666,4 +700,3 @@ class ClusterNode:
         self.host.close()
         self.replica_manager.close()
         self.metadata.close()
-        done()

@@ -69,7 +69,6 @@ class Leaderships:
         rpc.on(AllLeaders, self._on_all_leaders)
         rpc.on(LeaderChanges, self._on_leader_changes)
         rpc.on(TransferLeadership, self._on_transfer_request)
-        replica_manager.disk_guard.while_full = self._give_up_ranges
 
     def changed(self, groups: Iterable[int]) -> None:
         """Announce these groups soon, because this node's leadership or their membership may have changed."""
@@ -118,7 +117,7 @@ class Leaderships:
         if message.group == METADATA_GROUP or message.target not in self._full_nodes:
             self.transfer_leadership(message.group, message.target)
 
-    def _give_up_ranges(self) -> None:
+    def give_up_ranges(self) -> None:
         """This node's disk is full: let replicas with space lead. If there are none, keep serving reads."""
         excluded = {*self._view.down_nodes(), *self._full_nodes}
         for hosted in self._replica_manager.led():

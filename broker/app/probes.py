@@ -1,21 +1,26 @@
-"""Implements `broker.monitoring.probe.Probe` for a single broker and for a cluster node.
+"""Implements `broker.monitoring.probe.Probe`.
 
 This is the only place where monitoring touches the engine's internals.
 """
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from broker.api.admin.cluster import describe_nodes, describe_range
 from broker.api.context import CoordinatorContext, NodeContext
+from broker.app.request_router import RequestRouter
 from broker.config.listeners import join_address
 from broker.metadata.cluster_view import METADATA, range_name
 from broker.metadata.node_registry import NodeRegistry
 from broker.monitoring.probe import TieringStats
 from broker.monitoring.problems import Finding, Kind
+from broker.replicas.integrity.rebuild import RebuildDriver
+from broker.replicas.manager import ReplicaManager
+from broker.replicas.raft.metadata_group import MetadataGroup
+from broker.replicas.retention.cleanup import ReplicaCleanup
+from broker.replicas.view import RangesView
 from broker.tiering.service import Tiering
 from txn import keys
 from txn.core.stats import TransactionStats
@@ -25,30 +30,6 @@ from txn.transaction import State, Transaction
 from wire.admin.cluster import Node as Member
 from wire.admin.cluster import Range
 from wire.admin.inspection import Phase
-
-if TYPE_CHECKING:
-    # A single broker starts faster if it does not import the cluster code.
-    from broker.app.request_router import RequestRouter
-    from broker.replicas.integrity.rebuild import RebuildDriver
-    from broker.replicas.manager import ReplicaManager
-    from broker.replicas.raft.metadata_group import MetadataGroup
-    from broker.replicas.retention.cleanup import ReplicaCleanup
-    from broker.replicas.single.cleanup import TopicCleanup
-    from broker.replicas.single.topics import Topics
-    from broker.replicas.view import RangesView
-
-
-class ProbedBroker(CoordinatorContext, Protocol):
-    """The parts of a `Node` that monitoring reads."""
-
-    @property
-    def topics(self) -> Topics: ...
-
-    @property
-    def cleanup(self) -> TopicCleanup: ...
-
-    @property
-    def tiering(self) -> Tiering: ...
 
 
 class ProbedClusterNode(Protocol):
@@ -67,20 +48,13 @@ class ProbedClusterNode(Protocol):
     def has_started(self) -> bool: ...
 
 
-class _Probe(ABC):
-    """What both kinds of node answer in the same way."""
+class ClusterProbe:
+    """Reads a node's state for its `Monitor`."""
 
-    def __init__(self) -> None:
+    def __init__(self, member: ProbedClusterNode) -> None:
         self.transaction_stats = TransactionStats()
-
-    @abstractmethod
-    def _node(self) -> NodeContext: ...
-
-    @abstractmethod
-    def _coordinator(self) -> CoordinatorContext | None: ...
-
-    @abstractmethod
-    def _metadata(self) -> MetaStore: ...
+        self.elections = {"metadata": 0, "range": 0}
+        self._member = member
 
     def cluster_id(self) -> str:
         return self._node().cluster_id
@@ -127,61 +101,6 @@ class _Probe(ABC):
             for group in context.offsets.group_ids():
                 for (topic, index), committed in context.offsets.all_committed(group):
                     yield group, topic, index, committed.offset
-
-
-class SingleBrokerProbe(_Probe):
-    """A single broker accepts connections only after recovery, so it is never seen starting."""
-
-    def __init__(self, node: ProbedBroker) -> None:
-        super().__init__()
-        self._broker = node
-
-    def _node(self) -> NodeContext:
-        return self._broker
-
-    def _coordinator(self) -> CoordinatorContext:
-        return self._broker
-
-    def _metadata(self) -> MetaStore:
-        return self._broker.store
-
-    def phase(self) -> Phase:
-        return "serving"
-
-    def elections_won(self) -> Mapping[str, int]:
-        return {"metadata": 0, "range": 0}
-
-    def tiering_stats(self) -> TieringStats:
-        return self._broker.tiering.stats()
-
-    def ranges_at_risk(self) -> Sequence[Range]:
-        return ()
-
-    def faults(self) -> Iterator[Finding]:
-        subject = f"node {self._broker.config.node_id}"
-        if self._broker.store.failure is not None:
-            yield Finding(
-                Kind.METADATA_STORE_FAILED,
-                subject,
-                f"the metadata store failed: {self._broker.store.failure}",
-            )
-        if self._broker.topics.disk_guard.is_full:
-            yield _disk_full(subject)
-        yield from _cleanup_failures(subject, self._broker.cleanup.cleaner.problems)
-        yield from self._broker.tiering.findings()
-        for topic in self._broker.topics:
-            for log in topic.ranges:
-                if log.failure is not None:
-                    yield _failed_replica(subject, topic.name, log.first, log.last, log.failure.message)
-
-
-class ClusterProbe(_Probe):
-    """A cluster node exits if its metadata log fails, so it never reports `metadata_store_failed`."""
-
-    def __init__(self, member: ProbedClusterNode) -> None:
-        super().__init__()
-        self._member = member
-        self.elections = {"metadata": 0, "range": 0}
 
     def _node(self) -> NodeContext:
         return self._member.node

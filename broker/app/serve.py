@@ -6,23 +6,30 @@ import asyncio
 import gc
 import logging
 import os
+import random
 import signal
 import socket
 import uuid
+from collections.abc import Callable
 from pathlib import Path
 
 import uvloop
 
 from broker.app.allocator import keep_freed_memory, tune_garbage_collector
+from broker.app.cluster_node import ClusterNode
 from broker.app.compaction_process import CompactionProcess
 from broker.app.event_loop import LoopScheduler
-from broker.app.node import Node
+from broker.app.heap_freezer import CHECK_INTERVAL_MS, HeapFreezer
+from broker.app.no_peers import NoPeers
 from broker.app.observability import Observability
 from broker.app.remote_workers import RemoteWorkers
 from broker.app.security import NodeSecurity
-from broker.config.broker_config import BrokerConfig
+from broker.config.broker_config import BrokerConfig, parse_peers
 from broker.http.listener import bind
+from broker.metadata.node_marker import claim
 from broker.net.server import Server, raise_open_file_limit
+from raftish.core.config import Config
+from storage.io.clock import Periodic
 from storage.io.real_disk import RealDisk, boot_id
 from wire import native
 
@@ -30,26 +37,25 @@ log = logging.getLogger("sealog")
 
 
 def serve(config: BrokerConfig) -> None:
-    """Run until SIGTERM or SIGINT; then stop cleanly."""
+    """Run until SIGTERM or SIGINT; then stop cleanly.
+
+    Raises:
+        ConfigError, LockHeld, OSError: The node cannot start.
+        Exception: The error that `ClusterNode` raised, or that made it stop.
+    """
     raise_open_file_limit()
     keep_freed_memory()
     tune_garbage_collector()
     if warning := native.slowness_warning():
         log.warning(warning)
-    admin_socket = bind(config.admin_listen)
-    if config.peers:
-        # Imported here, so that a single broker starts faster.
-        from broker.app.serve_cluster import serve_cluster
-
-        uvloop.run(serve_cluster(config, admin_socket))
-    else:
-        uvloop.run(_serve(config, admin_socket))
+    uvloop.run(_serve(config, bind(config.admin_listen)))
 
 
 async def _serve(config: BrokerConfig, admin_socket: socket.socket | None) -> None:
-    loop = asyncio.get_running_loop()
+    process = _Process(config)
     data = Path(config.data).resolve()
     data.mkdir(parents=True, exist_ok=True)
+    loop = asyncio.get_running_loop()
     disk = RealDisk(
         str(data),
         loop.call_soon_threadsafe,
@@ -57,53 +63,124 @@ async def _serve(config: BrokerConfig, admin_socket: socket.socket | None) -> No
         readers=loop if config.kernel_flush else None,
     )
     lock = disk.lock("lock")
-    compaction = CompactionProcess(str(data))
-    remote_workers = RemoteWorkers(config, disk)
-    stop = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop.set)
     try:
-        node = Node(
-            disk,
-            LoopScheduler(loop),
-            config,
-            boot_id=boot_id(),
-            new_uuid=uuid.uuid4,
-            advertised=("", 0),
-            compaction_worker=compaction,
-            remote_workers=remote_workers,
-        )
-        security = NodeSecurity(config, node.access, node.scheduler)
-        ready: asyncio.Future[None] = loop.create_future()
-        # Recovery creates many objects and frees few, so garbage collection would only rescan them.
-        gc.disable()
-        report = node.start(lambda error: ready.set_exception(error) if error else ready.set_result(None))
-        await ready
-        server = Server(node)
-        listening = await security.listen(server, node)
-        found = report.transactions
-        log.info("sealog listens on %s, data in %s", listening, data)
-        log.info(
-            "start %d: %d topics, recovered transactions: %d committed, %d aborted, %d still open",
-            *(report.term, len(node.topics), found.committed, found.aborted + found.unknown, found.resumed),
-        )
-        observability = Observability(node.monitor, server, disk, admin_socket, security)
-        # The objects that survive startup are long-lived, so exclude them from later collections.
-        gc.collect()
-        gc.freeze()
-        gc.enable()
-        await stop.wait()
-        log.info("stopping")
-        observability.stopping()
-        await observability.close()
-        await server.close()
-        security.close()
-        await compaction.close()
-        await remote_workers.close()
-        stopped: asyncio.Future[None] = loop.create_future()
-        node.stop(lambda _: stopped.set_result(None))  # A store failure has already been logged.
-        await stopped
+        for number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(number, process.stop.set)
+        await process.run(disk, data, admin_socket)
     finally:
         disk.close()
         lock.release()
         log.info("process %d has stopped", os.getpid())
+
+
+class _Process:
+    """Connects a node to its sockets and worker processes. The constructor raises ConfigError."""
+
+    def __init__(self, config: BrokerConfig) -> None:
+        self.stop = asyncio.Event()
+        self._config = config
+        self._failure: Exception | None = None
+        self._step_is_over = asyncio.Event()
+        self._scheduler = LoopScheduler(asyncio.get_running_loop())
+        self._network = None
+        if config.peers:
+            # Imported here, so that a node without peers starts faster and takes less memory.
+            from broker.app.peer_network import PeerNetwork
+
+            self._network = PeerNetwork(config, self._scheduler.monotonic_ms)
+
+    async def run(self, disk: RealDisk, data: Path, admin_socket: socket.socket | None) -> None:
+        config, network = self._config, self._network
+        compaction = CompactionProcess(str(data))
+        # The default object store is a local directory, which would be of no use to other nodes.
+        remote_workers = RemoteWorkers(config, disk) if config.remote_storage.url or not network else None
+        node = self._load(disk, compaction, remote_workers)
+        server = Server(node.node)
+        security = NodeSecurity(config, node.access, self._scheduler)
+        listening = await self._start(node, server, security)
+        log.info("sealog listens on %s, data in %s", listening, data)
+        open_tunnel = network.transport.open_tunnel if network else None
+        observability = Observability(node.monitor, server, disk, admin_socket, security, open_tunnel)
+        # The objects that survive startup are long-lived, so exclude them from later collections.
+        gc.collect()
+        gc.freeze()
+        gc.enable()
+        freezes = Periodic(self._scheduler, CHECK_INTERVAL_MS, HeapFreezer(node.host).check)
+
+        await self.stop.wait()
+        freezes.close()
+        log.info("stopping")
+        observability.stopping()
+        # Transfer while still serving, so that clients learn the new leaders without losing a request.
+        await self._unless_failed(node.transfer_all_leaderships)
+        # Close the listeners first, so that a half-stopped node answers no request.
+        await observability.close()
+        await server.close()
+        security.close()
+        await compaction.close()
+        if remote_workers is not None:
+            await remote_workers.close()
+        await self._unless_failed(node.stop)
+        if network:
+            await network.close()
+        if self._failure is not None:
+            raise self._failure
+
+    def _load(
+        self, disk: RealDisk, compaction: CompactionProcess, remote_workers: RemoteWorkers | None
+    ) -> ClusterNode:
+        config, network = self._config, self._network
+        claim(disk, config.node_id)
+        return ClusterNode(
+            config.node_id,
+            parse_peers(config.peers),
+            disk,
+            self._scheduler,
+            config,
+            network.transport if network else NoPeers(),
+            random.random,
+            uuid.uuid4,
+            network.relay if network else NoPeers(),
+            compaction,
+            on_ready=lambda: log.info("node %d has joined the cluster", config.node_id),
+            on_controller=lambda term: log.info("node %d leads, in epoch %d", config.node_id, term),
+            fatal=self._fatal,
+            boot_id=boot_id(),
+            raft_config=Config(
+                election_timeout_ms=config.election_timeout_ms,
+                heartbeat_ms=config.election_timeout_ms / 8,
+                retry_ms=config.election_timeout_ms / 2,
+            ),
+            remote_workers=remote_workers,
+        )
+
+    async def _start(self, node: ClusterNode, server: Server, security: NodeSecurity) -> str:
+        """Start the node and open its client listeners. Returns their addresses."""
+        if self._network:
+            # The node cannot get ready without its peers, and they need its client address.
+            await self._network.start(node, server)
+            listening = await security.listen(server, node)
+            node.start()
+            peers = sorted(parse_peers(self._config.peers))
+            log.info("node %d starts with the peers %s", node.node_id, peers)
+            return listening
+        node.start()
+        await self._unless_failed(node.when_serving)
+        if self._failure is not None:
+            raise self._failure
+        listening = await security.listen(server, node)
+        node.announce()
+        return listening
+
+    async def _unless_failed(self, step: Callable[[Callable[[], None]], None]) -> None:
+        """Run `step(done)` and wait for `done`, but only as long as the node has not failed."""
+        if self._failure is None:
+            self._step_is_over = asyncio.Event()
+            step(self._step_is_over.set)
+            await self._step_is_over.wait()
+
+    def _fatal(self, error: Exception) -> None:
+        self._failure = self._failure or error
+        log.error("node %d cannot continue: %s", self._config.node_id, error)
+        self._step_is_over.set()
+        self.stop.set()

@@ -97,10 +97,9 @@ def _data_directory_errors() -> tuple[type[Exception], ...]:
     from broker.metadata.fatal import Fatal
     from broker.replicas.raft.raft_log import CorruptRaftLog
     from storage.segment.format import CorruptLog
-    from txn.coordinator.recovery import LostCommit
     from txn.store import MetaStoreError
 
-    return ForeignDataDirectory, CorruptLog, CorruptRaftLog, Fatal, MetaStoreError, LostCommit
+    return ForeignDataDirectory, CorruptLog, CorruptRaftLog, Fatal, MetaStoreError
 
 
 @main.command()

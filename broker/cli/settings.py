@@ -163,8 +163,8 @@ def check(show_all: bool, as_json: bool, **options: Any) -> None:
     name. It opens no port and does not touch the data directory, so it is safe beside a running broker. Credentials
     are hidden. Exits with 1 if the configuration is invalid.
     """
+    from broker.app.peer_network import check_cluster_settings
     from broker.app.security import check_security_settings
-    from broker.app.serve_cluster import check_cluster_settings
 
     configuration, settings = settings_from(**options)
     try:

@@ -18,10 +18,9 @@ from typing import Final
 
 from broker.controller.split_merge import SplitMergeController
 from broker.metadata.cluster_view import NO_NODE
-from broker.metadata.layout_policy import Decision, RangeLoad, decide
+from broker.metadata.layout_policy import Arranged, Decision, RangeLoad, decide
 from broker.metadata.records import RangeRecord
 from broker.replicas import loads
-from broker.replicas.single.layout_controller import Arranged
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from storage.io.clock import Periodic, Scheduler
 from wire.errors import KafkaError

@@ -16,11 +16,11 @@ from broker.controller.merging import Merging
 from broker.controller.range_placement import REPLICA_MOVES, RangePlacement
 from broker.controller.split_merge import SplitMergeController
 from broker.metadata import reassignments, succession
+from broker.metadata.layout_policy import Arranged
 from broker.metadata.placement import GIVING_UP, NodeView
 from broker.metadata.reassignments import Progress, Reassignment, Targets
 from broker.metadata.records import RangeRecord
-from broker.replicas.single.layout_controller import Arranged
-from broker.replicas.single.topics import storage_error
+from broker.metadata.storage_errors import storage_error
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from storage.io.clock import Periodic, Scheduler
 from txn import keys

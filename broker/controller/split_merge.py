@@ -19,13 +19,13 @@ from typing import Final
 from broker.controller.merges import NotNow
 from broker.controller.merging import Merging
 from broker.metadata import succession
+from broker.metadata.layout_policy import Arranged
 from broker.metadata.records import RangeRecord
+from broker.metadata.storage_errors import storage_error
 from broker.peers.ranges import LeaderStatus
 from broker.replicas.leader_client import LeaderClient
 from broker.replicas.raft.term_tasks import TermTasks
 from broker.replicas.seals import Seals
-from broker.replicas.single.layout_controller import Arranged
-from broker.replicas.single.topics import storage_error
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from raftish.tasks import Signal
 from storage.io.clock import Periodic

@@ -17,7 +17,7 @@ from broker.metadata.assignment import Assignment, assign, assigned_ranges, spli
 from broker.metadata.placement import NodeView, Usage
 from broker.metadata.records import FIRST_GROUP, RangeRecord
 from broker.metadata.restored import REPORT_FIELD, Restored
-from broker.replicas.single.topics import storage_error
+from broker.metadata.storage_errors import storage_error
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from broker.replicas.view import RangesView
 from storage.io.clock import Scheduler, Timer

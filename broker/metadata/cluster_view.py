@@ -1,6 +1,6 @@
 """The interface through which request handlers see the cluster: brokers, leaders and replicas.
 
-It is implemented by `SingleBrokerView` and, in a cluster, by `RangesView`.
+`RangesView` implements it.
 """
 
 from __future__ import annotations
@@ -135,8 +135,8 @@ class ClusterView(Protocol):
     def node_id(self) -> int: ...
 
     @property
-    def fixed_members(self) -> bool:
-        """Whether nodes cannot be added or removed while the cluster runs."""
+    def has_peers(self) -> bool:
+        """False if the node runs without `--peers`, so that no other node can join it."""
         ...
 
     def brokers(self) -> Sequence[Broker]:

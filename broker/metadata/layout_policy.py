@@ -14,6 +14,14 @@ from typing import Literal
 
 
 @dataclass(frozen=True, slots=True)
+class Arranged:
+    """The (first, last) partition of each range after a request, and whether the request changed anything."""
+
+    ranges: tuple[tuple[int, int], ...]
+    changed: bool
+
+
+@dataclass(frozen=True, slots=True)
 class RangeLoad:
     """The load of the range with partitions `first` to `last`.
 

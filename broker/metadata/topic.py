@@ -6,16 +6,14 @@ Each range has its own log, and every partition belongs to exactly one range.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
 from typing import Protocol
 from uuid import UUID
 
 from broker.config import topic_settings as settings
 from broker.config.broker_config import BrokerConfig
 from storage.cleanup.policy import CleanupPolicy
-from storage.log.range_log import RangeLog
 from storage.segment.layout import LogConfig
-from storage.segment.segment_file import Segment
 from txn.participant.partition import Partition
 
 NO_LIMIT_MS = (1 << 63) - 1
@@ -141,75 +139,3 @@ class TopicView(Protocol):
 
     @property
     def range_count(self) -> int: ...
-
-
-@dataclass(slots=True, eq=False)
-class Topic:
-    """A topic. `config` holds the settings that differ from the defaults."""
-
-    name: str
-    id: UUID
-    config: dict[str, str]
-    rules: Rules
-    ranges: list[RangeLog]
-    """Sorted by first partition."""
-    partitions: list[Partition]
-    retired: list[RangeLog] = field(default_factory=list)
-    """Ranges that were split or merged, until their last bytes are durable."""
-
-    @classmethod
-    def opened(
-        cls, name: str, topic_id: UUID, config: dict[str, str], rules: Rules, ranges: list[RangeLog]
-    ) -> Topic:
-        """Build a topic from ranges that cover its partitions in order, starting at 0."""
-        topic = cls(name, topic_id, config, rules, [], [])
-        for log in ranges:
-            topic.add_range(log)
-        return topic
-
-    def add_range(self, log: RangeLog) -> None:
-        """Append a range for the partitions that follow the existing ones."""
-        assert log.first == len(self.partitions), f"{self.name}: partition {log.first} does not follow"
-        self.ranges.append(log)
-        self.partitions += [
-            Partition(self.name, self.id, index, log) for index in range(log.first, log.last + 1)
-        ]
-
-    @property
-    def range_count(self) -> int:
-        return len(self.ranges)
-
-    @property
-    def logs(self) -> list[RangeLog]:
-        """The logs of all ranges. Retired ones come first, because their children's durability depends on them."""
-        return [*self.retired, *self.ranges]
-
-    def segments(self) -> dict[int, Segment]:
-        """Return all segments by id. A segment that several ranges share appears once."""
-        return {segment.segment_id: segment for log in self.ranges for segment in log.segments}
-
-    def take_over(self, children: list[RangeLog]) -> None:
-        """Replace the ranges that cover the children's partitions with the children."""
-        first, last = children[0].first, children[-1].last
-        self.retired += [log for log in self.ranges if first <= log.first <= last]
-        self.ranges = sorted(
-            [log for log in self.ranges if not first <= log.first <= last] + children,
-            key=lambda log: log.first,
-        )
-        for log in children:
-            for partition in self.partitions[log.first : log.last + 1]:
-                partition.log = log
-
-    def reconfigure(self, config: dict[str, str], broker: BrokerConfig) -> None:
-        """Apply new topic settings or new broker defaults."""
-        self.config = config
-        self.rules = Rules.of(config, broker)
-        for log in self.ranges:
-            log.reconfigure(
-                replace(
-                    log.config,
-                    segment_bytes=self.rules.segment_bytes,
-                    max_batch_bytes=self.rules.max_message_bytes,
-                    producer_ttl_ms=broker.producer_id_expiration_ms,
-                )
-            )

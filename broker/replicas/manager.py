@@ -14,7 +14,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from broker.config.broker_config import BrokerConfig
 from broker.metadata.fatal import Fatal
 from broker.metadata.records import FIRST_GROUP, RangeRecord, directory
 from broker.replicas.changes import RangeChanges
@@ -45,6 +44,7 @@ class ReplicaManager:
     Args:
         log_config: Returns the log settings of a range.
         fatal: Called when the node has to stop.
+        repairs_damage: Damage that is found at startup is repaired from other nodes. Otherwise it is fatal.
 
     Attributes:
         hosted: The replicas in any stage, by Raft group id.
@@ -63,10 +63,11 @@ class ReplicaManager:
         events: ReplicaEvents,
         fatal: Callable[[Exception], None],
         rpc: RpcEndpoint,
-        config: BrokerConfig,
+        disk_reserve_bytes: int,
+        repairs_damage: bool,
     ) -> None:
-        self.disk_guard = DiskGuard(disk, scheduler, config.disk_reserve_bytes)
-        self.repairs_damage = config.repair_damaged_replicas
+        self.disk_guard = DiskGuard(disk, scheduler, disk_reserve_bytes)
+        self.repairs_damage = repairs_damage
         self.hosted: dict[int, HostedReplica] = {}
         self.handed_over: set[int] = set()
         """The groups whose leadership is being transferred. They accept no writes meanwhile."""
@@ -210,6 +211,20 @@ class ReplicaManager:
     def has_opened_all(self) -> bool:
         """Whether no replica is waiting to be opened."""
         return not self._queue and not self._deferred
+
+    @property
+    def is_intact(self) -> bool:
+        """Whether every replica is open or being removed, and none has failed."""
+        return all(one.stage in (Stage.HERE, Stage.REMOVING) for one in self.hosted.values())
+
+    @property
+    def leads_all(self) -> bool:
+        """Whether this node has committed an entry as the leader of each of its ranges, except failed ones."""
+        return all(
+            one.stage in (Stage.FAILED, Stage.REMOVING)
+            or (one.range is not None and one.range.leads and one.range.has_committed_in_term)
+            for one in self.hosted.values()
+        )
 
     def _wake(self) -> None:
         if self._queue and not self._is_open_due:

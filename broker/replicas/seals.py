@@ -11,12 +11,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from broker.metadata.layout_policy import Arranged
 from broker.metadata.succession import Span
 from broker.peers.ranges import SealRequest, SealResponse, SealStatus
 from broker.replicas.hosted import HostedReplica
 from broker.replicas.leader_client import LeaderClient
 from broker.replicas.manager import ReplicaManager
-from broker.replicas.single.layout_controller import Arranged
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from raftish.net.rpc import Respond, RpcEndpoint
 from raftish.tasks import TaskScope, TimedOut, sleep, timeout

@@ -63,8 +63,10 @@ class RangesView:
         live_nodes: Callable[[], Collection[int]],
         metadata: Callable[[], Group | None],
         default_replication_factor: int,
+        has_peers: bool,
     ) -> None:
         self.node_id = node_id
+        self.has_peers = has_peers
         self._clock = clock
         self._topics = topics
         self._replica_manager = replica_manager
@@ -75,10 +77,6 @@ class RangesView:
         self._default_factor = default_replication_factor
         self._no_leader = Leadership(NO_NODE, -1, (), ())
         self.summaries = RangeSummaries(self.summarize, replica_manager.changes.reader())
-
-    @property
-    def fixed_members(self) -> bool:
-        return False
 
     def brokers(self) -> Sequence[Broker]:
         return self._named()

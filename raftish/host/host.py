@@ -24,6 +24,7 @@ from raftish.host.elections import ElectionQueue
 from raftish.host.group import Group, GroupFailed
 from raftish.host.interfaces import GroupLog, HardStates, LogMachine, Machine, Network, Scheduler
 from raftish.net.datagram import Beat
+from raftish.tasks import Timer
 
 MAX_GROUPS_PER_ITERATION: Final = 500
 """Keeps the event loop turning, and node heartbeats on time, when thousands of groups wake up together."""
@@ -75,7 +76,8 @@ class Host:
         self._ticked_ms = self.now_ms()
         self._skipped_expiry = False
         self._closed = False
-        self._timer = scheduler.call_later(tick_ms, self._tick)
+        self._timer: Timer | None = None
+        """None while there are neither peers nor groups that need ticks."""
 
     def now_ms(self) -> float:
         return self.scheduler.monotonic_ms()
@@ -141,7 +143,8 @@ class Host:
 
     def close(self) -> None:
         self._closed = True
-        self._timer.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
 
     # Incoming messages.
 
@@ -160,6 +163,7 @@ class Host:
         self._liveness.on_heartbeat(peer, incarnation, now_ms)
         if is_back:
             self._peers[peer] = None
+            self._start_ticks()
             for group in self._groups_with(peer):
                 self._schedule(group)
         for number, beat in beats:
@@ -214,15 +218,23 @@ class Host:
         """Start or stop the group's ticks, depending on whether it is quiescent."""
         self.on_activity(group.number)
         raft = group.raft
-        if not raft.is_quiescent:
+        # A leader without followers has no use for timers.
+        if (raft.leadership is None or raft.leadership.progress) and not raft.is_quiescent:
             self._ticking[group] = None
+            self._start_ticks()
             return
         self._ticking.pop(group, None)
         if raft.leadership is not None and raft.leadership.quiescence.misses_follower:
             self._rechecks[group] = None
 
+    def _start_ticks(self) -> None:
+        if self._timer is None and not self._closed:
+            self._ticked_ms = self.now_ms()
+            self._timer = self.scheduler.call_later(self._tick_ms, self._tick)
+
     def _tick(self) -> None:
-        if self._closed:
+        if self._closed or not (self._peers or self.awake_groups):
+            self._timer = None
             return
         self._timer = self.scheduler.call_later(self._tick_ms, self._tick)
         now_ms = self.now_ms()

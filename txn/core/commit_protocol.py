@@ -18,7 +18,7 @@ from txn.core.offsets import GroupOffsets
 from txn.core.stats import TransactionStats
 from txn.retry import Ops, apply_with_retry
 from txn.store import MetaStore, Op, Put, StoreFailed
-from txn.transaction import STATES, AbortCause, State, Transaction, span
+from txn.transaction import STATES, AbortCause, State, Transaction
 from wire.errors import ErrorCode, KafkaError
 
 Done = Callable[[KafkaError | None], None]
@@ -28,7 +28,7 @@ RefusedOps = Callable[[], Sequence[Op]]
 
 
 class Collector(Protocol):
-    """Receives finished transactions for resolution, like `txn.coordinator.resolution.Resolution`."""
+    """Receives finished transactions for resolution."""
 
     def finished(self, transaction: Transaction) -> None: ...
 
@@ -51,42 +51,6 @@ class Participants(Protocol):
     def decided(self, transaction: Transaction) -> None:
         """Make the transaction's outcome visible to readers."""
         ...
-
-
-class LocalRanges:
-    """The `Participants` of a single broker, where `transaction.writes` is always complete."""
-
-    def close(self, transaction: Transaction, done: Done, *, commit: bool) -> None:
-        done(None)
-
-    def when_writes_durable(self, transaction: Transaction, done: Callable[[Exception | None], None]) -> None:
-        waiting = len(transaction.lsns)
-        failure: Exception | None = None
-        if not waiting:
-            done(None)
-            return
-
-        def durable(error: Exception | None) -> None:
-            nonlocal waiting, failure
-            # A topic that was deleted meanwhile is no longer a participant.
-            if not (isinstance(error, KafkaError) and error.code is ErrorCode.unknown_topic_or_partition):
-                failure = failure or error
-            waiting -= 1
-            if not waiting:
-                done(failure)
-
-        for log, position in transaction.lsns.items():
-            log.when_durable(position, durable)
-
-    def decided(self, transaction: Transaction) -> None:
-        """Record the aborted ranges, if any, and advance the last stable offsets."""
-        aborted = transaction.state is State.ABORTED
-        for partition, segments in transaction.writes.items():
-            if aborted:
-                first, last = span(segments)
-                partition.transactions.add_aborted(transaction.producer_id, first, last)
-            partition.transactions.closed(transaction.key)
-            partition.wake()
 
 
 class CommitProtocol:

@@ -15,7 +15,6 @@ from broker.metadata.node_registry import Event, NodeRecord, NodeRegistry, NodeS
 from broker.metadata.placement import Policy
 from broker.metadata.placement_forecast import forecast
 from broker.net.call import Call
-from broker.replicas.single.view import SingleBrokerView
 from txn.store import Conflict, StoreFailed
 from wire.admin import cluster as messages
 from wire.errors import ErrorCode, KafkaError
@@ -26,16 +25,12 @@ def handle(node: AdminContext, call: Call, request: messages.Request) -> None:
     if isinstance(request, messages.Status):
         _answer(call, _status(node, view, call))
         return
-    if isinstance(view, SingleBrokerView):
-        why = "this is a single broker; start cluster nodes with --node-id and --peers"
+    if not view.has_peers:
+        why = f"this is a single broker; restart it with --peers {view.node_id}@HOST:PORT to let other nodes join"
         _refuse(call, KafkaError(ErrorCode.invalid_request, why))
         return
     if view.controller() != view.node_id:
         _redirect(call, view)
-        return
-    if view.fixed_members and not isinstance(request, messages.Drain):
-        why = "this cluster has fixed members; nodes cannot be added or removed while it runs"
-        _refuse(call, KafkaError(ErrorCode.unsupported_version, why))
         return
     try:
         _change(node, call, view, request)
@@ -132,7 +127,7 @@ def _status(node: AdminContext, view: ClusterView, call: Call) -> messages.Respo
         controller=view.controller(),
         nodes=tuple(describe_nodes(view, registry)),
         ranges=tuple(describe_range(one) for one in ranges),
-        plan=() if isinstance(view, SingleBrokerView) else _plan(node, ranges, nodes),
+        plan=_plan(node, ranges, nodes),
     )
 
 

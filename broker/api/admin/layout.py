@@ -11,18 +11,15 @@ from typing import TYPE_CHECKING, cast
 import msgspec
 
 from broker.api.context import AdminContext
-from broker.metadata.layout_policy import Decision
-from broker.metadata.topic import Topic, TopicView
+from broker.metadata.layout_policy import Arranged, Decision
+from broker.metadata.topic import TopicView
 from broker.net.call import Call
-from broker.replicas.single.layout_controller import Arranged
 from storage.segment.segment_file import Segment
 from wire.admin import layouts as messages
 from wire.errors import ErrorCode, KafkaError
 
 if TYPE_CHECKING:
-    # A single broker starts faster if it does not import the cluster code.
     from broker.controller.split_merge import SplitMergeController
-    from broker.replicas.single.topics import Topics
     from broker.replicas.topics import ReplicatedTopic
 
 
@@ -48,10 +45,7 @@ def handle(node: AdminContext, call: Call, request: messages.Request) -> None:
         case messages.Replicate():
             _replicate(node, call, topic, request.factor)
         case messages.Describe():
-            if isinstance(topic, Topic):
-                _answer(call, _describe(node, topic))
-            else:
-                _answer(call, _describe_ranges(node, cast("ReplicatedTopic", topic)))
+            _answer(call, _describe(node, cast("ReplicatedTopic", topic)))
 
 
 def _replicate(node: AdminContext, call: Call, topic: TopicView, factor: int) -> None:
@@ -69,30 +63,8 @@ def _replicate(node: AdminContext, call: Call, topic: TopicView, factor: int) ->
         node.partition_placement.set_replication_factor(topic, factor, done)
 
 
-def _describe(node: AdminContext, topic: Topic) -> messages.Response:
-    open_in: dict[int, int] = {}
-    for transaction in node.shard.coordinator.open_transactions():
-        written = {
-            segment_id
-            for partition, segments in transaction.writes.items()
-            if partition.topic == topic.name
-            for segment_id in segments
-        }
-        for segment_id in written:
-            open_in[segment_id] = open_in.get(segment_id, 0) + 1
-    layout = cast("Topics", node.topics).layout_store.get(topic.name)
-    return messages.Response(
-        ranges=tuple((log.first, log.last) for log in topic.ranges),
-        epoch=layout["epoch"] if layout is not None else 0,
-        segments=tuple(
-            _segment(one, open_in.get(one.segment_id, 0)) for _, one in sorted(topic.segments().items())
-        ),
-        advice=_advice(node.balancer.advice(topic)),
-    )
-
-
-def _describe_ranges(node: AdminContext, topic: ReplicatedTopic) -> messages.Response:
-    """Describe a topic of a cluster. Only the segments of the controller's own replicas are listed."""
+def _describe(node: AdminContext, topic: ReplicatedTopic) -> messages.Response:
+    """Describe a topic. Only the segments of the controller's own replicas are listed."""
     layouts = cast("SplitMergeController", node.layouts)
     return messages.Response(
         ranges=layouts.spans(topic),

@@ -96,11 +96,12 @@ class PeerDirectory:
         self._leaders_digests: dict[int, int | None] = {}
         self._empty: dict[int, int] = {}
         """The time of each node's last `JoinIntent`."""
-        self._periodic = Periodic(scheduler, HEARTBEAT_MS, self.tick)
+        self._periodic = Periodic(scheduler, HEARTBEAT_MS, self.tick) if configured else None
         rpc.on(NodeStopping, lambda peer, _: self.stopped.add(peer))
 
     def close(self) -> None:
-        self._periodic.close()
+        if self._periodic is not None:
+            self._periodic.close()
 
     # Sending.
 

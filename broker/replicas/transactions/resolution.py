@@ -95,7 +95,7 @@ class _Finished:
 
 
 class ClusterResolution:
-    """The coordinator's side. The cluster counterpart of `txn.coordinator.resolution.Resolution`."""
+    """The coordinator's side."""
 
     def __init__(
         self, store: MetaStore, scheduler: Scheduler, topics: RangeTopics, leaders: LeaderClient

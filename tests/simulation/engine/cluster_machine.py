@@ -1,4 +1,4 @@
-"""A simulated machine that runs a cluster node, wired as in `broker.app.serve_cluster`."""
+"""A simulated machine that runs a cluster node, wired as in `broker.app.serve`."""
 
 from __future__ import annotations
 
@@ -24,8 +24,6 @@ RAFT = Config(election_timeout_ms=300, heartbeat_ms=75, retry_ms=150)
 
 class ClusterMachine(Machine):
     """Also acts as the node's peer transport and request forwarder."""
-
-    member: ClusterNode
 
     def __init__(self, number: int, peers: Peers, *args: Any, **named: Any) -> None:
         super().__init__(*args, **named)
@@ -56,13 +54,7 @@ class ClusterMachine(Machine):
         )
         self.member.advertised = (self.name, 9092)
         self.member.start()
-        self._ready(process, self.member.node, None)
-
-    def _gave_up(self, error: Exception) -> None:
-        if not self.disk.has_failed:
-            self.on_fault(f"{self.name} gave up, though its disk is whole: {error!r}")
-        self.count("nodes that gave up at a fault of the disk")
-        self.die("kill")
+        self._ready()
 
     def stop(self, stopped: Callable[[Exception | None], None]) -> None:
         """Stop cleanly, serving clients until the leaderships are transferred."""

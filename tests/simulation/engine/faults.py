@@ -37,12 +37,16 @@ class Nemesis:
 
     def start(self, machine: Machine) -> None:
         self.world.count("starts")
+        machine.when_refused = self._refused
         try:
             machine.start()
         except Refused as refused:
-            if not self.world.damaged:
-                self.world.faults_found.append(f"a start was refused: {refused}")
-            self.world.ending = True
+            self._refused(str(refused))
+
+    def _refused(self, reason: str) -> None:
+        if not self.world.damaged:
+            self.world.faults_found.append(f"a start was refused: {reason}")
+        self.world.ending = True
 
     async def _bring(self, fault: Fault) -> None:
         await self.process.sleep(fault.at_ms)

@@ -8,7 +8,7 @@ from dataclasses import fields, replace
 from functools import partial
 from typing import Any
 
-from broker.app import cluster_node, node
+from broker.app import cluster_node
 from broker.metadata.topic import Rules
 from storage.segment.layout import LogConfig
 from txn.store import Options
@@ -23,11 +23,11 @@ def turned(knobs: Mapping[str, Any]) -> Iterator[None]:
     of_store = {name: value for name, value in knobs.items() if name in {one.name for one in fields(Options)}}
     left = set(knobs) - set(of_logs) - set(of_store)
     assert not left, f"unused knobs: {left}"
-    log_config, options = Rules.log_config, node.Options
+    log_config, options = Rules.log_config, cluster_node.Options
     Rules.log_config = lambda self, config: replace(log_config(self, config), **of_logs)  # type: ignore[method-assign]
-    node.Options = cluster_node.Options = partial(options, **of_store)  # type: ignore[misc, assignment]
+    cluster_node.Options = partial(options, **of_store)  # type: ignore[misc, assignment]
     try:
         yield
     finally:
         Rules.log_config = log_config  # type: ignore[method-assign]
-        node.Options = cluster_node.Options = options  # type: ignore[misc]
+        cluster_node.Options = options  # type: ignore[misc]

@@ -8,19 +8,23 @@ import uuid
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from broker.app.node import Node
+from broker.app.cluster_node import ClusterNode
 from broker.app.request_router import RequestRouter
 from broker.config.broker_config import BrokerConfig
 from broker.metadata.data_directory import ForeignDataDirectory
+from broker.metadata.fatal import Fatal
 from broker.net.session import Session
+from broker.replicas.raft.raft_log import CorruptRaftLog
 from storage.cleanup.compaction_rewrite import rewrite
 from storage.segment.format import CorruptLog
 from tests.simulation.engine.loop import Loop, Process
 from tests.simulation.engine.network import Network
 from tests.support.sim.disk import PowerCut, SimDisk
-from txn.coordinator.recovery import LostCommit
+from tests.support.sim.node import single_broker
 from txn.store import MetaStoreError
 from wire.errors import KafkaError
+
+REFUSALS = (CorruptLog, CorruptRaftLog, MetaStoreError, Fatal, ForeignDataDirectory, KafkaError)
 
 
 class Refused(Exception):
@@ -71,6 +75,8 @@ class FaultyDisk(SimDisk):
 class Machine:
     """Runs one broker. Clients can connect while `serving` is true. `on_fault` receives internal errors."""
 
+    member: ClusterNode
+
     def __init__(
         self,
         loop: Loop,
@@ -101,7 +107,8 @@ class Machine:
         self.process.alive = False
         self.disk = FaultyDisk(None, flush_delay_ms=self._flush_delay)
         self.when_down: Callable[[Machine], None] = lambda _: None
-        self.node: Node | RequestRouter | None = None
+        self.when_refused: Callable[[str], None] = on_fault
+        self.node: RequestRouter | None = None
 
     def _flush_delay(self, path: str) -> float:
         draw = self.random.random
@@ -138,7 +145,7 @@ class Machine:
             self._launch(process)
         except PowerCut:
             self._died()
-        except (CorruptLog, MetaStoreError, LostCommit, ForeignDataDirectory, KafkaError) as refusal:
+        except REFUSALS as refusal:
             # A KafkaError means that recovery read damaged data, which `sealog serve` also reports.
             process.alive = False
             self.refusal = f"{type(refusal).__name__}: {refusal}"
@@ -153,25 +160,33 @@ class Machine:
             raise Refused(self.refusal) from error
 
     def _launch(self, process: Process) -> None:
-        node = Node(
+        self.member = single_broker(
             self.disk,
             process,
             BrokerConfig(**self.settings),
             boot_id=f"boot-{self.boots}",
             new_uuid=self._new_uuid,
-            advertised=(self.name, 9092),
             compaction_worker=Worker(self.disk, process, self.random),
+            fatal=lambda error: process.call_soon(self._gave_up, error),
+            host=self.name,
         )
-        report = node.start(lambda error: self._ready(process, node, error))
-        if report.transactions.resumed:
-            self.count("transactions that continued after a restart")
+        self.member.when_serving(self._ready)
 
-    def _ready(self, process: Process, node: Node | RequestRouter, error: Exception | None) -> None:
-        if error is not None:
-            self._failed_start(process)
-            return
-        self.node = node
+    def _ready(self) -> None:
+        self.node = self.member.node
         self.serving = True
+
+    def _gave_up(self, error: Exception) -> None:
+        if not self.serving and isinstance(error, REFUSALS) and not self.disk.has_failed:
+            # Replicas are opened in the background, so `start` has returned by now.
+            self.process.alive = False
+            self.refusal = f"{type(error).__name__}: {error}"
+            self.when_refused(self.refusal)
+            return
+        if not self.disk.has_failed:
+            self.on_fault(f"{self.name} gave up, though its disk is whole: {error!r}")
+        self.count("nodes that gave up at a fault of the disk")
+        self.die("kill")
 
     def _failed_start(self, process: Process) -> None:
         self.count("restarts that hit a disk error")
@@ -207,7 +222,7 @@ class Machine:
         assert self.node is not None
         self._close_connections()
         try:
-            self.node.stop(stopped)
+            self.member.stop(lambda: stopped(None))
         except PowerCut:
             self._died()
 

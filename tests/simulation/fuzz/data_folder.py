@@ -13,6 +13,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from broker.app.node import Node, StartReport
+from txn.coordinator.recovery import LostCommit
+
 from broker.config.broker_config import BrokerConfig
 from broker.metadata.data_directory import ForeignDataDirectory
 from storage.segment.format import CorruptLog
@@ -24,7 +26,6 @@ from tests.support.sim.layout import seal
 from tests.support.sim.loop import SimScheduler
 from tests.support.sim.node import SimNode, batch
 from tests.support.sim.producer import Producer, create_topic, fetch_one, list_offset, produce_fields
-from txn.coordinator.recovery import LostCommit
 from txn.store import MetaStoreError
 from wire.apis import ApiKey
 from wire.errors import ErrorCode, KafkaError

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from broker.app.node import Node, StartReport
+
 from broker.config.broker_config import BrokerConfig
 from tests.simulation.model.held_disk import HeldDisk
 from tests.support.sim.loop import SimScheduler

@@ -7,10 +7,10 @@ import random
 from collections.abc import Callable, Iterator
 
 import pytest
-
-from broker.config.broker_config import Limits
 from broker.replicas.single import layout_controller, layouts
 from broker.replicas.single.layout_controller import Arranged
+
+from broker.config.broker_config import Limits
 from storage.segment.layout import LayoutChanged, SegmentInfo, SplitMergeEvent
 from tests.support.sim.admin import run_iterations
 from tests.support.sim.layout import files_named, files_on_disk

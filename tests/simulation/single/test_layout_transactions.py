@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
-
 from broker.replicas.single.layout_controller import Arranged
+
 from tests.support.sim.disk import PowerCut
 from tests.support.sim.layout import files_named, files_on_disk
 from tests.support.sim.node import SimNode, batch

@@ -4,19 +4,32 @@ from __future__ import annotations
 
 import random
 import uuid
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
-from broker.app.node import Node, StartReport
+from broker.app.cluster_node import ClusterNode
+from broker.app.no_peers import NoPeers
+from broker.app.request_router import RequestRouter
 from broker.config.broker_config import BrokerConfig
+from broker.controller.controller import Controller
+from broker.groups import Groups
+from broker.metadata.node_marker import claim
 from broker.net.session import Session
+from broker.replicas.topics import RangeTopics
 from broker.security.caller import Caller
-from storage.cleanup.compaction_job import Job, JobDone
+from broker.tiering.interfaces import Workers
+from raftish.core.config import Config
+from storage.cleanup.compaction_job import Job, JobDone, Worker
 from storage.cleanup.compaction_rewrite import rewrite
+from storage.io.clock import Scheduler
+from storage.io.disk import Disk
 from storage.segment.format import CorruptLog
 from tests.support.sim.bucket import SimBucket, SimWorkers
 from tests.support.sim.disk import SimDisk
 from tests.support.sim.loop import SimScheduler
+from txn.coordinator.coordinator import Coordinator
+from txn.core.offsets import GroupOffsets
+from txn.store import MetaStore
 from wire import codec
 from wire.codec.building import build_request
 from wire.records.batch import TRANSACTIONAL_BIT
@@ -26,7 +39,7 @@ from wire.records.encoding import Record, build_batch
 class SimClient:
     """One client connection, which encodes requests and decodes responses. It is the transport of its `Session`."""
 
-    def __init__(self, node: Node, scheduler: SimScheduler, *, caller: Caller | None = None) -> None:
+    def __init__(self, node: RequestRouter, scheduler: SimScheduler, *, caller: Caller | None = None) -> None:
         self._scheduler = scheduler
         self._received = bytearray()
         self._asked: list[tuple[int, int, int]] = []
@@ -101,8 +114,50 @@ class InlineCompaction:
             done(outcome)
 
 
+def single_broker(
+    disk: Disk,
+    scheduler: Scheduler,
+    config: BrokerConfig,
+    *,
+    boot_id: str,
+    new_uuid: Callable[[], uuid.UUID],
+    compaction_worker: Worker,
+    fatal: Callable[[Exception], None],
+    remote_workers: Workers | None = None,
+    host: str = "sim",
+) -> ClusterNode:
+    """Load and start a node without peers, as `sealog serve` does. Wait for `when_serving` before using it."""
+    claim(disk, config.node_id)
+    node = ClusterNode(
+        config.node_id,
+        {},
+        disk,
+        scheduler,
+        config,
+        NoPeers(),
+        lambda: 0.5,
+        new_uuid,
+        NoPeers(),
+        compaction_worker,
+        on_ready=lambda: None,
+        on_controller=lambda term: None,
+        fatal=fatal,
+        raft_config=Config(),
+        boot_id=boot_id,
+        remote_workers=remote_workers,
+    )
+    node.advertised = (host, 9092)
+    node.start()
+    return node
+
+
 class SimNode:
-    """A single broker that can be killed or lose power, and then restart from what is left on its disk."""
+    """A single broker that can be killed or lose power, and then restart from what is left on its disk.
+
+    Attributes:
+        member: The node.
+        failures: The errors for which the running node asked to be stopped. `start` raises the first one.
+    """
 
     def __init__(self, *, seed: int = 0, flush_delay_ms: float = 1.0, **config: Any) -> None:
         self.scheduler = SimScheduler()
@@ -112,28 +167,64 @@ class SimNode:
         self._random = random.Random(seed)
         self._seed = seed
         self.boot_id = "boot-0"
-        self.node: Node
-        self.report: StartReport
+        self.member: ClusterNode
+        self.failures: list[Exception]
         self.start()
 
     def _new_uuid(self) -> uuid.UUID:
         return uuid.UUID(int=self._random.getrandbits(128), version=4)
 
     def start(self) -> None:
-        ready: list[Exception | None] = []
-        self.node = Node(
+        ready: list[None] = []
+        self.failures = []
+        self.member = single_broker(
             self.disk,
             self.scheduler,
             self.config,
             boot_id=self.boot_id,
             new_uuid=self._new_uuid,
-            advertised=("sim", 9092),
             compaction_worker=InlineCompaction(self.disk, self.scheduler),
+            fatal=self.failures.append,
             remote_workers=SimWorkers(self.bucket, self.disk, self.scheduler),
         )
-        self.report = self.node.start(ready.append)
-        self.scheduler.run_until(lambda: bool(ready))
-        assert ready == [None], ready
+        self.member.when_serving(lambda: ready.append(None))
+        self.scheduler.run_until(lambda: bool(ready or self.failures), max_ms=60_000)
+        if self.failures:
+            raise self.failures[0]
+
+    # The node's parts. Tests use these, so that they do not depend on where a part lives.
+
+    @property
+    def node(self) -> RequestRouter:
+        """What a `Session` serves."""
+        return self.member.node
+
+    @property
+    def topics(self) -> RangeTopics:
+        return self.member.topics
+
+    @property
+    def controller(self) -> Controller:
+        assert self.node.controller is not None
+        return self.node.controller
+
+    @property
+    def metadata_store(self) -> MetaStore:
+        """The writable store of topics, ranges, settings and ACLs."""
+        return self.controller.store
+
+    def store_of(self, key: str) -> MetaStore:
+        """The store that has the records of this transactional id or consumer group."""
+        return self.controller.store
+
+    def coordinator_of(self, transactional_id: str) -> Coordinator:
+        return self.controller.shard.coordinator
+
+    def groups_of(self, group_id: str) -> Groups:
+        return self.controller.shard.groups
+
+    def offsets_of(self, group_id: str) -> GroupOffsets:
+        return self.controller.shard.offsets
 
     def client(self) -> SimClient:
         return SimClient(self.node, self.scheduler)
@@ -157,11 +248,15 @@ class SimNode:
         self.boot_id = f"boot-{self._seed}"
         self.start()
 
+    def stop(self) -> None:
+        """Stop cleanly."""
+        stopped: list[None] = []
+        self.member.stop(lambda: stopped.append(None))
+        self.scheduler.run_until(lambda: bool(stopped))
+
     def restart(self) -> None:
         """Stop cleanly and restart with a new boot id."""
-        stopped: list[Exception | None] = []
-        self.node.stop(stopped.append)
-        self.scheduler.run_until(lambda: bool(stopped))
+        self.stop()
         self._new_loop()
         self.disk = self.disk.crash(self._seed, keep="none", scheduler=self.scheduler)
         self.boot_id = f"boot-after-{self.boot_id}"

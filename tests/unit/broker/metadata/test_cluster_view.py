@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from broker.replicas.single.view import SingleBrokerView
 from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.metadata.cluster_view import NO_NODE, Broker, Leadership
 from broker.metadata.read_replica import NONE, Replica, follower_error, preferred
-from broker.replicas.single.view import SingleBrokerView
 from tests.support.sim.node import SimNode, batch
 from tests.support.sim.producer import create_topic, fetch_fields, produce_fields
 from wire.apis import ApiKey

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from broker.replicas.single.layout_controller import Arranged
+
 from storage.cleanup.compaction import JOIN_AT_LEAST
 from storage.log.sealed import SealedSegment
 from storage.recovery.check import check_directory

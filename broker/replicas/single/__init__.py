@@ -1,1 +1,0 @@
-"""Topics, retention, compaction and splits of a single broker, which does not use Raft."""
