@@ -1,11 +1,12 @@
 """Reads the segments that a cleanup job replaces, and writes the sealed file that replaces them.
 
 In a replicated range the new file keeps the old ones' place in the Raft log: the index range, the terms, the membership
-changes and the final roll entry. Its other entries can no longer be read by Raft index.
+changes, the state of transactions and the final roll entry. Its other entries can no longer be read by Raft index.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
@@ -117,6 +118,8 @@ class CompactedFile:
         for old in olds:
             for partition, index in old.indexes.items():
                 self._starts.setdefault(partition, index.start_offset)
+        self._aborting = {(one[0], one[1]): list[int]() for old in olds for one in old.aborted_ranges()}
+        """By (partition, producer id) with an aborted range: the base offsets of its batches in the new file."""
         self._pending: list[bytes] = []
         self._position = self.segment.end
         self._written = self.segment.end
@@ -142,6 +145,8 @@ class CompactedFile:
         self.segment.runs += index.add(base, end, self._position, size, entry.term, max_timestamp, RUN_BYTES)
         if entry.txn_seq:
             index.mark_transactional(base, end)
+            if (offsets := self._aborting.get((entry.partition, entry.header.producer_id))) is not None:
+                offsets.append(base)
         self._position += size
         if self._position - self._written >= WRITE_BYTES:
             self._write_out()
@@ -156,6 +161,7 @@ class CompactedFile:
         segment = self.segment
         if segment.numbering is not None:
             self._keep_numbers()
+            self._keep_transactions()
         self._write_out()
         segment.end = self._position
         for partition, start in self._starts.items():
@@ -179,6 +185,17 @@ class CompactedFile:
             owner = Owner(topic, header.topic_id, header.segment_id, header.generation)
             write_now(self._disk, segment.path, segment.salt, owner, outcomes)
         return segment.file_size
+
+    # fault point: compaction.keep-transactions
+    def _keep_transactions(self) -> None:
+        """Copy the unresolved transactions, and the aborted ranges that may still cover a batch."""
+        self.segment.unresolved = self._olds[-1].load_unresolved()
+        for old in self._olds:
+            for partition, producer_id, first, last in old.aborted_ranges():
+                offsets = self._aborting[partition, producer_id]
+                at = bisect_left(offsets, first)
+                if first < self._starts[partition] or (at < len(offsets) and offsets[at] <= last):
+                    self.segment.add_aborted([(partition, producer_id, first, last)])
 
     def _keep_numbers(self) -> None:
         """Copy the Raft terms and membership changes, and the roll entry that ended the last segment."""

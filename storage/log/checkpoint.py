@@ -28,6 +28,13 @@ TRANSITIONS: Final[Mapping[State, frozenset[State]]] = {
 }
 
 
+class Transactions(NamedTuple):
+    """`Segment.aborted` and the `RangeTransactions.snapshot` at a checkpoint's position."""
+
+    aborted: dict[int, list[int]]
+    unresolved: bytes
+
+
 class Checkpoint(NamedTuple):
     """A segment's checkpoint. Everything before `position` is durable and described by the other fields."""
 
@@ -37,6 +44,7 @@ class Checkpoint(NamedTuple):
     """[partition, states] pairs, as `ProducerStates.restore` takes them."""
     numbering: Numbering | None = None
     """Set for a replicated range. All checkpointed entries were committed."""
+    transactions: Transactions | None = None
 
 
 def producers_snapshot(partitions: Iterable[PartitionLog]) -> list[Any]:
@@ -44,13 +52,17 @@ def producers_snapshot(partitions: Iterable[PartitionLog]) -> list[Any]:
     return [[log.partition, log.producers.snapshot()] for log in partitions if len(log.producers)]
 
 
-def capture(segment: Segment, partitions: Iterable[PartitionLog]) -> bytes:
+def capture(
+    segment: Segment, partitions: Iterable[PartitionLog], transactions: Transactions | None = None
+) -> bytes:
     """Encode a checkpoint of all written entries. No batch may be queued, or the producer state would be ahead."""
     indexes = [[index.summary(), index.encode_blob()] for index in segment.indexes.values()]
     body = [segment.end, indexes, producers_snapshot(partitions)]
     if segment.numbering is not None:
         places = segment.numbering.encode_positions()
         body.append([segment.numbering.summary(), places])
+    if transactions is not None:
+        body.append(transactions)
     return encode_checkpoint(segment.salt, body)
 
 
@@ -79,7 +91,8 @@ def load(disk: Disk, directory: str, segment: Segment) -> Checkpoint | None:
         summary[3] = [0, len(places) // BYTES_PER_POSITION, crc32c(places)]
         numbering = Numbering.from_summary(segment.header.numbered, summary)
         numbering.decode_positions(places, file.path)
-    return Checkpoint(position, indexes, producers, numbering)
+    transactions = Transactions(*numbers[1]) if len(numbers) > 1 else None
+    return Checkpoint(position, indexes, producers, numbering, transactions)
 
 
 def write_now(disk: Disk, directory: str, segment: Segment, packed: bytes) -> None:
@@ -134,11 +147,13 @@ class Checkpointer:
         """
         self.position, self.entries = segment.scanned_from, 0
 
-    def capture(self, segment: Segment, partitions: Iterable[PartitionLog]) -> None:
+    def capture(
+        self, segment: Segment, partitions: Iterable[PartitionLog], transactions: Transactions | None = None
+    ) -> None:
         """Capture a checkpoint of all written entries, which are about to be flushed."""
         self._change_state("CAPTURED")
         self._segment = segment
-        self._packed = capture(segment, partitions)
+        self._packed = capture(segment, partitions, transactions)
         self.position, self.entries = segment.end, segment.entries
 
     def discard(self, position: int) -> None:

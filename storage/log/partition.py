@@ -9,6 +9,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Sequence
 
+from storage.log.partition_transactions import PartitionTransactions
 from storage.segment.producers import ProducerStates
 from storage.segment.segment_file import PartitionIndex, Segment
 from wire.errors import ErrorCode, KafkaError
@@ -25,6 +26,7 @@ class PartitionLog:
         "partition",
         "producers",
         "starts",
+        "transactions",
     )
 
     def __init__(self, partition: int, start_offset: int, producers: ProducerStates) -> None:
@@ -36,6 +38,9 @@ class PartitionLog:
         self.high_watermark = start_offset
         """The end offset of the durable data (D3)."""
         self.producers = producers
+        self.transactions = PartitionTransactions()
+        """The open and aborted transactions below the high watermark."""
+        producers.open_producers = self.transactions.open_producers
         self.starts: list[int] = []
         self.indexes: list[PartitionIndex] = []
         """The partition's index in each segment that holds its entries, in order. `starts` has their first offsets."""
@@ -66,6 +71,7 @@ class PartitionLog:
                 f"the log start cannot pass the high watermark {self.high_watermark}",
             )
         self.log_start_offset = max(self.log_start_offset, offset)
+        self.transactions.drop_aborted_below(self.log_start_offset)
 
     def add_index(self, index: PartitionIndex) -> None:
         """Append the partition's index in the next segment."""

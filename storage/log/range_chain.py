@@ -249,6 +249,10 @@ class RangeChain(RangeReader, ABC):
         """Write the captured checkpoint, if any, after a flush."""
         self._checkpointer.flushed()
 
+    def _transactions_at_end(self) -> checkpoint.Transactions | None:
+        """Return the state of transactions after all written entries, for a checkpoint."""
+        return None
+
     def _may_checkpoint(self) -> bool:
         """Return whether a checkpoint is allowed, meaning that no written entry can still be truncated."""
         return True
@@ -397,7 +401,7 @@ class RangeChain(RangeReader, ABC):
         for log, end_offset in ends.items():
             log.high_watermark = end_offset
         if self._wants_close_checkpoint() and self._may_checkpoint():
-            packed = checkpoint.capture(self._active, self._partitions)
+            packed = checkpoint.capture(self._active, self._partitions, self._transactions_at_end())
             with contextlib.suppress(OSError):
                 checkpoint.write_now(self._disk, self.directory, self._active, packed)
         self._change_state("CLOSED")

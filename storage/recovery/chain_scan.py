@@ -74,6 +74,8 @@ class Found:
     """The position up to which this file's entries or checkpoint show it to be durable."""
     producers: bytes = b""
     """The encoded producer snapshot at the end of an unsealed segment that has children."""
+    transactions: checkpoint.Transactions | None = None
+    """From the segment's checkpoint."""
 
 
 class ChainScan:
@@ -329,6 +331,7 @@ class ChainScan:
         self._restore(known.producers)
         if known.numbering is not None:
             segment.numbering = known.numbering
+        found.transactions = known.transactions
         segment.scanned_from = found.claim = known.position
         self.report.checkpoints_used += 1
         return known.position

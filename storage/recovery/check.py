@@ -235,6 +235,7 @@ def _may_skip(segment: Segment, index: PartitionIndex, entry: ScannedEntry) -> b
 
 def _compare_indexes(segment: Segment, rebuilt: dict[int, PartitionIndex]) -> None:
     segment.load_producers()
+    segment.load_unresolved()
     for partition, index in segment.indexes.items():
         segment.load(index)
         found = rebuilt.pop(partition, None)

@@ -29,7 +29,8 @@ from storage.log.replicated.entry_reader import read_entries
 from storage.log.replicated.install_snapshot import take_over
 from storage.log.replicated.numbered_chain import make_child
 from storage.log.replicated.replica import RangeReplica
-from storage.log.replicated.uncommitted import Rolled, Uncommitted, revocable
+from storage.log.replicated.uncommitted import Rolled, Uncommitted
+from storage.log.transactions import RangeTransactions
 from storage.recovery.ancestry_recovery import AncestryRecovery
 from storage.recovery.chain_scan import Found, RecoveryReport
 from storage.recovery.range_recovery import apply_log_starts, check_durable_ends, flush_first
@@ -41,6 +42,7 @@ from storage.segment.format import (
     MEMBERS_FLAG,
     ROLL_FLAG,
     SEGMENT_SUFFIX,
+    TRANSACTION_FLAG,
     CorruptLog,
     HeaderBlock,
     Numbered,
@@ -50,7 +52,7 @@ from storage.segment.format import (
 )
 from storage.segment.layout import LogConfig, RangeHooks, RangeIdentity, SegmentInfo
 from storage.segment.numbering import NORMAL, Entry
-from storage.segment.payloads import BadPayload, Roll, decode
+from storage.segment.payloads import BadPayload, Roll, decode, decode_transaction_entry
 from storage.segment.producers import ProducerBudget, RevocableProducerStates
 from storage.segment.scan import ControlEntry, ScannedEntry, Scanner
 from storage.segment.segment_file import Segment
@@ -74,6 +76,9 @@ class ReplicaRecovery(AncestryRecovery):
         self.rolls: dict[int, Rolled] = {}
         """The rolls of unsealed parents, by parent id."""
         self.retired_at = 0
+        self.transactions = RangeTransactions({log.partition: log.transactions for log in self.partitions})
+        self._footers: list[Segment] = []
+        """The sealed segments whose unresolved transactions must be loaded before the next scan."""
         self.read_ancestry(self.names)
         headers = self._headers()
         if not headers:
@@ -81,6 +86,7 @@ class ReplicaRecovery(AncestryRecovery):
         oldest = min(headers.values(), key=_first_index)
         if _first_index(oldest) == 1:
             self.take_ancestors()
+            self._footers = [one for one in self.before if one.segment_id in self.ancestry.lasts]
             start_offsets = self.ancestry.ends or start_offsets
         else:
             self.ancestry = self.ancestry.with_segments(())
@@ -108,6 +114,15 @@ class ReplicaRecovery(AncestryRecovery):
         self._find_end()
         self._check_left_over(headers)
         self._judge()
+        self._load_aborted()
+
+    # fault point: recovery.load-aborted
+    def _load_aborted(self) -> None:
+        for segment in (*self.before, *(found.segment for found in self.found)):
+            for partition, producer_id, first, last in segment.aborted_ranges():
+                log = self.partitions[partition - self.first]
+                if last >= log.log_start_offset:
+                    log.transactions.add_aborted(producer_id, first, last)
 
     def _find_end(self) -> None:
         """Detect a retired range. Its retire entry ends the second-to-last segment, as only one segment follows it."""
@@ -204,6 +219,7 @@ class ReplicaRecovery(AncestryRecovery):
         segment = found.segment
         self._take_footer(found)
         self._all_committed(segment)
+        self._footers = [segment]
         children = [one.segment_id for one in headers.values() if one.parents == (segment.segment_id,)]
         if len(children) != 1:
             raise CorruptLog(
@@ -214,10 +230,11 @@ class ReplicaRecovery(AncestryRecovery):
     def _all_committed(self, segment: Segment) -> None:
         assert segment.numbering is not None
         self.commit_index = segment.numbering.last_index
+        for record in self.uncommitted:
+            record.commit(self.transactions)
         self.uncommitted.clear()
         for log in self.partitions:
             log.high_watermark = log.end_offset
-            revocable(log).replaced.clear()
         for rolled in self.rolls.values():
             rolled.committed = True
 
@@ -230,9 +247,15 @@ class ReplicaRecovery(AncestryRecovery):
         position = self._take_checkpoint(found, limit)
         numbering = segment.numbering
         assert numbering is not None
+        if self._footers:
+            self.transactions.restore(one.load_unresolved() for one in self._footers)
+            self._footers = []
         if position > HEADER_BLOCK_BYTES:
             self._all_committed(segment)
             segment.committed_end = position
+        if found.transactions is not None:
+            segment.aborted = found.transactions.aborted
+            self.transactions.restore([found.transactions.unresolved])
         scanner = Scanner(file, segment.header, position, limit)
         child: int | None = None
         for entry in scanner.all():
@@ -260,7 +283,13 @@ class ReplicaRecovery(AncestryRecovery):
     def _record(self, segment: Segment, entry: ScannedEntry | ControlEntry) -> Uncommitted:
         size = ENTRY_HEADER_BYTES + entry.size
         if isinstance(entry, ControlEntry):
-            return Uncommitted(None, 0, 0, size)
+            record = Uncommitted(None, 0, 0, size)
+            if entry.flag == TRANSACTION_FLAG:
+                try:
+                    record.take_effect(decode_transaction_entry(entry.payload), self.partitions)
+                except BadPayload as error:
+                    raise CorruptLog(segment.path, entry.position, str(error)) from error
+            return record
         partition, header = entry.partition, entry.header
         if not self.first <= partition <= self.last:
             raise CorruptLog(segment.path, entry.position, f"an entry of partition {partition} in this range")
@@ -391,6 +420,7 @@ def open_replica(
         rolled,
         opening.ancestry,
         opening.retired_at,
+        opening.transactions,
     )
     log.names = opening.names
     return log, opening.report

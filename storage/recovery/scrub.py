@@ -47,6 +47,7 @@ def scrub(disk: Disk, path: str) -> Generator[int | ColdRead, None, None]:
         for index in segment.indexes.values():
             segment.load(index)
         segment.load_producers_packed()
+        segment.load_unresolved()
         if segment.numbering is not None:
             segment.load_numbering()
         yield work_bytes + segment.file_size - segment.end

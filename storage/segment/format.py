@@ -8,7 +8,7 @@ record value, cannot pass for one. All integers are big-endian.
     entries         a 32-byte entry header followed by a Kafka record batch, without gaps
     control entries replicated ranges only: the same header with a flag, followed by a Raft payload
     zeros           preallocated space (ACTIVE only)
-    footer          end mark, index blobs, producers, summary, trailer (SEALED only; the trailer ends the file)
+    footer          end mark, index blobs, producers, unresolved transactions, summary, trailer (SEALED only)
 
 The transaction outcomes of a sealed segment are stored in a sidecar file; see `storage.segment.sidecar`.
 
@@ -50,7 +50,8 @@ END_FLAG: Final = 1
 NOOP_FLAG: Final = 2
 MEMBERS_FLAG: Final = 4
 ROLL_FLAG: Final = 8
-CONTROL_ENTRY_FLAGS: Final = frozenset({NOOP_FLAG, MEMBERS_FLAG, ROLL_FLAG})
+TRANSACTION_FLAG: Final = 16
+CONTROL_ENTRY_FLAGS: Final = frozenset({NOOP_FLAG, MEMBERS_FLAG, ROLL_FLAG, TRANSACTION_FLAG})
 """Flags of control entries. They belong to no partition, use no offset (D5) and are skipped by readers."""
 ENTRY_MAGIC: Final = 0xE5A7
 SEGMENT_SUFFIX: Final = ".seg"

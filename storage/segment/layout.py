@@ -14,6 +14,7 @@ from typing import Literal, NamedTuple
 from msgspec import Struct
 
 from storage.io.disk_guard import DiskGuard
+from storage.segment.payloads import TxnKey
 from wire.errors import KafkaError
 
 SegmentState = Literal["ACTIVE", "SEALED"]
@@ -147,6 +148,11 @@ class RangeHooks(NamedTuple):
     """
     disk_guard: DiskGuard | None = None
     """Limits the growth of the active segment."""
+    on_transactions: Callable[[list[TxnKey], list[TxnKey]], None] | None = None
+    """Called on every replica with the transactions that newly committed entries have begun and have resolved.
+
+    Those that were unresolved at startup are not reported as begun.
+    """
 
 
 class Appended(Struct, frozen=True):

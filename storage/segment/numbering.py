@@ -43,7 +43,7 @@ class Entry:
 
 
 NORMAL: Final = 0
-"""A batch or a roll (`storage.segment.payloads`)."""
+"""A batch, a roll or a transaction entry (`storage.segment.payloads`)."""
 NOOP: Final = 1
 MEMBERSHIP: Final = 2
 

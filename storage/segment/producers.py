@@ -107,7 +107,7 @@ class ProducerStates:
         self.states: dict[int, ProducerState] = {}
         self.budget = budget
         self.open_producers: Callable[[], Collection[int]] = tuple
-        """Returns the ids of the producers with an open transaction here. The transaction layer sets it."""
+        """Returns the ids of the producers with an open transaction here. `PartitionLog` sets it."""
         budget.members.append(self)
 
     def __len__(self) -> int:
@@ -247,6 +247,15 @@ class RevocableProducerStates(ProducerStates):
             before = Replaced(header.producer_id, state.epoch, tuple(state.batches), state.active_ms)
             self.replaced.append(before)
         super().update(header, base_offset, now_ms)
+
+    def forget_revocably(self, producer_id: int) -> None:
+        """Like `forget`, as an update that can be undone."""
+        state = self.states.get(producer_id)
+        if state is None:
+            self.replaced.append(Replaced(producer_id, -1, (), 0))
+        else:
+            self.replaced.append(Replaced(producer_id, state.epoch, tuple(state.batches), state.active_ms))
+        self.forget(producer_id)
 
     def committed(self) -> None:
         """Drop the undo record of the oldest update, whose batch is now committed."""

@@ -6,7 +6,7 @@ zeros. A sealed segment is never appended to, and a footer is trusted only if it
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any, Final, Literal
 
 import msgpack
@@ -71,6 +71,8 @@ class Segment:
         "_disk",
         "_file",
         "_trailer",
+        "_unresolved_at",
+        "aborted",
         "allocated",
         "committed_end",
         "durable_end",
@@ -89,6 +91,7 @@ class Segment:
         "scanned_from",
         "segment_id",
         "state",
+        "unresolved",
     )
 
     def __init__(
@@ -131,6 +134,12 @@ class Segment:
         """The number of entries scanned or written since `scanned_from`, including truncated ones."""
         self.producers_at: tuple[int, int, int] | None = None
         """For a sealed segment: the position, size and CRC of the producer snapshot."""
+        self.aborted: dict[int, list[int]] = {}
+        """By partition: (producer id, first offset, last offset, ...) of the ranges that this segment's committed
+        Outcomes entries abort. The batches may lie in earlier segments."""
+        self.unresolved = b""
+        """The `RangeTransactions.snapshot` at the segment's end, from its committed roll until the footer has it."""
+        self._unresolved_at: tuple[int, int, int] | None = None
 
     # Creating and opening.
 
@@ -242,7 +251,9 @@ class Segment:
             )
         partitions, producers_at, *numbers = unpack(packed)
         if self.header.numbered is not None:
-            self.numbering = Numbering.from_summary(self.header.numbered, *numbers)
+            self.numbering = Numbering.from_summary(self.header.numbered, numbers[0])
+        if len(numbers) > 1:
+            self.aborted, self._unresolved_at = numbers[1], tuple(numbers[2])
         self.indexes = {summary[0]: PartitionIndex.from_summary(self, summary) for summary in partitions}
         self.runs = sum(index.runs for index in self.indexes.values())
         self.producers_at = tuple(producers_at)
@@ -287,6 +298,17 @@ class Segment:
         if index is None:
             index = self.indexes[partition] = PartitionIndex(self, partition, start_offset)
         return index
+
+    def add_aborted(self, ranges: Iterable[tuple[int, int, int, int]]) -> None:
+        """Add (partition, producer id, first offset, last offset) items to `aborted`."""
+        for partition, *values in ranges:
+            self.aborted.setdefault(partition, []).extend(values)
+
+    def aborted_ranges(self) -> Iterator[tuple[int, int, int, int]]:
+        """Yield the items of `aborted`, as `add_aborted` takes them."""
+        for partition, flat in self.aborted.items():
+            for at in range(0, len(flat), 3):
+                yield partition, flat[at], flat[at + 1], flat[at + 2]
 
     def growth(self, needed: int, config: LogConfig) -> int:
         """Return how many bytes `reserve` adds to the file. The steps double, up to a limit."""
@@ -351,6 +373,11 @@ class Segment:
             pending.append(places)
             summary_position += len(places)
             content.append(self.numbering.summary())
+            if self.aborted or self.unresolved:
+                self._unresolved_at = (summary_position, len(self.unresolved), crc32c(self.unresolved))
+                pending.append(self.unresolved)
+                summary_position += len(self.unresolved)
+                content += self.aborted, self._unresolved_at
         summary = msgpack.packb(content)
         pending.append(summary)
         position += file.pwritev(pending, position)
@@ -369,6 +396,7 @@ class Segment:
     def sealed(self) -> None:
         """Mark the segment as sealed, once its footer is durable."""
         self.change_state("SEALED")
+        self.unresolved = b""
         self._cache.used_file(self)
         for index in self.indexes.values():
             self._cache.used_index(index)
@@ -405,15 +433,22 @@ class Segment:
     def load_producers_packed(self) -> bytes:
         """Return the footer's producer snapshot, still encoded."""
         assert self.producers_at is not None
-        position, size, crc = self.producers_at
+        return self._load_blob(*self.producers_at, "producer")
+
+    def load_unresolved(self) -> bytes:
+        """Return the footer's `RangeTransactions.snapshot`. Raises CorruptLog or OSError."""
+        return self._load_blob(*self._unresolved_at, "transaction") if self._unresolved_at else b""
+
+    def _load_blob(self, position: int, size: int, crc: int, subject: str) -> bytes:
         packed = self.file().pread(size, position)
         if len(packed) != size or crc32c(packed) != crc:
-            raise CorruptLog(self.path, position, "the producer snapshot of this sealed segment is damaged")
+            raise CorruptLog(self.path, position, f"the {subject} snapshot of this sealed segment is damaged")
         return packed
 
     def keep(self, partitions: Container[int]) -> None:
-        """Drop the indexes of all partitions except `partitions`."""
+        """Drop the indexes and aborted ranges of all partitions except `partitions`."""
         self.indexes = {number: index for number, index in self.indexes.items() if number in partitions}
+        self.aborted = {number: ranges for number, ranges in self.aborted.items() if number in partitions}
         self.runs = sum(index.runs for index in self.indexes.values())
 
     def end_offsets(self) -> dict[int, int]:

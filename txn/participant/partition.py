@@ -12,9 +12,9 @@ from uuid import UUID
 from msgspec import Struct
 from typing_extensions import Buffer
 
+from storage.log.partition_transactions import PartitionTransactions
 from storage.log.sequencing import SequencedRange
 from storage.segment.producers import ProducerStates
-from txn.participant.buffer import PartitionTransactions
 from wire.records.batch import control_batch
 
 Waiter = Callable[[], None]

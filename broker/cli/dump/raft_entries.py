@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from raftish.core import membership
-from storage.segment.format import MEMBERS_FLAG, NOOP_FLAG, ROLL_FLAG
-from storage.segment.payloads import BadPayload, Roll, decode
+from storage.segment.format import MEMBERS_FLAG, NOOP_FLAG, ROLL_FLAG, TRANSACTION_FLAG
+from storage.segment.payloads import BadPayload, Outcomes, Prepare, Roll, decode, decode_transaction_entry
 from storage.segment.scan import ControlEntry, ScannedEntry, Scanner
 from storage.segment.segment_file import Segment
 
@@ -59,6 +59,8 @@ def _content(entry: ControlEntry) -> Item:
         return {"says": "noop"}
     if entry.flag == MEMBERS_FLAG:
         return {"says": "members", "members": members(entry.payload)}
+    if entry.flag == TRANSACTION_FLAG:
+        return _transaction_entry(entry.payload)
     assert entry.flag == ROLL_FLAG
     try:
         roll = decode(entry.payload, entry.term)
@@ -67,6 +69,18 @@ def _content(entry: ControlEntry) -> Item:
     if not isinstance(roll, Roll):
         return {"says": "roll", "child": None, "created_ms": None}
     return {"says": "roll", "child": roll.child_id, "created_ms": roll.created_ms}
+
+
+def _transaction_entry(payload: bytes) -> Item:
+    try:
+        content = decode_transaction_entry(payload)
+    except BadPayload:
+        return {"says": "malformed"}
+    if isinstance(content, Prepare):
+        return {"says": "prepare", "loss_terms": content.loss_terms, "transactions": content.keys}
+    if isinstance(content, Outcomes):
+        return {"says": "outcomes", "committed": content.committed, "aborted": content.aborted}
+    return {"says": "forget-sequences", "producer_id": content.producer_id, "partitions": content.partitions}
 
 
 def members(packed: bytes) -> Item | None:

@@ -93,7 +93,7 @@ class Ancestry:
     """The inherited segments of a range.
 
     `ends` has the end offset of each non-empty partition in them. `lasts` has the id of each parent's last segment,
-    whose footer holds the producer state.
+    whose footer holds the producer state and the unresolved transactions.
     """
 
     segments: tuple[Ancestor, ...]
@@ -224,12 +224,13 @@ def _within(spans: Iterable[Span], first: int, last: int) -> tuple[Span, ...]:
     return tuple((begin, end) for begin, end in cut if begin <= end)
 
 
+# fault point: ancestry.has-any
 def _has_any(segment: Segment, spans: Sequence[Span]) -> bool:
-    """Return whether the segment covers any offset of the partitions in `spans`.
+    """Return whether the segment covers or aborts any offset of the partitions in `spans`.
 
     Offsets whose batches were removed count too, because recovery rejects a gap in a partition's offsets.
     """
-    return any(
+    return any(counts(spans, partition) for partition in segment.aborted) or any(
         index.start_offset < index.end_offset and counts(spans, partition)
         for partition, index in segment.indexes.items()
     )
@@ -361,6 +362,7 @@ def check_copy(
                     segment.path, scanner.position, f"the end of partition {index.partition} is missing"
                 )
         segment.load_producers()
+        segment.load_unresolved()
     finally:
         segment.close()
 

@@ -16,6 +16,7 @@ from storage.segment.format import (
     MEMBERS_FLAG,
     NOOP_FLAG,
     ROLL_FLAG,
+    TRANSACTION_FLAG,
     CorruptLog,
     decode_control_entry,
     entry_is_valid,
@@ -26,7 +27,7 @@ from storage.segment.segment_file import Segment
 from wire.errors import KafkaError
 from wire.records.batch import BATCH_HEADER_SIZE, check_crc, parse_header
 
-KIND_OF: Final = {NOOP_FLAG: NOOP, MEMBERS_FLAG: MEMBERSHIP, ROLL_FLAG: NORMAL}
+KIND_OF: Final = {NOOP_FLAG: NOOP, MEMBERS_FLAG: MEMBERSHIP, ROLL_FLAG: NORMAL, TRANSACTION_FLAG: NORMAL}
 
 
 def read_entries(

@@ -163,6 +163,7 @@ class SnapshotStaging:
             if read_entries(segment, last, last, 1)[0].payload != roll.payload:
                 raise CorruptLog(path, roll.position, f"entry {last} is not at its indexed position")
             segment.load_producers()
+            segment.load_unresolved()
         finally:
             segment.close()
         self.chain.append(file)

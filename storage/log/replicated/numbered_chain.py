@@ -28,7 +28,7 @@ from storage.io.clock import Scheduler
 from storage.io.disk import Disk
 from storage.io.disk_guard import NO_SPACE
 from storage.io.flusher import Outcome
-from storage.log.checkpoint import producers_snapshot
+from storage.log.checkpoint import Transactions, producers_snapshot
 from storage.log.flush_round import FlushRound
 from storage.log.partition import PartitionLog
 from storage.log.replicated.ancestry import NONE, Ancestry, Parent, Span
@@ -36,6 +36,7 @@ from storage.log.replicated.compacted_names import Names, Slot
 from storage.log.replicated.entry_reader import read_entries
 from storage.log.replicated.uncommitted import Rolled, Uncommitted
 from storage.log.sequencing import SequencedRange
+from storage.log.transactions import RangeTransactions
 from storage.segment.cache import SegmentCache
 from storage.segment.format import (
     BATCH_PREFIX_BYTES,
@@ -44,6 +45,7 @@ from storage.segment.format import (
     MEMBERS_FLAG,
     NOOP_FLAG,
     ROLL_FLAG,
+    TRANSACTION_FLAG,
     Numbered,
     checkpoint_name,
     encode_control_entry,
@@ -52,7 +54,7 @@ from storage.segment.format import (
 )
 from storage.segment.layout import LogConfig, RangeHooks, RangeIdentity, RollEvent
 from storage.segment.numbering import MEMBERSHIP, NOOP, NORMAL, Entry, EntryLike, Numbering
-from storage.segment.payloads import BATCH_AT, Batch, Roll, is_batch
+from storage.segment.payloads import BATCH_AT, Batch, Content, Roll, is_batch
 from storage.segment.segment_file import Segment
 from wire.errors import KafkaError
 
@@ -80,7 +82,12 @@ class NumberedChain(SequencedRange):
         rolled: Iterable[Rolled],
         ancestry: Ancestry = NONE,
         retired_at: int = 0,
+        transactions: RangeTransactions | None = None,
     ) -> None:
+        self.transactions = transactions or RangeTransactions(
+            {log.partition: log.transactions for log in partitions}
+        )
+        """The unresolved transactions of the committed log."""
         self.names: Names = {}
         """The compaction state of the segments; see `storage.cleanup.replica_compaction`."""
         self._take_ancestry(ancestry)
@@ -257,7 +264,7 @@ class NumberedChain(SequencedRange):
             return not (has_records and error.errno in NO_SPACE)
         return True
 
-    def _write_entries(self, entries: Iterable[tuple[EntryLike, Uncommitted, Batch | Roll | None]]) -> None:
+    def _write_entries(self, entries: Iterable[tuple[EntryLike, Uncommitted, Content | None]]) -> None:
         """Write entries to the active segment, starting a new one after each roll entry. Raises OSError."""
         segment = self._active
         position = segment.end
@@ -279,7 +286,10 @@ class NumberedChain(SequencedRange):
                 buffers.append(memoryview(entry.payload)[BATCH_AT + BATCH_PREFIX_BYTES :])
                 timestamp = content.header.max_timestamp
             else:
-                flag = FLAG_OF[entry.kind] if content is None else ROLL_FLAG
+                if content is None:
+                    flag = FLAG_OF[entry.kind]
+                else:
+                    flag = ROLL_FLAG if isinstance(content, Roll) else TRANSACTION_FLAG
                 buffers.append(
                     encode_control_entry(flag, entry.payload, entry.term, claim, segment.salt, position)
                 )
@@ -438,8 +448,19 @@ class NumberedChain(SequencedRange):
     def _capture_if_due(self) -> None:
         """Capture a checkpoint if one is due. All appends must have been written."""
         if self._checkpoint_is_due():
-            self._checkpointer.capture(self._active, self._partitions)
+            self._checkpointer.capture(self._active, self._partitions, self._transactions_at_end())
             self._captured_index = self.last_index
+
+    # fault point: replica.transactions-at-end
+    def _transactions_at_end(self) -> Transactions:
+        active = self._active
+        aborted = {partition: flat[:] for partition, flat in active.aborted.items()}
+        transactions = self.transactions.copy() if self._uncommitted else self.transactions
+        for record in self._uncommitted:
+            for partition, *values in record.apply_to(transactions):
+                if record.segment is active:
+                    aborted.setdefault(partition, []).extend(values)
+        return Transactions(aborted, transactions.snapshot())
 
     def _write_checkpoint(self) -> None:
         active = self._active

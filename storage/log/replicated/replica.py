@@ -20,20 +20,34 @@ from __future__ import annotations
 import errno
 import struct
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from msgspec.structs import replace
 from typing_extensions import Buffer
 
 from storage.io.flusher import Outcome, notify_all_callbacks
 from storage.log.partition import PartitionLog
+from storage.log.replicated.closing import ClosingEntries
 from storage.log.replicated.lost_positions import LostPositions
 from storage.log.replicated.numbered_chain import NumberedChain
 from storage.log.replicated.uncommitted import Rolled, Uncommitted, revocable
 from storage.segment.format import ENTRY_HEADER_BYTES, control_entry_size
 from storage.segment.layout import Appended, TransactionalBatch
 from storage.segment.numbering import NORMAL, EntryLike
-from storage.segment.payloads import BadPayload, Batch, Roll, decode, encode_batch, encode_roll
+from storage.segment.payloads import (
+    BadPayload,
+    Batch,
+    Content,
+    ForgetSequences,
+    LossTerms,
+    Roll,
+    TransactionEntry,
+    TxnKey,
+    decode,
+    encode_batch,
+    encode_roll,
+    encode_transaction_entry,
+)
 from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import BatchHeader
 
@@ -79,8 +93,11 @@ class RangeReplica(NumberedChain):
         self._waiting_written: list[tuple[int, Outcome]] = []
         self._waiting_replicated: list[Outcome] = []
         """Their barrier starts when the queued batches have been proposed."""
+        self._closing = ClosingEntries()
         for record in self._uncommitted:
             self._count(record)
+            if record.closing is not None:
+                self._closing.uncommitted.append(record.closing)
 
     # Leading and following.
 
@@ -141,7 +158,7 @@ class RangeReplica(NumberedChain):
         self._propose = None
         self._roll_is_under_way = None
         queue, self._queue = self._queue, {}
-        if queue:
+        if self._closing.take_queued() or queue:
             for log, entries in queue.items():
                 for _, rest, size, base_offset, *_ in reversed(entries):
                     self._queued_bytes -= size + ENTRY_HEADER_BYTES
@@ -186,11 +203,11 @@ class RangeReplica(NumberedChain):
         return appended
 
     def _write_out(self) -> None:
-        """Propose all queued batches together.
+        """Propose all queued batches together, followed by the queued Prepare and Outcomes entries.
 
         The flush of transactional batches is deferred, so that their commit does not find one in progress (D2).
         """
-        if not self._queue or self._propose is None or self._state != "OPEN":
+        if not (self._queue or self._closing.has_queued) or self._propose is None or self._state != "OPEN":
             return
         records: list[Uncommitted] = []
         payloads: list[bytes] = []
@@ -207,6 +224,12 @@ class RangeReplica(NumberedChain):
                 else:
                     linger_ms = 0
                 record.payload = encode_batch(log.partition, txn_seq, prefix, rest)
+                record.after = record.lsn = self._proposed_lsn
+                records.append(record)
+                payloads.append(record.payload)
+        if self._closing.has_queued:
+            for entry in self._closing.take_queued():
+                record = self._own_record(entry)
                 record.after = record.lsn = self._proposed_lsn
                 records.append(record)
                 payloads.append(record.payload)
@@ -252,7 +275,7 @@ class RangeReplica(NumberedChain):
             self._scheduler.call_soon(callback, self._not_leading())
             return
         self._waiting_replicated.append(callback)
-        if not self._queue:
+        if not self._queue and not self._closing.has_queued:
             self._start_barrier(0)
 
     def _start_barrier(self, proposed_lsn: int) -> None:
@@ -293,6 +316,11 @@ class RangeReplica(NumberedChain):
 
     def when_durable(self, lsn: int, callback: Outcome) -> None:
         """Call back when everything up to `lsn` is committed, or with an error if this leader cannot confirm that."""
+        if self.when_committed(lsn, callback):
+            self.request_flush()
+
+    def when_committed(self, lsn: int, callback: Outcome) -> bool:
+        """Like `when_durable`, but leave the flush to the linger time. Returns whether the callback has to wait."""
         if lsn in self._lost:
             self._scheduler.call_soon(callback, self._not_leading())
         elif lsn <= self._committed_lsn:
@@ -301,7 +329,8 @@ class RangeReplica(NumberedChain):
             self._scheduler.call_soon(callback, self._not_leading())
         else:
             self._waiting.append((lsn, callback))
-            self.request_flush()
+            return True
+        return False
 
     def when_all_committed(self, callback: Outcome) -> None:
         """Call back when all appends so far are committed, or with an error if they are lost or leadership ends."""
@@ -311,7 +340,7 @@ class RangeReplica(NumberedChain):
 
     def request_flush(self) -> None:
         """Have all replicas flush all appends so far, without waiting for the linger time."""
-        if self._queue:
+        if self._queue or self._closing.has_queued:
             self._queue_needs_flush = True
         elif self._propose is not None:
             self._hurry()
@@ -347,6 +376,91 @@ class RangeReplica(NumberedChain):
         record.after = self._appended_lsn
         self._appended_lsn += record.size
         record.lsn = self._proposed_lsn = self._appended_lsn
+
+    # Transactions. The methods that append raise KafkaError: NOT_LEADER_OR_FOLLOWER if this node does not lead, is
+    # held or is retiring, or KAFKA_STORAGE_ERROR. They return a position for `when_durable`.
+
+    def prepare(self, keys: Collection[TxnKey], loss_terms: LossTerms) -> int:
+        """Append a Prepare entry and have it flushed. Once it is committed, `transactions` has the vote."""
+        self._before_closing(bool(keys), needs_flush=True)
+        self._closing.queue_prepare(keys, loss_terms)
+        return self._appended_lsn
+
+    def resolve(self, committed: Collection[TxnKey], aborted: Collection[TxnKey]) -> int:
+        """Append an Outcomes entry. It is flushed at once only if it has an abort, for which readers are waiting."""
+        self._before_closing(bool(committed or aborted), needs_flush=bool(aborted))
+        self._closing.queue_outcomes(committed, committed=True)
+        self._closing.queue_outcomes(aborted, committed=False)
+        return self._appended_lsn
+
+    def _before_closing(self, has_keys: bool, *, needs_flush: bool) -> None:
+        self._check_appendable()
+        if not has_keys:
+            return
+        if not self._queue and not self._closing.has_queued:
+            self._scheduler.call_soon(self._write_out)
+        self._queue_needs_flush |= needs_flush
+        self._appended_lsn += 1  # The entry's size is not known yet, and positions only have to grow.
+
+    def _check_appendable(self) -> None:
+        if self._state != "OPEN":
+            raise self._refusal()
+        if self._propose is None or self.is_held or self.is_retiring:
+            raise self._not_leading()
+
+    def forget_sequences(self, producer_id: int, txn_seq: int) -> int:
+        """Drop a producer's sequence numbers, because its transactions up to `txn_seq` may have lost batches.
+
+        The call may be delayed or repeated, so a partition keeps them if the producer has written to it since.
+        Otherwise a retry of that write would be accepted as new. The leader must have committed in its term, so that
+        any uncommitted batch is such a later write.
+        """
+        self._check_appendable()
+        self._write_out()
+        self._check_appendable()
+        partitions = []
+        for log in self._partitions:
+            state = log.producers.states.get(producer_id)
+            if state is not None and (last := state.batches[-1][-1]) < log.high_watermark:
+                batch = self.batch_at(log.partition, last) if last >= log.log_start_offset else None
+                if batch is None or batch.txn_seq <= txn_seq:
+                    partitions.append(log.partition)
+        if partitions:
+            record = self._own_record(ForgetSequences(producer_id, partitions))
+            self._count(record)
+            self._submit([record], [record.payload], 0)
+        return self._appended_lsn
+
+    def is_closed(self, key: TxnKey) -> bool:
+        """Return whether the transaction is prepared, or a Prepare or Outcomes entry for it awaits its commit."""
+        return self.transactions.is_prepared(key) or key in self._closing
+
+    def show_committed(self, key: TxnKey) -> None:
+        """Let readers see a transaction that is known to be committed, before its Outcomes entry is."""
+        partitions = self.transactions.show_committed(key)
+        if partitions and self._hooks.on_progress is not None:
+            self._hooks.on_progress(partitions)
+
+    def _own_record(self, entry: TransactionEntry) -> Uncommitted:
+        payload = encode_transaction_entry(entry)
+        record = self._transaction_record(entry, payload)
+        record.payload = payload
+        self._queued_bytes += record.size
+        return record
+
+    def _transaction_record(self, entry: TransactionEntry, payload: bytes) -> Uncommitted:
+        record = Uncommitted(None, 0, 0, control_entry_size(payload))
+        record.take_effect(entry, self._partitions)
+        if record.closing is not None:
+            self._closing.uncommitted.append(record.closing)
+        return record
+
+    def _notify_transactions(self) -> None:
+        begun, resolved, released = self.transactions.take_changes()
+        if self._hooks.on_transactions is not None:
+            self._hooks.on_transactions(begun, resolved)
+        if released and self._hooks.on_progress is not None:
+            self._hooks.on_progress(dict.fromkeys(released))
 
     # The Raft log.
 
@@ -395,14 +509,14 @@ class RangeReplica(NumberedChain):
         if segment.end >= self._roll_at or segment.runs >= self.config.max_index_entries:
             self.roll()
 
-    def _record_for(self, entry: EntryLike) -> tuple[Uncommitted, Batch | Roll | None]:
+    def _record_for(self, entry: EntryLike) -> tuple[Uncommitted, Content | None]:
         """Return an entry's undo record and decoded content. This leader's own entries already have a record."""
         pending = self._pending
         if pending and pending[0].index == entry.index and pending[0].payload is entry.payload:
             record = pending.popleft()
             self._queued_bytes -= record.size
             record.payload = b""
-            own = decode(entry.payload, entry.term, check=False)
+            own = record.closing or decode(entry.payload, entry.term, check=False)
             if isinstance(own, Roll):
                 self._roll_is_under_way = None
             return record, own
@@ -418,8 +532,10 @@ class RangeReplica(NumberedChain):
         if isinstance(content, Roll):
             record = Uncommitted(None, 0, 0, control_entry_size(entry.payload))
             record.roll = Rolled(*self._footer_state())
-        else:
+        elif isinstance(content, Batch):
             record = self._follow(content)
+        else:
+            record = self._transaction_record(content, entry.payload)
         self._count(record)
         return record, content
 
@@ -460,6 +576,8 @@ class RangeReplica(NumberedChain):
 
     def _entry_rolled_back(self, record: Uncommitted) -> None:
         self._lost.add(record.after, self._appended_lsn)
+        if record.closing is not None:
+            self._closing.uncommitted.pop()
 
     def _fail_lost_waiters(self) -> None:
         """Fail the waiters whose positions were rolled back."""
@@ -481,19 +599,23 @@ class RangeReplica(NumberedChain):
         records = self._uncommitted
         while records and records[0].index <= index:
             record = records.popleft()
-            record.commit()
+            record.commit(self.transactions)
             self._committed_lsn = record.lsn
             if record.log is not None:
                 moved[record.log] = record.end_offset
                 if record.transaction is not None:
                     place = record.log.partition, record.base_offset, record.end_offset - 1
                     transactional.append(TransactionalBatch(*place, record.transaction))
+            elif record.closing is not None:
+                self._closing.uncommitted.popleft()
             elif record.roll is not None:
                 self._roll_committed(record.roll)
         self._write_checkpoint()
         self._seal_next()
         if transactional and self._hooks.on_transactional is not None:
             self._hooks.on_transactional(transactional)
+        if self.transactions.has_changes:
+            self._notify_transactions()
         self._notify_progress(moved)
         if self._waiting:
             lsn = self._committed_lsn
@@ -515,6 +637,7 @@ class RangeReplica(NumberedChain):
         super()._drop_queued(error)
         self._propose = None
         self._queue = {}
+        self._closing.take_queued()
         self._refuse_waiting(error)
 
     def close(self) -> None:

@@ -1,15 +1,20 @@
 """Undo records for the uncommitted entries of a replicated range.
 
 Calling `roll_back` from the newest entry backwards restores offsets, indexes, leader epochs and producer state
-exactly. Calling `commit` on the oldest drops its undo state and advances the high watermark.
+exactly. Calling `commit` on the oldest drops its undo state, advances the high watermark and updates the range's
+transactions, which therefore need no undo.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from msgspec import Struct
 
 from storage.log.partition import PartitionLog
+from storage.log.transactions import AbortedRange, RangeTransactions
 from storage.segment.index import NO_OFFSETS, Undo
+from storage.segment.payloads import BadPayload, ForgetSequences, Outcomes, Prepare, TransactionEntry
 from storage.segment.producers import RevocableProducerStates
 from storage.segment.segment_file import Segment
 
@@ -37,6 +42,34 @@ class Uncommitted(Struct, eq=False):
     position: int = 0
     undo: Undo = (False, False, 0, False, NO_OFFSETS)
     roll: Rolled | None = None
+    closing: Prepare | Outcomes | None = None
+    term: int = 0
+    """Set for a control entry, once it is written."""
+    forgotten: Sequence[PartitionLog] = ()
+    """The partitions in which a `ForgetSequences` entry removed a producer's state."""
+
+    def take_effect(self, entry: TransactionEntry, partitions: Sequence[PartitionLog]) -> None:
+        """Apply the part of a transaction entry that does not wait for its commit. Raises BadPayload."""
+        if not isinstance(entry, ForgetSequences):
+            self.closing = entry
+            return
+        first = partitions[0].partition
+        if not all(0 <= partition - first < len(partitions) for partition in entry.partitions):
+            raise BadPayload(f"an entry names partitions {entry.partitions}, which are not all in this range")
+        self.forgotten = [partitions[partition - first] for partition in entry.partitions]
+        for log in self.forgotten:
+            revocable(log).forget_revocably(entry.producer_id)
+
+    def apply_to(self, transactions: RangeTransactions) -> Sequence[AbortedRange]:
+        """Pass this entry to `transactions` as committed, and return the offset ranges that it aborts."""
+        if self.transaction is not None:
+            assert self.log is not None
+            transactions.add_batch(
+                self.transaction, self.log.partition, self.base_offset, self.end_offset - 1
+            )
+        elif self.closing is not None:
+            return transactions.apply(self.closing, self.term)
+        return ()
 
     def into_index(self, segment: Segment, position: int, term: int, timestamp: int, run_bytes: int) -> None:
         """Add the entry to the segment's index, just before it is written at `position`."""
@@ -44,6 +77,7 @@ class Uncommitted(Struct, eq=False):
         segment.entries += 1
         log = self.log
         if log is None:
+            self.term = term
             return
         index = segment.indexes.get(log.partition)
         if index is None:
@@ -64,6 +98,8 @@ class Uncommitted(Struct, eq=False):
         """Roll back this entry, which must be the newest of its partition and of its file."""
         log = self.log
         if log is None:
+            for partition in self.forgotten:
+                revocable(partition).revoke()
             return
         log.end_offset = self.base_offset
         if self.has_producer:
@@ -78,14 +114,22 @@ class Uncommitted(Struct, eq=False):
             log.roll_back_index()
             del segment.indexes[log.partition]
 
-    def commit(self) -> None:
+    def commit(self, transactions: RangeTransactions) -> None:
         """Commit this entry, which must be the oldest uncommitted one."""
         segment = self.segment
         assert segment is not None
         segment.committed_end = self.position + self.size
         log = self.log
         if log is None:
+            if self.closing is not None:
+                segment.add_aborted(transactions.apply(self.closing, self.term))
+            elif self.roll is not None:
+                segment.unresolved = transactions.snapshot()
+            for partition in self.forgotten:
+                revocable(partition).committed()
             return
+        if self.transaction is not None:
+            transactions.add_batch(self.transaction, log.partition, self.base_offset, self.end_offset - 1)
         log.high_watermark = self.end_offset
         if self.has_producer:
             revocable(log).committed()

@@ -182,7 +182,7 @@ def _retention_before_log_start() -> list[Change]:
 
 def _compaction_keeps_aborted() -> list[Change]:
     """Compaction treats an aborted record as the latest value of its key."""
-    from txn.participant.buffer import PartitionTransactions
+    from storage.log.partition_transactions import PartitionTransactions
 
     return [(PartitionTransactions, "aborted_within", lambda self, first, last: [])]
 

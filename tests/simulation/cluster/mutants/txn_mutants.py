@@ -11,13 +11,13 @@ from broker.peers.transactions import CheckWritesResponse, PartitionOutcomes
 from broker.replicas.transactions import participants
 from broker.replicas.transactions.resolution import ClusterResolution
 from raftish.host.group import Group
+from storage.log.partition_transactions import PartitionTransactions
 from storage.log.replicated.replica import RangeReplica
 from tests.support.fault_points import fault_point
 from txn import keys
 from txn.core import commit_protocol
 from txn.core.commit_protocol import CommitProtocol
 from txn.core.identities import Identities
-from txn.participant.buffer import PartitionTransactions
 from txn.store import StoreFailed
 from txn.store.leading import LeaderJournal
 from txn.transaction import State, Transaction

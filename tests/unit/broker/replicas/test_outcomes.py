@@ -7,8 +7,8 @@ from types import SimpleNamespace
 from broker.metadata.records import first_segment
 from broker.replicas.transactions.outcomes import RECOVERED_TERM, Outcomes, spans_of
 from broker.replicas.transactions.resolution import Reports
+from storage.log.partition_transactions import PartitionTransactions
 from txn import keys
-from txn.participant.buffer import PartitionTransactions
 from txn.store import Change
 from txn.transaction import State
 

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 from broker.peers.transactions import OutcomesResponse, PartitionOutcomes
 from broker.replicas.transactions.resolution import ClusterResolution, Reports
+from storage.log.partition_transactions import PartitionTransactions
 from tests.support.sim.loop import SimScheduler
 from txn.coordinator.resolution import PASS_DELAY_MS
-from txn.participant.buffer import PartitionTransactions
 from txn.store import Delete
 from txn.transaction import SegmentWrite, State, Transaction
 

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from txn.participant.buffer import PartitionTransactions
+from storage.log.partition_transactions import PartitionTransactions
 
 
 def test_first_open_transaction_limits_the_last_stable_offset() -> None:

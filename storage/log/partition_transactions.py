@@ -8,7 +8,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 
-from txn.keys import TxnKey
+from storage.segment.payloads import TxnKey
 
 
 class PartitionTransactions:
@@ -33,13 +33,17 @@ class PartitionTransactions:
             self._writers[key[0]] = self._writers.get(key[0], 0) + 1
         self._open[key] = first_offset
 
-    def closed(self, key: TxnKey) -> None:
-        """Remove a transaction whose outcome is durable. For an abort, call `add_aborted` first."""
+    def closed(self, key: TxnKey) -> bool:
+        """Remove a transaction whose outcome is final, and return whether it was open.
+
+        For an abort, call `add_aborted` first.
+        """
         if self._open.pop(key, None) is None:
-            return
+            return False
         left = self._writers.pop(key[0]) - 1
         if left:
             self._writers[key[0]] = left
+        return True
 
     def add_aborted(self, producer_id: int, first: int, last: int) -> None:
         """Add an aborted range, merging it with the ranges that it overlaps.

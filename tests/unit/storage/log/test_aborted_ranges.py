@@ -5,7 +5,7 @@ metadata.
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from txn.participant.buffer import PartitionTransactions
+from storage.log.partition_transactions import PartitionTransactions
 
 END = 30
 RANGES = st.lists(st.lists(st.integers(0, END - 1), min_size=2, max_size=2).map(sorted), max_size=8)

@@ -1,0 +1,254 @@
+"""The transactions of one range, as a function of its committed log. No I/O.
+
+A transaction is *unresolved* from its first batch or Prepare entry until an Outcomes entry names it. While it is, this
+module knows where it wrote and how the range voted. See docs/design.md, "Resolution".
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
+
+import msgpack
+
+from storage.log.partition_transactions import PartitionTransactions
+from storage.segment.format import unpack
+from storage.segment.payloads import LossTerms, Outcomes, Prepare, TxnKey
+
+AbortedRange = tuple[int, int, int, int]
+"""(partition, producer id, first offset, last offset)"""
+
+
+class _Unresolved:
+    """One unresolved transaction."""
+
+    __slots__ = ("prepares", "writes")
+
+    def __init__(self) -> None:
+        self.writes: dict[int, list[int]] = {}
+        """By partition: the first and last offset of each stretch in which its producer wrote for no other
+        transaction. There is more than one stretch only if a delayed batch follows those of a later transaction."""
+        self.prepares: tuple[tuple[int, LossTerms], ...] = ()
+        """(term, loss terms) of the first Prepare entry of each term, in log order."""
+
+
+class RangeTransactions:
+    """Tracks a range's unresolved transactions, and keeps the open and aborted ones of its `partitions` up to date.
+
+    Pass in the committed entries in log order, through `add_batch` and `apply`.
+    """
+
+    __slots__ = ("_begun", "_latest", "_partitions", "_released", "_resolved", "_unresolved")
+
+    def __init__(self, partitions: Mapping[int, PartitionTransactions]) -> None:
+        self._partitions = partitions
+        self._unresolved: dict[TxnKey, _Unresolved] = {}
+        self._latest: dict[tuple[int, int], list[int]] = {}
+        """By (partition, producer id): the `writes` that hold the producer's last batch, while they are unresolved."""
+        self._begun: list[TxnKey] = []
+        self._resolved: list[TxnKey] = []
+        self._released: list[int] = []
+
+    # Committed entries.
+
+    def add_batch(self, key: TxnKey, partition: int, first: int, last: int) -> None:
+        """Add a transactional batch with these inclusive offsets."""
+        transaction = self._unresolved.get(key) or self._begin(key)
+        offsets = transaction.writes.get(partition)
+        writer = partition, key[0]
+        if offsets is None:
+            self._latest[writer] = transaction.writes[partition] = [first, last]
+            self._partitions[partition].opened(key, first)
+        elif self._latest.get(writer) is offsets:
+            offsets[-1] = last
+        else:
+            offsets += first, last
+            self._latest[writer] = offsets
+
+    def apply(self, entry: Prepare | Outcomes, term: int) -> list[AbortedRange]:
+        """Apply a control entry of `term`, and return the offset ranges that it aborted."""
+        if isinstance(entry, Prepare):
+            self._prepare(entry, term)
+            return []
+        aborted: list[AbortedRange] = []
+        for key in entry.committed:
+            self._resolve(key, None)
+        for key in entry.aborted:
+            self._resolve(key, aborted)
+        return aborted
+
+    def _begin(self, key: TxnKey) -> _Unresolved:
+        transaction = self._unresolved[key] = _Unresolved()
+        self._begun.append(key)
+        return transaction
+
+    # fault point: range-transactions.prepare
+    def _prepare(self, entry: Prepare, term: int) -> None:
+        prepare = term, entry.loss_terms
+        for key in entry.keys:
+            transaction = self._unresolved.get(key) or self._begin(key)
+            if prepare not in transaction.prepares:
+                transaction.prepares += (prepare,)
+
+    def _resolve(self, key: TxnKey, aborted: list[AbortedRange] | None) -> None:
+        transaction = self._unresolved.pop(key, None)
+        if transaction is None:
+            return
+        self._resolved.append(key)
+        producer_id = key[0]
+        for partition, offsets in transaction.writes.items():
+            state = self._partitions[partition]
+            if aborted is not None:
+                for first, last in zip(offsets[::2], offsets[1::2], strict=True):
+                    state.add_aborted(producer_id, first, last)
+                    aborted.append((partition, producer_id, first, last))
+            if state.closed(key):
+                self._released.append(partition)
+            if self._latest.get((partition, producer_id)) is offsets:
+                del self._latest[partition, producer_id]
+
+    def take_changes(self) -> tuple[list[TxnKey], list[TxnKey], list[int]]:
+        """Return what has changed since the last call.
+
+        Returns:
+            The transactions that became unresolved, those that were resolved, and the partitions whose last stable
+            offset may have moved. A transaction can be in both lists; `in` tells its present state.
+        """
+        changes = self._begun, self._resolved, self._released
+        self._begun, self._resolved, self._released = [], [], []
+        return changes
+
+    @property
+    def has_changes(self) -> bool:
+        return bool(self._begun or self._resolved)
+
+    # The one input that is not in the log.
+
+    def show_committed(self, key: TxnKey) -> list[int]:
+        """Let readers see a committed transaction before its Outcomes entry. It stays unresolved.
+
+        Returns:
+            The partitions whose last stable offset may have moved.
+        """
+        transaction = self._unresolved.get(key)
+        if transaction is None:
+            return []
+        return [partition for partition in transaction.writes if self._partitions[partition].closed(key)]
+
+    # Queries.
+
+    def __contains__(self, key: TxnKey) -> bool:
+        """Return whether the transaction is unresolved."""
+        return key in self._unresolved
+
+    def unresolved(self) -> Collection[TxnKey]:
+        """Return a live view of the unresolved transactions."""
+        return self._unresolved.keys()
+
+    def partitions_of(self, key: TxnKey) -> Collection[int]:
+        """Return the partitions to which an unresolved transaction wrote."""
+        transaction = self._unresolved.get(key)
+        return transaction.writes.keys() if transaction is not None else ()
+
+    def is_prepared(self, key: TxnKey) -> bool:
+        """Return whether the transaction is unresolved and has a Prepare entry, here or in an ancestor."""
+        transaction = self._unresolved.get(key)
+        return transaction is not None and bool(transaction.prepares)
+
+    # fault point: range-transactions.vote
+    def vote(self, key: TxnKey, first: int, last: int, joined_term: int) -> int | None:
+        """Return the vote of partitions `first` to `last`, which is the highest of their loss terms.
+
+        A partition's loss term is the one in its first Prepare entry of `joined_term` or later. An earlier entry
+        says nothing about writes of `joined_term`: their leader may not have had it in its log.
+
+        Returns:
+            None if a partition has no such entry. Any other result stays the same until the transaction is resolved.
+        """
+        transaction = self._unresolved.get(key)
+        if transaction is None:
+            return None
+        highest = 0
+        while first <= last:
+            covered_to, loss_term = last, None
+            for term, loss_terms in transaction.prepares:
+                if term < joined_term:
+                    continue
+                for begin, end, value in loss_terms:
+                    if begin <= first <= end:
+                        covered_to, loss_term = min(covered_to, end), value
+                    elif begin > first:
+                        covered_to = min(covered_to, begin - 1)  # From there on, this entry comes first.
+                if loss_term is not None:
+                    break
+            if loss_term is None:
+                return None
+            highest, first = max(highest, loss_term), covered_to + 1
+        return highest
+
+    # Footers and checkpoints.
+
+    def snapshot(self) -> bytes:
+        """Encode the unresolved transactions for `restore`. The result is empty if there are none."""
+        if not self._unresolved:
+            return b""
+        packed: bytes = msgpack.packb(
+            [
+                (
+                    key,
+                    transaction.prepares,
+                    [
+                        (partition, self._latest.get((partition, key[0])) is offsets, offsets)
+                        for partition, offsets in transaction.writes.items()
+                    ],
+                )
+                for key, transaction in self._unresolved.items()
+            ]
+        )
+        return packed
+
+    # fault point: range-transactions.restore
+    def restore(self, snapshots: Iterable[bytes]) -> None:
+        """Replace the unresolved transactions with what the snapshots say about this range's partitions.
+
+        After a merge there is one snapshot for each parent. Aborted ranges are not part of a snapshot.
+        """
+        for key in self._unresolved:
+            self.show_committed(key)
+        self._unresolved.clear()
+        self._latest.clear()
+        lowest, highest = min(self._partitions), max(self._partitions)
+        opened: list[tuple[int, int, TxnKey]] = []
+        for packed in snapshots:
+            for (producer_id, epoch, txn_seq), prepares, writes in unpack(packed) if packed else ():
+                key = producer_id, epoch, txn_seq
+                for term, loss_terms in prepares:
+                    if own := within(loss_terms, lowest, highest):
+                        self._prepare(Prepare(own, [key]), term)
+                for partition, is_latest, offsets in writes:
+                    if lowest <= partition <= highest:
+                        (self._unresolved.get(key) or self._begin(key)).writes[partition] = offsets
+                        opened.append((partition, offsets[0], key))
+                        if is_latest:
+                            self._latest[partition, producer_id] = offsets
+        for partition, first, key in sorted(opened):
+            self._partitions[partition].opened(key, first)
+        self.take_changes()
+
+    def copy(self) -> RangeTransactions:
+        """Return an independent copy of the unresolved transactions, whose partitions have no aborted ranges."""
+        partitions: defaultdict[int, PartitionTransactions] = defaultdict(PartitionTransactions)
+        for partition in (min(self._partitions), max(self._partitions)):
+            partitions[partition] = PartitionTransactions()
+        other = RangeTransactions(partitions)
+        other.restore([self.snapshot()])
+        return other
+
+
+def within(loss_terms: Iterable[tuple[int, int, int]], first: int, last: int) -> LossTerms:
+    """Return the loss terms of partitions `first` to `last`."""
+    return tuple(
+        (max(begin, first), min(end, last), term)
+        for begin, end, term in loss_terms
+        if begin <= last and end >= first
+    )
