@@ -50,6 +50,8 @@ class RangeRecord:
     """The replication factor, or 0 for the number of initial members."""
     base_term: int = 0
     """The group's initial term, chosen so that leader epochs keep rising across a split or merge."""
+    loss_terms: tuple[tuple[int, int, int], ...] = ()
+    """(first partition, last partition, loss term) as the ancestors left them. Empty if they lost no writes."""
     lost: bool = False
     """An unsafe recovery found no replica. The group never has a leader again, and its records are lost."""
     assigned: bool = False

@@ -16,6 +16,8 @@ from typing import Final
 
 from broker.metadata.records import RangeRecord
 from broker.peers.ranges import LeaderStatus
+from storage.log.transactions import within
+from storage.segment.payloads import LossTerms
 
 Span = tuple[int, int]
 """(first, last) partition."""
@@ -57,6 +59,28 @@ def has_ended(record: RangeRecord, led: LeaderStatus | None) -> bool:
     )
 
 
+def loss_terms(record: RangeRecord, own: int) -> LossTerms:
+    """Return the loss terms of a range's partitions, given that of its Raft group.
+
+    A loss in the group itself is later than all terms of the ancestors, because `base_term` is above those.
+    """
+    return record.loss_terms if record.loss_terms and not own else ((record.first, record.last, own),)
+
+
+# fault point: succession.inherited-loss-terms
+def _inherited(parents: Iterable[tuple[RangeRecord, LeaderStatus]], first: int, last: int) -> LossTerms:
+    """Return a child's `RangeRecord.loss_terms`.
+
+    They are kept per partition, because the terms of two parents are unrelated. One parent's loss term may be above
+    the term in which a transaction joined the other.
+    """
+    found: list[tuple[int, int, int]] = []
+    for record, status in parents:
+        for begin, end, term in within(loss_terms(record, status.loss_term), first, last):
+            found.append((found.pop()[0] if found and found[-1][2] == term else begin, end, term))
+    return tuple(found) if any(term for _, _, term in found) else ()
+
+
 def succeeded(
     parents: Mapping[int, RangeRecord], leader_statuses: Mapping[int, LeaderStatus], now_ms: int
 ) -> tuple[dict[int, RangeRecord], dict[int, RangeRecord]]:
@@ -83,6 +107,7 @@ def succeeded(
             before=tuple(sorted(before)),
             wanted=max(parents[group].factor for group in mine),
             base_term=base_term,
+            loss_terms=_inherited([(parents[group], leader_statuses[group]) for group in mine], first, last),
             assigned=assigned,
         )
     return retired, children

@@ -34,6 +34,8 @@ class LeaderStatus(Struct, frozen=True, array_like=True):
     """A split or merge has ended the range's log."""
     before: tuple[int, ...] = ()
     """For a retired range, the groups whose segments its log contains."""
+    loss_term: int = 0
+    """For a retired range, the leader's `Raft.loss_term`. It covers every write that the range has lost."""
 
 
 class AllLeaders(PeerMessage, frozen=True, tag=20):

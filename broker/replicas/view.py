@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from broker.metadata import moves
+from broker.metadata import moves, succession
 from broker.metadata.assignment import replication_factor
 from broker.metadata.cluster_view import (
     CURRENT_LAG,
@@ -31,6 +31,7 @@ from broker.replicas.range_summaries import RangeSummaries, RangeSummary
 from broker.replicas.topics import RangeTopics
 from raftish.host.group import Group
 from storage.io.clock import Scheduler
+from storage.segment.payloads import LossTerms
 from txn import keys
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode
@@ -108,11 +109,19 @@ class RangesView:
         hosted = self._replica_manager.hosted.get(group)
         return hosted is not None and hosted.range is not None and hosted.range.has_committed_in_term
 
-    def loss_term(self, group: int) -> int:
-        """`Raft.loss_term` of a range that this node leads."""
+    def own_loss_term(self, group: int) -> int:
+        """`Raft.loss_term` of a range that this node leads. It does not cover the range's ancestors."""
         joined = self._joined(group)
         assert joined is not None
         return joined.raft.loss_term
+
+    def loss_terms(self, group: int) -> LossTerms:
+        """Return the loss terms of the partitions of a range that this node leads, including its ancestors' losses."""
+        return succession.loss_terms(self._replica_manager.hosted[group].record, self.own_loss_term(group))
+
+    def loss_term(self, group: int, partition: int) -> int:
+        """Return one partition's item of `loss_terms`."""
+        return next(term for _, last, term in self.loss_terms(group) if partition <= last)
 
     def confirm_leadership(self, partitions: Iterable[Partition], done: Callable[[], None]) -> bool:
         logs = dict.fromkeys(partition.log for partition in partitions if self.leads(partition))
@@ -316,6 +325,7 @@ class RangesView:
             all_have_replica,
             replica.is_retired,
             tuple(sorted(before)),
+            raft.loss_term if replica.is_retired else 0,
         )
 
     def _in_sync(self, group: Group) -> tuple[int, ...]:

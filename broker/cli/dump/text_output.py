@@ -67,7 +67,18 @@ def _entry(item: Item) -> str:
         says = _members(item["members"])
     elif says == "roll":
         says = f"roll to segment {item['child']}"
+    elif says == "prepare":
+        losses = ", ".join(f"{term} in partitions {first}-{last}" for first, last, term in item["loss_terms"])
+        says = f"prepare {_transactions(item['transactions'])}; loss term {losses}"
+    elif says == "outcomes":
+        says = f"committed {_transactions(item['committed'])}; aborted {_transactions(item['aborted'])}"
+    elif says == "forget-sequences":
+        says = f"forget the sequences of producer {item['producer_id']} in partitions {item['partitions']}"
     return f"  @{item['position']} entry {item['index']} term {item['term']}: {says}"
+
+
+def _transactions(keys: list[tuple[int, int, int]]) -> str:
+    return ", ".join("/".join(map(str, key)) for key in keys) or "none"
 
 
 def _partition(item: Item) -> str:

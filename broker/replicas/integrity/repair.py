@@ -235,7 +235,9 @@ class ReplicaRepair:
                 numbering = segment.numbering
                 if segment.state == "SEALED" and numbering is not None and numbering.last_index > asked_at:
                     respond(
-                        RollResponse(numbering.last_index, replica.term, self._view.loss_term(request.group))
+                        RollResponse(
+                            numbering.last_index, replica.term, self._view.own_loss_term(request.group)
+                        )
                     )
                     return
             active = replica.active.numbering

@@ -173,7 +173,7 @@ class WriteVerifier:
 
     def _ask(self, name: str, producer: Producer, pending: _Pending, *, implicit: bool) -> None:
         partitions = tuple(
-            LeaderPartition(group, *at, term, self._view.loss_term(group))
+            LeaderPartition(group, *at, term, self._view.own_loss_term(group))
             for at, (group, term) in pending.partitions.items()
         )
         request = VerifyWriteRequest(name, *producer, implicit, partitions)
@@ -290,7 +290,7 @@ class WriteVerifier:
             respond(None)
             return
         self._revoke(key, group)
-        term, loss_term = log.term, self._view.loss_term(group)
+        term, loss_term = log.term, self._view.own_loss_term(group)
         if request.aborts or not request.durable:
             for partition in partitions:
                 if may_have_lost(terms[partition.index], loss_term):
