@@ -9,8 +9,8 @@ from typing import Final, Protocol
 from broker.app.fenced_nodes import FencedNodes
 from broker.controller.node_join import NodeJoin
 from broker.metadata.cluster_view import Broker
+from broker.metadata.data_directory import METADATA_DIRECTORY, make_dir_durable
 from broker.metadata.fatal import Fatal
-from broker.metadata.node_marker import METADATA_DIRECTORY, make_dir_durable
 from broker.peers.membership import KnownRecoveries, NodeHeartbeat, NodeStopping, PeerAddresses
 from broker.peers.ranges import AllLeaders
 from broker.replicas.raft.generations import Generations

@@ -29,10 +29,10 @@ from broker.coordinator.local_shards import LocalShards
 from broker.coordinator.services import NodeServices
 from broker.coordinator.shard import CoordinatorShard
 from broker.metadata.cluster_view import NO_NODE, Broker
+from broker.metadata.data_directory import HARD_STATES, METADATA_DIRECTORY, make_dir_durable
 from broker.metadata.fatal import Fatal
 from broker.metadata.followed_settings import FollowedSettings
 from broker.metadata.leaders import Leaders
-from broker.metadata.node_marker import HARD_STATES, METADATA_DIRECTORY, make_dir_durable
 from broker.metadata.node_registry import is_removed
 from broker.metadata.records import RangeRecord
 from broker.monitoring.monitor import Monitor
@@ -46,6 +46,7 @@ from broker.replicas.load_reports import LoadReports
 from broker.replicas.loader import ReplicaEvents
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.boot_id import mark_clean_stop, mark_suspect_after_reboot
+from broker.replicas.raft.durable_ends import DurableEnds, remove_durable_ends
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
 from broker.replicas.raft.peer_directory import Address, Links, peer_endpoint
@@ -212,6 +213,13 @@ class ClusterNode:
             repairs_damage=may_rebuild,
         )
         self.replica_manager.disk_guard.while_full = self._while_disk_is_full
+        self._durable_ends = None
+        if peers:
+            remove_durable_ends(disk)
+        else:
+            self._durable_ends = DurableEnds(
+                disk, scheduler, self.replica_manager, self.metadata.log.record_watermark
+            )
         self.topics.on_changed = self.replica_manager.changes.note
         self.log_starts = LogStarts(
             scheduler,
@@ -564,15 +572,16 @@ class ClusterNode:
         self.shards.add(controller.shard)
         self.transactions.lead(controller)
         self.node.serve_as(controller, self.metadata.begin_confirmation)
-        MemberChanges(
-            self.rpc,
-            self.metadata.group,
-            self.membership,
-            controller.registry,
-            term_tasks,
-            controller.store,
-            self.transfer_leadership,
-        )
+        if self.view.has_peers:
+            MemberChanges(
+                self.rpc,
+                self.metadata.group,
+                self.membership,
+                controller.registry,
+                term_tasks,
+                controller.store,
+                self.transfer_leadership,
+            )
         self._on_controller(controller.term)
 
     def _stop_serving(self, term_tasks: TermTasks) -> None:
@@ -678,6 +687,7 @@ class ClusterNode:
         def flushed(error: Exception | None) -> None:
             if error is None and has_opened_all:
                 try:
+                    self.metadata.log.record_watermark(flush=True)
                     mark_clean_stop(self._disk, self._hard_states)
                 except OSError as failure:
                     log.error("cannot record the clean stop: %s", failure)
@@ -699,4 +709,6 @@ class ClusterNode:
         self._tasks.close()
         self.host.close()
         self.replica_manager.close()
+        if self._durable_ends is not None:
+            self._durable_ends.close()
         self.metadata.close()

@@ -10,8 +10,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
+from broker.metadata.data_directory import METADATA_DIRECTORY, STATE_LOST, make_dir_durable
 from broker.metadata.fatal import Fatal
-from broker.metadata.node_marker import METADATA_DIRECTORY, STATE_LOST, make_dir_durable
 from broker.replicas.raft.damaged_files import set_aside
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup

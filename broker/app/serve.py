@@ -26,7 +26,7 @@ from broker.app.remote_workers import RemoteWorkers
 from broker.app.security import NodeSecurity
 from broker.config.broker_config import BrokerConfig, parse_peers
 from broker.http.listener import bind
-from broker.metadata.node_marker import claim
+from broker.metadata.data_directory import claim
 from broker.net.server import Server, raise_open_file_limit
 from raftish.core.config import Config
 from storage.io.clock import Periodic

@@ -109,8 +109,7 @@ def check(directory: str, as_json: bool) -> None:
     """Check a data directory without changing it. Exits with 1 if a file is damaged."""
     from broker.cli.admin.common import print_json
     from broker.cli.offline.check import check_node
-    from broker.metadata.data_directory import ForeignDataDirectory
-    from broker.metadata.node_marker import check_readable
+    from broker.metadata.data_directory import ForeignDataDirectory, owner_of
     from storage.io.real_disk import RealDisk
     from storage.recovery.check import check_directory
 
@@ -118,7 +117,7 @@ def check(directory: str, as_json: bool) -> None:
         raise click.ClickException(f"{directory} is not a directory")
     disk = RealDisk(directory, lambda callback, *args: callback(*args))
     try:
-        check_readable(disk)
+        owner_of(disk)
     except ForeignDataDirectory as error:
         raise click.ClickException(f"{directory}: {error}") from error
     findings: list[Any] = []

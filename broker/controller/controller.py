@@ -48,6 +48,8 @@ from wire.errors import ErrorCode, KafkaError
 log = logging.getLogger("sealog")
 
 NODES_MS = 1000
+MOVES_MS = 200
+"""How often replica moves and partition reassignments are advanced."""
 
 
 class Controller:
@@ -95,11 +97,12 @@ class Controller:
         self._log_starts_lsn = self.taken_over_lsn
         """No log start was recorded after this position in the metadata."""
         self.registry = NodeRegistry(store, scheduler.now_ms)
-        self._nodes = Periodic(scheduler, NODES_MS, self.register_nodes)
         self.register_nodes()
-        self._dead_nodes = DeadNodeDetector(
-            self.registry, scheduler, view.down_nodes, lambda: settings.current.dead_node_timeout_ms
-        )
+        if view.has_peers:
+            Periodic(scheduler, NODES_MS, self.register_nodes)
+            DeadNodeDetector(
+                self.registry, scheduler, view.down_nodes, lambda: settings.current.dead_node_timeout_ms
+            )
         self.placement = RangePlacement(self.registry, topics, view, scheduler, transfer_leadership, store)
         merging = Merging(
             store,
@@ -123,12 +126,14 @@ class Controller:
         self.partition_placement = Reassigner(
             store,
             topics,
-            scheduler,
             placement=self.placement,
             layouts=self.layouts,
             merging=merging,
             nodes=self.node_views,
         )
+        if view.has_peers:
+            Periodic(scheduler, MOVES_MS, self.placement.moves.reconcile)
+            Periodic(scheduler, MOVES_MS, self.partition_placement.reconcile)
         self.placement.held = lambda: merging.groups() | self.partition_placement.groups()
         self.balancer = RangeBalancer(
             topics,
@@ -195,7 +200,7 @@ class Controller:
             for node in self._members():
                 one = brokers.get(node)
                 changes = {"peer": self._peer_address(node)}
-                if one is not None:
+                if one is not None and one.port:
                     changes |= {"address": join_address(one.host, one.port), "rack": one.rack or ""}
                 if node not in known:
                     self.registry.change(node, "found", **changes)

@@ -13,8 +13,8 @@ from typing import Final
 import msgpack
 
 from broker.controller.bootstrap import ClusterBootstrap, DataDirectoryLost
+from broker.metadata.data_directory import REMOVED_LINE, mark_removed
 from broker.metadata.fatal import Fatal
-from broker.metadata.node_marker import REMOVED_LINE, mark_removed
 from broker.peers.membership import BootstrapState, JoinIntent, JoinOffer, PeerAddresses
 from broker.replicas.raft.peer_directory import PeerDirectory
 from raftish.net.envelope import PeerMessage

@@ -45,17 +45,15 @@ class RangePlacement:
         self._transfer_leadership = transfer_leadership
         self.held: Callable[[], Collection[int]] = tuple
         """Returns the ranges whose replicas a merge or a reassignment is moving."""
-        self.moves = ReplicaMoves(store, topics, scheduler, view.leader_status)
+        self.moves = ReplicaMoves(store, topics, view.leader_status)
         self._ranges: Sequence[RangeView] = ()
         """The last result of `ranges`, which was computed from the next two attributes."""
         self._views: Mapping[int, RangeView] | None = None
         self._other_inputs: tuple[list[RangeView], frozenset[int]] | None = None
         self._groups: dict[str, int] = {}
         """The Raft group of each of `_ranges`, by name."""
-        self._driver = PlacementDriver(self, scheduler, self._policy)
-
-    def close(self) -> None:
-        self._driver.close()
+        if view.has_peers:
+            PlacementDriver(self, scheduler, self._policy)
 
     def _policy(self) -> Policy:
         """The policy needs no replication factor, because each range has its own."""

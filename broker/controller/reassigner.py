@@ -10,7 +10,6 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Final
 
 from broker.controller.merging import Merging
 from broker.controller.range_placement import REPLICA_MOVES, RangePlacement
@@ -22,15 +21,12 @@ from broker.metadata.reassignments import Progress, Reassignment, Targets
 from broker.metadata.records import RangeRecord
 from broker.metadata.storage_errors import storage_error
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
-from storage.io.clock import Periodic, Scheduler
 from txn import keys
 from txn.participant.partition import Partition
 from txn.store import Delete, MetaStore, MetaStoreError, Op, Put
 from wire.errors import ErrorCode, KafkaError
 
 log = logging.getLogger("sealog")
-
-RECONCILE_MS: Final = 200
 
 
 class Reassigner:
@@ -40,7 +36,6 @@ class Reassigner:
         self,
         store: MetaStore,
         topics: RangeTopics,
-        scheduler: Scheduler,
         *,
         placement: RangePlacement,
         layouts: SplitMergeController,
@@ -59,7 +54,6 @@ class Reassigner:
         """The ranges whose leader was asked to step aside since the last pass."""
         self._free_moves = 0
         """How many more replica moves the current pass may start."""
-        self._periodic = Periodic(scheduler, RECONCILE_MS, self.reconcile)
 
     # Requests.
 

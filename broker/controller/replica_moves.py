@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import Final
 
 from broker.metadata.moves import dropped, forgotten, ordered, settled
 from broker.metadata.node_registry import is_removed
@@ -15,13 +14,10 @@ from broker.metadata.placement import Move
 from broker.metadata.records import RangeRecord
 from broker.peers.ranges import LeaderStatus
 from broker.replicas.topics import RangeTopics
-from storage.io.clock import Periodic, Scheduler
 from txn import keys
 from txn.store import MetaStore, MetaStoreError, Put
 
 log = logging.getLogger("sealog")
-
-RECONCILE_MS: Final = 200
 
 
 class ReplicaMoves:
@@ -34,13 +30,11 @@ class ReplicaMoves:
         self,
         store: MetaStore,
         topics: RangeTopics,
-        scheduler: Scheduler,
         led: Callable[[int], LeaderStatus | None],
     ) -> None:
         self._store = store
         self._topics = topics
         self._led = led
-        self._periodic = Periodic(scheduler, RECONCILE_MS, self.reconcile)
 
     def order(self, group: int, move: Move) -> None:
         self._change(group, lambda record: ordered(record, move))

@@ -28,7 +28,7 @@ from broker.replicas.raft.term_tasks import TermTasks
 from broker.replicas.seals import Seals
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from raftish.tasks import Signal
-from storage.io.clock import Periodic
+from storage.io.clock import Paced
 from storage.segment.segment_file import Segment
 from txn import keys
 from txn.store import ABSENT, Delete, MetaStore, MetaStoreError, Op, Put
@@ -79,7 +79,8 @@ class SplitMergeController:
         self._seals = Seals(topics, scheduler, leaders, self.spans)
         self._next_pass = Signal()
         self._is_reconciling = False
-        self._periodic = Periodic(scheduler, RECONCILE_MS, self.reconcile)
+        self._passes = Paced(scheduler, RECONCILE_MS, self.reconcile)
+        self._passes.wake()
 
     # Requests.
 
@@ -246,6 +247,7 @@ class SplitMergeController:
                 ErrorCode.request_timed_out,
                 progress or f"the ranges of {topic.name!r} are still being changed",
             )
+        self._passes.wake()
         await self._next_pass.wait()
         if self._topics.get(topic.name) is not topic:
             raise KafkaError(ErrorCode.unknown_topic_or_partition, f"topic {topic.name!r} was deleted")
@@ -253,7 +255,9 @@ class SplitMergeController:
     # Reconciliation.
 
     def reconcile(self) -> None:
-        """Advance all splits and merges. Runs periodically, and when records or leader statuses change."""
+        """Advance all splits and merges. Runs when records or leader statuses change, and periodically while busy."""
+        if self._topics.changing or self.merge_under_way() or not self._store.takes():
+            self._passes.wake()
         if self._is_reconciling or not self._store.takes():
             return
         self._is_reconciling = True
@@ -325,9 +329,6 @@ class SplitMergeController:
 
     def _changing(self) -> list[tuple[int, RangeRecord]]:
         return [(group, self._topics.ranges[group]) for group in sorted(self._topics.changing)]
-
-    def close(self) -> None:
-        self._periodic.close()
 
 
 async def _respond(topic: ReplicatedTopic, change: Callable[[], Awaitable[Arranged]], done: Done) -> None:

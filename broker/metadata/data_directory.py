@@ -1,4 +1,4 @@
-"""The marker file that identifies a data directory and its format version. Foreign directories are left untouched.
+"""The marker file that names a data directory's format and node. Any other directory is refused and left untouched.
 
 See docs/operations/upgrading.md for the rule that format versions follow.
 """
@@ -9,11 +9,19 @@ import re
 from typing import Final
 
 from storage.io.disk import Disk
+from storage.segment.files import ancestors
 
-FORMAT_VERSION: Final = 1
-"""The format of a single broker's directory. Raise it when an older release would misread what this one writes."""
+FORMAT_VERSION: Final = 3
+"""Raise it when an older release would misread what this one writes."""
 MARKER: Final = "SEALOG"
-CLUSTER_MARKER: Final = "CLUSTER"
+REMOVED: Final = "REMOVED"
+METADATA_DIRECTORY: Final = "raft/metadata"
+HARD_STATES: Final = "raft/hard-states"
+BOOT_ID: Final = "raft/boot-id"
+STATE_LOST: Final = "raft/state-lost"
+REMOVED_LINE: Final = "this node was removed from its cluster: its data directory cannot be used again"
+_MARKERS: Final = (MARKER, "CLUSTER")
+"""Format 2 used the second name."""
 _NOT_DATA: Final = ("lock", "lost+found")
 """A new ext4 volume is not empty: it has `lost+found`."""
 
@@ -22,55 +30,62 @@ class ForeignDataDirectory(Exception):
     """The directory does not belong to this broker, or has an unsupported format version."""
 
 
-def claim(disk: Disk) -> None:
-    """Check a single broker's marker, or write it into an empty directory.
+def claim(disk: Disk, node_id: int) -> None:
+    """Check the marker, or write it into an empty directory.
 
     Raises:
-        ForeignDataDirectory: The directory belongs to a cluster node, has another format version, or holds other files.
+        ForeignDataDirectory: The directory belongs to another node or a removed node, has another format, or holds
+            other files.
     """
-    if disk.exists(MARKER):
-        check_format(read_marker(disk, MARKER), FORMAT_VERSION, r"sealog format (\d+)")
-    elif disk.exists(CLUSTER_MARKER):
-        raise ForeignDataDirectory("it belongs to a cluster node; start it with --peers and --node-id")
-    else:
-        create_marker(disk, MARKER, f"sealog format {FORMAT_VERSION}")
+    if not has_marker(disk):
+        _create_marker(disk, f"sealog format {FORMAT_VERSION} node {node_id}")
+    elif (owner := owner_of(disk)) != node_id:
+        raise ForeignDataDirectory(f"it belongs to node {owner}, but this is node {node_id}; check --node-id")
+    elif disk.exists(REMOVED):
+        raise ForeignDataDirectory(
+            f"node {node_id} was removed from its cluster with this data directory; use an empty "
+            f"one, and `sealog cluster add` with a new node id"
+        )
 
 
-def read_marker(disk: Disk, name: str) -> str:
-    """Return the text of a marker file that exists."""
-    file = disk.open_readonly(name)
+def has_marker(disk: Disk) -> bool:
+    """Return whether this is a data directory, of any format."""
+    return any(disk.exists(name) for name in _MARKERS)
+
+
+def owner_of(disk: Disk) -> int:
+    """Return the id of the node that the directory belongs to, without writing.
+
+    Raises:
+        ForeignDataDirectory: It has no marker, or another format version.
+    """
+    if not has_marker(disk):
+        raise ForeignDataDirectory("it is not a sealog data directory")
+    file = disk.open_readonly(next(name for name in _MARKERS if disk.exists(name)))
     try:
-        return file.pread(128, 0).decode("ascii", "replace").strip()
+        marker = file.pread(128, 0).decode("ascii", "replace").strip()
     finally:
         file.close()
-
-
-def check_format(marker: str, version: int, pattern: str) -> re.Match[str]:
-    """Match a marker's text with `pattern`, whose first group is the format version.
-
-    Raises:
-        ForeignDataDirectory: The text does not match, or names another version.
-    """
-    match = re.fullmatch(pattern, marker)
-    if match is None:
+    match = re.fullmatch(r"sealog [a-z ]*format (\d+)(?: node (\d+))?", marker)
+    if match is not None and int(match[1]) != FORMAT_VERSION:
+        advice = (
+            "A newer release wrote it, and a downgrade is not possible; run that release"
+            if int(match[1]) > FORMAT_VERSION
+            else "It cannot be converted: run the release that wrote it, or use an empty directory"
+        )
+        raise ForeignDataDirectory(
+            f"it has data format {match[1]}, but this release reads format {FORMAT_VERSION}. {advice}"
+        )
+    if match is None or match[2] is None:
         raise ForeignDataDirectory(
             f"its marker says {marker!r}, which this release does not know; use the release that wrote it"
         )
-    if int(match[1]) != version:
-        advice = (
-            "A newer release wrote it, and a downgrade is not possible; run that release"
-            if int(match[1]) > version
-            else "Run the release that wrote it, or use an empty directory"
-        )
-        raise ForeignDataDirectory(
-            f"it has data format {match[1]}, but this release reads format {version}. {advice}"
-        )
-    return match
+    return int(match[2])
 
 
-def create_marker(disk: Disk, name: str, text: str) -> None:
+def _create_marker(disk: Disk, text: str) -> None:
     """Write a marker file durably. Raises ForeignDataDirectory unless the directory is empty."""
-    new = name + ".new"
+    new = MARKER + ".new"
     others = [one for one in disk.list("") if one not in (new, *_NOT_DATA)]
     if others:
         raise ForeignDataDirectory(
@@ -84,5 +99,19 @@ def create_marker(disk: Disk, name: str, text: str) -> None:
         file.flush()
     finally:
         file.close()
-    disk.rename(new, name)
+    disk.rename(new, MARKER)
     disk.flush_dir("")
+
+
+def mark_removed(disk: Disk) -> None:
+    """Durably mark the node as removed, so that it refuses to start again. Blocks. Raises OSError."""
+    if not disk.exists(REMOVED):
+        disk.open(REMOVED, create=True).close()
+        disk.flush_dir("")
+
+
+def make_dir_durable(disk: Disk, directory: str) -> None:
+    """Create a directory, and flush it and its ancestors. Blocks."""
+    disk.make_dir(directory)
+    for path in ancestors(directory):
+        disk.flush_dir(path)

@@ -37,7 +37,6 @@ class Kind(enum.Enum):
     """
 
     NO_CONTROLLER = _Traits("no_controller", "critical", blocks_readiness=True, transient=True)
-    METADATA_STORE_FAILED = _Traits("metadata_store_failed", "critical", blocks_readiness=True)
     REPLICA_FAILED = _Traits("replica_failed", "critical", blocks_readiness=True)
     REPLICA_DAMAGED = _Traits("replica_damaged", "critical")
     REPLICA_REBUILDING = _Traits("replica_rebuilding", "warning", blocks_readiness=True)

@@ -35,7 +35,7 @@ TRANSITIONS: Final = {
 
 
 class HostedReplica:
-    """A range's replica on this node. `number` is the id of its Raft group, and `on_change` is `RangeChanges.note`."""
+    """A range's replica on this node. `number` is the id of its Raft group, and `on_change` gets it at every change."""
 
     def __init__(self, number: int, record: RangeRecord, on_change: Callable[[int], None]) -> None:
         self._on_change = on_change
@@ -52,7 +52,7 @@ class HostedReplica:
         self.damage: str | None = None
         """Why the replica's files must be rebuilt. It may still be serving."""
         self.durable_ends: dict[int, int] = {}
-        """The flushed length of each unsealed segment, by id, from when the replica went offline.
+        """The flushed length of each unsealed segment, by id, from when the replica was last open.
 
         Recovery reports damage below that length as corruption instead of truncating it as an incomplete write.
         """

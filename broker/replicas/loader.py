@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol
 
+from broker.metadata.data_directory import make_dir_durable
 from broker.metadata.fatal import Fatal
-from broker.metadata.node_marker import make_dir_durable
 from broker.metadata.records import RangeRecord, directory, first_segment
 from broker.replicas.child_bootstrap import ChildBootstrap, new_range
 from broker.replicas.hosted import HostedReplica, Stage
@@ -270,7 +270,7 @@ class ReplicaLoader:
             config=self._log_config(record),
             cache=self._owner.cache,
             durable_ends=hosted.durable_ends,
-            has_all_writes=self._owner.repairs_damage and not self._hard_states.state(hosted.number).suspect,
+            has_all_writes=not self._hard_states.state(hosted.number).suspect,
         )
         hosted.durable_ends = {}
         for tail in report.cuts:
@@ -387,7 +387,7 @@ class ReplicaLoader:
             raise AssertionError("a replica rolls its segments through Raft entries")
 
         def failed(error: KafkaError) -> None:
-            log.error("%s; this replica has stopped", error.message)
+            log.error("%s; this replica takes no more writes", error.message)
             if hosted.stage is Stage.HERE:
                 hosted.move(Stage.FAILED)
             if hosted.range is not None and hosted.range.group is not None:

@@ -71,6 +71,10 @@ class ReplicaManager:
         self.hosted: dict[int, HostedReplica] = {}
         self.handed_over: set[int] = set()
         """The groups whose leadership is being transferred. They accept no writes meanwhile."""
+        self.on_fault: Callable[[], None] = lambda: None
+        """Called when a replica may have been added to `faulty`."""
+        self.recorded_durable_ends: dict[int, dict[int, int]] = {}
+        """By Raft group: `HostedReplica.durable_ends` as an earlier process recorded them."""
         self.cache = SegmentCache()
         self.changes = RangeChanges()
         host.on_activity = self.changes.note
@@ -147,10 +151,16 @@ class ReplicaManager:
             self._hard_states.add(group, lsn, record.base_term)
         elif has_left:
             self._hard_states.come_back(group, lsn)
-        hosted = self.hosted[group] = HostedReplica(group, record, self.changes.note)
+        hosted = self.hosted[group] = HostedReplica(group, record, self._on_replica_changed)
+        hosted.durable_ends = self.recorded_durable_ends.pop(group, {})
         self._update_record(hosted, record, lsn)
         self._queue.append(group)
         self._wake()
+
+    def _on_replica_changed(self, group: int) -> None:
+        self.changes.note(group)
+        if group in self.hosted and self.hosted[group].is_faulty:
+            self.on_fault()
 
     @property
     def _may_have_lost_slots(self) -> bool:

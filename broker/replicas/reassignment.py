@@ -24,7 +24,7 @@ from raftish.core.membership import Change, ChangeRefused, Step
 from raftish.core.raft import NotLeader, NotNow
 from raftish.host.group import GroupFailed
 from raftish.net.rpc import RpcEndpoint
-from storage.io.clock import Periodic, Scheduler
+from storage.io.clock import Paced, Scheduler
 
 log = logging.getLogger("sealog")
 
@@ -67,16 +67,17 @@ class ReplicaReassigner:
         self._passes = 0
         self._due: set[int] = set()
         """The groups that may need work. All others cost nothing."""
-        self._periodic = Periodic(scheduler, RECONCILE_MS, self.reconcile)
+        self._passes_due = Paced(scheduler, RECONCILE_MS, self.reconcile)
         rpc.on(MembershipQuery, self._on_membership_query)
         rpc.on(NotAMember, self._on_not_a_member)
 
     def close(self) -> None:
-        self._periodic.close()
+        self._passes_due.close()
 
     def touch(self, group: int) -> None:
         """Reconcile `group` again, because its record, its leader or its local replica has changed."""
         self._due.add(group)
+        self._passes_due.wake()
 
     def reconcile(self) -> None:
         self._passes += 1
@@ -91,6 +92,8 @@ class ReplicaReassigner:
                     reached_target.append(group)
             if is_over:
                 self._due.discard(group)
+        if self._due:
+            self._passes_due.wake()
         if reached_target:
             self._reached_target(reached_target)
 

@@ -94,7 +94,14 @@ class RangesView:
 
     def leads(self, partition: Partition) -> bool:
         leads: bool = getattr(partition.log, "leads", False)
-        return leads
+        return leads or self._has_failed_alone(self._hosted(partition))
+
+    @staticmethod
+    def _has_failed_alone(hosted: HostedReplica | None) -> bool:
+        """A range's only replica has no successor, so it serves reads and reports its storage error to producers."""
+        if hosted is None or not hosted.has_failed or hosted.range is None or hosted.range.group is None:
+            return False
+        return len(hosted.record.holders) == len(set(hosted.range.group.raft.membership)) == 1
 
     def has_committed_in_term(self, partition: Partition) -> bool:
         """False also for a range that was split or merged, because its successors may be ahead of it."""
@@ -251,7 +258,7 @@ class RangesView:
         if hosted is not None and hosted.range is not None and hosted.range.group is not None:
             raft = hosted.range.group.raft
             voters = tuple(sorted(raft.membership.voters))
-            if hosted.stage is Stage.HERE and raft.leader == self.node_id:
+            if (hosted.stage is Stage.HERE and raft.leader == self.node_id) or self._has_failed_alone(hosted):
                 own = self.led(hosted)
                 return Leadership(self.node_id, raft.term, voters, own.in_sync)
             if led is None or led.term < raft.term or led.leader == self.node_id:

@@ -107,14 +107,6 @@ groups:
           summary: "{{ $labels.instance }} cannot read from the object store, so consumers of old offsets wait."
           runbook: remote_read_failed
 
-      - alert: SealogMetadataStoreFailed
-        expr: sealog_problems{kind="metadata_store_failed"} > 0
-        for: 0s
-        labels: {severity: critical}
-        annotations:
-          summary: "The metadata store of {{ $labels.instance }} stopped after a storage error."
-          runbook: metadata_store_failed
-
       - alert: SealogDiskLow
         expr: sealog_problems{kind="disk_low"} > 0
         for: 5m

@@ -22,7 +22,6 @@ _ABOUT_NODES: Final = frozenset(
     kind.label
     for kind in (
         Kind.NO_CONTROLLER,
-        Kind.METADATA_STORE_FAILED,
         Kind.REPLICA_REBUILDING,
         Kind.DISK_FULL,
         Kind.DISK_LOW,

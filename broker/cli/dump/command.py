@@ -12,17 +12,19 @@ import click
 
 from broker.cli.dump import metadata_files, segment_files, text_output
 from broker.cli.dump.segment_files import Item, Outcomes, Wanted
-from broker.cli.offline.stopped_node import Metadata, is_cluster_node
+from broker.cli.offline.stopped_node import Metadata
+from broker.metadata.data_directory import has_marker
+from broker.metadata.records import directory
 from broker.replicas.raft.raft_log import CorruptRaftLog
 from storage.io.disk import Disk
 from storage.io.real_disk import RealDisk
 from storage.segment.format import SIDECAR_SUFFIX, parse_name
-from storage.segment.scan import ScannedEntry
 from txn.store import MetaStoreError, frames
 
 _SEGMENT_MAGIC = b"SEALOGSG"
 _SIDECAR_MAGIC = b"SEALOGST"
-_TOPIC_FOLDER = re.compile(r"(.+)\.[0-9a-f]{32}")
+_METADATA = "metadata"
+"""DIR/metadata stands for the cluster metadata, as of the end of its log."""
 _METADATA_FILE = re.compile(r"(log|snapshot)-\d{10}")
 
 
@@ -67,31 +69,36 @@ def dump(
 
 def _files(given: Path) -> list[Path]:
     """Expand a path into files. Segments are sorted by id, so parents come before children."""
-    folder = given
     if given.is_file():
         return [given]
+    folders = [given]
     if not given.exists():
-        topics = given.parent / "topics"
-        named = [
-            one
-            for one in (topics.iterdir() if topics.is_dir() else ())
-            if (match := _TOPIC_FOLDER.fullmatch(one.name)) is not None and match[1] == given.name
+        metadata = _metadata(given.parent.resolve())
+        if metadata is not None and given.name == _METADATA:
+            return [given]
+        ranges = metadata.ranges if metadata is not None else {}
+        folders = [
+            given.parent / directory(group) for group, one in ranges.items() if one.topic == given.name
         ]
-        if not named:
+        if not folders:
             raise click.ClickException(f"{given} is neither a file nor a topic in a data directory")
-        folder = named[0]
-    found = []
-    for one in sorted(folder.iterdir()):
-        parsed = parse_name(one.name)
-        segment = parsed is not None and parsed.suffix == ".seg"
-        if segment or _METADATA_FILE.fullmatch(one.name):
-            found.append(one)
+    # The children of a split have links to the same files.
+    by_name = {one.name: one for folder in sorted(folders, reverse=True) for one in folder.glob("*")}
+    found = [
+        path
+        for name, path in sorted(by_name.items())
+        if ((parsed := parse_name(name)) is not None and parsed.suffix == ".seg")
+        or _METADATA_FILE.fullmatch(name)
+    ]
     if not found:
         raise click.ClickException(f"{given} has no segments")
     return found
 
 
 def _items(path: Path, wanted: Wanted) -> Iterator[Item]:
+    if not path.exists() and (metadata := _metadata(path.parent.resolve())) is not None:
+        yield from metadata_files.dump_records(metadata.records, metadata.last_index)
+        return
     disk = RealDisk(str(path.parent), lambda callback, *args: callback(*args), make=False)
     file = disk.open_readonly(path.name)
     try:
@@ -113,10 +120,12 @@ def _items(path: Path, wanted: Wanted) -> Iterator[Item]:
 
 
 @cache
-def _of_cluster(root: Path) -> Metadata | None:
-    """Load a cluster node's metadata from its log. Returns None for a single broker, or if it is unreadable."""
+def _metadata(root: Path) -> Metadata | None:
+    """Load a node's metadata from its log. Returns None if it is unreadable, or `root` is no data directory."""
+    if not root.is_dir():
+        return None
     disk: Disk = RealDisk(str(root), lambda callback, *args: callback(*args), make=False)
-    if not is_cluster_node(disk):
+    if not has_marker(disk):
         return None
     try:
         return Metadata(disk)
@@ -127,7 +136,7 @@ def _of_cluster(root: Path) -> Metadata | None:
 def _topic(path: Path) -> str | None:
     """Return the topic of the range whose directory holds the segment."""
     folder = path.resolve().parent
-    metadata = _of_cluster(folder.parent.parent)
+    metadata = _metadata(folder.parent.parent)
     record = metadata.ranges.get(int(folder.name)) if metadata is not None and folder.name.isdigit() else None
     return record.topic if record is not None else None
 
@@ -135,17 +144,7 @@ def _topic(path: Path) -> str | None:
 def _outcomes(path: Path) -> Outcomes:
     """Return the outcome lookup for a file, if it is in a data directory. The metadata is read at most once."""
     root = path.resolve().parent.parent.parent
-    metadata = _of_cluster(root)
+    metadata = _metadata(root)
     if metadata is not None:
         return metadata_files.outcomes_by(metadata.records)
-    if not (root / "metadata").is_dir():
-        return metadata_files.no_outcomes
-    disk: Disk = RealDisk(str(root), lambda callback, *args: callback(*args), make=False)
-    known: list[Outcomes] = []
-
-    def outcome(entry: ScannedEntry, segment_id: int) -> str:
-        if not known:
-            known.append(metadata_files.outcomes_of(disk, "metadata"))
-        return known[0](entry, segment_id)
-
-    return outcome
+    return metadata_files.no_outcomes

@@ -13,9 +13,8 @@ from broker.security.records import USERS
 from storage.io.disk import Disk
 from storage.segment.scan import ScannedEntry
 from txn import keys
-from txn.store import CorruptStore, MetaStoreError, frames
-from txn.store.files import Directory
-from txn.store.loading import READ_BYTES, load
+from txn.store import MetaStoreError, frames
+from txn.store.loading import READ_BYTES
 
 
 def dump_metadata_file(disk: Disk, path: str) -> Iterator[Item]:
@@ -50,6 +49,12 @@ def dump_metadata_file(disk: Disk, path: str) -> Iterator[Item]:
             )
     finally:
         file.close()
+
+
+def dump_records(records: Mapping[str, Any], index: int) -> Iterator[Item]:
+    """The records of the cluster metadata as of log index `index`, by key."""
+    for key, value in sorted(records.items()):
+        yield {"kind": "put", "position": 0, "lsn": index, "key": key, "value": _shown(key, value)}
 
 
 def _frame(frame: frames.Frame) -> Iterator[Item]:
@@ -89,17 +94,6 @@ def plain(value: Any) -> Any:
 
 def no_outcomes(entry: ScannedEntry, segment_id: int) -> str:
     return "unknown"
-
-
-def outcomes_of(disk: Disk, folder: str) -> Outcomes:
-    """Return the outcome lookup of the store in `folder`. All outcomes are "unknown" if it cannot be loaded."""
-    try:
-        image = load(Directory(disk, folder))
-    except (MetaStoreError, CorruptStore, OSError):
-        image = None
-    if image is None:
-        return no_outcomes
-    return outcomes_by({key: record.value for key, record in image.records.items()})
 
 
 def outcomes_by(records: Mapping[str, Any]) -> Outcomes:

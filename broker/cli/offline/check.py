@@ -1,4 +1,4 @@
-"""Read-only checks of a cluster node's metadata log and snapshot, its hard states, and its set of replicas.
+"""Read-only checks of a node's metadata log and snapshot, its hard states, and its set of replicas.
 
 States that a crash or a lagging replica can leave behind are not damage. They get a status other than "corrupt",
 and the next start repairs them.
@@ -17,13 +17,12 @@ from broker.cli.offline.stopped_node import (
     Unreadable,
     has_files,
     inspect_replica,
-    is_cluster_node,
     is_range,
     node_of,
     open_hard_states,
 )
+from broker.metadata.data_directory import HARD_STATES, METADATA_DIRECTORY, has_marker
 from broker.metadata.fatal import Fatal
-from broker.metadata.node_marker import HARD_STATES, METADATA_DIRECTORY
 from broker.metadata.records import RangeRecord, directory
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP
@@ -53,7 +52,7 @@ class Finding:
 
 def check_node(disk: Disk) -> Iterator[Finding]:
     """Yield the findings; none unless the directory belongs to a node that has joined a cluster. Raises OSError."""
-    if not is_cluster_node(disk):
+    if not has_marker(disk):
         return
     if disk.exists(RECOVERING):
         yield Finding(RECOVERING, "corrupt", "an unsafe recovery was interrupted: run it again")

@@ -1,4 +1,4 @@
-"""Read-only access to a cluster node's data directory, for `recover-unsafe`, `check` and `dump`.
+"""Read-only access to a node's data directory, for `recover-unsafe`, `check` and `dump`.
 
 The metadata is replayed to the end of the node's log, so it may include uncommitted entries.
 """
@@ -11,8 +11,12 @@ from typing import Any, Final
 
 import msgpack
 
-from broker.metadata.data_directory import ForeignDataDirectory
-from broker.metadata.node_marker import HARD_STATES, MARKER, METADATA_DIRECTORY, owner_of
+from broker.metadata.data_directory import (
+    HARD_STATES,
+    METADATA_DIRECTORY,
+    ForeignDataDirectory,
+    owner_of,
+)
 from broker.metadata.records import FIRST_GROUP, RangeRecord, directory
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.raft_log import CorruptRaftLog, FileLog, NoRaftLog
@@ -63,16 +67,10 @@ class Unreadable(Exception):
 
 def node_of(disk: Disk) -> int:
     """Return the node id from the directory's marker. Raises Unreadable."""
-    if not is_cluster_node(disk):
-        raise Unreadable("it is not the data directory of a cluster node")
     try:
         return owner_of(disk)
     except ForeignDataDirectory as error:
         raise Unreadable(str(error)) from error
-
-
-def is_cluster_node(disk: Disk) -> bool:
-    return disk.exists(MARKER)
 
 
 class Metadata:

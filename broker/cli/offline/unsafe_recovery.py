@@ -39,7 +39,7 @@ from broker.cli.offline.stopped_node import (
     open_hard_states,
 )
 from broker.controller.bootstrap import ClusterBootstrap
-from broker.metadata.node_marker import HARD_STATES, METADATA_DIRECTORY, REMOVED, STATE_LOST
+from broker.metadata.data_directory import HARD_STATES, METADATA_DIRECTORY, REMOVED, STATE_LOST
 from broker.metadata.records import RangeRecord, directory
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP

@@ -11,7 +11,6 @@ const SHOWN_PER_KIND = 3;
 // The first step for each kind of problem. docs/operations/runbook.md has the rest.
 const ADVICE = {
   no_controller: "Start the nodes that are down, or repair the network between them.",
-  metadata_store_failed: "Check the node's disk and log, then restart the node.",
   replica_failed: "Check the node's disk and log, then restart the node.",
   replica_damaged: "The node rebuilds the replica from its peers. Check the node's disk.",
   replica_rebuilding: "This ends by itself. All other nodes that hold these replicas must be up.",

@@ -34,7 +34,7 @@ from broker.replicas.raft.range_fetch import SegmentFetch
 from broker.replicas.view import RangesView
 from raftish.net.rpc import Respond, Retry, RpcEndpoint, RpcFailed
 from raftish.tasks import TaskScope, completion, sleep
-from storage.io.clock import Periodic, Scheduler
+from storage.io.clock import Paced, Scheduler
 from storage.io.disk import Disk
 from storage.io.disk_guard import NO_SPACE
 from storage.log.replicated.install_snapshot import SnapshotStaging
@@ -76,7 +76,8 @@ class ReplicaRepair:
         self._transfer_leadership = transfer_leadership
         self._rebuilding = 0
         self._tasks = TaskScope()
-        self._checks = Periodic(scheduler, CHECK_INTERVAL_MS, self._check)
+        self._checks = Paced(scheduler, CHECK_INTERVAL_MS, self._check)
+        replica_manager.on_fault = self._checks.wake
         rpc.serve(RollRequest, lambda peer, request, respond: self._tasks.spawn(self._roll(request, respond)))
 
     def close(self) -> None:
@@ -85,6 +86,7 @@ class ReplicaRepair:
 
     def _check(self) -> None:
         for hosted in self._manager.faulty():
+            self._checks.wake()
             replica = hosted.replica
             cause = replica.failure.__cause__ if replica is not None and replica.failure is not None else None
             code = cause.errno if isinstance(cause, OSError) else None

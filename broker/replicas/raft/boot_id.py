@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 from typing import Final
 
-from broker.metadata.node_marker import BOOT_ID
+from broker.metadata.data_directory import BOOT_ID
 from broker.replicas.raft.hard_states import HardStateTable
 from storage.io.disk import Disk
 

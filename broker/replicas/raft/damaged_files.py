@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.metadata.node_marker import make_dir_durable
+from broker.metadata.data_directory import make_dir_durable
 from storage.io.disk import Disk
 
 DAMAGED: Final = "damaged"

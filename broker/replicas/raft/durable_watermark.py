@@ -2,7 +2,7 @@
 
 The bytes of a log that ends early do not show whether a power cut tore it or it was damaged later. The watermark does:
 an unreadable entry at or below it is damage. The watermark may lag but must never be too high, so it is flushed only
-before a truncation lowers it.
+before a truncation lowers it, and at a clean stop.
 """
 
 from __future__ import annotations
@@ -47,7 +47,11 @@ class DurableWatermark:
     def lower(self, index: int) -> None:
         """Durably lower the watermark before the log is truncated after `index`. Blocks."""
         if index < self.index:
-            self._write(index).flush()
+            self.store(index)
+
+    def store(self, index: int) -> None:
+        """Set the watermark durably. Blocks. Raises OSError."""
+        self._write(index).flush()
 
     def _write(self, index: int) -> File:
         assert self._file is not None

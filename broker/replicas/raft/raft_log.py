@@ -20,7 +20,7 @@ from typing import Final
 from crc32c import crc32c
 from typing_extensions import Buffer
 
-from broker.metadata.node_marker import make_dir_durable
+from broker.metadata.data_directory import make_dir_durable
 from broker.replicas.raft.durable_watermark import DurableWatermark
 from raftish.core import membership
 from raftish.core.entries import KINDS, Entry, Kind
@@ -306,10 +306,17 @@ class FileLog:
         if not self._awaited:
             self._round_done()
 
-    def _round_done(self) -> None:
+    def record_watermark(self, *, flush: bool = False) -> None:
+        """Record that the log is durable, if all of it is. With `flush`, block and raise OSError."""
         last = self._parts[-1]
-        if last.durable_end == last.end:
-            self._mark.durable(last.last, self._scheduler.monotonic_ms())
+        if last.durable_end == last.end and not self._awaited:
+            if flush:
+                self._mark.store(last.last)
+            else:
+                self._mark.durable(last.last, self._scheduler.monotonic_ms())
+
+    def _round_done(self) -> None:
+        self.record_watermark()
         callbacks = self._flusher.round_done()
         self._flusher.proceed()
         notify_all_callbacks(self._scheduler, callbacks, None)

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from broker.metadata.node_marker import METADATA_DIRECTORY, STATE_LOST
+from broker.metadata.data_directory import METADATA_DIRECTORY, STATE_LOST
 from broker.monitoring.problems import Kind
 from broker.replicas.raft.damaged_files import DAMAGED
 from broker.replicas.raft.generations import INTERVAL_MS

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from broker.cli.offline.check import check_node
-from broker.metadata.node_marker import HARD_STATES, METADATA_DIRECTORY
+from broker.metadata.data_directory import HARD_STATES, METADATA_DIRECTORY
 from broker.metadata.records import directory
 from broker.replicas.raft.hard_states import SLOT_BYTES, HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP

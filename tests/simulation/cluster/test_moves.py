@@ -11,9 +11,9 @@ from functools import partial
 import pytest
 
 from broker.app import cluster_node as member_module
+from broker.metadata.data_directory import make_dir_durable
 from broker.metadata.fatal import Fatal
 from broker.metadata.moves import dropped, forgotten, is_done, may_hold, next_change, ordered, settled
-from broker.metadata.node_marker import make_dir_durable
 from broker.metadata.node_registry import NodeState, is_removed
 from broker.metadata.placement import AddReplica, RemoveReplica
 from broker.metadata.records import RangeRecord

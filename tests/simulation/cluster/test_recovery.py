@@ -12,8 +12,8 @@ import pytest
 from broker.app.fenced_nodes import RECOVERING, history
 from broker.cli.offline.stopped_node import Metadata
 from broker.cli.offline.unsafe_recovery import CannotRecover, Recovery
+from broker.metadata.data_directory import claim, mark_removed
 from broker.metadata.fatal import Fatal
-from broker.metadata.node_marker import claim, mark_removed
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from raftish.core.membership import Membership
 from raftish.core.messages import AppendRequest

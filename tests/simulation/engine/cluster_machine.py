@@ -8,7 +8,7 @@ from typing import Any
 
 from broker.app.cluster_node import ClusterNode
 from broker.config.broker_config import BrokerConfig
-from broker.metadata.node_marker import claim
+from broker.metadata.data_directory import claim
 from broker.net.forwarding_client import POLL_S
 from raftish.core.config import Config
 from raftish.core.messages import Message

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import random
 
-from broker.metadata.node_marker import make_dir_durable
+from broker.metadata.data_directory import make_dir_durable
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
 from broker.replicas.raft.raft_log import LogLimits

@@ -13,7 +13,7 @@ from broker.app.request_router import RequestRouter
 from broker.config.broker_config import BrokerConfig
 from broker.controller.controller import Controller
 from broker.groups import Groups
-from broker.metadata.node_marker import claim
+from broker.metadata.data_directory import claim
 from broker.net.session import Session
 from broker.replicas.topics import RangeTopics
 from broker.security.caller import Caller

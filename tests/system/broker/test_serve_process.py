@@ -143,7 +143,7 @@ def test_check_accepts_an_intact_directory_and_names_damaged_files(broker: Broke
     broker.sigterm()
     good = run("check", str(broker.data))
     assert good.returncode == 0, good.stdout + good.stderr
-    (segment,) = broker.data.glob("topics/*/*.seg")
+    (segment,) = broker.data.glob("ranges/*/*.seg")
     content = bytearray(segment.read_bytes())
     content[6000] ^= 0x40
     segment.write_bytes(content)
@@ -177,11 +177,11 @@ def test_the_command_line_imports_message_schemas_lazily() -> None:
     assert found.stdout.strip() == "[]"
 
 
-def test_a_single_broker_imports_no_cluster_code() -> None:
-    """Importing unused cluster modules would slow down every start."""
+def test_a_single_broker_imports_no_peer_networking() -> None:
+    """Importing unused modules would slow down every start."""
     program = (
         "import sys; import broker.cli.main, broker.app.serve\n"
-        "print([name for name in sys.modules if name.startswith(('broker.replicas.raft', 'broker.app.serve_'))])"
+        "print([name for name in sys.modules if name.startswith(('raftish.net.transport', 'broker.app.peer_'))])"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"

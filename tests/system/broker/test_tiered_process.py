@@ -66,7 +66,7 @@ def test_a_topic_ten_times_its_local_retention_is_read_from_offset_zero(tmp_path
         )
         os.kill(int(uploader), signal.SIGKILL)
         produce(broker, range(RECORDS // 2, RECORDS))
-        until(lambda: len(list(data.glob("topics/*/*.seg"))) < 12, "the deletion of local files")
+        until(lambda: len(list(data.glob("ranges/*/*.seg"))) < 12, "the deletion of local files")
         broker.sigkill()
         broker.start()
 

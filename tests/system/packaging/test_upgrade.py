@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from broker.cli.main import main
-from broker.metadata import data_directory, node_marker
+from broker.metadata import data_directory
 from raftish.net.handshake import SUPPORTED
 from tests.support.broker_process import CHECKOUT
 from tests.support.sim.disk import SimDisk
@@ -34,8 +34,7 @@ def unpack(archive: Path, directory: Path) -> None:
 
 def test_this_release_has_its_archives_and_its_row_in_the_guide() -> None:
     assert {f"{VERSION}-{mode}.tar.xz" for mode in fixtures.MODES} <= {one.name for one in ARCHIVES}
-    formats = f"{data_directory.FORMAT_VERSION} | {node_marker.FORMAT_VERSION}"
-    row = f"| {VERSION} | {formats} | {SUPPORTED[0]} to {SUPPORTED[1]} |"
+    row = f"| {VERSION} | {data_directory.FORMAT_VERSION} | {SUPPORTED[0]} to {SUPPORTED[1]} |"
     assert row in (CHECKOUT / "docs/operations/upgrading.md").read_text()
 
 
@@ -62,37 +61,33 @@ def test_the_data_of_a_release_is_served_and_can_be_extended(archive: Path, tmp_
 
 
 @pytest.mark.parametrize(
-    ("name", "marker"),
-    [("SEALOG", "sealog format 99"), ("CLUSTER", "sealog cluster of ranges format 99 node 1")],
+    ("name", "marker", "message"),
+    [
+        ("SEALOG", "sealog format 99 node 1", "format 99, but this release reads format 3. A newer release"),
+        ("SEALOG", "sealog format 1", "format 1, but this release reads format 3. It cannot be converted"),
+        ("CLUSTER", "sealog cluster of ranges format 2 node 1", "format 2, but this release reads format 3"),
+    ],
 )
-def test_a_newer_format_is_refused_by_the_broker_and_the_tools(
-    name: str, marker: str, tmp_path: Path
+def test_another_format_is_refused_by_the_broker_and_the_tools(
+    name: str, marker: str, message: str, tmp_path: Path
 ) -> None:
     disk = SimDisk()
     disk.replace(name, marker.encode())
-    with pytest.raises(data_directory.ForeignDataDirectory, match=r"format 99.*A newer release wrote it"):
-        data_directory.claim(disk) if name == "SEALOG" else node_marker.claim(disk, 1)
+    with pytest.raises(data_directory.ForeignDataDirectory, match=message):
+        data_directory.claim(disk, 1)
     assert disk.list("") == [name]
 
     (tmp_path / name).write_text(marker)
-    results = [sealog("check", tmp_path)]
-    if name == "CLUSTER":
-        results.append(sealog("cluster", "recover-unsafe", "--data", tmp_path))
-    for result in results:
+    for result in (sealog("check", tmp_path), sealog("cluster", "recover-unsafe", "--data", tmp_path)):
         assert result.exit_code == 1
-        assert "A newer release wrote it" in result.output
+        assert message in result.output
 
 
-def test_a_directory_of_the_other_mode_or_of_another_node_is_refused() -> None:
-    single, node = SimDisk(), SimDisk()
-    data_directory.claim(single)
-    node_marker.claim(node, 1)
-    with pytest.raises(data_directory.ForeignDataDirectory, match="belongs to a single broker"):
-        node_marker.claim(single, 1)
-    with pytest.raises(data_directory.ForeignDataDirectory, match="belongs to a cluster node"):
-        data_directory.claim(node)
+def test_the_directory_of_another_node_is_refused() -> None:
+    disk = SimDisk()
+    data_directory.claim(disk, 1)
     with pytest.raises(data_directory.ForeignDataDirectory, match="belongs to node 1, but this is node 2"):
-        node_marker.claim(node, 2)
+        data_directory.claim(disk, 2)
 
 
 def test_check_refuses_a_directory_without_data(tmp_path: Path) -> None:

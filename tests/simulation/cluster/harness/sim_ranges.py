@@ -14,7 +14,7 @@ import msgspec
 
 from broker.app.cluster_node import ClusterNode
 from broker.config.broker_config import BrokerConfig
-from broker.metadata.node_marker import claim
+from broker.metadata.data_directory import claim
 from broker.metadata.node_registry import NodeState
 from broker.net.session import Session
 from broker.replicas.raft.term_tasks import TermTasks

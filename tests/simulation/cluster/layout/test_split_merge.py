@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from broker.metadata.node_marker import HARD_STATES
+from broker.metadata.data_directory import HARD_STATES
 from broker.peers.transactions import CloseRequest, VerifyWriteRequest
 from tests.simulation.cluster.harness import sim_moves
 from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, Writer, write_more

@@ -8,7 +8,7 @@ import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
 from broker.metadata.cluster_view import METADATA
-from broker.metadata.node_marker import REMOVED
+from broker.metadata.data_directory import REMOVED
 from tests.system.cluster.admin.test_operating import command, make_topic, status, until
 from tests.system.cluster.harness.brokers import TIMEOUT_S, Brokers
 from tests.system.crash.clients import RDKAFKA

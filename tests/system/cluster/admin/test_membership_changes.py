@@ -7,7 +7,7 @@ import threading
 from confluent_kafka import KafkaError, KafkaException, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from broker.metadata.node_marker import REMOVED
+from broker.metadata.data_directory import REMOVED
 from tests.system.cluster.admin.test_operating import address, command, status, until
 from tests.system.cluster.harness.brokers import Brokers
 from tests.system.cluster.test_replication import PARTITIONS, WAIT_LIMIT_S, read_by_kafka_python

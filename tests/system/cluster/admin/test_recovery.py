@@ -15,7 +15,7 @@ from confluent_kafka.admin import AdminClient
 
 from broker.app.fenced_nodes import RECOVERED
 from broker.cli.main import main
-from broker.metadata.node_marker import REMOVED
+from broker.metadata.data_directory import REMOVED
 from tests.system.cluster.admin.test_membership_changes import held, is_created
 from tests.system.cluster.admin.test_operating import command, status, until
 from tests.system.cluster.harness.brokers import Brokers

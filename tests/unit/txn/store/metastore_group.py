@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Sequence
 
-from broker.metadata.node_marker import make_dir_durable
+from broker.metadata.data_directory import make_dir_durable
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup, Role
 from broker.replicas.raft.peer_directory import peer_endpoint

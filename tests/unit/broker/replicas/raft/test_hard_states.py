@@ -6,8 +6,8 @@ import random
 
 import pytest
 
+from broker.metadata.data_directory import make_dir_durable
 from broker.metadata.fatal import Fatal
-from broker.metadata.node_marker import make_dir_durable
 from broker.replicas.raft.hard_states import SECTOR_BYTES, SLOT_BYTES, HardStateTable
 from raftish.core.entries import HardState
 from tests.support.sim.disk import SimDisk
