@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import logging
-import shutil
 import socket
 from functools import partial
-from pathlib import Path
 
 from broker.app.security import NodeSecurity
 from broker.http.context import HttpContext, OpenTunnel
@@ -18,13 +16,12 @@ from storage.io.real_disk import RealDisk
 log = logging.getLogger("sealog")
 
 
-def _disk_space(directory: Path) -> DiskSpace:
+def _disk_space(disk: RealDisk) -> DiskSpace:
     try:
-        usage = shutil.disk_usage(directory)
+        return DiskSpace(*disk.space())
     except OSError as error:
-        log.debug("cannot read the free space of %s: %s", directory, error)
+        log.debug("cannot read the free space of the data directory: %s", error)
         return DiskSpace()
-    return DiskSpace(usage.total, usage.free)
 
 
 class Observability:
@@ -45,7 +42,7 @@ class Observability:
         open_tunnel: OpenTunnel | None = None,
     ) -> None:
         self._monitor = monitor
-        monitor.disk_space = partial(_disk_space, Path(server.node.config.data).resolve())
+        monitor.disk_space = partial(_disk_space, disk)
         monitor.connections = lambda: server.connection_count
         monitor.start()
         self._listener: AdminListener | None = None

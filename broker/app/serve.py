@@ -22,9 +22,9 @@ from broker.app.event_loop import LoopScheduler
 from broker.app.heap_freezer import CHECK_INTERVAL_MS, HeapFreezer
 from broker.app.no_peers import NoPeers
 from broker.app.observability import Observability
-from broker.app.remote_workers import RemoteWorkers
+from broker.app.remote_workers import DEFAULT_DIRECTORY, RemoteWorkers
 from broker.app.security import NodeSecurity
-from broker.config.broker_config import BrokerConfig, parse_peers
+from broker.config.broker_config import BrokerConfig, ConfigError, parse_peers
 from broker.http.listener import bind
 from broker.metadata.data_directory import claim
 from broker.net.server import Server, raise_open_file_limit
@@ -93,7 +93,13 @@ class _Process:
         config, network = self._config, self._network
         compaction = CompactionProcess(str(data))
         # The default object store is a local directory, which would be of no use to other nodes.
-        remote_workers = RemoteWorkers(config, disk) if config.remote_storage.url or not network else None
+        has_store = bool(config.remote_storage.url) or not network
+        if not has_store and any(path.is_file() for path in (data / DEFAULT_DIRECTORY).rglob("*")):
+            raise ConfigError(
+                f"{data / DEFAULT_DIRECTORY} has tiered data; copy it to an object store that all nodes can reach, "
+                "and set remote_storage.url"
+            )
+        remote_workers = RemoteWorkers(config, disk) if has_store else None
         node = self._load(disk, compaction, remote_workers)
         server = Server(node.node)
         security = NodeSecurity(config, node.access, self._scheduler)

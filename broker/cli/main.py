@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import gc
 import importlib
-import sys
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import click
 
+from broker.cli.lean_imports import avoid_unused_imports
 from broker.cli.settings import settings_from, settings_options, warn_of_misspelled_variables
 from broker.config.broker_config import ConfigError
 
@@ -58,8 +58,7 @@ def main() -> None:
 @settings_options
 def serve(**options: Any) -> None:
     """Serve Kafka clients until SIGTERM or Ctrl-C."""
-    # The message schemas import this testing library if it is installed, which wastes a second and 20 MB.
-    cast(dict[str, object], sys.modules).setdefault("hypothesis", None)
+    avoid_unused_imports()
 
     # Imports create long-lived objects that the collector would only rescan. It is enabled again after startup.
     gc.disable()

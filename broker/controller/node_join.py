@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 import msgpack
+from crc32c import crc32c
 
 from broker.controller.bootstrap import ClusterBootstrap, DataDirectoryLost
 from broker.metadata.data_directory import REMOVED_LINE, mark_removed
@@ -31,8 +32,22 @@ ADDRESSES_FILE: Final = "raft/places"
 because it can apply no metadata before it has found them."""
 
 
+def read_state(disk: Disk, path: str) -> bytes | None:
+    """Return the content of one of these two files, or None if it does not exist. Raises OSError or `Fatal`."""
+    if not disk.exists(path):
+        return None
+    file = disk.open_readonly(path)
+    try:
+        data = file.pread(file.size(), 0)
+    finally:
+        file.close()
+    if len(data) <= 4 or crc32c(data[4:]) != int.from_bytes(data[:4], "big"):
+        raise Fatal(f"{path} is damaged")
+    return data[4:]
+
+
 class NodeJoin:
-    """Drives this node's entry into its cluster. File reads and writes block; the constructor raises OSError.
+    """Drives this node's entry into its cluster. File I/O blocks; the constructor raises OSError or `Fatal`.
 
     Args:
         configured: The node ids in `--peers`.
@@ -64,7 +79,7 @@ class NodeJoin:
         self._on_wiped = on_wiped
         self._fatal = fatal
         self.bootstrap = self._read_bootstrap(rpc.node_id, configured, new_directory_id)
-        addresses = self._read(ADDRESSES_FILE)
+        addresses = read_state(disk, ADDRESSES_FILE)
         self.addresses: dict[int, str] = msgpack.unpackb(addresses, strict_map_key=False) if addresses else {}
         """HOST:PORT of each node's peer listener."""
         self.accepted: Future[None] = Future()
@@ -80,21 +95,12 @@ class NodeJoin:
         self, node_id: int, configured: Sequence[int], new_directory_id: Callable[[], int]
     ) -> ClusterBootstrap:
         """Load the bootstrap state, or create and store it on the first start."""
-        data = self._read(BOOTSTRAP_FILE)
+        data = read_state(self._disk, BOOTSTRAP_FILE)
         if data is not None:
             return ClusterBootstrap.unpacked(node_id, data)
         bootstrap = ClusterBootstrap(node_id, configured, {node_id: new_directory_id()})
         self._write(BOOTSTRAP_FILE, bootstrap.packed())
         return bootstrap
-
-    def _read(self, path: str) -> bytes | None:
-        if not self._disk.exists(path):
-            return None
-        file = self._disk.open_readonly(path)
-        try:
-            return file.pread(file.size(), 0)
-        finally:
-            file.close()
 
     def _write(self, path: str, data: bytes) -> None:
         """Replace the file atomically. Blocks until the change is durable."""
@@ -102,7 +108,7 @@ class NodeJoin:
         if self._disk.exists(new):
             self._disk.remove(new)
         file = self._disk.open(new, create=True)
-        file.pwritev([data], 0)
+        file.pwritev([crc32c(data).to_bytes(4, "big") + data], 0)
         file.flush()
         file.close()
         self._disk.rename(new, path)

@@ -389,6 +389,10 @@ class RangeChain(RangeReader, ABC):
         for segment in self._unsealed:
             if segment.durable_end < segment.end:
                 segment.file().flush()
+        if not all(segment.durable_end for segment in self._unsealed):
+            self._disk.flush_dir(
+                self.directory
+            )  # The name of a new segment becomes durable with its first bytes.
         for segment in self._unsealed:
             segment.durable_end = segment.end
 

@@ -19,6 +19,9 @@ from bench.systems.server_process import (
     answers_api_versions,
     free_port,
 )
+from broker.cli.offline.stopped_node import Metadata
+from broker.metadata.records import directory
+from storage.io.real_disk import RealDisk
 
 __all__ = ("CHECKOUT", "BrokerDied", "BrokerProcess", "ServerProcess", "answers_api_versions", "free_port")
 
@@ -51,6 +54,14 @@ class BrokerProcess(ServerProcess):
         self.module_args = list(module_args)
         if preload:
             self.env["LD_PRELOAD"] = ":".join(str(library) for library in preload)
+
+    def range_directories(self, topic: str) -> list[Path]:
+        """Return the directories of the topic's current ranges, in partition order."""
+        ranges = Metadata(
+            RealDisk(str(self.data), lambda callback, *args: callback(*args), make=False)
+        ).ranges
+        found = {one.first: group for group, one in ranges.items() if one.topic == topic and not one.retired}
+        return [self.data / directory(found[first]) for first in sorted(found)]
 
     def command(self) -> Sequence[str]:
         serve = [

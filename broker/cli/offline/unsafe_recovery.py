@@ -39,7 +39,9 @@ from broker.cli.offline.stopped_node import (
     open_hard_states,
 )
 from broker.controller.bootstrap import ClusterBootstrap
+from broker.controller.node_join import BOOTSTRAP_FILE, read_state
 from broker.metadata.data_directory import HARD_STATES, METADATA_DIRECTORY, REMOVED, STATE_LOST
+from broker.metadata.fatal import Fatal
 from broker.metadata.records import RangeRecord, directory
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP
@@ -56,7 +58,6 @@ from storage.segment.numbering import MEMBERSHIP
 from storage.segment.numbering import Entry as StoredEntry
 from txn import keys
 
-FOUNDING: Final = "raft/founding"
 OPS_IN_BATCH: Final = 1000
 
 
@@ -152,13 +153,13 @@ class Recovery:
         return found, metadata
 
     def _founders(self) -> tuple[int, ...]:
-        if not self._disk.exists(FOUNDING):
-            raise Unreadable(f"the cluster's members are unknown because {FOUNDING} is missing")
-        file = self._disk.open_readonly(FOUNDING)
         try:
-            return ClusterBootstrap.unpacked(self._node, file.pread(file.size(), 0)).founders
-        finally:
-            file.close()
+            data = read_state(self._disk, BOOTSTRAP_FILE)
+        except Fatal as damage:
+            raise Unreadable(f"the cluster's members are unknown because {damage}") from damage
+        if data is None:
+            raise Unreadable(f"the cluster's members are unknown because {BOOTSTRAP_FILE} is missing")
+        return ClusterBootstrap.unpacked(self._node, data).founders
 
     def _inspect_ranges(self, found: Found, metadata: Metadata, table: HardStateTable) -> None:
         asked = positions_of(metadata.records, metadata.settled)

@@ -63,7 +63,7 @@ def test_a_reader_behind_retention_gets_the_log_start_offset(tmp_path: Path) -> 
         until(lambda: bool(lagging.poll(100)), "nothing was read")
 
         # Read the transaction outcomes of the running broker's segments from its files only.
-        folder = next((server.data / "topics").iterdir())
+        (folder,) = server.range_directories("t")
         until(lambda: len(list(folder.glob("*.settled"))) == 3, "there are no sidecars")
         found = []
         for path in sorted(folder.glob("*.seg"))[:3]:

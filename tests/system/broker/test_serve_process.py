@@ -13,6 +13,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.broker_process import CHECKOUT, BrokerProcess, free_port
+from tests.support.raw.kafka import RawKafka
+from tests.system.cluster.admin.test_members import come_in
+from tests.system.cluster.harness.brokers import Brokers
 
 SEALOG = [sys.executable, "-m", "broker"]
 
@@ -137,13 +140,33 @@ def test_clean_stop_and_start_keep_everything(broker: BrokerProcess) -> None:
     consumer.close()
 
 
+def test_a_single_broker_can_get_peers_but_a_cluster_node_needs_them(tmp_path: Path) -> None:
+    brokers = Brokers(tmp_path, size=1)
+    brokers.told[0] = []
+    with brokers:
+        produce(brokers.bootstrap, [b"x"])
+        refused = run("cluster", "add", "1@127.0.0.1:1", "--bootstrap-server", brokers.bootstrap)
+        assert "restart it with --peers 0@HOST:PORT" in refused.stderr
+        assert brokers.terminate(0) == 0
+        brokers.told[0] = [0]
+        brokers.launch(0)
+        brokers.leader()
+        come_in(brokers, [0])
+        with RawKafka(f"127.0.0.1:{brokers.ports[0]}") as raw:
+            assert raw.list_offset("t", 0, -1) == 1
+    alone = run("serve", "--data", str(tmp_path / "0"), "--node-id", "0", "--listen", "127.0.0.1:0")
+    assert alone.returncode != 0
+    assert "it belongs to a cluster of the nodes [0, 1]; start it with --peers" in alone.stderr
+    assert "Traceback" not in alone.stderr
+
+
 def test_check_accepts_an_intact_directory_and_names_damaged_files(broker: BrokerProcess) -> None:
     for _ in range(2):  # later writes record that the earlier ones were flushed
         produce(broker.address, [b"v" * 1000 for _ in range(10)])
     broker.sigterm()
     good = run("check", str(broker.data))
     assert good.returncode == 0, good.stdout + good.stderr
-    (segment,) = broker.data.glob("ranges/*/*.seg")
+    (segment,) = broker.range_directories("t")[0].glob("*.seg")
     content = bytearray(segment.read_bytes())
     content[6000] ^= 0x40
     segment.write_bytes(content)
@@ -175,6 +198,15 @@ def test_the_command_line_imports_message_schemas_lazily() -> None:
         [sys.executable, "-c", check], cwd=CHECKOUT, capture_output=True, text=True, check=True
     )
     assert found.stdout.strip() == "[]"
+
+
+def test_serve_does_not_import_package_metadata() -> None:
+    program = (
+        "import sys; from broker.cli.lean_imports import avoid_unused_imports; avoid_unused_imports()\n"
+        "import broker.app.serve; print('importlib.metadata' in sys.modules)"
+    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    assert done.stdout.strip() == "False"
 
 
 def test_a_single_broker_imports_no_peer_networking() -> None:

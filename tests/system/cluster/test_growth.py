@@ -1,4 +1,4 @@
-"""A real cluster of one grows to three nodes while real clients run transactions, with the operator's commands."""
+"""A real single broker grows to three nodes while real clients run transactions, with the operator's commands."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ def is_fully_replicated(brokers):
 
 
 def grow(folder):
-    with Brokers(folder, size=1) as brokers:
+    brokers = Brokers(folder, size=1)
+    brokers.told[0] = []
+    with brokers:
         admin = AdminClient({"bootstrap.servers": brokers.bootstrap})
         admin.create_topics([NewTopic("t", PARTITIONS)])["t"].result(TIMEOUT_S)
         loads = [Transactions(client, brokers.bootstrap) for client in (Confluent, Java)]
@@ -37,6 +39,11 @@ def grow(folder):
 
         for load in loads:
             load.start()
+        commit_more()
+        assert brokers.terminate(0) == 0
+        brokers.told[0] = [0]
+        brokers.launch(0)
+        brokers.leader()
         commit_more()
         come_in(brokers, [0])
         come_in(brokers, [0])

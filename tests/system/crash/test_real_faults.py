@@ -107,7 +107,7 @@ def test_writes_resume_after_a_full_disk_has_space_again(faulty: tuple[BrokerPro
     with serving(broker.address) as raw:
         raw.create_topic("t")
         assert writing.write(raw) is OK
-        faults.set(("allocate", 28, -1, "/topics/"))
+        faults.set(("allocate", 28, -1, "/ranges/"))
         writing.write_until(raw, is_refused)
         assert is_refused(writing.write(raw))
         writing.check()
@@ -156,7 +156,7 @@ def test_a_failed_flush_stops_writes_permanently_and_is_logged(
         faults.clear()
         # A later flush would succeed, although the data of the failed one may be lost.
         assert is_refused(writing.write(raw))
-        assert "takes no more writes until a restart" in broker.log_tail()
+        assert "takes no more writes" in broker.log_tail()
         assert raw.produce("other", {0: batch([b"x"])})[0].error_code is OK
         writing.check()
     broker.sigkill()

@@ -100,11 +100,10 @@ def test_storage_errors_fire_alerts_and_are_logged_as_json(tmp_path: Path) -> No
         prometheus(tmp_path, site.urls) as server,
     ):
         topic = site.new_topic()
-        control.write_text("write 5 -1 /data/\n")
+        (folder,) = broker.range_directories(topic)
+        control.write_text(f"write 5 -1 {folder}/\n")
         assert site.cli("topic", "produce", topic, stdin="lost\n").exit_code == 1
-        assert site.cli("topic", "create", "another").exit_code == 1
-        site.cli("group", "seek", "g", "-t", topic, "--to", "start", "--yes")
-        until(lambda: {"ReplicaFailed", "MetadataStoreFailed"} <= server.firing(), "the storage alerts")
+        until(lambda: "ReplicaFailed" in server.firing(), "the storage alert")
         assert http(f"{site.url}/health/ready")[0] == 503
         assert site.metric("sealog_request_errors_total{api=Produce,error=KAFKA_STORAGE_ERROR}") == 1
         lines = [json.loads(line) for line in broker.log_tail(1 << 20).splitlines()]

@@ -32,7 +32,7 @@ class Brokers:
         self.places = {node: f"127.0.0.1:{free_port()}" for node in self.nodes}
         """Each node's address for traffic between nodes."""
         self.told = {node: list(self.nodes) for node in self.nodes}
-        """For each node, the nodes listed in its `--peers`."""
+        """For each node, the nodes listed in its `--peers`. Without any, it is a single broker."""
         self.admin_addresses: dict[int, str] = {}
         """HOST:PORT of the nodes that serve HTTP."""
         self.damaged_nodes: set[int] = set()
@@ -52,18 +52,13 @@ class Brokers:
         return node
 
     def launch(self, node: int, *, secret: str = "the secret of a cluster in a test") -> None:
+        peers = ",".join(f"{one}@{self.places[one]}" for one in self.told[node])
         with (self.folder / f"{node}.log").open("ab") as log:
             self.processes[node] = subprocess.Popen(
                 [
                     *(sys.executable, "-m", "broker", "serve", "--data", str(self.folder / str(node))),
-                    *(
-                        "--listen",
-                        f"127.0.0.1:{self.ports[node]}",
-                        "--node-id",
-                        str(node),
-                        "--peers",
-                        ",".join(f"{one}@{self.places[one]}" for one in self.told[node]),
-                    ),
+                    *("--listen", f"127.0.0.1:{self.ports[node]}", "--node-id", str(node)),
+                    *(("--peers", peers) if peers else ()),
                     *("--admin-listen", self.admin_addresses.get(node, "off")),
                     *(("--config", str(self.folder / "config.toml")) if self.config else ()),
                 ],

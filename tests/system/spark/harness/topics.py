@@ -31,7 +31,7 @@ def seal(server: BrokerProcess, topic: str, partitions: int = 1) -> Path:
     with LayoutClient(server.address) as client:
         for partition in range(partitions):
             client.seal(topic, partition)
-    (directory,) = (server.data / "topics").glob(f"{topic}.*")
+    (directory,) = server.range_directories(topic)
     wait_until(
         "every sealed segment has its .settled file",
         lambda: len(list(directory.glob("*.settled"))) == len(list(directory.glob("*.seg"))) - 1 > 0,
