@@ -50,6 +50,7 @@ from broker.replicas.raft.durable_ends import DurableEnds, remove_durable_ends
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
 from broker.replicas.raft.peer_directory import Address, Links, peer_endpoint
+from broker.replicas.raft.raft_log import LogLimits
 from broker.replicas.raft.term_tasks import TermTasks
 from broker.replicas.reassignment import ReplicaReassigner
 from broker.replicas.record_watch import RecordWatch
@@ -84,6 +85,9 @@ RECONCILE_MS: Final = 10
 CHECKPOINT_WAIT_HEARTBEATS: Final = 3
 """How long a stopping node waits for its logs to be committed, so that it can write their checkpoints."""
 SERVING_POLL_MS: Final = 1
+LAYOUT_WAIT_MS: Final = 2_000
+SINGLE_BROKER_LOG: Final = LogLimits(part_bytes=4 << 20, keep_bytes=0)
+"""Without followers, the metadata log is needed only after its snapshot. A start reads all of it."""
 _CANDIDACIES: Final = (PreVoteRequest, VoteRequest)
 
 
@@ -181,6 +185,7 @@ class ClusterNode:
                 on_follow=lambda: self._metadata_leader.follow(),
                 fatal=fatal,
                 options=Options(snapshot_log_bytes=config.snapshot_log_bytes, written_is_durable=True),
+                limits=LogLimits() if peers else SINGLE_BROKER_LOG,
             ),
             has_peers=len({*peers, *self.membership.join.addresses}) > 1,
         )
@@ -395,9 +400,17 @@ class ClusterNode:
         async def wait() -> None:
             while not (self.has_started and self.node.controller and self.replica_manager.leads_all):
                 await sleep(self._scheduler, SERVING_POLL_MS)
+            # An interrupted split or merge would make clients retry. On a failing disk it may never finish.
+            deadline_ms = self._scheduler.monotonic_ms() + LAYOUT_WAIT_MS
+            while self._is_changing_layout() and self._scheduler.monotonic_ms() < deadline_ms:
+                await sleep(self._scheduler, SERVING_POLL_MS)
             done()
 
         self._tasks.spawn(wait())
+
+    def _is_changing_layout(self) -> bool:
+        is_pending = any(not self.topics.ranges[group].retired for group in self.topics.changing)
+        return is_pending or not self.replica_manager.leads_all
 
     def announce(self) -> None:
         """Record the client address, if `advertised` was set after `start`."""

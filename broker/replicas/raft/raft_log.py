@@ -10,6 +10,7 @@ snapshot covers are deleted a whole file at a time.
 
 from __future__ import annotations
 
+import contextlib
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -100,7 +101,7 @@ class FileLog:
         directory: str,
         *,
         part_bytes: int = 64 << 20,
-        step_bytes: int = 16 << 20,
+        step_bytes: int = 1 << 20,
         readonly: bool = False,
     ) -> None:
         """Open or create the log.
@@ -232,7 +233,10 @@ class FileLog:
     def _put(self, part: _Part, buffers: list[Buffer], start: int, end: int) -> None:
         if end > part.allocated:
             size = -(-(end - part.allocated) // self._step_bytes) * self._step_bytes
-            part.file.allocate(part.allocated, size)
+            with contextlib.suppress(
+                OSError
+            ):  # Preallocation only saves time. The write reports a full disk.
+                part.file.allocate(part.allocated, size)
             part.allocated += size
         if buffers:
             part.file.pwritev(buffers, start)

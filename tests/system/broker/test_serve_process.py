@@ -145,7 +145,7 @@ def test_a_single_broker_can_get_peers_but_a_cluster_node_needs_them(tmp_path: P
     brokers.told[0] = []
     with brokers:
         produce(brokers.bootstrap, [b"x"])
-        refused = run("cluster", "add", "1@127.0.0.1:1", "--bootstrap-server", brokers.bootstrap)
+        refused = run("cluster", "add", "1", "--peer", "127.0.0.1:1", "--bootstrap-server", brokers.bootstrap)
         assert "restart it with --peers 0@HOST:PORT" in refused.stderr
         assert brokers.terminate(0) == 0
         brokers.told[0] = [0]

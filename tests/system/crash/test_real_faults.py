@@ -166,6 +166,23 @@ def test_a_failed_flush_stops_writes_permanently_and_is_logged(
     writing.check()
 
 
+def test_a_failed_metadata_flush_stops_the_broker(faulty: tuple[BrokerProcess, shim.Faults]) -> None:
+    broker, faults = faulty
+    writing = Writing(broker)
+    with serving(broker.address) as raw:
+        raw.create_topic("t")
+        assert writing.write(raw) is OK
+        faults.set(("flush", 5, 1, "/metadata/"))
+        with pytest.raises(ConnectionClosed):
+            raw.create_topic("other")
+    assert broker.process is not None
+    assert broker.process.wait(30) == 1
+    assert "the metadata log has failed" in broker.log_tail()
+    faults.clear()
+    broker.start()
+    writing.check()
+
+
 def test_a_failed_metadata_flush_stops_transactions_and_is_logged(
     faulty: tuple[BrokerProcess, shim.Faults],
 ) -> None:
