@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from pathlib import Path
 from typing import Any
-from uuid import UUID
 
 from bench import throughput
 from bench.load import JavaLoad
@@ -13,15 +12,15 @@ from bench.report import Result, Table
 from bench.systems.sealog import SealogProcess
 from bench.systems.usage import drop_cached
 from broker.cli.client import LayoutClient
+from broker.cli.offline.stopped_node import Metadata
+from broker.metadata.records import directory
 from storage.io.disk import File
 from storage.io.real_disk import RealDisk
 from storage.log.partition import PartitionLog
 from storage.log.reader import read
-from storage.recovery.chain_scan import ChainScan
+from storage.recovery.replica_recovery import ANY_TERM, ReplicaRecovery
 from storage.segment.cache import SegmentCache
-from storage.segment.format import SEGMENT_SUFFIX, parse_name
-from storage.segment.layout import LogConfig, RangeIdentity, SegmentInfo
-from storage.segment.segment_file import Segment
+from storage.segment.layout import LogConfig, RangeIdentity
 
 SHORT = "A sealed segment of 1, 10 and 100 interleaved partitions: extents and bytes read, MB/s."
 TINY = {"widths": (1, 2), "megabytes": 1, "batches": (16_384,)}
@@ -139,31 +138,13 @@ def _measure(folder: Path, load: JavaLoad, width: int, megabytes: int, batch_byt
 
 
 def _open(disk: RealDisk) -> list[PartitionLog]:
-    (name,) = disk.list("topics")
-    folder = f"topics/{name}"
-    cache = SegmentCache()
-    infos = []
-    for file in disk.list(folder):
-        parsed = parse_name(file)
-        if parsed is None or parsed.suffix != SEGMENT_SUFFIX:
-            continue
-        segment = Segment.open(disk, folder, parsed.segment_id, cache, readonly=True)
-        header = segment.header
-        infos.append(
-            SegmentInfo(segment.segment_id, header.first, header.last, _state(segment), tuple(header.parents))
-        )
-        segment.close()
-    infos.sort(key=lambda info: info.segment_id)
-    identity = RangeIdentity(folder, UUID(hex=name.rsplit(".", 1)[1]), infos[0].first, infos[0].last, 1 << 31)
-    scan = ChainScan(disk, identity, LogConfig(), cache, 0, readonly=True)
-    scan.look(infos)
+    ((group, record),) = (one for one in Metadata(disk).ranges.items() if one[1].topic == TOPIC)
+    identity = RangeIdentity(directory(group), record.id, record.first, record.last, ANY_TERM)
+    scan = ReplicaRecovery(disk, identity, LogConfig(), SegmentCache(), 0, readonly=True)
+    scan.scan_chain(None)
     for log in scan.partitions:
         log.high_watermark = log.end_offset
     return scan.partitions
-
-
-def _state(segment: Segment) -> Any:
-    return "SEALED" if segment.state == "SEALED" else "ACTIVE"
 
 
 def _read_all(partitions: list[PartitionLog]) -> tuple[int, float]:

@@ -218,7 +218,7 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     dead_node_timeout_ms: NotNegative = 900_000
     """How long a cluster node may be down before its replicas are rebuilt on other nodes. 0 turns this off."""
     scrub_bytes_per_second: NotNegative = 4 * MIB
-    """How fast a cluster node verifies the checksums of its sealed segments in the background. 0 turns this off."""
+    """How fast a node verifies the checksums of its sealed segments in the background. 0 turns this off."""
     scrub_interval_ms: Positive = 86_400_000
     """How often all sealed segments are verified again."""
     snapshot_log_bytes: Positive = 4 * MIB

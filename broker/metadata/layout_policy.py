@@ -30,7 +30,7 @@ class RangeLoad:
         flush_ms: The typical duration of a flush.
         created_ms: When the range was created, on the wall clock.
         per_partition: Each partition's share of the writes, in any unit.
-        nodes: The nodes with a replica; empty on a single broker.
+        nodes: The nodes with a replica.
     """
 
     first: int

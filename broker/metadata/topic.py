@@ -128,7 +128,7 @@ class Rules:
 
 
 class TopicView(Protocol):
-    """A topic as request handlers see it, on a single broker and on a cluster."""
+    """A topic as request handlers see it."""
 
     name: str
     id: UUID

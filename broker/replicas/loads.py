@@ -18,7 +18,7 @@ from storage.log.replicated.replica import RangeReplica
 
 POLICY: Final = Policy()
 SMOOTHING: Final = 0.3
-"""The weight of the newest sample in the moving average of a rate. A single broker uses the same."""
+"""The weight of the newest sample in the moving average of a rate."""
 CHANGE_RATIO: Final = 0.1
 """A rate is reported again when it has changed by more than this fraction and by more than `CHANGE_BYTES_PER_S`."""
 CHANGE_BYTES_PER_S: Final = 10e3

@@ -1,4 +1,4 @@
-"""The topics as one cluster node sees them: the committed records, joined with the local replicas.
+"""The topics as one node sees them: the committed records, joined with the local replicas.
 
 A topic appears, or grows, once its record and the ranges of all its partitions have been applied. A partition without a
 local replica is served by an `AbsentRange`. After a split or merge, a partition belongs to the child range at once, but

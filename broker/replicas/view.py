@@ -1,4 +1,4 @@
-"""The `ClusterView` of a cluster node: combines the range records, the local Raft state and the peers' reports."""
+"""The `ClusterView` of a node: combines the range records, the local Raft state and the peers' reports."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The broker's side of tiered storage, shared by a single broker and a cluster node.
+"""The broker's side of tiered storage.
 
 See docs/internals/tiered-storage.md, "In the broker".
 """

@@ -28,7 +28,7 @@ class Workers(Protocol):
 
 
 class Engine(Protocol):
-    """The local logs and the metadata store, on a single broker or on a cluster node."""
+    """The local logs and the metadata store."""
 
     def topic(self, topic_id: UUID) -> TopicView | None: ...
 

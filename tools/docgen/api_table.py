@@ -13,7 +13,7 @@ NOTES = {
     "ListGroups": "Only the coordinator lists groups. Filters by state and type are supported.",
     "CreateTopics": "Accepts an explicit replica assignment.",
     "DeleteRecords": "Responds when the new log start is durable. Disk space is freed with the segment.",
-    "OffsetForLeaderEpoch": "A leader epoch is a Raft term. On a single broker, each start is a new epoch.",
+    "OffsetForLeaderEpoch": "A leader epoch is a Raft term.",
     "AddPartitionsToTxn": "Transactions v1.",
     "EndTxn": "Version 5 is transactions v2 (KIP-890).",
     "WriteTxnMarkers": "Abort only. Aborts the producer's whole transaction and writes no marker.",

@@ -1,1 +1,1 @@
-"""Retention, compaction and tiered storage for a cluster node's replicas."""
+"""Retention, compaction and tiered storage for a node's replicas."""

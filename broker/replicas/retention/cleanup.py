@@ -1,4 +1,4 @@
-"""The background cleanup of a cluster node: retention, compaction and the sidecar files.
+"""The background cleanup of a node: retention, compaction and the sidecar files.
 
 A range's leader applies the retention policy. It rolls segments through the Raft log and asks the controller to record
 new log start offsets, so all replicas agree on both. Each replica then deletes, trims and compacts its own files at its
