@@ -32,6 +32,10 @@ UNKNOWN_TERM = -1
 UNKNOWN_RANGE = -1
 """In `Transaction.terms`: stands for every range that holds or has held the partition."""
 
+PRODUCER_ID_STEP: Final = 1 << 40
+"""New producers get ids below this number. An id that runs out of epochs is raised by it, so ending or fencing a
+transaction never waits for the controller."""
+
 MAX_EPOCH = 32767
 """The largest producer epoch (int16). As in Kafka, it is reserved for fencing; see `TransactionalId.next_epoch`."""
 
@@ -307,7 +311,7 @@ class TransactionalId:
     cut aborts them. InitProducerId decides this for KIP-939 producers and for those with a long transaction timeout.
     See docs/concepts/durable-transactions.md."""
     owner: str = ""
-    """The principal that last initialized it; see `txn.core.principal_limits`."""
+    """The principal that last initialized it, for the limits per principal. Empty if it did not authenticate."""
     early_commit_epoch: int = -1
     """The last epoch in which a commit arrived with no open transaction and was told to retry. Not stored."""
     was_told_to_abort: bool = False
@@ -379,12 +383,12 @@ class TransactionalId:
         """Return whether this transactional id used `producer_id` before its epochs were exhausted."""
         return self.last_end is not None and self.last_end.producer_id == producer_id
 
-    def next_epoch(self, bump: int, new_producer_id: Callable[[], int]) -> tuple[int, int]:
-        """Return the (producer id, epoch) after a bump. If the epochs are exhausted, use a new producer id and
-        epoch 0.
+    def next_epoch(self, bump: int) -> tuple[int, int]:
+        """Return the (producer id, epoch) after a bump. If the epochs are exhausted, use the next producer id of
+        this transactional id and epoch 0.
 
         The largest epoch is never given to a client, so that a higher epoch always exists for fencing (KIP-360).
         """
         if self.epoch + bump >= MAX_EPOCH:
-            return new_producer_id(), 0
+            return (self.producer_id + PRODUCER_ID_STEP) % (1 << 63), 0
         return self.producer_id, self.epoch + bump

@@ -232,3 +232,16 @@ async def survey(nodes: Mapping[int, str], ask: Callable[[int, str], Awaitable[T
 
     answers = await asyncio.gather(*itertools.starmap(attempt, nodes.items()))
     return dict(itertools.chain.from_iterable(answers))
+
+
+async def ask_coordinators(client: AdminClient, ask: Callable[[int, str], Awaitable[T]]) -> list[T]:
+    """Like `survey` over the live nodes, each of which may coordinate some groups and transactions.
+
+    Raises:
+        Unavailable: A node does not answer. A list without its part would look complete.
+    """
+    nodes = (await client.metadata([])).brokers
+    answers = await survey(nodes, ask)
+    if silent := sorted(nodes.keys() - answers.keys()):
+        raise Unavailable(f"the coordinator on node {silent[0]} does not answer")
+    return list(answers.values())

@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Mapping
-from functools import partial
 from typing import Any
 
 from msgspec import Struct
 
-from broker.admin.client import AdminClient, check, survey
+from broker.admin.client import AdminClient, ask_coordinators, check
 from broker.admin.offsets import TopicPartition, list_offsets
 from broker.groups.consumer.embedded import MalformedProtocol, read_assignment
 from wire.apis import ApiKey
@@ -80,8 +79,8 @@ async def list_groups(client: AdminClient) -> list[GroupSummary]:
         return await _describe(client, address, [one.group_id for one in response.groups], skip_denied=True)
 
     async def attempt() -> list[GroupSummary]:
-        answers = await survey((await client.metadata([])).brokers, of_node)
-        groups = {group.name: group for answer in answers.values() for group in answer}
+        answers = await ask_coordinators(client, of_node)
+        groups = {group.name: group for answer in answers for group in answer}
         return [one.summary for one in await _with_lag(client, [groups[name] for name in sorted(groups)])]
 
     return await client.retrying(attempt)
@@ -221,6 +220,11 @@ async def commit_offsets(client: AdminClient, name: str, offsets: Mapping[TopicP
 
 async def delete_group(client: AdminClient, name: str) -> None:
     """Delete an empty group and its offsets (DeleteGroups)."""
-    coordinator = await client.retrying(partial(client.coordinator, name))
-    response = await client.request(coordinator, ApiKey.DELETE_GROUPS, groups_names=[name])
-    check(response.results[0].error_code, f"cannot delete consumer group {name!r}")
+
+    async def attempt() -> None:
+        response = await client.request(
+            await client.coordinator(name), ApiKey.DELETE_GROUPS, groups_names=[name]
+        )
+        check(response.results[0].error_code, f"cannot delete consumer group {name!r}")
+
+    await client.retrying(attempt)

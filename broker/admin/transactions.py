@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from broker.admin.client import AdminClient, Unavailable, check, survey
+from broker.admin.client import AdminClient, ask_coordinators, check
 from broker.admin.offsets import list_offsets, partitions_of
 from broker.admin.records import partition_state
 from wire.admin import multi_producer
@@ -58,15 +58,7 @@ async def list_transactions(client: AdminClient, query: DescribeTransactions | N
         ).transactions
         return found
 
-    async def attempt() -> list[Transactions]:
-        metadata = await client.metadata([])
-        answers = await survey(metadata.brokers, of_node)
-        if metadata.controller not in answers:
-            # An empty list would tell the operator that nothing is open.
-            raise Unavailable("the transaction coordinator does not answer")
-        return list(answers.values())
-
-    answers = await client.retrying(attempt)
+    answers = await client.retrying(partial(ask_coordinators, client, of_node))
     finished = (one for answer in answers for one in answer.finished)
     return Transactions(
         now_ms=max(answer.now_ms for answer in answers),

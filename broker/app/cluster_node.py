@@ -25,9 +25,12 @@ from broker.app.transaction_services import RangeTransactions
 from broker.config.broker_config import BrokerConfig
 from broker.controller.controller import Controller
 from broker.controller.member_changes import MemberChanges
+from broker.coordinator.expiry import Expiry
 from broker.coordinator.local_shards import LocalShards
+from broker.coordinator.producer_ids import ProducerIds
 from broker.coordinator.services import NodeServices
 from broker.coordinator.shard import CoordinatorShard
+from broker.coordinator.totals import ShardTotals
 from broker.metadata.cluster_view import NO_NODE, Broker
 from broker.metadata.data_directory import HARD_STATES, METADATA_DIRECTORY, make_dir_durable
 from broker.metadata.fatal import Fatal
@@ -39,6 +42,7 @@ from broker.monitoring.monitor import Monitor
 from broker.net.fetch_session_cache import FetchSessionCache
 from broker.peers.membership import NodeRemoved
 from broker.peers.ranges import AdvanceLogStarts, CommitManifest, ReplicaDropped
+from broker.peers.shards import ProducerIdBlock, ProducerIdsRequest
 from broker.replicas.integrity.rebuild import RebuildDriver
 from broker.replicas.integrity.repair import ReplicaRepair
 from broker.replicas.integrity.scrubber import Scrubber
@@ -48,6 +52,7 @@ from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.boot_id import mark_clean_stop, mark_suspect_after_reboot
 from broker.replicas.raft.durable_ends import DurableEnds, remove_durable_ends
 from broker.replicas.raft.hard_states import HardStateTable
+from broker.replicas.raft.metadata_barrier import MetadataBarrier
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
 from broker.replicas.raft.peer_directory import Address, Links, peer_endpoint
 from broker.replicas.raft.raft_log import LogLimits
@@ -70,6 +75,7 @@ from raftish.core.messages import Message, PeerPayload, PreVoteRequest, VoteRequ
 from raftish.host.host import Host
 from raftish.net.datagram import Beat
 from raftish.net.envelope import PeerMessage
+from raftish.net.rpc import Respond
 from raftish.tasks import TaskScope, completion, next_iteration, sleep
 from storage.cleanup.compaction_job import Worker
 from storage.io.clock import Paced, Scheduler
@@ -194,6 +200,7 @@ class ClusterNode:
                 "the Raft hard state is missing although this node has logs. "
                 "Start it with an empty data directory to rebuild it from its peers"
             )
+        self.metadata_barrier = MetadataBarrier(scheduler, self.rpc, self.metadata, self._controller_id)
         self.leaders = Leaders()
         self.topics = RangeTopics(config, self._replica_of)
         self.replica_manager = ReplicaManager(
@@ -355,9 +362,18 @@ class ClusterNode:
             new_uuid=new_uuid,
             rpc=self.rpc,
             stats=self._probe.transaction_stats,
+            metadata_barrier=self.metadata_barrier,
+            totals=ShardTotals(lambda: self.shards),
+            producer_ids=ProducerIds(
+                scheduler,
+                self.rpc,
+                self._controller_id,
+                max_per_owner=config.limits.producer_ids_per_principal,
+            ),
             participants=self.transactions.participants,
             resolution=self.transactions.settlement,
         )
+        self._expiry = Expiry(scheduler, self._settings.settings, lambda: self.shards)
         self.monitor = Monitor(self._probe, scheduler, lambda: self._settings.settings.current)
         self.node: RequestRouter = RequestRouter(
             self._settings.settings,
@@ -374,6 +390,7 @@ class ClusterNode:
             monitor=self.monitor,
             fetch_sessions=FetchSessionCache(scheduler, config, new_uuid),
             tiering=self.tiering,
+            producer_ids=self.shard_services.producer_ids,
         )
         self._records = RecordWatch(
             self.topics,
@@ -382,6 +399,7 @@ class ClusterNode:
             on_gone=self._on_range_deleted,
             on_settled=self._reconciles.wake,
         )
+        self.rpc.serve(ProducerIdsRequest, self._on_producer_ids_request)
         self.rpc.on(NodeRemoved, self._on_node_removed)
         self.rpc.on(AdvanceLogStarts, self._on_advance_log_starts)
         self.rpc.on(CommitManifest, self._on_commit_manifest)
@@ -391,6 +409,7 @@ class ClusterNode:
         """Open the local replicas and begin to join the cluster. Raises OSError or `Fatal`."""
         self.replica_manager.start()
         self.rebuilds.start()
+        self._expiry.restart()
         self._tasks.spawn(self._join())
         self.membership.directory.tick()
 
@@ -484,6 +503,7 @@ class ClusterNode:
     def _reconfigured(self, config: BrokerConfig) -> None:
         self.topics.reconfigure(config)
         self.shards.reconfigure()
+        self._expiry.restart()
 
     def _on_range_deleted(self, group: int, record: RangeRecord | None) -> None:
         self.leaderships.forget(group)
@@ -516,6 +536,9 @@ class ClusterNode:
         self.transactions.outcomes.on_resolved_events()
         self.cleanup.changed(group)
 
+    def _controller_id(self) -> int | None:
+        return self.membership.group.leader if self.membership.group is not None else None
+
     def _send_to_controller(self, message: PeerMessage) -> None:
         controller = self.view.controller()
         if controller != NO_NODE:
@@ -533,6 +556,14 @@ class ClusterNode:
     def _on_commit_manifest(self, peer: int, message: CommitManifest) -> None:
         if self.node.controller is not None:
             remote_records.commit(self.node.controller.store, message)
+
+    def _on_producer_ids_request(
+        self, peer: int, request: ProducerIdsRequest, respond: Respond[ProducerIdBlock]
+    ) -> None:
+        if self.node.controller is None:
+            respond(None)
+        else:
+            self.node.controller.reserve_producer_ids(respond)
 
     def _on_replica_dropped(self, peer: int, message: ReplicaDropped) -> None:
         if self.node.controller is not None:
@@ -710,6 +741,7 @@ class ClusterNode:
 
     def _close(self) -> None:
         self._repair.close()
+        self._expiry.close()
         self.rebuilds.close()
         self.tiering.close()
         self.cleanup.close()

@@ -25,10 +25,11 @@ from broker.api.data.produce import IMPLICIT_ADD_VERSION, TOPIC_ID_VERSION
 from broker.api.forwarding import Relay, forward
 from broker.api.groups import list_groups
 from broker.api.table import API_TABLE, HANDLERS, PERMISSIONS, Handler, RunsOn
-from broker.api.transactions import list_transactions
+from broker.api.transactions import init_producer_id, list_transactions
 from broker.config.broker_config import BrokerConfig
 from broker.config.broker_settings import BrokerSettings
 from broker.controller.controller import Controller
+from broker.coordinator.producer_ids import ProducerIds
 from broker.coordinator.shard import CoordinatorShard
 from broker.metadata.cluster_view import NO_NODE
 from broker.monitoring.monitor import Monitor
@@ -80,7 +81,9 @@ class RequestRouter:
         monitor: Monitor,
         fetch_sessions: FetchSessionCache,
         tiering: Tiering,
+        producer_ids: ProducerIds,
     ) -> None:
+        self._producer_ids = producer_ids
         self.monitor = monitor
         self.fetch_sessions = fetch_sessions
         self.tiering = tiering
@@ -116,6 +119,9 @@ class RequestRouter:
             **{key: self._when_caught_up(handler) for key, handler in self._of_data.items()},
             ApiKey.API_VERSIONS: self._api_versions,
             ApiKey.METADATA: self._metadata,
+            ApiKey.INIT_PRODUCER_ID: self._init_producer_id(
+                self._at_the_leader(HANDLERS[ApiKey.INIT_PRODUCER_ID])
+            ),
             ApiKey.FIND_COORDINATOR: self._find_coordinator,
             ApiKey.DESCRIBE_CONFIGS: self._describe_configs,
             ApiKey.LIST_GROUPS: self._list(list_groups.handle, list_groups.answer_empty),
@@ -265,6 +271,17 @@ class RequestRouter:
             HANDLERS[ApiKey.FIND_COORDINATOR](node, call, request)
         else:
             forward(self._relay, call, request)
+
+    def _init_producer_id(self, at_the_coordinator: Handler) -> Handler:
+        """A producer without a transactional id has no coordinator, so every node serves it."""
+
+        def handle(node: Any, call: Call, request: Any) -> None:
+            if request.transactional_id is None:
+                init_producer_id.handle_idempotent(self._producer_ids, call, request)
+            else:
+                at_the_coordinator(node, call, request)
+
+        return handle
 
     def _describe_configs(self, node: Any, call: Call, request: Any) -> None:
         """Only this node knows its configuration file, so it answers any request that asks for its own settings."""

@@ -1,19 +1,30 @@
 """Blocking clients for sealog's own APIs: multi-producer transactions, layouts and cluster membership.
 
-Each client has one connection and makes one call at a time.
+Each client makes one call at a time.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, Final, Self
 
 from broker.config.listeners import split_address
+from broker.metadata.cluster_view import TRANSACTION
 from wire.admin import cluster, layouts, private_api
 from wire.admin import multi_producer as messages
 from wire.apis import ApiKey
 from wire.client import PLAINTEXT, ClientSecurity, Connection
 from wire.errors import ErrorCode, KafkaError
+
+COORDINATOR_WAIT_S: Final = 10.0
+"""How long a request about a sink is repeated while its coordinator changes."""
+COORDINATOR_PAUSE_S: Final = 0.1
+_COORDINATOR_MOVED: Final = (
+    ErrorCode.not_coordinator,
+    ErrorCode.coordinator_not_available,
+    ErrorCode.coordinator_load_in_progress,
+)
 
 
 class PrivateClient:
@@ -33,6 +44,7 @@ class PrivateClient:
         client_id: str = "sealog",
     ) -> None:
         self.security = security
+        self.timeout_s = timeout_s
         self.connection = Connection(
             *split_address(bootstrap_server), security=security, timeout_s=timeout_s, client_id=client_id
         )
@@ -57,7 +69,10 @@ class PrivateClient:
 
 
 class MultiProducerClient(PrivateClient):
-    """Enlists members in multi-producer transactions and ends them (T10). Members write with any Kafka client."""
+    """Enlists members in multi-producer transactions and ends them (T10). Members write with any Kafka client.
+
+    A member's transactional id must begin with the sink's name and "#". Requests go to the sink's coordinator.
+    """
 
     api_key = ApiKey.SEALOG_MULTI_PRODUCER
 
@@ -114,7 +129,29 @@ class MultiProducerClient(PrivateClient):
         return self._send(messages.Describe(sink=sink))
 
     def _send(self, request: messages.Request) -> messages.Response:
-        response: messages.Response = self._ask(request)
+        response = self._ask_coordinator(request)
+        deadline_s = time.monotonic() + COORDINATOR_WAIT_S
+        while response.error_code in _COORDINATOR_MOVED and time.monotonic() < deadline_s:
+            time.sleep(COORDINATOR_PAUSE_S)
+            response = self._ask_coordinator(request)
+        if response.error:
+            raise KafkaError(response.error_code, response.message)
+        return response
+
+    def _ask_coordinator(self, request: messages.Request) -> messages.Response:
+        (found,) = self.connection.call(
+            ApiKey.FIND_COORDINATOR, 4, key_type=TRANSACTION, coordinator_keys=[request.sink]
+        ).coordinators
+        if found.error_code is not ErrorCode.none:
+            return messages.Response(error=int(found.error_code), message=found.error_message)
+        with Connection(
+            found.host,
+            found.port,
+            security=self.security,
+            timeout_s=self.timeout_s,
+            client_id=self.connection.client_id,
+        ) as there:
+            response: messages.Response = there.ask(self.api_key, request)
         return response
 
 

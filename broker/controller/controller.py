@@ -27,6 +27,7 @@ from broker.metadata.followed_settings import record_of
 from broker.metadata.node_registry import NodeRegistry, views
 from broker.metadata.placement import NodeView
 from broker.metadata.records import RangeRecord
+from broker.peers.shards import ProducerIdBlock
 from broker.peers.transactions import (
     ReadBarrierRequest,
     ReadBarrierResponse,
@@ -41,6 +42,7 @@ from broker.tiering.service import Tiering
 from raftish.net.rpc import Respond
 from storage.io.clock import Periodic
 from txn import keys
+from txn.core.id_blocks import reserve_block
 from txn.core.identities import unavailable
 from txn.store import Conflict, Delete, InvalidOperation, MetaStore, Put, StoreFailed
 from wire.errors import ErrorCode, KafkaError
@@ -189,6 +191,16 @@ class Controller:
         before = record.before if record is not None else ()
         gone = {group, *before} - succession.alive(self._ranges.ranges)
         outcome_records.forget_ranges(self.store, self.scheduler, sorted(gone))
+
+    def reserve_producer_ids(self, respond: Respond[ProducerIdBlock]) -> None:
+        """Serve `ProducerIdsRequest`, once the reservation is committed."""
+        try:
+            ids, lsn = reserve_block(self.store, keys.PRODUCER_IDS)
+        except StoreFailed:
+            respond(None)
+            return
+        block = ProducerIdBlock(ids.start, ids.stop)
+        self.store.when_durable(lsn, lambda error: respond(block if error is None else None))
 
     # Nodes.
 

@@ -19,7 +19,6 @@ def transaction_config(config: BrokerConfig) -> TxnConfig:
         two_phase_commit=config.transaction_two_phase_commit,
         max_open_transactions=limits.open_transactions,
         max_open_transactions_per_principal=limits.open_transactions_per_principal,
-        max_producer_ids_per_principal=limits.producer_ids_per_principal,
         max_transactional_ids=limits.transactional_ids,
     )
 

@@ -27,7 +27,6 @@ from txn import keys
 from txn.coordinator.coordinator import Coordinator
 from txn.coordinator.load import take_over
 from txn.core.commit_protocol import CommitProtocol
-from txn.core.id_blocks import IdBlocks
 from txn.core.offsets import GroupOffsets
 from txn.participant.partition import Partition
 from txn.store import MetaStore, Put
@@ -100,13 +99,7 @@ class CoordinatorShard:
         """Apply this node's current settings."""
         config = self.config
         self.coordinator.limit_timeouts(config.transaction_max_timeout_ms)
-        interval_ms = config.transaction_remove_expired_transaction_cleanup_interval_ms
-        self.coordinator.id_expiry.configure(config.transactional_id_expiration_ms, interval_ms)
-        self.coordinator.sink_expiry.configure(config.sink_expiration_ms, interval_ms)
         self.groups.reconfigure(configs.group_config(config))
-        self.offset_expiry.configure(
-            config.offsets_retention_minutes * 60_000, config.offsets_retention_check_interval_ms
-        )
 
     def close(self) -> None:
         """Cancel the shard's calls to other nodes. The caller ends the scheduler."""
@@ -120,11 +113,9 @@ class CoordinatorShard:
         before: dict[str, Any] = record.value if record is not None else {}
         nothing_lost = RECOVERED_TERM in before and loss_term <= before[RECOVERED_TERM]
         fence_term = before[FENCE_TERM] if nothing_lost else self.term
-        producer_ids = IdBlocks(self.store, keys.PRODUCER_IDS)
         found = take_over(
             self.store,
             self._find_partition,
-            lambda: producer_ids.allocate()[0],
             self.scheduler.now_ms(),
             nothing_lost=nothing_lost,
         )
@@ -139,6 +130,8 @@ class CoordinatorShard:
             configs.transaction_config(self.config),
             term=self.term,
             fence_term=fence_term,
+            totals=self._services.totals,
+            producer_ids=self._services.producer_ids,
             loss_needs_new_epoch=True,
         )
         self.coordinator.restore(found.ids.values(), found.groups.values())
@@ -194,12 +187,12 @@ class CoordinatorShard:
             new_member_id=lambda client_id: f"{client_id}-{self._services.new_uuid()}",
             store=stored.change,
             overrides=partial(configs.with_group_settings, self.settings),
+            elsewhere=partial(self._services.totals.groups_outside, self.number),
         )
         groups.load(stored.load(), self.scheduler.monotonic_ms())
         self.arm_group_timer()
         self.offset_expiry = OffsetExpiry(
             self.store,
-            self.scheduler,
             self.offsets,
             groups.describe,
             lambda: [group.group_id for group in group_views.all_groups(self)],

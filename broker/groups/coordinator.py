@@ -38,11 +38,12 @@ from broker.groups.outbox import Outbox
 from broker.groups.rebalance import Rebalancer, Store, store_error, sync_result
 from broker.groups.record import read_record
 from broker.groups.states import GroupState
+from broker.groups.usage import Elsewhere, GroupUsage
 from wire.errors import ErrorCode
 
 
 class GroupCoordinator:
-    """Coordinates all classic groups of one broker.
+    """Coordinates all classic groups of one shard.
 
     Args:
         new_member_id: Returns a unique member id for a prefix (a client id or a group instance id).
@@ -51,9 +52,16 @@ class GroupCoordinator:
             in call order.
     """
 
-    def __init__(self, config: GroupConfig, *, new_member_id: Callable[[str], str], store: Store) -> None:
+    def __init__(
+        self,
+        config: GroupConfig,
+        *,
+        new_member_id: Callable[[str], str],
+        store: Store,
+        elsewhere: Elsewhere = GroupUsage,
+    ) -> None:
         self._outbox = Outbox()
-        self._rebalancer = Rebalancer(config, store, self._outbox)
+        self._rebalancer = Rebalancer(config, store, self._outbox, elsewhere)
         self._joiner = Joiner(self._rebalancer, new_member_id)
         self._groups = self._rebalancer.groups
 

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from broker.groups.deadlines import Deadline
 from broker.groups.messages import JoinedMember, JoinReply, JoinResult, Protocols, SyncReply
 from broker.groups.states import TRANSITIONS, GroupState, ImpossibleTransition
+from broker.groups.usage import Elsewhere, GroupUsage
 from wire.errors import ErrorCode
 
 MEMBER_OVERHEAD_BYTES = 1024
@@ -24,14 +25,18 @@ PENDING_BYTES = 512
 class Budget:
     """The memory budget shared by all groups. It is advisory: callers check `fits` before they allocate."""
 
-    __slots__ = ("limit_bytes", "used_bytes")
+    __slots__ = ("elsewhere", "limit_bytes", "used_bytes")
 
-    def __init__(self, limit_bytes: int) -> None:
+    def __init__(self, limit_bytes: int, elsewhere: Elsewhere = GroupUsage) -> None:
+        self.elsewhere = elsewhere
         self.limit_bytes = limit_bytes
         self.used_bytes = 0
 
     def fits(self, extra_bytes: int) -> bool:
-        return extra_bytes <= 0 or self.used_bytes + extra_bytes <= self.limit_bytes
+        return (
+            extra_bytes <= 0
+            or self.used_bytes + self.elsewhere().memory_bytes + extra_bytes <= self.limit_bytes
+        )
 
 
 class Member:

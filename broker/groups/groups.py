@@ -40,11 +40,12 @@ from broker.groups.messages import (
 )
 from broker.groups.rebalance import store_error
 from broker.groups.states import GroupState
+from broker.groups.usage import Elsewhere, GroupUsage
 from wire.errors import ErrorCode
 
 
 class Groups:
-    """The classic and consumer group coordinators of one broker.
+    """The classic and consumer group coordinators of one shard.
 
     Args:
         topics: The broker's topics, used to resolve subscriptions.
@@ -64,11 +65,13 @@ class Groups:
         new_member_id: Callable[[str], str],
         store: ChangeStore,
         overrides: Overrides = lambda _group_id, defaults: defaults,
+        elsewhere: Elsewhere = GroupUsage,
     ) -> None:
         self._classic = GroupCoordinator(
             config,
             new_member_id=new_member_id,
             store=lambda group_id, record, done: store(group_id, GroupChange(record, whole=True), done),
+            elsewhere=elsewhere,
         )
         self._shared = self._classic.rebalancer
         self._consumer = ConsumerCoordinator(
@@ -220,6 +223,13 @@ class Groups:
 
     # -- administration
 
+    def usage(self) -> GroupUsage:
+        return GroupUsage(
+            len(self._shared.groups) + len(self._consumer.groups),
+            self._shared.budget.used_bytes,
+            self._consumer.pattern_count,
+        )
+
     def list_groups(self) -> list[GroupOverview]:
         """Return every group that has or had members. Groups that only have offsets are not included."""
         return self._classic.list_groups() + [
@@ -264,7 +274,7 @@ class Groups:
         known = self._shared.groups
         if not request.group_id or request.member_id or request.group_id in known:
             return False
-        return len(known) + len(self._consumer.groups) >= self._shared.config.max_groups
+        return self._shared.is_full(len(self._consumer.groups))
 
     def _overall(self, group: ConsumerGroup) -> GroupDescription:
         return GroupDescription(

@@ -38,7 +38,7 @@ class Joiner:
         if group is None:
             if request.member_id:
                 return self._refuse(reply, ErrorCode.unknown_member_id, request.member_id)
-            if len(self._rebalancer.groups) >= config.max_groups:
+            if self._rebalancer.is_full():
                 return self._refuse(reply, ErrorCode.group_max_size_reached, NO_MEMBER_ID)
             group = self._rebalancer.adopt(Group(request.group_id, self._rebalancer.budget))
         self._join_group(group, request, reply)

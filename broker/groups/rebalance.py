@@ -24,6 +24,7 @@ from broker.groups.messages import NO_MEMBER_ID, JoinResult, SyncResult
 from broker.groups.outbox import Outbox
 from broker.groups.record import GroupRecord, make_record
 from broker.groups.states import GroupState
+from broker.groups.usage import Elsewhere
 from wire.errors import ErrorCode, KafkaError
 
 Stored: TypeAlias = Callable[[Exception | None], None]
@@ -45,17 +46,21 @@ STORE_ERRORS: Final = {
 class Rebalancer:
     """Drives groups through rebalances. Call methods that can send a response inside the `Outbox` context."""
 
-    def __init__(self, config: GroupConfig, store: Store, outbox: Outbox) -> None:
+    def __init__(self, config: GroupConfig, store: Store, outbox: Outbox, elsewhere: Elsewhere) -> None:
         self.config = config
         self.outbox = outbox
         self.deadlines = Deadlines()
-        self.budget = Budget(config.max_memory_bytes)
+        self.budget = Budget(config.max_memory_bytes, elsewhere)
         self.groups: dict[str, Group] = {}
         # The latest time passed to any call. Store callbacks pass no time and use this slightly stale value.
         self.now_ms = 0
         self._store = store
 
     # -- groups
+
+    def is_full(self, other_groups: int = 0) -> bool:
+        """Return whether the node has `max_groups` groups. `other_groups` is this shard's number of KIP-848 groups."""
+        return len(self.groups) + other_groups + self.budget.elsewhere().groups >= self.config.max_groups
 
     def adopt(self, group: Group) -> Group:
         """Register a group and bind its deadlines."""

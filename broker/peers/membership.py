@@ -92,4 +92,4 @@ class CommitIndexResponse(PeerMessage, frozen=True, tag=10):
 
 
 class CommitIndexRequest(Request[CommitIndexResponse], frozen=True, tag=9):
-    """A starting node to the metadata leader: confirm your leadership, then return your commit index."""
+    """Any node to the metadata leader: confirm your leadership, then return your commit index."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.peers import membership, ranges, transactions, transfer
+from broker.peers import membership, ranges, shards, transactions, transfer
 from raftish.net.envelope import MessageCodec
 
 CODEC: Final = MessageCodec(
@@ -29,6 +29,7 @@ CODEC: Final = MessageCodec(
         ranges.LoadReport,
         ranges.ResendLoads,
         ranges.SealRequest,
+        shards.ProducerIdsRequest,
         transfer.OpenSnapshotRequest,
         transfer.SnapshotChunkRequest,
         transfer.ListSegmentsRequest,

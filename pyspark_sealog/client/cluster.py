@@ -139,7 +139,7 @@ class Cluster:
         """Send a request of the multi-producer transaction API. All of them are idempotent, so they are retried."""
         return self.retry(
             f"{type(request).__name__} of batch {request.batch} of sink {request.sink!r}",
-            lambda: self.any_broker().call_multi_producer(request),
+            lambda: self.connection(self.coordinator(request.sink)).call_multi_producer(request),
         )
 
     # -- routing; these methods do not retry, so call them inside `retry`
@@ -202,7 +202,7 @@ class Cluster:
         return response
 
     def coordinator(self, transactional_id: str) -> Address:
-        """Return the address of the transaction coordinator (FindCoordinator)."""
+        """Return the address of the coordinator of a transactional id or a sink (FindCoordinator)."""
         response = self.any_broker().call(
             ApiKey.FIND_COORDINATOR, key_type=_TRANSACTION_COORDINATOR, coordinator_keys=[transactional_id]
         )

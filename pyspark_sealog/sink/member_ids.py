@@ -11,11 +11,13 @@ from __future__ import annotations
 import uuid
 from typing import Final
 
+from wire.admin.multi_producer import MEMBER_SEPARATOR
+
 MAX_POOLED_IDS: Final = 256
 
 
 class MemberIds:
-    """Hands out transactional ids that start with the sink's name, so that one prefixed ACL covers both."""
+    """Hands out transactional ids that start with the sink's name, so that they share its coordinator and its ACL."""
 
     def __init__(self) -> None:
         self._pool: list[tuple[str, int, str]] = []
@@ -27,7 +29,7 @@ class MemberIds:
             if used_sink == sink and used_batch < batch:
                 del self._pool[index]
                 return transactional_id
-        return f"{sink[:200]}-{uuid.uuid4().hex}"
+        return f"{sink}{MEMBER_SEPARATOR}{uuid.uuid4().hex}"
 
     def release(self, sink: str, batch: int, transactional_id: str) -> None:
         """Make the id of a successful task available to later batches of the sink."""

@@ -24,8 +24,8 @@ from txn.coordinator.open_transactions import OpenTransactions
 from txn.coordinator.verification import Verification
 from txn.core.commit_protocol import CommitProtocol
 from txn.core.identities import Identities, IdentityReply, InitRequest
+from txn.core.node import NodeTotals, ProducerIdSource
 from txn.core.offsets import GroupOffsets
-from txn.core.principal_limits import PrincipalLimits
 from txn.multi_producer.sink_expiry import SinkExpiry
 from txn.multi_producer.state import GroupLimits, MultiProducerTransaction
 from txn.multi_producer.transactions import MultiProducerTransactions
@@ -45,7 +45,6 @@ class TxnConfig:
     """Whether producers may request two-phase commit (KIP-939), whose transactions never time out."""
     max_open_transactions: int = 20_000
     max_open_transactions_per_principal: int = 5_000
-    max_producer_ids_per_principal: int = 100_000
     max_transactional_ids: int = 1_000_000
     max_partitions_per_transaction: int = 20_000
     groups: GroupLimits = field(default_factory=GroupLimits)
@@ -64,6 +63,8 @@ class Coordinator:
         *,
         term: int,
         fence_term: int,
+        totals: NodeTotals,
+        producer_ids: ProducerIdSource,
         loss_needs_new_epoch: bool = False,
     ) -> None:
         self._ids = Identities(
@@ -75,16 +76,21 @@ class Coordinator:
             max_ids=config.max_transactional_ids,
             max_timeout_ms=config.max_timeout_ms,
             durable_threshold_ms=config.durable_threshold_ms,
-            principal_limits=PrincipalLimits(
-                max_open_transactions=config.max_open_transactions_per_principal,
-                max_producer_ids_per_hour=config.max_producer_ids_per_principal,
-            ),
+            totals=totals,
+            producer_ids=producer_ids,
             two_phase_enabled=config.two_phase_commit,
         )
         self.committing = ending.committing
         self._ids.fence = ending.fence
         self.open = OpenTransactions(
-            store, scheduler, self._ids, ending, term=term, max_open=config.max_open_transactions
+            store,
+            scheduler,
+            self._ids,
+            ending,
+            term=term,
+            max_open=config.max_open_transactions,
+            max_open_per_owner=config.max_open_transactions_per_principal,
+            totals=totals,
         )
         self.multi_producer = MultiProducerTransactions(
             store,
@@ -92,6 +98,7 @@ class Coordinator:
             self._ids,
             ending,
             limits=config.groups,
+            totals=totals,
             begin=self.open.begin,
             abort_open=self.open.abort,
         )
@@ -100,8 +107,8 @@ class Coordinator:
             store, self._ids, self.open, offsets, max_partitions=config.max_partitions_per_transaction
         )
         self.ends = EndTxnHandler(self._ids, self.open, ending, self.multi_producer)
-        self.id_expiry = IdExpiry(store, scheduler, self._ids, self.multi_producer.undecided)
-        self.sink_expiry = SinkExpiry(store, scheduler, self.multi_producer.undecided_sinks)
+        self.id_expiry = IdExpiry(store, self._ids, self.multi_producer.undecided)
+        self.sink_expiry = SinkExpiry(store, self.multi_producer.undecided_sinks)
 
     def restore(
         self, ids: Iterable[TransactionalId], groups: Iterable[MultiProducerTransaction] = ()
@@ -121,6 +128,10 @@ class Coordinator:
     def limit_timeouts(self, max_timeout_ms: int) -> None:
         """Set the maximum transaction timeout for subsequent InitProducerId requests."""
         self._ids.max_timeout_ms = max_timeout_ms
+
+    @property
+    def id_count(self) -> int:
+        return len(self._ids)
 
     def transactional_ids(self) -> Iterator[TransactionalId]:
         """Iterate over all transactional ids."""
@@ -154,6 +165,4 @@ class Coordinator:
     def close(self) -> None:
         """Cancel all timers."""
         self.open.close()
-        self.id_expiry.close()
-        self.sink_expiry.close()
         self.multi_producer.close()

@@ -17,31 +17,28 @@ from __future__ import annotations
 
 from collections.abc import Callable, Set
 
-from storage.io.clock import Scheduler
 from txn import keys
 from txn.core.identities import Identities
 from txn.store import Delete, MetaStore
-from txn.sweep import Sweep
 from txn.transaction import TransactionalId
 
 IDS_PER_STEP = 1_000
 
 
-class IdExpiry(Sweep):
+class IdExpiry:
     def __init__(
         self,
         store: MetaStore,
-        scheduler: Scheduler,
         identities: Identities,
         undecided: Callable[[], Set[str]],
     ) -> None:
         """`undecided` returns the ids of the members of undecided multi-producer transactions."""
-        super().__init__(scheduler)
         self._store = store
         self._ids = identities
         self._undecided = undecided
 
     def part(self, before_ms: int) -> bool:
+        """Expire some ids unused since `before_ms`, and return whether more remain. Raises StoreFailed."""
         looked, idle = self._ids.unused_since(before_ms, IDS_PER_STEP)
         if idle:
             kept = self._undecided()

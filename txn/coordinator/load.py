@@ -61,12 +61,11 @@ class LoadResult:
 def take_over(
     store: MetaStore,
     find_partition: FindPartition,
-    new_producer_id: Callable[[], int],
     now_ms: int,
     *,
     nothing_lost: bool,
 ) -> LoadResult:
-    """Classify the stored transactions. Writes nothing to the store, except through `new_producer_id`.
+    """Classify the stored transactions. Writes nothing to the store.
 
     Args:
         nothing_lost: Whether the store has everything that the previous coordinator acknowledged.
@@ -110,7 +109,7 @@ def take_over(
                 transaction.move(State.ABORTED)
                 if held is not None:
                     # Finish the interrupted fencing, because the producer may still be running.
-                    held.producer_id, held.epoch = held.next_epoch(1, new_producer_id)
+                    held.producer_id, held.epoch = held.next_epoch(1)
                     found.ops.append(Put(keys.txid(held.name), held.record()))
         match transaction.state:
             case State.COMMITTED:

@@ -6,6 +6,7 @@ metadata store. A request that arrives while its transactional id is busy waits 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -14,6 +15,7 @@ from storage.io.histogram import stopwatch
 from txn import keys
 from txn.core.commit_protocol import CommitProtocol
 from txn.core.identities import Identities, Reply, unavailable
+from txn.core.node import NodeTotals
 from txn.retry import AGAIN_MS
 from txn.store import MetaStore, Put, StoreFailed
 from txn.transaction import NEVER_MS, AbortCause, LastEnd, Transaction, TransactionalId
@@ -34,12 +36,20 @@ class OpenTransactions:
         *,
         term: int,
         max_open: int,
+        max_open_per_owner: int,
+        totals: NodeTotals,
     ) -> None:
         self._store = store
         self._scheduler = scheduler
         self._ids = identities
         self._ending = ending
         self._max_open = max_open
+        self._max_open_per_owner = max_open_per_owner
+        self._totals = totals
+        self.by_owner: Counter[str] = Counter()
+        """The number of open transactions of each authenticated principal."""
+        self._charged_to: dict[str, str] = {}
+        """By transactional id. An id may change its owner while its transaction is open."""
         self.forget_member: Callable[[Transaction], None] = lambda _: None
         """Called with each aborted transaction, to remove it from its multi-producer transaction if it has one."""
         self._count = 0
@@ -52,7 +62,7 @@ class OpenTransactions:
         self._count = sum(held.open is not None for held in self._ids)
         for held in self._ids:
             if held.open is not None and held.owner:
-                self._ids.principal_limits.opened(held.name, held.owner)
+                self._charge(held)
         self._arm_timer()
 
     @property
@@ -78,14 +88,18 @@ class OpenTransactions:
 
     def begin(self, held: TransactionalId) -> Transaction:
         """Begin a transaction for an id that has none. Raises KafkaError with POLICY_VIOLATION at a limit."""
-        if self._count >= self._max_open:
+        if self._totals.open_transactions() >= self._max_open:
             raise KafkaError(
                 ErrorCode.policy_violation,
                 f"this broker has reached its limit of {self._max_open} open transactions",
             )
         if held.owner:
-            self._ids.principal_limits.check_may_open(held.owner)
-            self._ids.principal_limits.opened(held.name, held.owner)
+            if self._totals.open_transactions_of(held.owner) >= self._max_open_per_owner:
+                raise KafkaError(
+                    ErrorCode.policy_violation,
+                    f"{held.owner} has its limit of {self._max_open_per_owner} transactions open",
+                )
+            self._charge(held)
         now_ms = self._scheduler.now_ms()
         deadline_ms = NEVER_MS if held.two_phase else now_ms + held.timeout_ms
         transaction = Transaction(
@@ -100,6 +114,10 @@ class OpenTransactions:
             self.store_header(transaction)
             self._arm_timer()
         return transaction
+
+    def _charge(self, held: TransactionalId) -> None:
+        self._charged_to[held.name] = held.owner
+        self.by_owner[held.owner] += 1
 
     def store_header(self, transaction: Transaction) -> None:
         """Write the transaction's current header. Raises KafkaError with COORDINATOR_NOT_AVAILABLE."""
@@ -123,7 +141,11 @@ class OpenTransactions:
         """Clear the id's finished transaction and resume its waiting requests."""
         held.open = None
         self._count -= 1
-        self._ids.principal_limits.closed(held.name)
+        owner = self._charged_to.pop(held.name, None)
+        if owner is not None:
+            self.by_owner[owner] -= 1
+            if not self.by_owner[owner]:
+                del self.by_owner[owner]
         self._ids.release(held)
 
     # -- timeouts and forced aborts
@@ -142,16 +164,13 @@ class OpenTransactions:
             held = self._ids.get(record.value["txid"]) if record else None
             if held is None or held.busy or held.open is None or held.open.key != keys.parse_txn(key):
                 continue  # already ending
-            try:
-                self._fence(held, held.open, AbortCause.TIMEOUT, _ignore_result)
-            except StoreFailed:
-                return  # the store reports its own failure
+            self._fence(held, held.open, AbortCause.TIMEOUT, _ignore_result)
         self._arm_timer()
 
     def _fence(
         self, held: TransactionalId, transaction: Transaction, cause: AbortCause, reply: Reply
     ) -> None:
-        """Bump the epoch to fence the producer, and abort its transaction. Raises StoreFailed."""
+        """Bump the epoch to fence the producer, and abort its transaction."""
         held.last_end = LastEnd(transaction.producer_id, transaction.epoch, False)
         self._ids.bump(held)
         transaction.abort_cause = cause
@@ -169,10 +188,7 @@ class OpenTransactions:
             if held.busy:
                 held.waiting.append(lambda: self.abort_by_administrator(producer_id, reply))
                 return
-            try:
-                self._fence(held, transaction, AbortCause.ADMIN, reply)
-            except StoreFailed as failure:
-                reply(unavailable(failure))
+            self._fence(held, transaction, AbortCause.ADMIN, reply)
             return
         reply(KafkaError(ErrorCode.invalid_txn_state, f"producer {producer_id} has no transaction open"))
 

@@ -11,6 +11,14 @@ from txn.store import ABSENT, MetaStore, Put
 BLOCK_SIZE = 1000
 
 
+def reserve_block(store: MetaStore, key: str) -> tuple[range, int]:
+    """Return the next block of ids under `key`, and the lsn at which it is reserved. Raises StoreFailed."""
+    record = store.get(key)
+    first = record.value if record else 1
+    lsn = store.apply([Put(key, first + BLOCK_SIZE, record.version if record else ABSENT)]).lsn
+    return range(first, first + BLOCK_SIZE), lsn
+
+
 class IdBlocks:
     """Allocates ids starting at 1. The store keeps the first id of the next block under `key`."""
 
@@ -28,12 +36,9 @@ class IdBlocks:
             StoreFailed: The store does not accept writes.
         """
         if self._next == self._end:
-            record = self._store.get(self._key)
-            first = record.value if record else 1
-            expect = record.version if record else ABSENT
             # The block becomes usable only after the store accepts its record.
-            self._lsn = self._store.apply([Put(self._key, first + BLOCK_SIZE, expect)]).lsn
-            self._next, self._end = first, first + BLOCK_SIZE
+            block, self._lsn = reserve_block(self._store, self._key)
+            self._next, self._end = block.start, block.stop
         number = self._next
         self._next += 1
         return number, self._lsn

@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 
 from msgspec import Struct
 
 from storage.io.clock import Scheduler
 from txn import keys
-from txn.core.id_blocks import IdBlocks
-from txn.core.principal_limits import PrincipalLimits
+from txn.core.node import NodeTotals, ProducerIdSource
 from txn.retry import apply_with_retry
 from txn.store import MetaStore, Op, Put, StoreFailed
 from txn.transaction import AbortCause, Transaction, TransactionalId
@@ -36,13 +36,12 @@ class Identity(Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class InitRequest:
-    """An InitProducerId request.
+    """An InitProducerId request for the transactional id `name`.
 
-    `name` is the transactional id, or None for an idempotent producer. `producer_id` and `epoch` are -1 unless the
-    caller has an earlier identity.
+    `producer_id` and `epoch` are -1 unless the caller has an earlier identity.
     """
 
-    name: str | None
+    name: str
     timeout_ms: int
     producer_id: int = -1
     epoch: int = -1
@@ -78,9 +77,10 @@ class Identities:
         max_timeout_ms: int,
         durable_threshold_ms: int,
         two_phase_enabled: bool,
-        principal_limits: PrincipalLimits,
+        totals: NodeTotals,
+        producer_ids: ProducerIdSource,
     ) -> None:
-        self.principal_limits = principal_limits
+        self._totals = totals
         self._store = store
         self._scheduler = scheduler
         self._term = term
@@ -92,7 +92,7 @@ class Identities:
         self._two_phase_enabled = two_phase_enabled
         self._ids: OrderedDict[str, TransactionalId] = OrderedDict()
         """Ordered from least to most recently used."""
-        self._producer_ids = IdBlocks(store, keys.PRODUCER_IDS)
+        self._producer_ids = producer_ids
         self.fence: Callable[[Transaction, Reply], None] = lambda _, done: done(None)
         """Stops writes to a transaction that is kept for a new producer (KIP-939), then calls `done`.
 
@@ -101,6 +101,9 @@ class Identities:
 
     def __iter__(self) -> Iterator[TransactionalId]:
         return iter(self._ids.values())
+
+    def __len__(self) -> int:
+        return len(self._ids)
 
     def restore(self, ids: Iterable[TransactionalId]) -> None:
         now_ms = self._scheduler.now_ms()
@@ -194,11 +197,8 @@ class Identities:
     def bump(self, held: TransactionalId, by: int = 1, *, previous: tuple[int, int] | None = None) -> None:
         """Advance to the next epoch, or to a new producer id if the epochs are exhausted. The caller stores the
         record.
-
-        Raises:
-            StoreFailed: A new producer id was needed and the store does not accept writes.
         """
-        held.producer_id, held.epoch = held.next_epoch(by, lambda: self._producer_ids.allocate()[0])
+        held.producer_id, held.epoch = held.next_epoch(by)
         held.previous = previous
         self.touch(held)
 
@@ -291,18 +291,10 @@ class Identities:
         failed.
         """
         with refusals(reply):
-            if (request.producer_id == -1) is not (request.epoch == -1):
-                raise KafkaError(
-                    ErrorCode.invalid_request, "producer id and epoch must both be set or both be -1"
-                )
-            if request.name is None:
-                self.principal_limits.take_producer_id(request.owner, self._scheduler.monotonic_ms())
-                self._allocate_idempotent(reply)
-                return
             self._check(request)
             held = self._ids.get(request.name)
             if held is None:
-                self._register(request.name, request, reply)
+                self._register(request, lambda: self.init_producer(request, abort, reply), reply)
                 return
             if held.busy:
                 held.waiting.append(lambda: self.init_producer(request, abort, reply))
@@ -317,7 +309,8 @@ class Identities:
             self._reinitialize(held, request, named, abort, reply)
 
     def _check(self, request: InitRequest) -> None:
-        if not 0 < len((request.name or "").encode()) <= MAX_NAME_BYTES:
+        check_identity(request.producer_id, request.epoch)
+        if not 0 < len(request.name.encode()) <= MAX_NAME_BYTES:
             raise KafkaError(
                 ErrorCode.invalid_request, f"a transactional id must have 1 to {MAX_NAME_BYTES} bytes"
             )
@@ -334,13 +327,8 @@ class Identities:
                 f"transaction timeout {request.timeout_ms} ms is not between 1 and {self.max_timeout_ms} ms",
             )
 
-    def _allocate_idempotent(self, reply: IdentityReply) -> None:
-        producer_id, lsn = self._producer_ids.allocate()
-        self._store.when_durable(
-            lsn, lambda error: reply(unavailable(error) if error else Identity(producer_id, 0))
-        )
-
-    def _register(self, name: str, request: InitRequest, reply: IdentityReply) -> None:
+    def _register(self, request: InitRequest, again: Callable[[], None], reply: IdentityReply) -> None:
+        name = request.name
         # Producer ids start at 1, so (0, 0) cannot be a former identity. kafka-go sends it to mean "none".
         if (request.producer_id, request.epoch) not in ((-1, -1), (0, 0)):
             # The id may have expired after this producer was fenced (`txn.coordinator.id_expiry`). librdkafka
@@ -348,13 +336,20 @@ class Identities:
             raise KafkaError(
                 ErrorCode.producer_fenced, f"transactional id {name!r} is unknown or has expired"
             )
-        if len(self._ids) >= self._max_ids:
+        if self._totals.transactional_ids() >= self._max_ids:
             raise KafkaError(
                 ErrorCode.policy_violation,
                 f"this broker has reached its limit of {self._max_ids} transactional ids",
             )
-        self.principal_limits.take_producer_id(request.owner, self._scheduler.monotonic_ms())
-        held = TransactionalId(name, self._producer_ids.allocate()[0], 0, request.timeout_ms, self._term)
+        if not self._producer_ids.is_available:
+            # Through the scheduler, which drops the call if this coordinator is deposed meanwhile.
+            self._producer_ids.when_available(
+                lambda error: self._scheduler.call_soon(again if error is None else partial(reply, error))
+            )
+            return
+        held = TransactionalId(
+            name, self._producer_ids.take(request.owner), 0, request.timeout_ms, self._term
+        )
         self._configure(held, request)
         self._ids[name] = held
         self.used(held)
@@ -391,6 +386,12 @@ class Identities:
         identity = Identity(held.producer_id, held.epoch)
         transaction.abort_cause = AbortCause.FENCED if named is None else AbortCause.CLIENT
         abort(held, transaction, lambda error: reply(error or identity))
+
+
+def check_identity(producer_id: int, epoch: int) -> None:
+    """Raise KafkaError(INVALID_REQUEST) if an InitProducerId request names only half of an earlier identity."""
+    if (producer_id == -1) is not (epoch == -1):
+        raise KafkaError(ErrorCode.invalid_request, "producer id and epoch must both be set or both be -1")
 
 
 def _identity(held: TransactionalId, kept: Transaction | None) -> Identity:

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from txn.core.commit_protocol import CommitProtocol
-from txn.core.identities import Identities, Reply, unavailable
+from txn.core.identities import Identities, Reply
 from txn.multi_producer.state import MultiProducerTransaction
-from txn.store import StoreFailed
 from txn.transaction import AbortCause, State, Transaction, TransactionalId
 from wire.errors import KafkaError
 
@@ -59,11 +58,7 @@ class ExcludedMembers:
             return
         if held.open is transaction or held.open is None:
             # Fence the producer so that its remaining requests are rejected.
-            try:
-                self._ids.bump(held)
-            except StoreFailed as failure:
-                done(unavailable(failure))
-                return
+            self._ids.bump(held)
         if held.open is transaction:
             self._abort_open(held, transaction, done)
         else:

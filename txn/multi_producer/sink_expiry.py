@@ -12,28 +12,22 @@ from __future__ import annotations
 from collections.abc import Callable, Set
 from urllib.parse import unquote
 
-from storage.io.clock import Scheduler
 from txn import keys
 from txn.store import Delete, IndexKey, MetaStore
-from txn.sweep import Sweep
 
 SINKS_PER_STEP = 1_000
 
 
-class SinkExpiry(Sweep):
-    def __init__(self, store: MetaStore, scheduler: Scheduler, undecided: Callable[[], Set[str]]) -> None:
+class SinkExpiry:
+    def __init__(self, store: MetaStore, undecided: Callable[[], Set[str]]) -> None:
         """`undecided` returns the sinks that have an undecided batch."""
-        super().__init__(scheduler)
         self._store = store
         self._undecided = undecided
         self._after: IndexKey | None = None
         """The position of the current sweep in the index, needed to get past sinks that are kept."""
 
-    def configure(self, expiration_ms: int, interval_ms: int) -> None:
-        self._after = None
-        super().configure(expiration_ms, interval_ms)
-
     def part(self, before_ms: int) -> bool:
+        """Expire some sinks unused since `before_ms`, and return whether more remain. Raises StoreFailed."""
         found = list(self._store.scan_index(keys.SINKS_BY_AGE, self._after, (before_ms,), SINKS_PER_STEP))
         if found:
             kept = self._undecided()

@@ -23,6 +23,7 @@ from storage.io.clock import Scheduler, Timer
 from txn import keys
 from txn.core.commit_protocol import CommitProtocol
 from txn.core.identities import Identities, Reply, refusals, unavailable
+from txn.core.node import NodeTotals
 from txn.core.offsets import GroupOffsets
 from txn.multi_producer.excluded_members import ExcludedMembers
 from txn.multi_producer.state import (
@@ -59,6 +60,7 @@ class MultiProducerTransactions:
         ending: CommitProtocol,
         *,
         limits: GroupLimits,
+        totals: NodeTotals,
         begin: Callable[[TransactionalId], Transaction],
         abort_open: Callable[[TransactionalId, Transaction, Reply], None],
     ) -> None:
@@ -67,6 +69,7 @@ class MultiProducerTransactions:
         self._ids = identities
         self._ending = ending
         self._limits = limits
+        self._totals = totals
         self._begin = begin
         self._losers = ExcludedMembers(identities, ending, abort_open, freed=self._free)
         self._groups: dict[tuple[str, int], MultiProducerTransaction] = {}
@@ -126,6 +129,9 @@ class MultiProducerTransactions:
 
     def __iter__(self) -> Iterator[MultiProducerTransaction]:
         return iter(self._groups.values())
+
+    def __len__(self) -> int:
+        return len(self._groups)
 
     # -- members
 
@@ -202,7 +208,7 @@ class MultiProducerTransactions:
     def _open(
         self, sink: str, batch: int, attempt: str, generation: int, timeout_ms: int
     ) -> MultiProducerTransaction:
-        if len(self._groups) >= self._limits.groups:
+        if self._totals.multi_producer_transactions() >= self._limits.groups:
             raise KafkaError(
                 ErrorCode.policy_violation,
                 f"this broker has reached its limit of {self._limits.groups} multi-producer transactions",

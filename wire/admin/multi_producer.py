@@ -5,7 +5,7 @@ See docs/design.md, "Multi-producer transactions". `wire.admin.private_api` defi
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
@@ -16,6 +16,18 @@ Name = Annotated[str, Meta(min_length=1, max_length=249)]
 Batch = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 Fingerprint = Annotated[str, Meta(max_length=256)]
 Milliseconds = Annotated[int, Meta(ge=1, lt=1 << 53)]
+
+
+MEMBER_SEPARATOR: Final = "#"
+"""A member's transactional id is the name of its sink, this character, and any text."""
+
+
+def coordinator_key(name: str) -> str:
+    """Return the part of a transactional id or a sink's name that selects its coordinator.
+
+    It is the same for a sink and all of its members, so one shard has their records.
+    """
+    return name.partition(MEMBER_SEPARATOR)[0]
 
 
 class Member(Struct, frozen=True, array_like=True):

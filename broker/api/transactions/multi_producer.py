@@ -29,6 +29,14 @@ def handle(node: CoordinatorContext, call: Call, request: messages.Request) -> N
     groups = node.coordinator.multi_producer
     at = (request.sink, request.batch, request.attempt)
     match request:
+        case messages.Enlist() if not _belongs_to(request.sink, request.member):
+            reply(
+                KafkaError(
+                    ErrorCode.invalid_request,
+                    f"{request.member.transactional_id!r} cannot be a member of sink {request.sink!r}: use a "
+                    f"transactional id that begins with {request.sink + messages.MEMBER_SEPARATOR!r}",
+                )
+            )
         case messages.Enlist():
             groups.enlist(*at, request.generation, request.timeout_ms, _winner(request.member), reply)
         case messages.Commit():
@@ -46,6 +54,11 @@ def handle(node: CoordinatorContext, call: Call, request: messages.Request) -> N
             groups.extend(*at, request.timeout_ms, reply)
         case messages.Describe():
             _describe(node, call, request.sink)
+
+
+def _belongs_to(sink: str, member: messages.Member) -> bool:
+    """Whether the member has the sink's coordinator for any number of shards, and not just by chance."""
+    return messages.coordinator_key(member.transactional_id) == messages.coordinator_key(sink)
 
 
 def _winner(member: messages.Member) -> tuple[str, int, int]:

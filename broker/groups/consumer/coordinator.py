@@ -31,7 +31,7 @@ from wire.errors import ErrorCode
 
 
 class ConsumerCoordinator:
-    """Coordinates all KIP-848 groups of one broker. It shares timers and limits with the classic `rebalancer`."""
+    """Coordinates all KIP-848 groups of one shard. It shares timers and limits with the classic `rebalancer`."""
 
     def __init__(
         self,
@@ -48,6 +48,10 @@ class ConsumerCoordinator:
         self._heartbeats = Heartbeats(self._core, migration, new_member_id)
         self.classic_members = ClassicMembers(self._core, migration, new_member_id)
         self.groups = self._core.groups
+
+    @property
+    def pattern_count(self) -> int:
+        return len(self._core.patterns)
 
     def load(self, stored: Mapping[str, StoredGroup]) -> None:
         """Restore groups from stored records and restart their sessions. Call this before any request.

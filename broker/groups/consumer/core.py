@@ -81,7 +81,7 @@ class Core:
         self.shared = shared
         self.topics = topics
         self._access = access
-        self.patterns = TopicPatterns(topics)
+        self.patterns = TopicPatterns(topics, shared.budget.elsewhere)
         self.accounting = SharedAccounting(shared.budget, self.patterns)
         self.groups: dict[str, ConsumerGroup] = {}
         self.when_fenced: Callable[[ConsumerGroup, Collection[Member]], bool] = lambda _group, _members: False

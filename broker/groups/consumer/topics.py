@@ -12,10 +12,11 @@ from typing import Final, Protocol
 from uuid import UUID
 
 from broker.groups.patterns import compile_pattern
+from broker.groups.usage import Elsewhere, GroupUsage
 from wire.errors import ErrorCode, KafkaError
 
 MAX_PATTERNS: Final = 10_000
-"""Maximum number of distinct patterns across all groups of a broker."""
+"""Maximum number of patterns on a node. Equal patterns in one shard count once."""
 
 
 class TopicInfo(Protocol):
@@ -80,8 +81,9 @@ def topics_hash(topics: TopicSource, names: Iterable[str], exclusions: Iterable[
 class TopicPatterns:
     """A reference-counted cache of the topics that each pattern matches, shared by all groups."""
 
-    def __init__(self, topics: TopicSource) -> None:
+    def __init__(self, topics: TopicSource, elsewhere: Elsewhere = GroupUsage) -> None:
         self._topics = topics
+        self._elsewhere = elsewhere
         self._users: dict[str, int] = {}
         self._matches: dict[str, frozenset[str]] = {}
         self._names: frozenset[str] = frozenset()
@@ -98,7 +100,7 @@ class TopicPatterns:
         """
         if pattern in self._users:
             return
-        if len(self._users) >= MAX_PATTERNS:
+        if len(self._users) + self._elsewhere().patterns >= MAX_PATTERNS:
             raise KafkaError(
                 ErrorCode.group_max_size_reached,
                 f"this broker has reached its limit of {MAX_PATTERNS} topic patterns",

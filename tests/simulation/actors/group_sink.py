@@ -47,7 +47,7 @@ class GroupSink(Actor):
     def _instance(self, number: int) -> Instance:
         self.count += 1
         timeout_ms = self.options.get("timeout_ms", 60_000)
-        return Instance(self, f"{self.name}-m{number}", self.count, v2=self.v2, timeout_ms=timeout_ms)
+        return Instance(self, f"{self.name}#m{number}", self.count, v2=self.v2, timeout_ms=timeout_ms)
 
     async def _attempt(self, batch: int) -> tuple[_Attempt, bool]:
         """Enlist, write and vote for each member. The flag is true if all voted or the batch is already decided."""

@@ -153,7 +153,7 @@ def settlement_passes(crashes: int = 1, ticks: int = 3) -> World:
 def group(crashes: int = 1) -> World:
     """Two members vote and the commit names one. Only that one becomes visible, also after a retry (T10)."""
     world = _arranged(World({"crash": crashes}, ALL_CRASHES), 2, 2)
-    writers = [Writer(world, name) for name in ("w", "l")]
+    writers = [Writer(world, name) for name in ("s#w", "s#l")]
     members = []
     for number, writer in enumerate(writers):
         producer = writer.producer

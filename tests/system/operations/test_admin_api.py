@@ -112,12 +112,12 @@ def test_a_transaction_without_records_can_be_aborted(site: Site) -> None:
 
 
 def test_a_member_that_has_voted_is_found_and_aborted_with_its_attempt(site: Site) -> None:
-    topic, producer = site.new_topic(), site.producer("sink-0")
+    topic, producer = site.new_topic(), site.producer("sink#0")
     producer.begin_transaction()
     site.write(producer, topic, [b"voted"])
     holder = site.api(f"topics/{topic}/why")["blocked"][0]["transaction"]
     with MultiProducerClient(site.bootstrap.split(",")[0]) as client:
-        member = Member("sink-0", holder["producer_id"], holder["producer_epoch"])
+        member = Member("sink#0", holder["producer_id"], holder["producer_epoch"])
         client.enlist("sink", 7, "first", member, timeout_ms=600_000)
     producer.commit_transaction()
     holder = site.api(f"topics/{topic}/why")["blocked"][0]["transaction"]
@@ -125,7 +125,7 @@ def test_a_member_that_has_voted_is_found_and_aborted_with_its_attempt(site: Sit
         "prepared",
         {"sink": "sink", "batch": 7, "attempt": "first"},
     )
-    site.api("transactions/abort", {"transactional_id": "sink-0"})
+    site.api("transactions/abort", {"transactional_id": "sink#0"})
     until(lambda: outcomes(site, topic) == [("voted", "aborted")], "the abort")
     assert site.metric("sealog_transaction_aborts_total{cause=multi_producer}") == 1
 

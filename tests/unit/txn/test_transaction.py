@@ -8,6 +8,7 @@ import pytest
 
 from txn.transaction import (
     MAX_EPOCH,
+    PRODUCER_ID_STEP,
     TRANSITIONS,
     IllegalTransition,
     LastEnd,
@@ -48,8 +49,8 @@ def test_transactional_id_round_trips_through_its_record() -> None:
 def test_epoch_exhaustion_assigns_a_new_producer_id() -> None:
     """The last epoch is never handed out: a fence above every client's epoch must exist (KIP-360)."""
     held = TransactionalId("t", 7, MAX_EPOCH - 2, 60_000, 1)
-    assert held.next_epoch(1, lambda: 99) == (7, MAX_EPOCH - 1)
+    assert held.next_epoch(1) == (7, MAX_EPOCH - 1)
     held.epoch = MAX_EPOCH - 1
-    assert held.next_epoch(1, lambda: 99) == (99, 0)
+    assert held.next_epoch(1) == (7 + PRODUCER_ID_STEP, 0)
     held.epoch = MAX_EPOCH - 2
-    assert held.next_epoch(2, lambda: 99) == (99, 0), "a double bump must not step over the end"
+    assert held.next_epoch(2) == (7 + PRODUCER_ID_STEP, 0), "a double bump must not step over the end"

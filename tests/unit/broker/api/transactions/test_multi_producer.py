@@ -70,7 +70,7 @@ class World(SimNode):
         vote: bool = True,
     ) -> tuple[Producer, messages.Member]:
         """Return a producer that has enlisted, written and voted."""
-        producer = Producer(self.client(), name, v2=v2)
+        producer = Producer(self.client(), f"s#{name}", v2=v2)
         assert producer.init() is ErrorCode.none
         as_written = member(producer)
         assert self.enlist(producer, batch, attempt).error == 0
@@ -159,7 +159,7 @@ def test_replay_and_second_committer_get_the_recorded_outcome() -> None:
         assert (other.repeated, other.attempt) == (True, "a")
         late = world.abort(attempt="a")
         assert late.repeated
-        newcomer = Producer(world.client(), f"late-{ending}")
+        newcomer = Producer(world.client(), f"s#late-{ending}")
         newcomer.init()
         told = world.enlist(newcomer)
         assert (told.repeated, told.attempt) == (True, "a")
@@ -179,7 +179,7 @@ def test_a_newer_attempt_supersedes_an_older_one() -> None:
     world = World()
     old, old_member = world.writer("old", 0, b"old", attempt="run-1")
     _, new_member = world.writer("new", 1, b"new", attempt="run-2")
-    zombie = Producer(world.client(), "zombie")
+    zombie = Producer(world.client(), "s#zombie")
     zombie.init()
     assert world.enlist(zombie, attempt="run-1").error_code is ErrorCode.producer_fenced
     assert world.commit(old_member, attempt="run-1").error_code is ErrorCode.producer_fenced
@@ -190,7 +190,7 @@ def test_a_newer_attempt_supersedes_an_older_one() -> None:
 
 def test_a_lower_generation_never_supersedes() -> None:
     world = World()
-    new, late = Producer(world.client(), "new"), Producer(world.client(), "late")
+    new, late = Producer(world.client(), "s#new"), Producer(world.client(), "s#late")
     new.init()
     late.init()
     assert world.enlist(new, attempt="run-2", generation=2).error == 0
@@ -363,7 +363,7 @@ def test_member_may_start_other_transactions_after_its_vote() -> None:
 def test_transaction_cannot_join_two_multi_producer_transactions() -> None:
     world = World()
     producer, _ = world.writer("w1", 0, b"a", vote=False)
-    assert world.enlist(producer, sink="other").error_code is ErrorCode.invalid_txn_state
+    assert world.enlist(producer, batch=2).error_code is ErrorCode.invalid_txn_state
 
 
 def test_malformed_requests_close_the_connection() -> None:
@@ -388,3 +388,14 @@ def test_attempt_without_members_may_commit_after_an_aborted_attempt() -> None:
     assert (done.error, done.members, done.repeated) == (0, 0, False)
     assert world.commit(old, attempt="old").repeated
     assert world.everything() == [[], [], []]
+
+
+@pytest.mark.parametrize("name", ["w", "s-w", "other#s", "ss#w"])
+def test_member_whose_id_does_not_name_the_sink_is_refused(name: str) -> None:
+    """Its records could be in another shard than the sink's."""
+    world = World()
+    producer = Producer(world.client(), name)
+    assert producer.init() is ErrorCode.none
+    refused = world.enlist(producer)
+    assert refused.error_code is ErrorCode.invalid_request
+    assert "begins with 's#'" in (refused.message or "")

@@ -1,0 +1,35 @@
+"""Sums over the shards of a node, to which the limits of transactions and consumer groups apply.
+
+The sums are computed when a limit is checked, so a shard that moves away has nothing to give back. A shard that
+arrives may take the node over a limit, which then refuses only what is new.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from broker.coordinator.shard import CoordinatorShard
+from broker.groups.usage import GroupUsage
+
+
+class ShardTotals:
+    """Implements `broker.coordinator.services.Totals`. `shards` returns the shards that serve on this node."""
+
+    def __init__(self, shards: Callable[[], Iterable[CoordinatorShard]]) -> None:
+        self._shards = shards
+
+    def transactional_ids(self) -> int:
+        return sum(shard.coordinator.id_count for shard in self._shards())
+
+    def open_transactions(self) -> int:
+        return sum(shard.coordinator.open.count for shard in self._shards())
+
+    def open_transactions_of(self, owner: str) -> int:
+        return sum(shard.coordinator.open.by_owner.get(owner, 0) for shard in self._shards())
+
+    def multi_producer_transactions(self) -> int:
+        return sum(len(shard.coordinator.multi_producer) for shard in self._shards())
+
+    def groups_outside(self, number: int) -> GroupUsage:
+        others = [shard.groups.usage() for shard in self._shards() if shard.number != number]
+        return GroupUsage(*map(sum, zip(*others, strict=True)))
