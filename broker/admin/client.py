@@ -34,6 +34,7 @@ VERSIONS: Final[Mapping[int, int]] = {
     ApiKey.CREATE_PARTITIONS: 3,
     ApiKey.DELETE_GROUPS: 2,
     ApiKey.INCREMENTAL_ALTER_CONFIGS: 1,
+    ApiKey.DESCRIBE_CLUSTER: 2,
     ApiKey.CONSUMER_GROUP_DESCRIBE: 0,
 }
 """The version used for each API. Every sealog release serves these, so there is no negotiation."""
@@ -240,7 +241,10 @@ async def ask_coordinators(client: AdminClient, ask: Callable[[int, str], Awaita
     Raises:
         Unavailable: A node does not answer. A list without its part would look complete.
     """
-    nodes = (await client.metadata([])).brokers
+    # Metadata lists a node for a minute after it has failed, long after others have taken over its shards.
+    cluster = await client.request(None, ApiKey.DESCRIBE_CLUSTER, include_fenced_brokers=True)
+    check(cluster.error_code, cluster.error_message)
+    nodes = {one.broker_id: address_of(one) for one in cluster.brokers if not one.is_fenced}
     answers = await survey(nodes, ask)
     if silent := sorted(nodes.keys() - answers.keys()):
         raise Unavailable(f"the coordinator on node {silent[0]} does not answer")

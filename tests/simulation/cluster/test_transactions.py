@@ -208,11 +208,11 @@ def end_a_group(away):
     cluster.create_topic("t", 6)
     names = ("old", "one", "two", "late")
     old, one, two, late = (
-        Transactor(cluster, name, "t", PARTITIONS, 1 + n % 2) for n, name in enumerate(names)
+        Transactor(cluster, f"s#{name}", "t", PARTITIONS, 1 + n % 2) for n, name in enumerate(names)
     )
     wrote = {name: {p: [f"{name}-{p}".encode()] for p in PARTITIONS} for name in names}
     old.vote("s", 1, "a", wrote["old"])
-    winners = [each.vote("s", 1, "b", wrote[each.name]) for each in (one, two)]
+    winners = [each.vote("s", 1, "b", wrote[each.name[2:]]) for each in (one, two)]
     list(late.begin())
     for partition, values in wrote["late"].items():
         if late.protocol == 1:

@@ -134,7 +134,7 @@ def _layout(chance: random.Random) -> layouts.Request:
 
 def _multi_producer(chance: random.Random) -> multi_producer.Request:
     names = {
-        "sink": chance.choice(("s", "s", "x" * 249, "/")),
+        "sink": chance.choice(("tx-0", "tx-0", "x" * 249, "/")),
         "batch": chance.choice((0, 1, 1, (1 << 63) - 1)),
         "attempt": chance.choice(("a", "a", "b")),
     }

@@ -19,10 +19,12 @@ VALUES = [b"%d" % number for number in range(60)]
 both_protocols = pytest.mark.parametrize("v2", [False, True], ids=["v1", "v2"])
 
 
-def start(*, v2: bool = True, timeout_ms: int = LONG_MS, **config: Any) -> tuple[World, Producer]:
+def start(
+    *, name: str = "p", v2: bool = True, timeout_ms: int = LONG_MS, **config: Any
+) -> tuple[World, Producer]:
     """Start a broker that flushes only what a request waits for, and a producer that has committed once."""
     world = World(flush_linger_ms=3_600_000, **config)
-    producer = Producer(world.client(), "p", v2=v2, timeout_ms=timeout_ms)
+    producer = Producer(world.client(), name, v2=v2, timeout_ms=timeout_ms)
     assert producer.init() is OK
     assert producer.send("t", {2: [b"earlier"]}) == {2: OK}
     assert producer.end() is OK
@@ -139,7 +141,7 @@ def test_a_failed_write_does_not_abort_what_was_acknowledged_before(v2: bool) ->
 
 
 def test_a_member_of_a_multi_producer_transaction_stays_a_member_across_a_power_cut() -> None:
-    world, producer = start()
+    world, producer = start(name="s#p")
     enlisted = member(producer)
     assert world.enlist(producer).error == 0
     cut_power(world, producer)

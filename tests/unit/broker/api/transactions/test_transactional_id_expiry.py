@@ -152,14 +152,14 @@ def test_a_prepared_transaction_keeps_its_id() -> None:
 def test_a_vote_keeps_its_id() -> None:
     """After its vote, a member of a multi-producer transaction has neither an open transaction nor an outcome."""
     world = GroupWorld(**(SETTINGS | {"transactional_id_expiration_ms": 15_000}))
-    producer = started(world, "member")
+    producer = started(world, "s#member")
     world.enlist(producer)
     producer.send("t", {0: [b"a"]})
     assert producer.end() is OK
     world.scheduler.advance(55_000)
-    assert is_known(world, "member")
+    assert is_known(world, "s#member")
     world.scheduler.advance(60_000)
-    assert not is_known(world, "member"), "the group's deadline has passed"
+    assert not is_known(world, "s#member"), "the group's deadline has passed"
     assert read_all(world.client(), "t")[0] == []
 
 
