@@ -198,6 +198,8 @@ class Raft:
             return self.following.quiescence.tick()
         self.following.quiescence.end()
         self._arm_timeout()
+        if self.role is Role.CANDIDATE and self.membership.voters == {self.node_id}:
+            return False  # it waits only for the flush of its own vote, which another term would repeat
         if self._abstains() or self._must_wake_voters():
             # This only wakes the others and tells them whether the node is suspect. It ignores their answers.
             self._request_pre_votes()
