@@ -41,6 +41,7 @@ log = logging.getLogger("sealog")
 
 CAMPAIGN_DELAYS_MS: Final = (0, 40, 120, 300)
 """When the preferred leader of a new range campaigns. It repeats, because the other replicas may not exist yet."""
+CREATE_AGAIN_MS: Final = 1_000
 PREFERRED_LEADER_TIMEOUTS: Final = 3
 """The other replicas of a new topic wait this many more election timeouts, since that node may have many to create."""
 
@@ -80,6 +81,8 @@ class ReplicaOwner(Protocol):
     def remove(self, hosted: HostedReplica) -> None: ...
 
     def leave(self, hosted: HostedReplica) -> None: ...
+
+    def create_again(self, hosted: HostedReplica) -> None: ...
 
 
 class ReplicaLoader:
@@ -280,7 +283,9 @@ class ReplicaLoader:
     def _on_created(self, hosted: HostedReplica, replica: RangeReplica | None, error: OSError | None) -> None:
         if replica is None:
             if error is not None:
-                log.error("cannot create the replica in %s: %s", directory(hosted.number), error)
+                log.error("cannot create the replica in %s, will retry: %s", directory(hosted.number), error)
+                self._owner.disk_guard.note_error(error)
+                self._scheduler.call_later(CREATE_AGAIN_MS, self._owner.create_again, hosted)
             hosted.move(Stage.FAILED)
             if not self._is_recorded(hosted):
                 self._owner.remove(hosted)

@@ -18,7 +18,7 @@ from broker.metadata.fatal import Fatal
 from broker.metadata.records import FIRST_GROUP, RangeRecord, directory
 from broker.replicas.changes import RangeChanges
 from broker.replicas.hosted import HostedReplica, Stage
-from broker.replicas.loader import ReplicaEvents, ReplicaLoader
+from broker.replicas.loader import CREATE_AGAIN_MS, ReplicaEvents, ReplicaLoader
 from broker.replicas.raft.damaged_files import set_aside
 from broker.replicas.raft.hard_states import HardStateTable
 from raftish.core.messages import AppendRequest, Message, SnapshotRequest
@@ -28,7 +28,7 @@ from raftish.tasks import completion
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
 from storage.io.disk_guard import DiskGuard
-from storage.log.replicated.log_start import SegmentDeleter
+from storage.log.replicated.log_start import FIRST_RETRY_MS, LAST_RETRY_MS, SegmentDeleter
 from storage.log.replicated.replica import RangeReplica
 from storage.segment.cache import SegmentCache
 from storage.segment.files import delete_files
@@ -82,6 +82,7 @@ class ReplicaManager:
         self._faulty: set[int] = set()
         self._node_id = node_id
         self._disk = disk
+        self._scheduler = scheduler
         self._host = host
         self._hard_states = hard_states
         self._events = events
@@ -268,6 +269,17 @@ class ReplicaManager:
             return replica is None or replica.make_room(message.entries)
         return not (isinstance(message, SnapshotRequest) and self.disk_guard.is_full and _is_range(group))
 
+    def create_again(self, hosted: HostedReplica) -> None:
+        """Repeat the creation of a replica after a disk error, as soon as the disk has room."""
+        if self._is_closed or hosted.stage is not Stage.FAILED or self._node_id not in hosted.record.holders:
+            return
+        if self.disk_guard.is_full:
+            self._scheduler.call_later(CREATE_AGAIN_MS, self.create_again, hosted)
+            return
+        hosted.move(Stage.MAKING)
+        self._queue.append(hosted.number)
+        self._wake()
+
     def take_offline(self, hosted: HostedReplica) -> None:
         """Close a replica and take it out of its Raft group. Its files, term and vote are kept."""
         if hosted.stage is Stage.HERE:
@@ -369,14 +381,21 @@ class ReplicaManager:
             self.hosted.pop(group, None)
             self.changes.note(group)
             self._loader.on_replica_deleted()
-            try:
-                delete_files(self._disk, directory(group))
-            except OSError as failure:
-                log.warning("cannot delete %s; the next start tries again: %s", directory(group), failure)
+            self._delete_files(group, FIRST_RETRY_MS)
             if group not in self._records and self._hard_states.has_left(group):
                 self._free(group)  # the range was deleted in the meantime
 
         self._hard_states.when_all_durable(durable)
+
+    def _delete_files(self, group: int, retry_ms: int) -> None:
+        """Delete a removed replica's directory, and retry with backoff. The next start deletes what is left."""
+        if self._is_closed or group in self.hosted:
+            return  # a replica that has returned to this node clears its own directory
+        try:
+            delete_files(self._disk, directory(group))
+        except OSError as error:
+            log.warning("cannot delete %s, retrying in %d s: %s", directory(group), retry_ms // 1000, error)
+            self._scheduler.call_later(retry_ms, self._delete_files, group, min(2 * retry_ms, LAST_RETRY_MS))
 
     # Queries and shutdown.
 

@@ -24,6 +24,7 @@ from __future__ import annotations
 import contextlib
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final, Literal
 
 from storage.cleanup.compaction_job import Rewritten
@@ -265,17 +266,21 @@ class ReplicaCompaction:
         replica.compacted(self._names)
         self._opened.clear()
         self._move("REMOVING")
-        self._remove_next(None)
+        self._remove_next()
 
-    def _remove_next(self, _: OSError | None) -> None:
-        """Remove the next old file. Errors are ignored, because a restart removes files that the list does not
-        name.
-        """
+    def _remove_next(self) -> None:
+        """Remove the next old file. A restart removes any that are left, because the list does not name them."""
         if self._state != "REMOVING":
             return
         if self._paths:
-            self._disk.start_remove(self._paths.popleft(), self._remove_next)
+            path = self._paths.popleft()
+            self._disk.start_remove(path, partial(self._removed, path))
             return
         self._move("IDLE")
         self._deleter.release()
         self._done(None)
+
+    def _removed(self, path: str, error: OSError | None) -> None:
+        if self._state == "REMOVING" and error is not None and not isinstance(error, FileNotFoundError):
+            self._deleter.retry_removal(path, error)
+        self._remove_next()

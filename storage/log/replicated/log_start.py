@@ -13,16 +13,22 @@ Invariants:
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Sequence
 from typing import Final, Literal
 
-from storage.io.clock import Scheduler
+from storage.io.clock import Scheduler, Timer
 from storage.io.disk import Disk
 from storage.io.flusher import Outcome, notify_all_callbacks
 from storage.log.replicated.replica import RangeReplica
 from storage.segment.files import files_of
 from storage.segment.segment_file import Segment
+
+logger = logging.getLogger("sealog")
+
+FIRST_RETRY_MS: Final = 1_000
+LAST_RETRY_MS: Final = 300_000
 
 State = Literal["IDLE", "REMOVING", "FLUSHING", "HELD", "CLOSED"]
 TRANSITIONS: Final = {
@@ -60,9 +66,7 @@ def is_hidden(replica: RangeReplica, segment: Segment) -> bool:
 
 
 class SegmentDeleter:
-    """Deletes one replica's old segments. If a removal fails, it and the later ones wait for the next drop or
-    restart.
-    """
+    """Deletes one replica's old segments. A failed removal is retried with backoff, and later ones wait for it."""
 
     def __init__(self, disk: Disk, scheduler: Scheduler, replica: RangeReplica) -> None:
         self._disk = disk
@@ -71,6 +75,8 @@ class SegmentDeleter:
         self._state: State = "IDLE"
         self._paths: deque[str] = deque()
         self._waiting: list[Outcome] = []
+        self._retry: Timer | None = None
+        self._retry_ms = FIRST_RETRY_MS
 
     def _move(self, state: State) -> None:
         if state not in TRANSITIONS[self._state]:
@@ -89,9 +95,14 @@ class SegmentDeleter:
             replica.drop_segment(segment)
             segment.close()
             self._paths.extend(files_of(self._disk, segment.path))
-        if self.is_idle:
+        if self.is_idle and self._retry is None:
             self._next()
         return [segment.segment_id for segment in dropped]
+
+    def retry_removal(self, path: str, error: OSError) -> None:
+        """Take over a file that is no longer part of the log and could not be removed. Its name is never reused."""
+        self._paths.append(path)
+        self._retry_later(path, error)
 
     @property
     def is_idle(self) -> bool:
@@ -118,6 +129,8 @@ class SegmentDeleter:
         if self._state != "CLOSED":
             self._move("CLOSED")
         self._paths.clear()
+        if self._retry is not None:
+            self._retry.cancel()
 
     def _next(self) -> None:
         if not self._paths:
@@ -132,7 +145,7 @@ class SegmentDeleter:
         if self._state != "REMOVING":
             return
         if error is not None and not isinstance(error, FileNotFoundError):
-            self._give_up()
+            self._give_up(error)
             return
         self._move("FLUSHING")
         self._disk.start_flush_dir(self._replica.directory, self._flushed)
@@ -141,15 +154,32 @@ class SegmentDeleter:
         if self._state != "FLUSHING":
             return
         if error is not None:
-            self._give_up()
+            self._give_up(error)
             return
-        self._paths.popleft()
+        path = self._paths.popleft()
+        if self._retry_ms > FIRST_RETRY_MS:
+            self._retry_ms = FIRST_RETRY_MS
+            logger.warning("removed %s after retrying", path)
         self._next()
 
-    def _give_up(self) -> None:
+    def _give_up(self, error: OSError) -> None:
         """Stop after a failed removal, because removing a later file would leave a gap."""
+        self._retry_later(self._paths[0], error)
         self._move("IDLE")
         self._notify_idle()
+
+    def _retry_later(self, path: str, error: OSError) -> None:
+        if self._retry is None:
+            logger.warning("cannot remove %s, retrying in %d s: %s", path, self._retry_ms // 1000, error)
+            self._retry = self._scheduler.call_later(self._retry_ms, self._resume)
+            self._retry_ms = min(2 * self._retry_ms, LAST_RETRY_MS)
+
+    def _resume(self) -> None:
+        self._retry = None
+        if self._state == "HELD":
+            self._retry = self._scheduler.call_later(FIRST_RETRY_MS, self._resume)
+        elif self.is_idle and self._replica.state == "OPEN":
+            self._next()
 
     def _notify_idle(self) -> None:
         waiting, self._waiting = self._waiting, []
