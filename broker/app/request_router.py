@@ -194,21 +194,44 @@ class RequestRouter:
         self._asked.append(call)
 
     def _after_barrier(self, handler: Handler) -> Handler:
-        """For ListOffsets and DeleteRecords: a deposed leader would take its old high watermark for the current one."""
+        """For ListOffsets and DeleteRecords: a deposed leader would take its old high watermark for the current one.
 
-        def handle(node: Any, call: Call, request: Any) -> None:
-            partitions = (
+        The request also waits for a split or merge, during which no log has current offsets.
+        """
+
+        def partitions(request: Any) -> Iterator[Partition]:
+            return (
                 topic.partitions[one.partition_index]
                 for wanted in request.topics
                 if (topic := self.topics.get(wanted.name)) is not None
                 for one in wanted.partitions
                 if 0 <= one.partition_index < len(topic.partitions)
             )
-            run = partial(handler, node, call, request)
-            if self.cluster.confirm_leadership(partitions, partial(call.release, run)):
+
+        def handle(node: Any, call: Call, request: Any) -> None:
+            confirm(self.scheduler.monotonic_ms() + MAX_HELD_MS, node, call, request)
+
+        def is_held(deadline_ms: int, request: Any) -> bool:
+            return (
+                bool(self.topics.changing)
+                and self.scheduler.monotonic_ms() <= deadline_ms
+                and any(map(self.cluster.awaits_successor, partitions(request)))
+            )
+
+        def confirm(deadline_ms: int, node: Any, call: Call, request: Any) -> None:
+            run = partial(confirmed, deadline_ms, node, call, request)
+            if self.cluster.confirm_leadership(partitions(request), partial(call.release, run)):
                 call.hold()
             else:
                 run()
+
+        def confirmed(deadline_ms: int, node: Any, call: Call, request: Any) -> None:
+            if is_held(deadline_ms, request):
+                call.hold()
+                again = partial(confirm, deadline_ms, node, call, request)
+                self.scheduler.call_later(RECHECK_MS, call.release, again)
+            else:
+                handler(node, call, request)
 
         return handle
 

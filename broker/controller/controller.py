@@ -250,6 +250,8 @@ class Controller:
         except StoreFailed as failure:
             done(unavailable(failure))
             return
+        if record_key == record_of(level, self.config.node_id):
+            self.settings.stored(level, values)  # a change at the other level must not contradict this one
         self.store.when_durable(lsn, lambda error: done(unavailable(error) if error is not None else None))
 
     def stored_settings(self, record_key: str) -> dict[str, str]:

@@ -1,7 +1,7 @@
 """Creates, grows, configures and deletes topics on the controller, each with one atomic metadata write.
 
-The nodes create their replicas when the write is committed. A create request is answered when all ranges have leaders,
-or after `LEADERS_MS`, because clients ask for the leaders right away.
+The nodes create their replicas when the write is committed. A request that creates partitions is answered when all
+ranges have leaders, or after `LEADERS_MS`, because clients ask for the leaders right away.
 """
 
 from __future__ import annotations
@@ -41,6 +41,13 @@ class _Creating:
     timed_out: bool = False
 
 
+@dataclass(slots=True, eq=False)
+class _Growing:
+    topic: ReplicatedTopic
+    count: int
+    done: Done
+
+
 class ControllerTopics:
     """The cluster's topics, with the operations that change them. Lives for one controller term."""
 
@@ -61,6 +68,8 @@ class ControllerTopics:
         self._new_uuid = new_uuid
         self._numbers = IdBlocks(store, keys.GROUP_NUMBERS)
         self._creating: dict[str, _Creating] = {}
+        self._growing: dict[_Growing, Timer] = {}
+        """Requests whose new partitions are committed but have no leaders yet."""
         self._uncommitted: deque[tuple[int, RangeRecord]] = deque()
         """New ranges that `topics` does not show yet. The next topic of the same request must be placed around them."""
         self._uncommitted_usage = Usage()
@@ -233,9 +242,17 @@ class ControllerTopics:
         self._answer_if_ready(name, creating)
 
     def reconcile(self) -> None:
-        """Answer the create requests whose topics have leaders."""
+        """Answer the requests whose new partitions have leaders."""
         for name, creating in list(self._creating.items()):
             self._answer_if_ready(name, creating)
+        for growing in list(self._growing):
+            topic = growing.topic
+            is_deleted = self._topics.get_by_id(topic.id) is not topic
+            if is_deleted or (len(topic.partitions) >= growing.count and self._has_leaders(topic)):
+                self._grown(growing)
+
+    def _has_leaders(self, topic: ReplicatedTopic) -> bool:
+        return all(self._view.leader_of(group) is not None for group, _ in topic.groups)
 
     def _answer_if_ready(self, name: str, creating: _Creating) -> None:
         topic = self._topics.get_by_id(creating.topic_id) if creating.durable else None
@@ -243,7 +260,7 @@ class ControllerTopics:
             if creating.timed_out:
                 # The topic was presumably deleted in the meantime.
                 self._created(name, KafkaError(ErrorCode.unknown_topic_or_partition))
-        elif creating.timed_out or all(self._view.leader_of(group) is not None for group, _ in topic.groups):
+        elif creating.timed_out or self._has_leaders(topic):
             self._created(name, topic)
 
     def _created(self, name: str, result: ReplicatedTopic | KafkaError) -> None:
@@ -293,7 +310,18 @@ class ControllerTopics:
                 *ranges,
             ]
 
-        self._apply(topic, ops, done)
+        def committed(error: KafkaError | None) -> None:
+            if error is not None:
+                done(error)
+            else:
+                growing = _Growing(topic, count, done)
+                self._growing[growing] = self._scheduler.call_later(LEADERS_MS, self._grown, growing)
+
+        self._apply(topic, ops, committed)
+
+    def _grown(self, growing: _Growing) -> None:
+        self._growing.pop(growing).cancel()
+        growing.done(None)
 
     def stored_config(self, topic: ReplicatedTopic) -> dict[str, str]:
         record = self._store.get(keys.topic(topic.name))

@@ -164,6 +164,14 @@ class RangesView:
                 return False
         return bool(getattr(partition.log, "is_retiring", False)) and self.leads(partition)
 
+    def awaits_successor(self, partition: Partition) -> bool:
+        """Return whether a split or merge is handing the partition to a child that has yet to commit an entry here."""
+        if self.is_held_for_split_or_merge(partition):
+            return True
+        hosted = self._hosted(partition)
+        is_child = hosted is not None and not self._topics.changing.isdisjoint(hosted.record.parents)
+        return is_child and self.leads(partition) and not self.has_committed_in_term(partition)
+
     def is_any_held(self) -> bool:
         return bool(self._replica_manager.handed_over)
 
