@@ -54,9 +54,7 @@ class Deployment:
     def restart_cleanly(self) -> None:
         """Stop and start one process at a time. The machines keep their page caches."""
         if not self.is_cluster:
-            stopped: list[Exception | None] = []
-            self.single.node.stop(stopped.append)
-            self.single.scheduler.run_until(lambda: bool(stopped))
+            self.single.stop()
             self.single.kill()
             return
         for node in self.nodes:

@@ -11,6 +11,7 @@ from tests.simulation.admin.deployment import Deployment
 from tests.simulation.cluster.harness.sim_reshapes import layout
 from tests.support.sim.admin import SET, TOPIC, change
 from tests.support.sim.disk import SimDisk
+from tests.support.sim.layout import start_split
 from tests.support.sim.node import SimClient
 from tests.support.sim.producer import Producer, batches, fetch_one, list_offset, produce_fields
 from wire.apis import ApiKey
@@ -50,7 +51,7 @@ class World(Deployment):
         if self.is_cluster:
             layout(self.cluster, "split", "t", at=(at,))
         else:
-            self.single.node.layouts.split(self.single.node.topics.get("t"), [at], lambda _: None)
+            start_split(self.single, at).done()
         self.advance(3_000)
         assert self.partitions(0)[at].log is not self.partitions(0)[at - 1].log
 
@@ -61,7 +62,7 @@ class World(Deployment):
         return self.cluster.scheduler if self.is_cluster else self.single.scheduler
 
     def node(self, node: int) -> Any:
-        return self.cluster.members[node] if self.is_cluster else self.single.node
+        return self.cluster.members[node] if self.is_cluster else self.single.member
 
     def disk(self, node: int) -> SimDisk:
         return self.cluster.disks[node] if self.is_cluster else self.single.disk
@@ -103,7 +104,7 @@ class World(Deployment):
     def seal(self, partition: int = 0, name: str = "t") -> None:
         log = self.partitions(self.leaders(name)[partition], name)[partition].log
         parent = log.active
-        assert log.roll() if self.is_cluster else log.roll(lambda _: None) is None
+        assert log.roll()
         self.scheduler.run_until(lambda: parent.state == "SEALED")
 
     # Clients.

@@ -125,8 +125,7 @@ class Nemesis:
 
     async def _io_error(self, machine: Machine, operation: str, metadata: bool, power_ms: int) -> None:
         """Fail one operation with EIO, then cut the power so that the page cache cannot hide the loss."""
-        of_metadata, of_data = ("raft", "ranges") if self.world.is_cluster else ("metadata", "topics")
-        machine.disk.fail(operation, of_metadata if metadata else of_data, error=errno.EIO)
+        machine.disk.fail(operation, "raft" if metadata else "ranges", error=errno.EIO)
         machine.disk.needs_power_cut = True
         await self.process.sleep(power_ms)
         if not self.world.ending:

@@ -2,36 +2,29 @@
 
 from __future__ import annotations
 
-import importlib
-import importlib.util
 from typing import Any
 
+from storage.log.sealed import NotSealed, SealedSegment
 from tests.simulation.actors.actor import PADDING
 from tests.simulation.history import FinalEnds, FinalRead
 from tests.support.sim.disk import SimDisk
 from wire.records.encoding import iterate_records
 
 
-def available() -> bool:
-    """Whether this tree has a reader of sealed files."""
-    return importlib.util.find_spec("storage.log.sealed") is not None
-
-
 def check_sealed(disk: SimDisk, finals: list[Any], leave_out: tuple[str, ...]) -> tuple[int, list[str]]:
     """Check the committed records of each resolved segment. Return the segment count and the mismatches."""
-    sealed = importlib.import_module("storage.log.sealed")
     reads = {
         (one.topic, one.partition): one for one in finals if isinstance(one, FinalRead) and one.committed
     }
     starts = {(one.topic, one.partition): one.log_start for one in finals if isinstance(one, FinalEnds)}
     count, wrong = 0, []
-    for folder in disk.list("topics"):
-        for name in disk.list(f"topics/{folder}"):
+    for folder in disk.list("ranges"):
+        for name in disk.list(f"ranges/{folder}"):
             if not name.endswith(".seg"):
                 continue
             try:
-                segment = sealed.SealedSegment(disk, f"topics/{folder}/{name}")
-            except sealed.NotSealed:
+                segment = SealedSegment(disk, f"ranges/{folder}/{name}")
+            except NotSealed:
                 continue
             with segment:
                 if segment.settled is None or segment.topic in leave_out:

@@ -153,7 +153,7 @@ class _Run:
         violations = [
             str(violation) for violation in check(world.events, markerless=True, replicated=world.is_cluster)
         ]
-        if sealed_files.available() and not world.is_cluster:
+        if not world.is_cluster:
             count, wrong = sealed_files.check_sealed(world.machine.disk, first, CHANGING)
             world.count("sealed segments read as files", count)
             violations += wrong

@@ -7,22 +7,24 @@ after a kill may it truncate the last writes, because no later write proves that
 
 from __future__ import annotations
 
+import logging
 import random
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
+from logging.handlers import BufferingHandler
 from typing import Any
-
-from broker.app.node import Node, StartReport
-from txn.coordinator.recovery import LostCommit
 
 from broker.config.broker_config import BrokerConfig
 from broker.metadata.data_directory import ForeignDataDirectory
+from broker.metadata.fatal import Fatal
+from broker.replicas.raft.raft_log import CorruptRaftLog
 from storage.segment.format import CorruptLog
 from tests.support.sim.admin import delete_records
 from tests.support.sim.bucket import SimBucket
 from tests.support.sim.disk import SimDisk
 from tests.support.sim.groups import Member, commit_offsets, committed
-from tests.support.sim.layout import seal
+from tests.support.sim.layout import seal, split
 from tests.support.sim.loop import SimScheduler
 from tests.support.sim.node import SimNode, batch
 from tests.support.sim.producer import Producer, create_topic, fetch_one, list_offset, produce_fields
@@ -39,7 +41,7 @@ SETTINGS: dict[str, Any] = {
     "retention_check_interval_ms": 3_600_000,
 }
 
-REFUSALS = (ForeignDataDirectory, CorruptLog, MetaStoreError, LostCommit, KafkaError, OSError)
+REFUSALS = (ForeignDataDirectory, CorruptLog, CorruptRaftLog, MetaStoreError, Fatal, KafkaError, OSError)
 """The exceptions that `sealog serve` turns into a message and an exit code."""
 
 Files = dict[str, bytes]
@@ -84,8 +86,6 @@ class FolderNode(SimNode):
         self._seed = 1
         self.bucket = SimBucket(1)
         self.boot_id = boot
-        self.node: Node
-        self.report: StartReport
         self.start()
 
 
@@ -135,7 +135,7 @@ def _fill(world: SimNode) -> Producer:
     for number in range(10):
         _plain(world, "t", number % 4, bytes([number]) * 14_000)
     seal(world)
-    _split_ranges(world)
+    split(world, 2)
     for number in range(8):
         done.send("t", {1: [b"after %d" % number], 3: [b"after %d" % number]})
         done.end(number % 3 != 1)
@@ -149,17 +149,9 @@ def _fill(world: SimNode) -> Producer:
     still = Producer(client, "open", timeout_ms=900_000)
     still.init()
     still.send("t", {0: [b"open"], 3: [b"open", b"open"]})
-    # Long enough for the group member to expire, and for two more passes of `DurableEnds` to note every write.
+    # Long enough for the group member to expire, and for the broker to note that every write is durable.
     world.scheduler.advance(30_000)
     return still
-
-
-def _split_ranges(world: SimNode) -> None:
-    topic = world.node.topics.get("t")
-    assert topic is not None
-    answers: list[object] = []
-    world.node.layouts.split(topic, (2,), answers.append)
-    world.scheduler.run_until(lambda: bool(answers))
 
 
 def _compacted(world: SimNode) -> None:
@@ -180,14 +172,6 @@ def _image(name: str, world: SimNode, **options: Any) -> Image:
     )
 
 
-def _stopped(world: SimNode) -> SimNode:
-    stopped: list[Exception | None] = []
-    world.node.stop(stopped.append)
-    world.scheduler.run_until(lambda: bool(stopped))
-    assert stopped == [None]
-    return world
-
-
 def _world(**settings: Any) -> SimNode:
     return SimNode(seed=3, flush_delay_ms=0.0, **SETTINGS | settings)
 
@@ -206,8 +190,8 @@ def build_images() -> list[Image]:
     create_topic(checkpointed.client(), "t", 2)
     for number in range(80):
         _plain(checkpointed, "t", number % 2, bytes([number]) * 14_000)
-    _stopped(clean)
-    _stopped(checkpointed)
+    clean.stop()
+    checkpointed.stop()
     images = [
         _image("clean", clean),
         _image("killed", killed),
@@ -279,6 +263,19 @@ class SilentDamage(AssertionError):
     """Clients see different data, and no error was reported."""
 
 
+@contextmanager
+def _warnings() -> Iterator[list[str]]:
+    """Collect the broker's warnings. The list is filled when the block ends."""
+    lines: list[str] = []
+    handler = BufferingHandler(capacity=10_000)
+    logging.getLogger("sealog").addHandler(handler)
+    try:
+        yield lines
+    finally:
+        logging.getLogger("sealog").removeHandler(handler)
+        lines += [record.getMessage() for record in handler.buffer]
+
+
 def outcome(image: Image, files: Files) -> str:
     """Start on a damaged copy of the image, and return "refused", "served", "unreadable" or "cut".
 
@@ -286,7 +283,8 @@ def outcome(image: Image, files: Files) -> str:
         SilentDamage: Clients see wrong data. Any other exception is a failure too: a crash without a message.
     """
     try:
-        world = FolderNode(files, boot=image.boot, **image.settings)
+        with _warnings() as logged:
+            world = FolderNode(files, boot=image.boot, **image.settings)
     except REFUSALS as error:
         return "refused" if str(error).strip() else "refused without a message"
     try:
@@ -296,7 +294,7 @@ def outcome(image: Image, files: Files) -> str:
     truth = image.truth
     if found == truth:
         return "served"
-    if image.tail_may_go and world.report.ranges and any(one.cuts for one in world.report.ranges):
+    if image.tail_may_go and any("a torn tail" in line for line in logged):
         _check_cut(found, truth)
         return "cut"
     raise SilentDamage(_difference(found, truth))

@@ -260,7 +260,7 @@ TARGETS: dict[str, Target] = {
         Target("records", _batches, _check_records),
         Target("validation", _batches, _check_validated_batch),
         Target("walker", _record_sections, check_walkers_agree),
-        Target("segment", lambda: _files("topics/", ".seg"), _check_segment),
+        Target("segment", lambda: _files("ranges/", ".seg"), _check_segment),
         Target("metadata", lambda: _files("metadata/"), _check_store),
         Seeded("sessions", sessions.run),
         Seeded("folder", _damage_folder),

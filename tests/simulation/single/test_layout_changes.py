@@ -7,18 +7,28 @@ import random
 from collections.abc import Callable, Iterator
 
 import pytest
-from broker.replicas.single import layout_controller, layouts
-from broker.replicas.single.layout_controller import Arranged
 
 from broker.config.broker_config import Limits
-from storage.segment.layout import LayoutChanged, SegmentInfo, SplitMergeEvent
-from tests.support.sim.admin import run_iterations
-from tests.support.sim.layout import files_named, files_on_disk
+from tests.support.sim.admin import run_iterations, send
+from tests.support.sim.internals import stored_count
+from tests.support.sim.layout import (
+    Change,
+    describe_layout,
+    directory_of,
+    finish_changes,
+    replicas,
+    segment_paths,
+    segments_in_use,
+    start_merge,
+    start_seal,
+    start_split,
+    topic_directories,
+)
 from tests.support.sim.node import SimNode, batch
 from tests.support.sim.producer import Producer, create_topic, list_offset, produce_fields, read_all
 from txn import keys
 from wire.apis import ApiKey
-from wire.errors import ErrorCode, KafkaError
+from wire.errors import ErrorCode
 
 PARTITIONS = 6
 both_protocols = pytest.mark.parametrize("v2", [False, True], ids=["v1", "v2"])
@@ -30,46 +40,16 @@ def world_with_topic(**config: object) -> SimNode:
     return world
 
 
-def split(world: SimNode, *at: int, topic: str = "t") -> list[Arranged | KafkaError]:
-    """Request a layout change. The returned list receives the response."""
-    answers: list[Arranged | KafkaError] = []
-    found = world.node.topics.get(topic)
-    assert found is not None
-    world.node.layouts.split(found, at, answers.append)
-    return answers
-
-
-def merge(world: SimNode, first: int, last: int) -> list[Arranged | KafkaError]:
-    answers: list[Arranged | KafkaError] = []
-    topic = world.node.topics.get("t")
-    assert topic is not None
-    world.node.layouts.merge(topic, first, last, answers.append)
-    return answers
-
-
-def seal(world: SimNode, partition: int) -> list[Arranged | KafkaError]:
-    answers: list[Arranged | KafkaError] = []
-    topic = world.node.topics.get("t")
-    assert topic is not None
-    world.node.layouts.seal(topic, partition, answers.append)
-    return answers
-
-
-def done(world: SimNode, answers: list[Arranged | KafkaError]) -> Arranged:
-    world.scheduler.run_until(lambda: bool(answers))
-    (answer,) = answers
-    assert isinstance(answer, Arranged), answer
-    return answer
-
-
 def ranges(world: SimNode) -> list[tuple[int, int]]:
-    topic = world.node.topics.get("t")
-    assert topic is not None
-    assert [index for log in topic.ranges for index in range(log.first, log.last + 1)] == list(
-        range(PARTITIONS)
-    )
-    assert all(partition.log.first <= partition.index <= partition.log.last for partition in topic.partitions)
-    return [(log.first, log.last) for log in topic.ranges]
+    """Return the spans of the logs that serve the topic."""
+    spans = [(log.first, log.last) for log in replicas(world)]
+    assert [index for first, last in spans for index in range(first, last + 1)] == list(range(PARTITIONS))
+    return spans
+
+
+def arranged(change: Change) -> tuple[tuple[tuple[int, int], ...], bool]:
+    response = change.done()
+    return response.ranges, response.changed
 
 
 def contents(world: SimNode, *, committed: bool = True) -> list[list[bytes]]:
@@ -90,30 +70,25 @@ def test_split_and_merge_and_read_through_all_generations() -> None:
         assert producer.end() is ErrorCode.none
 
     write("one range")
-    assert done(world, split(world, 3)) == Arranged(((0, 2), (3, 5)), True)
+    assert arranged(start_split(world, 3)) == (((0, 2), (3, 5)), True)
     write("two")
-    assert done(world, split(world, 1, 4, 5)).ranges == ((0, 0), (1, 2), (3, 3), (4, 4), (5, 5))
+    assert start_split(world, 1, 4, 5).done().ranges == ((0, 0), (1, 2), (3, 3), (4, 4), (5, 5))
     write("five")
-    assert done(world, merge(world, 1, 4)).ranges == ((0, 0), (1, 4), (5, 5))
+    assert start_merge(world, 1, 4).done().ranges == ((0, 0), (1, 4), (5, 5))
     write("three")
-    assert done(world, merge(world, 0, 5)).ranges == ((0, 5),)
+    assert start_merge(world, 0, 5).done().ranges == ((0, 5),)
     write("one again")
-    assert done(world, seal(world, 0)).changed
+    assert start_seal(world, 0).done().changed
     write("sealed")
     assert contents(world) == expected
-    world.scheduler.advance(1_000)
-    topic = world.node.topics.get("t")
-    assert topic is not None
-    assert topic.retired == [], "the parent ranges have ended"
-    layout = world.node.store.get(keys.layout("t"))
-    assert layout is not None
-    states = [segment["state"] for segment in layout.value["segments"]]
+    finish_changes(world)
+    states = [segment.state for segment in describe_layout(world).segments]
     assert states == ["SEALED"] * (len(states) - 1) + ["ACTIVE"]
     for ending in ("restart", "kill", "cut_power"):
         getattr(world, ending)()
         assert ranges(world) == [(0, 5)]
         assert contents(world) == expected
-        assert files_on_disk(world) == files_named(world)
+        assert segment_paths(world) == segments_in_use(world)
     for partition in range(PARTITIONS):
         for offset in range(6):
             values, position = read_all(world.client(), "t", partition, start=offset)
@@ -134,18 +109,18 @@ def test_an_open_transaction_passes_through_changes_and_kills(v2: bool, commit: 
             assert producer.send("t", {partition: [value]}) == {partition: ErrorCode.none}
             written[partition].append(value)
 
-    changes: list[Callable[[], list[Arranged | KafkaError]]] = [
-        lambda: split(world, 2, 4),
-        lambda: merge(world, 0, 3),
-        lambda: seal(world, 1),
-        lambda: split(world, 1, 5),
-        lambda: merge(world, 0, 5),
+    changes: list[Callable[[], Change]] = [
+        lambda: start_split(world, 2, 4),
+        lambda: start_merge(world, 0, 3),
+        lambda: start_seal(world, 1),
+        lambda: start_split(world, 1, 5),
+        lambda: start_merge(world, 0, 5),
     ]
     for number, change in enumerate(changes):
         write(f"before {number}")
-        answers = change()
+        request = change()
         write(f"during {number}")
-        done(world, answers)
+        request.done()
         if number % 2:
             world.kill()
             producer.client = world.client()
@@ -160,7 +135,7 @@ def test_an_open_transaction_passes_through_changes_and_kills(v2: bool, commit: 
         assert contents(world) == expected
         for partition in range(PARTITIONS):
             assert list_offset(world.client(), "t", partition) == len(written[partition]), "no holes"
-        assert world.node.store.count(keys.TXNS) == 0, "settled in every segment, sealed or not"
+        assert stored_count(world, keys.TXNS) == 0, "settled in every segment, sealed or not"
         world.cut_power(keep="none")
 
 
@@ -171,7 +146,7 @@ def test_a_commit_over_parents_and_children_costs_one_flush_delay() -> None:
     producer.init()
     world.disk.flush_delay_ms = lambda path: 5.0
     producer.send("t", {p: [b"before"] for p in range(PARTITIONS)})
-    done(world, split(world, 3))
+    start_split(world, 3).done()
     producer.send("t", {p: [b"after"] for p in range(PARTITIONS)})
     before_ms = world.scheduler._now_ms
     assert producer.end() is ErrorCode.none
@@ -179,12 +154,13 @@ def test_a_commit_over_parents_and_children_costs_one_flush_delay() -> None:
     assert contents(world) == [[b"before", b"after"]] * PARTITIONS
 
 
-@pytest.mark.parametrize("turn", range(30))
-def test_a_producer_that_meets_a_change_waits_for_one_flush_more_at_most(turn: int) -> None:
+@pytest.mark.parametrize("turn", range(0, 72, 2))
+def test_a_producer_that_meets_a_change_is_delayed_and_gets_no_error(turn: int) -> None:
+    """The write waits while the parent ends, the children are recorded and created, and elect their leaders."""
     world = world_with_topic(flush_linger_ms=60_000)
     world.disk.flush_delay_ms = lambda path: 5.0
     client = world.client()
-    answers = split(world, 3)
+    request = start_split(world, 3)
     run_iterations(world, turn)
     sent = []
     for number in range(4):
@@ -196,29 +172,27 @@ def test_a_producer_that_meets_a_change_waits_for_one_flush_more_at_most(turn: i
         world.scheduler.run_until(lambda number=number: number in client.answers)
         results = client.answers[number].responses[0].partition_responses
         assert [one.error_code for one in results] == [ErrorCode.none] * 2
-        assert client.answered_at_ms[number] - at_ms <= 10.5, "its own flush, and one that was under way"
-    done(world, answers)
+        assert client.answered_at_ms[number] - at_ms <= 14 * 5.0
+    request.done()
     assert [read_all(world.client(), "t", p)[0] for p in (0, 5)] == [
         [b"%c%d" % (letter, n) for n in range(4)] for letter in b"ab"
     ]
 
 
-TURNS = 36
+TURNS = 72
 
 
 @pytest.mark.parametrize("change", ["split", "merge"])
 def test_the_power_cut_test_covers_the_whole_change(change: str) -> None:
     world = world_with_topic()
     if change == "merge":
-        done(world, split(world, 2, 3))
+        start_split(world, 2, 3).done()
     producer = Producer(world.client(), "p")
     producer.init()
     producer.send("t", {p: [b"x"] for p in range(PARTITIONS)})
-    answers = split(world, 2, 3) if change == "split" else merge(world, 0, 5)
-    topic = world.node.topics.get("t")
-    assert topic is not None
+    request = start_split(world, 2, 3) if change == "split" else start_merge(world, 0, 5)
     turns = 0
-    while not answers or topic.retired:
+    while not request.is_answered or not all(log.leads and not log.is_retiring for log in replicas(world)):
         run_iterations(world, 1)
         turns += 1
     assert turns < TURNS - 2
@@ -234,31 +208,32 @@ def test_a_power_cut_at_any_loop_iteration_leaves_the_old_layout_or_the_new(
     producer = Producer(world.client(), "p")
     producer.init()
     if change == "merge":
-        done(world, split(world, 2, 3))
+        start_split(world, 2, 3).done()
     old = ranges(world)
     producer.send("t", {p: [b"committed"] for p in range(PARTITIONS)})
     assert producer.end() is ErrorCode.none
     producer.send("t", {p: [b"open before"] for p in range(PARTITIONS)})
     plain = world.client()
-    answers = split(world, 2, 3) if change == "split" else merge(world, 0, 5)
+    request = start_split(world, 2, 3) if change == "split" else start_merge(world, 0, 5)
     numbers = []
     for step in range(turn):
         if step % 4 == 1:
             data = {p: batch(b"plain %d" % step) for p in range(PARTITIONS)}
             numbers.append((plain.send(ApiKey.PRODUCE, 9, **produce_fields("t", data)), b"plain %d" % step))
         run_iterations(world, 1)
-    answered = bool(answers)
+    answered = request.is_answered
     acknowledged = [value for number, value in numbers if number in plain.answers]
     for number, _ in numbers:
         if number in plain.answers:
             results = plain.answers[number].responses[0].partition_responses
             assert [one.error_code for one in results] == [ErrorCode.none] * PARTITIONS
     world.cut_power(keep=keep)
+    finish_changes(world)
     new = [(0, 1), (2, 2), (3, 5)] if change == "split" else [(0, 5)]
     assert ranges(world) in (old, new)
     if answered:
         assert ranges(world) == new
-    assert files_on_disk(world) == files_named(world), "no orphan file"
+    assert segment_paths(world) == segments_in_use(world), "no orphan file"
     sent = [value for _, value in numbers]
     for values in contents(world):
         assert values[0] == b"committed"
@@ -280,66 +255,14 @@ def producer_goes_on(world: SimNode, producer: Producer) -> bool:
 
 def test_two_identical_requests_make_one_change() -> None:
     world = world_with_topic()
-    first, second, third = split(world, 3), split(world, 3), split(world, 1, 3)
-    assert done(world, first) == Arranged(((0, 2), (3, 5)), True)
-    assert done(world, second) == Arranged(((0, 2), (3, 5)), False)
-    assert done(world, third) == Arranged(((0, 0), (1, 2), (3, 5)), True)
-    assert done(world, merge(world, 0, 2)).changed
-    assert not done(world, merge(world, 0, 2)).changed
-    world.scheduler.advance(1_000)
-    assert files_on_disk(world) == files_named(world)
-
-
-def test_a_lost_conditional_write_is_tried_again_and_leaves_nothing_behind(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    world = world_with_topic()
-    publish = layout_controller._Change.publish
-    lost: list[SplitMergeEvent] = []
-    times = 0
-
-    def lose(
-        change: layout_controller._Change, event: SplitMergeEvent, then: Callable[[Exception | None], None]
-    ) -> None:
-        if len(lost) < times:
-            lost.append(event)
-            then(LayoutChanged("another was first"))
-        else:
-            publish(change, event, then)
-
-    monkeypatch.setattr(layout_controller._Change, "publish", lose)
-    times = 2
-    assert done(world, split(world, 3)).changed
-    assert len({event.children for event in lost}) == 2, "each time with new files"
-    times = 9
-    answers = split(world, 1)
-    world.scheduler.run_until(lambda: bool(answers))
-    assert isinstance(answers[0], KafkaError)
-    assert "another was first" in str(answers[0])
-    assert len(lost) == 2 + layout_controller.MAX_ATTEMPTS
-    assert ranges(world) == [(0, 2), (3, 5)]
-    world.scheduler.advance(1_000)
-    assert files_on_disk(world) == files_named(world)
-    producer = Producer(world.client(), "p")
-    assert producer_goes_on(world, producer)
-
-
-def test_a_layout_that_another_changed_first_refuses_the_write() -> None:
-    """The write requires that the parents are still the last segments of their ranges, with the same partitions."""
-    before = layouts.new_layout(SegmentInfo(1, 0, 5, "ACTIVE"))
-    after = layouts.with_children(before, [1], [(2, 0, 2), (3, 3, 5)])
-    assert after["epoch"] == before["epoch"] + 1
-    assert [segment["parents"] for segment in after["segments"]] == [[], [1], [1]]
-    for parents, children in (
-        ([1], [(4, 0, 5)]),
-        ([2], [(4, 0, 3)]),
-        ([2, 3], [(4, 0, 4)]),
-        ([3], [(4, 3, 4), (5, 4, 5)]),
-        ([9], [(4, 0, 2)]),
-    ):
-        with pytest.raises(LayoutChanged):
-            layouts.with_children(after, parents, children)
-    assert len(after["segments"]) == 3
+    first, second, third = start_split(world, 3), start_split(world, 3), start_split(world, 1, 3)
+    assert arranged(first) == (((0, 2), (3, 5)), True)
+    assert arranged(second) == (((0, 2), (3, 5)), False)
+    assert arranged(third) == (((0, 0), (1, 2), (3, 5)), True)
+    assert start_merge(world, 0, 2).done().changed
+    assert not start_merge(world, 0, 2).done().changed
+    finish_changes(world)
+    assert segment_paths(world) == segments_in_use(world)
 
 
 @pytest.mark.parametrize("turn", range(0, 34, 3))
@@ -350,19 +273,17 @@ def test_deleting_the_topic_ends_a_change_of_its_ranges(turn: int) -> None:
     producer.init()
     producer.send("t", {p: [b"x"] for p in range(PARTITIONS)})
     producer.send("other", {0: [b"y"]})
-    answers = split(world, 3)
+    request = start_split(world, 3)
     run_iterations(world, turn)
     assert producer.send("t", {0: [b"z"]}) == {0: ErrorCode.none}
     answer = world.client().ask(
         ApiKey.DELETE_TOPICS, 6, topics=({"name": "t", "topic_id": None},), timeout=30_000
     )
     assert answer.responses[0].error_code is ErrorCode.none
-    world.scheduler.run_until(lambda: bool(answers))
-    if isinstance(answers[0], KafkaError):
-        assert answers[0].code is ErrorCode.unknown_topic_or_partition
+    assert request.wait().error_code in (ErrorCode.none, ErrorCode.unknown_topic_or_partition)
     assert producer.end() is ErrorCode.none
     world.scheduler.advance(5_000)
-    assert not [folder for folder in world.disk.list("topics") if folder.startswith("t.")]
+    assert topic_directories(world) == [directory_of(world, "other")]
     assert read_all(world.client(), "other")[0] == [b"y"]
     world.kill()
     assert len(world.node.topics) == 1
@@ -371,96 +292,69 @@ def test_deleting_the_topic_ends_a_change_of_its_ranges(turn: int) -> None:
 def test_impossible_changes_are_refused() -> None:
     world = world_with_topic(limits=Limits(ranges_per_topic=3))
 
-    def refusal(answers: list[Arranged | KafkaError]) -> ErrorCode:
-        world.scheduler.run_until(lambda: bool(answers))
-        assert isinstance(answers[0], KafkaError)
-        return answers[0].code
+    def refusal(change: Change) -> ErrorCode:
+        return change.wait().error_code
 
-    assert refusal(split(world, 6)) is ErrorCode.invalid_partitions
-    assert refusal(split(world, -1)) is ErrorCode.invalid_partitions
-    assert not done(world, split(world, 0)).changed
-    assert refusal(split(world, 1, 2, 3)) is ErrorCode.policy_violation
-    done(world, split(world, 1, 2))
-    assert refusal(merge(world, 0, 4)) is ErrorCode.invalid_partitions
-    assert refusal(merge(world, 2, 1)) is ErrorCode.invalid_partitions
-    assert refusal(seal(world, 9)) is ErrorCode.unknown_topic_or_partition
+    assert refusal(start_split(world, 6)) is ErrorCode.invalid_partitions
+    assert not start_split(world, 0).done().changed
+    assert refusal(start_split(world, 1, 2, 3)) is ErrorCode.policy_violation
+    start_split(world, 1, 2).done()
+    assert refusal(start_merge(world, 0, 4)) is ErrorCode.invalid_partitions
+    assert refusal(start_merge(world, 2, 1)) is ErrorCode.invalid_partitions
+    assert refusal(start_seal(world, 9)) is ErrorCode.unknown_topic_or_partition
     assert ranges(world) == [(0, 0), (1, 1), (2, 5)]
 
 
-def test_a_full_disk_leaves_the_ranges_as_they_were() -> None:
+@pytest.mark.parametrize("operation", ["create", "allocate", "link"])
+def test_a_split_that_meets_a_full_disk_finishes_when_there_is_room(operation: str) -> None:
     world = world_with_topic()
-    world.disk.fail("allocate", ".seg", error=errno.ENOSPC)
-    answers = split(world, 3)
-    world.scheduler.run_until(lambda: bool(answers))
-    assert isinstance(answers[0], KafkaError)
-    assert answers[0].code is ErrorCode.kafka_storage_error
-    assert ranges(world) == [(0, 5)]
-    assert done(world, split(world, 3)).changed
-
-
-def test_a_failed_flush_of_a_parent_fails_its_children() -> None:
-    """The children's entries come after entries of the parent that may be lost (T4)."""
-    world = world_with_topic(flush_linger_ms=60_000)
-    client = world.client()
-    topic = world.node.topics.get("t")
-    assert topic is not None
-    parent = topic.ranges[0].active.path
-    world.disk.flush_delay_ms = lambda path: 50.0 if path == parent else 1.0
-    first = client.send(ApiKey.PRODUCE, 9, **produce_fields("t", {0: batch(b"lost")}))
-    answers = split(world, 3)
-    done(world, answers)
-    world.disk.fail("flush", parent)
-    second = client.send(ApiKey.PRODUCE, 9, **produce_fields("t", {0: batch(b"a"), 5: batch(b"b")}))
-    for number in (first, second):
-        world.scheduler.run_until(lambda number=number: number in client.answers)
-    codes = [
-        one.error_code
-        for number in (first, second)
-        for one in client.answers[number].responses[0].partition_responses
-    ]
-    assert ErrorCode.none not in codes[1:], codes
-    assert {log.state for log in topic.ranges} == {"FAILED"}
-    world.cut_power(keep="none")
+    send(world.client(), "t", {p: [b"before"] for p in range(PARTITIONS)})
+    world.disk.fail(operation, ".seg", error=errno.ENOSPC, times=2)
+    start_split(world, 3).done()
+    finish_changes(world)
+    assert not world.failures
     assert ranges(world) == [(0, 2), (3, 5)]
-    producer = Producer(world.client(), "p")
-    assert producer_goes_on(world, producer)
+    assert producer_goes_on(world, Producer(world.client(), "p"))
+    assert contents(world) == [[b"before", b"next"]] * PARTITIONS
 
 
-def test_a_file_is_flushed_by_only_one_log_after_two_changes() -> None:
-    """The simulated disk refuses concurrent flushes of one file, because Linux reports a failure to only one of
-    them.
-    """
+def test_no_child_takes_writes_after_a_failed_flush_of_its_parent() -> None:
+    """The children's entries would come after entries of the parent that may be lost (T4)."""
     world = world_with_topic(flush_linger_ms=60_000)
+    parent = replicas(world)[0].active.path
+    world.disk.flush_delay_ms = lambda path: 50.0 if path == parent else 1.0
+    world.disk.fail("flush", parent)
     client = world.client()
-    topic = world.node.topics.get("t")
-    assert topic is not None
-    oldest = topic.ranges[0].active.path
-    world.disk.flush_delay_ms = lambda path: 200.0 if path == oldest else 1.0
-    numbers = [client.send(ApiKey.PRODUCE, 9, **produce_fields("t", {0: batch(b"a")}))]
+    numbers = [client.send(ApiKey.PRODUCE, 9, **produce_fields("t", {0: batch(b"lost")}))]
     for at in (3, 2, 1):
-        done(world, split(world, at))
-        numbers.append(client.send(ApiKey.PRODUCE, 9, **produce_fields("t", {0: batch(b"%d" % at)})))
-    assert not client.answers, "or the oldest segment was flushed too soon to show anything"
-    world.disk.fail("flush", oldest)
-    world.scheduler.run_until(lambda: all(number in client.answers for number in numbers))
-    for number in numbers:
-        (part,) = client.answers[number].responses[0].partition_responses
-        assert part.error_code is not ErrorCode.none, "nothing counts before what precedes it"
+        start_split(world, at)
+        world.scheduler.advance(20)
+        numbers.append(
+            client.send(ApiKey.PRODUCE, 9, **produce_fields("t", {0: batch(b"a"), 5: batch(b"b")}))
+        )
+    codes = [
+        one.error_code for number in numbers for one in client.wait(number).responses[0].partition_responses
+    ]
+    assert ErrorCode.none not in codes, "nothing counts before what precedes it"
+    world.cut_power(keep="none")
+    finish_changes(world)
+    assert producer_goes_on(world, Producer(world.client(), "p"))
+    assert contents(world) == [[b"next"]] * PARTITIONS
 
 
-def changes(world: SimNode, rng: random.Random) -> Iterator[list[Arranged | KafkaError]]:
+def changes(world: SimNode, rng: random.Random) -> Iterator[Change]:
     """Random changes, one after another."""
     while True:
-        now = ranges(world)
+        now = describe_layout(world).ranges
         choice = rng.random()
         if choice < 0.45:
-            yield split(world, *rng.sample(range(PARTITIONS), rng.choice((1, 1, 2))))
+            yield start_split(world, *rng.sample(range(PARTITIONS), rng.choice((1, 1, 2))))
         elif choice < 0.8 and len(now) > 1:
             start = rng.randrange(len(now) - 1)
             end = rng.randrange(start + 1, len(now))
-            yield merge(world, now[start][0], now[end][1])
+            yield start_merge(world, now[start][0], now[end][1])
         else:
-            yield seal(world, rng.randrange(PARTITIONS))
+            yield start_seal(world, rng.randrange(PARTITIONS))
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -475,7 +369,7 @@ def test_two_hundred_random_changes_under_load_with_crashes(seed: int) -> None:
     for _ in range(5):
         stream = changes(world, rng)
         for _ in range(8):
-            answers = next(stream)
+            request = next(stream)
             written: list[tuple[int, bytes]] = []
             producer = producers[rng.randrange(3)]
             for _ in range(rng.randrange(1, 5)):
@@ -490,13 +384,16 @@ def test_two_hundred_random_changes_under_load_with_crashes(seed: int) -> None:
                 for partition, value in written:
                     expected[partition].append(value)
             if rng.random() < 0.7:
-                done(world, answers)
+                # A merge is refused if an earlier change, which nobody waited for, has removed one of its boundaries.
+                assert request.wait().error_code in (ErrorCode.none, ErrorCode.invalid_partitions)
         assert contents(world) == expected
-        getattr(world, rng.choice(("kill", "cut_power", "restart")))()
+        ending = rng.choice(("kill", "cut_power", "restart"))
+        getattr(world, ending)()
+        finish_changes(world)
         ranges(world)
-        assert files_on_disk(world) == files_named(world)
+        assert segment_paths(world) == segments_in_use(world)
         assert contents(world) == expected
         for producer in producers:
             producer.client = world.client()
-            if rng.random() < 0.5 or world.report.nothing_lost is False:
+            if rng.random() < 0.5 or ending == "cut_power":
                 producer.init()

@@ -1,9 +1,7 @@
 """Transactions that span several splits and merges, with a crash at every disk operation.
 
-Two transactions overlap: one commits and one aborts. They write before, during and after each layout change, beside
-a
-non-transactional producer. After a kill, each client retries its unanswered request and continues. After a power
-cut,
+Two transactions overlap: one commits and one aborts. They write before, during and after each layout change, beside a
+non-transactional producer. After a kill, each client retries its unanswered request and continues. After a power cut,
 all acknowledged data is present and each transaction is atomic.
 """
 
@@ -12,16 +10,23 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
-from broker.replicas.single.layout_controller import Arranged
 
 from tests.support.sim.disk import PowerCut
-from tests.support.sim.layout import files_named, files_on_disk
+from tests.support.sim.internals import stored_count
+from tests.support.sim.layout import (
+    Change,
+    finish_changes,
+    segment_paths,
+    segments_in_use,
+    start_merge,
+    start_split,
+)
 from tests.support.sim.node import SimNode, batch
 from tests.support.sim.producer import Producer, create_topic, list_offset, produce_fields, read_all
 from tests.support.sim.sealed import all_resolved, committed_on_disk
 from txn import keys
 from wire.apis import ApiKey
-from wire.errors import ErrorCode, KafkaError
+from wire.errors import ErrorCode
 
 PARTITIONS = 4
 PLAIN_ID = 7
@@ -57,7 +62,7 @@ class Story:
         self.ended: set[Producer] = set()
         self.ending: Producer | None = None
         self._plain_sequences = [0] * PARTITIONS
-        self._answers: list[Arranged | KafkaError] | None = None
+        self._change: Change | None = None
 
     def steps(self) -> list[Step]:
         found = [*self._writes("begin", [0, 1, 2, 3], self.first)]
@@ -114,22 +119,13 @@ class Story:
         self.log[partition].append((value, producer))
 
     def _ask(self, kind: str, arguments: tuple[int, ...]) -> None:
-        self._answers = answers = []
-        topic = self.world.node.topics.get("t")
-        assert topic is not None
-        if kind == "split":
-            self.world.node.layouts.split(topic, arguments, answers.append)
-        else:
-            self.world.node.layouts.merge(topic, *arguments, answers.append)
+        self._change = (start_split if kind == "split" else start_merge)(self.world, *arguments)
 
     def _done(self, kind: str, arguments: tuple[int, ...], spans: list[tuple[int, int]]) -> None:
-        if self._answers is None:
+        if self._change is None:
             self._ask(kind, arguments)
-        answers = self._answers
-        assert answers is not None
-        self.world.scheduler.run_until(lambda: bool(answers))
-        assert isinstance(answers[0], Arranged), answers
-        assert list(answers[0].ranges) == spans
+        assert self._change is not None
+        assert list(self._change.done().ranges) == spans
 
     def _end(self, producer: Producer) -> None:
         self.ending = producer
@@ -139,7 +135,7 @@ class Story:
 
     def restarted(self) -> None:
         """Reconnect the clients. Requests to the old process get no response."""
-        self._answers = None
+        self._change = None
         for producer in (self.first, self.second):
             producer.client = self.world.client()
 
@@ -167,12 +163,13 @@ class Story:
                 if owner is None:
                     plain += 1
                     assert list_offset(client, "t", partition, at=T0 + 1_000 * plain) == offset
-        assert files_on_disk(self.world) == files_named(self.world)
+        finish_changes(self.world)
+        assert segment_paths(self.world) == segments_in_use(self.world)
 
     def check_sidecar(self, committed: set[Producer]) -> None:
         """Once everything is resolved, the sealed segments' files give the same result."""
         self.world.scheduler.advance(5_000)
-        assert self.world.node.store.count(keys.TXNS) == 0
+        assert stored_count(self.world, keys.TXNS) == 0
         assert all_resolved(self.world)
         for partition in range(PARTITIONS):
             wanted = self.expected(partition, committed)
@@ -281,6 +278,6 @@ def check_after_a_power_cut(story: Story) -> None:
         for partition in range(PARTITIONS):
             story.log[partition].append((b"next", None))
     world.scheduler.advance(5_000)
-    assert world.node.store.count(keys.TXNS) == 0
+    assert stored_count(world, keys.TXNS) == 0
     for partition in range(PARTITIONS):
         assert read_all(world.client(), "t", partition)[0] == story.expected(partition, seen)

@@ -6,6 +6,7 @@ import random
 
 from tests.simulation.cluster.harness.sim_reshapes import layout
 from tests.simulation.tiered.world import TIERED, TieredWorld
+from tests.support.sim.layout import start_merge, start_split
 from tests.support.sim.producer import batches, fetch_fields
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -118,9 +119,9 @@ class Campaign:
             fields = {"at": (at,)} if left is right else {"first": left.first, "last": right.last}
             layout(world.cluster, "split" if left is right else "merge", "t", **fields)
         elif left is right:
-            world.node(0).layouts.split(world.node(0).topics.get("t"), [at], lambda _: None)
+            start_split(world.single, at).done()
         else:
-            world.node(0).layouts.merge(world.node(0).topics.get("t"), left.first, right.last, lambda _: None)
+            start_merge(world.single, left.first, right.last).done()
         world.advance(500)
         self._settle()
 

@@ -13,6 +13,7 @@ from storage.tiered.store import StoreError
 from tests.simulation.cluster.harness.sim_reshapes import layout
 from tests.simulation.tiered.world import EARLIEST, EARLIEST_LOCAL, LATEST_TIERED, TIERED, TieredWorld
 from tests.support.sim.admin import SET, TOPIC, change
+from tests.support.sim.layout import start_merge
 from tests.support.sim.producer import fetch_one
 from wire.apis import ApiKey
 from wire.errors import ErrorCode, KafkaError
@@ -163,7 +164,7 @@ def merge(world: TieredWorld, first: int, last: int) -> None:
     if world.is_cluster:
         layout(world.cluster, "merge", "t", first=first, last=last)
     else:
-        world.node(0).layouts.merge(world.node(0).topics.get("t"), first, last, lambda _: None)
+        start_merge(world.single, first, last).done()
     world.until(lambda: world.partitions(0)[first].log is world.partitions(0)[last].log)
     world.advance(1_000)
 

@@ -155,7 +155,7 @@ def test_a_long_history_leaves_nothing_behind_in_the_broker(world: TieredWorld) 
             world.seal()
         world.offload()
         world.advance(2_000)
-        store = world.node(0).metadata.view if world.is_cluster else world.node(0).store
+        store = world.node(0).metadata.view
         return len(store), len(world.paths(0)), world.partitions(0)[0].transactions.aborted_count
 
     short, long = grow(5), grow(65)

@@ -84,6 +84,13 @@ class SimScheduler:
             self.run_ready()
         self._now_ms = end
 
+    def fast_forward(self, delay_ms: float, *, steps: int = 200) -> None:
+        """Advance time by hours at little cost: timers run only at `steps` points in time, and so are late."""
+        for _ in range(steps):
+            self.run_ready()
+            self._now_ms += delay_ms / steps
+        self.run_ready()
+
     def run_until_idle(self, *, max_ms: float = 600_000.0) -> None:
         """Run until no callback or timer is left. Fails if that takes more than `max_ms` of virtual time."""
         end = self._now_ms + max_ms

@@ -6,6 +6,7 @@ import random
 import uuid
 from collections.abc import Callable, Sequence
 from typing import Any
+from weakref import WeakSet
 
 from broker.app.cluster_node import ClusterNode
 from broker.app.no_peers import NoPeers
@@ -13,7 +14,7 @@ from broker.app.request_router import RequestRouter
 from broker.config.broker_config import BrokerConfig
 from broker.controller.controller import Controller
 from broker.groups import Groups
-from broker.metadata.data_directory import claim
+from broker.metadata.data_directory import METADATA_DIRECTORY, claim
 from broker.net.session import Session
 from broker.replicas.topics import RangeTopics
 from broker.security.caller import Caller
@@ -31,9 +32,14 @@ from txn.coordinator.coordinator import Coordinator
 from txn.core.offsets import GroupOffsets
 from txn.store import MetaStore
 from wire import codec
+from wire.admin import private_api
 from wire.codec.building import build_request
 from wire.records.batch import TRANSACTIONAL_BIT
 from wire.records.encoding import Record, build_batch
+
+
+class ConnectionClosed(AssertionError):
+    """The broker closed the connection instead of answering."""
 
 
 class SimClient:
@@ -89,9 +95,20 @@ class SimClient:
 
     def ask(self, key: int, version: int, /, **fields: Any) -> Any:
         """Send a request and run the event loop until the response arrives."""
-        number = self.send(key, version, **fields)
+        return self.wait(self.send(key, version, **fields))
+
+    def send_private(self, key: int, request: Any) -> int:
+        """Like `send`, for a request of one of sealog's own APIs."""
+        self._correlation_id += 1
+        self._asked.append((key, 0, self._correlation_id))
+        self.session.received(private_api.encode_request(key, self._correlation_id, "sim", request))
+        return self._correlation_id
+
+    def wait(self, number: int) -> Any:
+        """Run the event loop until a request has its response, and return that. Raises ConnectionClosed."""
         self._scheduler.run_until(lambda: number in self.answers or self.closed)
-        assert not self.closed, "the broker closed the connection"
+        if self.closed:
+            raise ConnectionClosed("the broker closed the connection")
         return self.answers[number]
 
 
@@ -177,6 +194,7 @@ class SimNode:
     def start(self) -> None:
         ready: list[None] = []
         self.failures = []
+        self._clients: WeakSet[SimClient] = WeakSet()
         self.member = single_broker(
             self.disk,
             self.scheduler,
@@ -184,13 +202,19 @@ class SimNode:
             boot_id=self.boot_id,
             new_uuid=self._new_uuid,
             compaction_worker=InlineCompaction(self.disk, self.scheduler),
-            fatal=self.failures.append,
+            fatal=self._fail,
             remote_workers=SimWorkers(self.bucket, self.disk, self.scheduler),
         )
         self.member.when_serving(lambda: ready.append(None))
         self.scheduler.run_until(lambda: bool(ready or self.failures), max_ms=60_000)
         if self.failures:
             raise self.failures[0]
+
+    def _fail(self, error: Exception) -> None:
+        """The process would end now, which closes its connections."""
+        self.failures.append(error)
+        for client in self._clients:
+            self.scheduler.call_soon(client.close)
 
     # The node's parts. Tests use these, so that they do not depend on where a part lives.
 
@@ -213,6 +237,11 @@ class SimNode:
         """The writable store of topics, ranges, settings and ACLs."""
         return self.controller.store
 
+    @property
+    def coordinator_log(self) -> str:
+        """The directory of the log that holds the records of transactional ids and consumer groups."""
+        return METADATA_DIRECTORY
+
     def store_of(self, key: str) -> MetaStore:
         """The store that has the records of this transactional id or consumer group."""
         return self.controller.store
@@ -227,7 +256,9 @@ class SimNode:
         return self.controller.shard.offsets
 
     def client(self) -> SimClient:
-        return SimClient(self.node, self.scheduler)
+        client = SimClient(self.node, self.scheduler)
+        self._clients.add(client)
+        return client
 
     def _new_loop(self) -> None:
         """Drop the callbacks and timers of the old process, and advance time by 10 ms."""

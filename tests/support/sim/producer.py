@@ -167,9 +167,7 @@ class Producer:
         return answer.error_code
 
     def end(self, commit: bool = True) -> ErrorCode:
-        number = self.end_request(commit)
-        self.client._scheduler.run_until(lambda: number in self.client.answers or self.client.closed)
-        return self.take_end(self.client.answers[number])
+        return self.take_end(self.client.wait(self.end_request(commit)))
 
 
 def list_offset(

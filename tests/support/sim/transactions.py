@@ -161,10 +161,11 @@ class Caller:
 
 def set_epoch(world: SimNode, producer: Producer, epoch: int) -> None:
     """Set the epoch of a producer that has no open transaction, to reach high epochs quickly."""
-    held = world.node.coordinator.get(producer.name)
+    coordinator = world.coordinator_of(producer.name)
+    held = coordinator.get(producer.name)
     assert held is not None
     assert held.open is None
     held.epoch = producer.epoch = epoch
     held.last_end = None
-    world.node.store.apply(world.node.coordinator._ids.record_ops(held))
+    world.store_of(producer.name).apply(coordinator._ids.record_ops(held))
     producer.sequences.clear()

@@ -9,6 +9,7 @@ from uuid import UUID
 import pytest
 
 from broker.config.broker_config import Limits
+from tests.support.sim.internals import is_unavailable, stored
 from tests.support.sim.node import SimClient, SimNode
 from tests.support.sim.producer import create_topic
 from wire.apis import ApiKey
@@ -247,14 +248,16 @@ def test_change_too_large_to_store_is_rejected_and_the_group_continues(world: Si
     assert anna.ask().error_code is ErrorCode.none
 
 
-def test_failed_metadata_store(world: SimNode) -> None:
+def test_a_join_that_could_not_be_stored_leaves_the_group_unchanged(world: SimNode) -> None:
     anna, _ = pair(world)
-    world.node.store.close()
+    world.disk.fail("flush", world.coordinator_log)
     carl = Member(world.client(), "carl")
-    assert carl.join("t").error_code is ErrorCode.coordinator_not_available
+    assert is_unavailable(lambda: carl.join("t").error_code)
+    world.cut_power(keep="none")
     group = describe(world.client())
     assert (group.group_epoch, {member.member_id for member in group.members}) == (3, {"anna", "ben"})
-    assert anna.ask().error_code is ErrorCode.none, "durable state is still reported"
+    anna.client = world.client()
+    assert anna.ask().error_code is ErrorCode.none
 
 
 # -- with classic members
@@ -329,8 +332,9 @@ def test_migration_with_restarts_between_its_steps(world: SimNode) -> None:
     assert classic_sync(client, joined, {joined.member_id: ALL_FOUR}).assignment == ALL_FOUR
     world.kill()
     assert classic_heartbeat(world.client(), joined) is ErrorCode.none
-    stored = [key for key, _ in world.node.store.scan("/group/orders/")]
-    assert stored == ["/group/orders/state"], "nothing is left of the other protocol's records"
+    assert list(stored(world, "/group/orders/")) == ["/group/orders/state"], (
+        "nothing is left of the other protocol's records"
+    )
 
 
 # -- interaction with the rest of the broker
@@ -352,7 +356,7 @@ def test_offsets_of_an_active_group_do_not_expire() -> None:
     world.scheduler.advance(90_000)
     assert committed(world.client(), "t", 0) == -1
     assert describe(world.client()).error_code is ErrorCode.group_id_not_found
-    assert list(world.node.store.scan("/group/")) == []
+    assert stored(world, "/group/") == {}
 
 
 def test_broker_settings_apply_to_groups() -> None:

@@ -14,6 +14,7 @@ import random
 import pytest
 
 from broker.config.broker_config import Limits
+from tests.support.sim.internals import open_transactions, stored_count
 from tests.support.sim.node import SimClient, SimNode, batch
 from tests.support.sim.producer import (
     Producer,
@@ -118,13 +119,13 @@ def test_transaction_stays_ended_after_the_end_txn_response(commit: bool, v2: bo
         if number % 4 == 0:
             assert producer.commit_offsets("g", {("t", 0): number}) is OK
         assert producer.end(commit) is OK
-        assert world.node.coordinator.open.count == 0
+        assert open_transactions(world) == []
         assert states(other) == {"p": "CompleteCommit" if commit else "CompleteAbort"}
         assert stable_offset(other)[1] is OK
         for partition in (0, 1):
             assert list_offset(other, "t", partition) == list_offset(other, "t", partition, committed=False)
     world.scheduler.advance(2_000)
-    assert world.node.store.count(keys.TXNS) == 0, "its records are deleted"
+    assert stored_count(world, keys.TXNS) == 0, "its records are deleted"
 
 
 @pytest.mark.parametrize("turns", range(10))
@@ -193,7 +194,7 @@ def test_late_produce_does_not_open_a_hanging_transaction(fenced_by: str, v2: bo
     late = late.but(client=world.client())
     assert late.produce(version, b"late", sequence=1) is ErrorCode.invalid_producer_epoch
     world.scheduler.advance(1_000)
-    assert world.node.coordinator.open.count == 0
+    assert open_transactions(world) == []
     assert read_all(world.client(), "t") == ([], 1)
     assert read_all(world.client(), "t", 1) == ([], 0)
 
@@ -309,7 +310,7 @@ def test_duplicate_is_detected_with_many_producers() -> None:
     client = world.client()
     open_one = started(world, "open", timeout_ms=90_000_000)
     assert open_one.send("t", {0: [b"open"]}) == {0: OK}
-    world.scheduler.advance(20 * 60_000)
+    world.scheduler.fast_forward(20 * 60_000)
 
     def idempotent(producer_id: int, sequence: int = 0) -> tuple[ErrorCode, int]:
         data = batch(b"%d" % producer_id, producer_id=producer_id, epoch=0, sequence=sequence)
@@ -323,7 +324,7 @@ def test_duplicate_is_detected_with_many_producers() -> None:
     assert set(codes) == {OK, ErrorCode.throttling_quota_exceeded}
     assert codes[:6] == [OK] * 6
     assert idempotent(1_000) == first
-    world.scheduler.advance(20 * 60_000)
+    world.scheduler.fast_forward(20 * 60_000)
     assert idempotent(2_000)[0] is OK, "by now the idle ones make room"
     repeat = Caller.of(open_one).produce_answer(12, b"open")
     assert (repeat.error_code, repeat.base_offset) == (OK, 0)
@@ -404,10 +405,10 @@ def test_producer_ids_use_bounded_memory() -> None:
         )
         return answer.error_code, answer.producer_id
 
-    records = len(world.node.store)
+    records = len(world.metadata_store) + stored_count(world, "/")
     ids = [new_id()[1] for _ in range(5_000)]
     assert len(set(ids)) == 5_000
-    assert len(world.node.store) <= records + 1, "the record of the next block"
+    assert len(world.metadata_store) + stored_count(world, "/") <= records + 1, "the record of the next block"
     for producer_id in ids[:100]:
         data = batch(b"x", producer_id=producer_id, epoch=0, sequence=0)
         client.ask(ApiKey.PRODUCE, 9, **produce_fields("t", {0: data}))

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
 import socket
 import threading
 from dataclasses import asdict
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
@@ -129,9 +131,10 @@ def test_node_records_are_converted_to_placement_views():
 class View:
     node_id = 1
 
-    def __init__(self, controller=1, *, fixed_members=False):
+    has_peers = True
+
+    def __init__(self, controller=1):
         self._controller = controller
-        self.fixed_members = fixed_members
 
     def controller(self):
         return self._controller
@@ -154,10 +157,17 @@ class View:
 
 @pytest.fixture
 def world():
+    """The handler's context is `world.context`: the node's store, and a fake view."""
     made = SimNode()
-    made.node.cluster = View()
-    registry = NodeRegistry(made.node.store, made.scheduler.now_ms)
-    for number in (1, 2, 3):
+    made.context = SimpleNamespace(
+        cluster=View(),
+        store=made.metadata_store,
+        scheduler=made.scheduler,
+        topics=made.topics,
+        cluster_id=made.node.cluster_id,
+    )
+    registry = NodeRegistry(made.metadata_store, made.scheduler.now_ms)
+    for number in (2, 3):
         registry.change(number, "found", address=f"n{number}:{9000 + number}")
     return made
 
@@ -173,7 +183,7 @@ def ask(world, request):
     call = Call(
         ApiKey.SEALOG_CLUSTER, 0, 1, "sim", Caller(ANONYMOUS, "sim"), deliver, lambda reason: None, pacer
     )
-    handler.handle(world.node, call, request)
+    handler.handle(world.context, call, request)
     world.scheduler.run_until(lambda: bool(told))
     return told[0]
 
@@ -194,7 +204,7 @@ def test_status_lists_nodes_and_ranges(world):
 def test_add_drain_and_remove_survive_power_cut(world):
     assert ask(world, Remove(node=3)).changed
     assert "node 3 is leaving" in ask(world, Add(node=4, peer="n4:1", rack="r")).message
-    registry = NodeRegistry(world.node.store, world.scheduler.now_ms)
+    registry = NodeRegistry(world.metadata_store, world.scheduler.now_ms)
     registry.change(3, "emptied")
     assert "its id cannot be reused" in ask(world, Add(node=3, peer="n3:1")).message
     assert ask(world, Add(node=4, peer="n4:1", rack="r")).changed
@@ -205,7 +215,7 @@ def test_add_drain_and_remove_survive_power_cut(world):
     assert ask(world, Drain(node=1)).changed
     assert ask(world, Drain(node=1, undo=True)).changed
     world.cut_power()
-    registry = NodeRegistry(world.node.store, world.scheduler.now_ms)
+    registry = NodeRegistry(world.metadata_store, world.scheduler.now_ms)
     states = {number: one.node_state.value for number, one in registry.all().items()}
     assert states == {1: "UP", 2: "UP", 3: "REMOVED", 4: "JOINING"}
     assert registry.all()[4].rack == "r"
@@ -224,18 +234,11 @@ def test_impossible_change_is_refused_with_a_reason(world, request_, said):
     assert (found.message, found.error) == (said, int(ErrorCode.invalid_request) if said else 0)
 
 
-def test_fixed_membership_allows_only_draining(world):
-    world.node.cluster = View(fixed_members=True)
-    for request in (Add(node=4, peer="n4:1"), Remove(node=3)):
-        assert "fixed members" in ask(world, request).message
-    assert ask(world, Drain(node=3)).changed
-
-
 def test_non_controller_redirects_changes_to_controller(world):
-    world.node.cluster = View(controller=2)
+    world.context.cluster = View(controller=2)
     found = ask(world, Drain(node=1))
     assert (found.error, found.redirect) == (int(ErrorCode.not_controller), "n2:9002")
-    world.node.cluster = View(controller=-1)
+    world.context.cluster = View(controller=-1)
     assert ask(world, Drain(node=1)).redirect == ""
 
 
@@ -316,8 +319,8 @@ def test_command_retries_closed_connection_until_timeout(monkeypatch):
 def test_single_broker_shows_status_and_refuses_changes(tmp_path):
     with BrokerProcess(tmp_path / "data") as server:
         shown = run(server, "status").output
-        assert "1 node, 0 ranges, the controller is node 1" in shown
+        assert re.search(r"1 node, \d ranges?, the controller is node 1", shown)
         assert server.address in shown
         refused = run(server, "drain", "1")
     assert refused.exit_code == 1
-    assert "--node-id and --peers" in refused.output
+    assert "restart it with --peers" in refused.output

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from broker.replicas.single.view import SingleBrokerView
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -57,6 +56,9 @@ class View:
     def tolerates_reordering(self, partition):
         return self.is_new
 
+    def is_any_held(self):
+        return False
+
     def replicas(self, partition):
         return self.followers
 
@@ -81,7 +83,12 @@ def world():
 @pytest.fixture
 def client(world):
     yield world.client()
-    world.node.cluster = SingleBrokerView(world.node)
+    show(world, world.member.view)
+
+
+def show(world, view):
+    """Make the handlers see `view` as their cluster."""
+    world.node.cluster = world.controller.cluster = view
 
 
 def topic_id(world):
@@ -121,7 +128,7 @@ def leader(result):
 
 @pytest.mark.parametrize("version", [0, 1, 9, 12, 13])
 def test_metadata_lists_brokers_racks_and_leaders(world, client, version):
-    world.node.cluster = View(2)
+    show(world, View(2))
     answer = client.ask(ApiKey.METADATA, version, topics=None if version else ())
     assert [(int(one.node_id), one.host, int(one.port)) for one in answer.brokers] == [
         (1, "one", 9001),
@@ -137,7 +144,7 @@ def test_metadata_lists_brokers_racks_and_leaders(world, client, version):
 
 
 def test_metadata_reports_leader_not_available(world, client):
-    world.node.cluster = View(NO_NODE)
+    show(world, View(NO_NODE))
     partition = client.ask(ApiKey.METADATA, 12, topics=None).topics[0].partitions[0]
     assert partition.error_code is ErrorCode.leader_not_available
     assert int(partition.leader_id) == -1
@@ -150,7 +157,7 @@ def test_single_broker_reports_its_rack(world, client):
 
 
 def test_describe_cluster_lists_controller_and_brokers(world, client):
-    world.node.cluster = View(2)
+    show(world, View(2))
     answer = client.ask(ApiKey.DESCRIBE_CLUSTER, 1, endpoint_type=1)
     assert int(answer.controller_id) == 3
     assert [(int(one.broker_id), one.host, one.rack) for one in answer.brokers][1] == (2, "two", "b")
@@ -158,7 +165,7 @@ def test_describe_cluster_lists_controller_and_brokers(world, client):
 
 @pytest.mark.parametrize(("kind", "node"), [(0, (2, "two", 9002)), (1, (3, "three", 9003))])
 def test_find_coordinator_returns_the_coordinator_node(world, client, kind, node):
-    world.node.cluster = View(1)
+    show(world, View(1))
     answer = client.ask(ApiKey.FIND_COORDINATOR, 4, key_type=kind, coordinator_keys=("k", "nowhere"))
     first, second = answer.coordinators
     assert (int(first.node_id), first.host, int(first.port)) == node
@@ -172,7 +179,7 @@ def test_find_coordinator_returns_the_coordinator_node(world, client, kind, node
     [(-1, ErrorCode.none), (2, ErrorCode.none), (4, ErrorCode.invalid_replication_factor)],
 )
 def test_create_topics_validates_replication_factor(world, client, factor, code):
-    world.node.cluster = View(1)
+    show(world, View(1))
     topic = {
         "name": "new",
         "num_partitions": 1,
@@ -191,19 +198,19 @@ def test_create_topics_validates_replication_factor(world, client, factor, code)
 
 @pytest.mark.parametrize("version", [8, 9, 10, 12, 13])
 def test_produce_returns_leader_hint_from_version_10(world, client, version):
-    world.node.cluster = View(2)
+    show(world, View(2))
     answer = produce(world, client, version)
     results = answer.responses[0].partition_responses
     assert {one.error_code for one in results} == {ErrorCode.not_leader_or_follower}
     if version >= 10:
         assert {leader(one) for one in results} == {(2, 7)}
         assert endpoints(answer) == [(2, "two", 9002, "b")]
-    world.node.cluster = SingleBrokerView(world.node)
+    show(world, world.member.view)
     assert produce(world, client, version).responses[0].partition_responses[0].error_code is ErrorCode.none
 
 
 def test_produce_returns_no_leader_hint_without_a_leader(world, client):
-    world.node.cluster = View(NO_NODE)
+    show(world, View(NO_NODE))
     answer = produce(world, client, 12)
     assert leader(answer.responses[0].partition_responses[0]) == (-1, -1)
     assert endpoints(answer) == []
@@ -211,7 +218,7 @@ def test_produce_returns_no_leader_hint_without_a_leader(world, client):
 
 @pytest.mark.parametrize("version", [4, 11, 12, 15, 16, 18])
 def test_fetch_returns_leader_hint_from_version_16(world, client, version):
-    world.node.cluster = View(3)
+    show(world, View(3))
     answer, result = fetch(world, client, version)
     assert result.error_code is ErrorCode.not_leader_or_follower
     if version >= 12:
@@ -225,7 +232,7 @@ def test_fetch_returns_leader_hint_from_version_16(world, client, version):
 
 def test_leader_redirects_consumer_to_replica_in_its_rack_without_waiting(world, client):
     near = [Replica(2, "b", 0, 2), Replica(3, "b", 0, 1)]
-    world.node.cluster = View(1, near)
+    show(world, View(1, near))
     _, result = fetch(world, client, 11, rack="b", offset=2, wait_ms=60_000)
     assert int(result.preferred_read_replica) == 2
     assert not result.records
@@ -236,7 +243,7 @@ def test_leader_redirects_consumer_to_replica_in_its_rack_without_waiting(world,
 
 
 def test_follower_serves_fetch_that_has_a_rack_id(world, client):
-    world.node.cluster = View(2)
+    show(world, View(2))
     _, result = fetch(world, client, 12, rack="a")
     assert result.error_code is ErrorCode.none
     assert result.records
@@ -290,7 +297,7 @@ def send(client, producer_id, sequence, *, epoch=0):
 
 @pytest.mark.parametrize("known", [True, False])
 def test_sequence_gap_gets_retriable_error_while_leader_is_new(world, client, known):
-    world.node.cluster = View(1, is_new=True)
+    show(world, View(1, is_new=True))
     producer_id = 1000 + known
     first = 5 if known else 0
     if known:
@@ -305,6 +312,6 @@ def test_sequence_gap_gets_retriable_error_while_leader_is_new(world, client, kn
     for sequence in range(2, 9):
         send(client, producer_id, first + sequence)
     assert send(client, producer_id, 0) is ErrorCode.out_of_order_sequence_number
-    world.node.cluster = View(1)
+    show(world, View(1))
     assert send(client, producer_id, 100) is ErrorCode.out_of_order_sequence_number
     assert send(client, producer_id + 10, 100) is ErrorCode.none

@@ -259,7 +259,7 @@ def test_remaining_batches_are_refused_when_transaction_ends_during_produce() ->
         timeout=1000,
         topic_data=[{"name": "t", "partition_data": parts(made)}],
     )
-    world.scheduler.run_iteration()
+    world.scheduler.run_until(lambda: end_offsets(world) > 0)
     ended = other.send(
         ApiKey.END_TXN,
         3,

@@ -38,7 +38,7 @@ def test_a_flood_from_many_addresses_is_counted_instead_of_written(kind):
 
     audit.login(Caller("User:alice", "10.0.0.1"), "PLAIN")
     assert world.audit[-1]["principal"] == "User:alice", "other principals are not affected"
-    world.scheduler.advance(1_000_000)
+    world.scheduler.fast_forward(1_000_000)
     FLOODS[kind](audit, "10.0.0.2")
     assert world.audit[-1]["event"] == kind, "the budget is refilled"
 

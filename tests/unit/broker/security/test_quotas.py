@@ -136,5 +136,5 @@ def test_new_producer_ids_are_limited_per_principal(nodes):
     assert not any([init("alice"), init("alice", "id"), init("alice", "id"), init("bob")])
     assert init("alice") is init("alice", "another") is ErrorCode.policy_violation
     if nodes == 1:
-        world.scheduler.advance(3_600_000)
+        world.scheduler.fast_forward(3_600_000)
         assert not init("alice")

@@ -8,7 +8,7 @@ import pyarrow as pa
 
 from pyspark_sealog.data_source import DefaultSource
 from tests.support.sim.admin import delete_records
-from tests.support.sim.layout import seal
+from tests.support.sim.layout import seal, split, topic_directories
 from tests.support.sim.node import SimNode
 from tests.support.sim.producer import Producer, batches, create_topic, fetch_one, list_offset, produce_fields
 from tests.support.sim.sealed import all_resolved, export
@@ -60,14 +60,6 @@ def keyed(world: SimNode, topic: str, partition: int, *pairs: tuple[bytes, bytes
     world.client().ask(ApiKey.PRODUCE, 9, **produce_fields(topic, {partition: data}))
 
 
-def split(world: SimNode, topic: str, *at: int) -> None:
-    answers: list[object] = []
-    found = world.node.topics.get(topic)
-    assert found is not None
-    world.node.layouts.split(found, at, answers.append)
-    world.scheduler.run_until(lambda: bool(answers))
-
-
 def node_with_history() -> SimNode:
     """Topic "t" has commits and aborts across rolls and splits, and deleted records. Topic "c" is compacted."""
     world = SimNode(compaction_interval_ms=1_000)
@@ -86,9 +78,9 @@ def node_with_history() -> SimNode:
                 seal(world, PARTITIONS - 1)  # A transaction is open here.
             one.end(commit=(turn + n) % 3 != 0)
         if turn == 1:
-            split(world, "t", 2)
+            split(world, 2)
         if turn == 3:
-            split(world, "t", 1, 3)
+            split(world, 1, 3)
         for key in (b"a", b"b"):
             keyed(world, "c", 0, (key, b"%d" % turn), (b"only-%d" % turn, b"x"))
         seal(world, topic="c")
@@ -101,5 +93,5 @@ def node_with_history() -> SimNode:
 
 
 def export_topic(world: SimNode, root: Path, topic: str) -> Path:
-    (name,) = (one for one in world.disk.list("topics") if one.startswith(f"{topic}."))
+    (name,) = (one for one in topic_directories(world) if one.startswith(f"{topic}."))
     return export(world, root) / "topics" / name

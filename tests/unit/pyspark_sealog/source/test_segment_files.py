@@ -10,6 +10,7 @@ import pytest
 from pyspark_sealog.data_source import DefaultSource
 from storage.segment.log_starts import decode_log_starts
 from tests.support.sim.admin import delete_records
+from tests.support.sim.layout import topic_directories
 from tests.support.sim.node import SimNode
 from tests.unit.pyspark_sealog.source.segment_data import (
     export_topic,
@@ -107,7 +108,7 @@ def test_the_log_starts_file_is_rewritten_after_a_power_cut_and_after_its_remova
     world = node_with_history()
     (path,) = (
         f"topics/{folder}/log-starts"
-        for folder in world.disk.list("topics")
+        for folder in topic_directories(world)
         if "log-starts" in world.disk.list(f"topics/{folder}")
     )
 

@@ -24,6 +24,7 @@ from tests.support.sim.admin import (
     run_iterations,
     send,
 )
+from tests.support.sim.layout import replicas
 from tests.support.sim.node import SimClient, SimNode, batch
 from tests.support.sim.producer import Producer, batches, create_topic, fetch_one, list_offset, produce_fields
 from wire.apis import ApiKey
@@ -201,7 +202,7 @@ class TestTopics:
         client = world.client()
         for _ in range(10):
             send(client, "t", {0: [bytes(9_000)]})
-        log = world.node.topics.get("t").ranges[0]
+        log = replicas(world)[0]
         assert len(log.segments) == 1
         change(client, TOPIC, "t", [("segment.bytes", SET, "65536")])
         for _ in range(10):
@@ -350,11 +351,11 @@ class TestBroker:
         assert send(client, "t", big)[0].error_code is ErrorCode.message_too_large
         change(client, BROKER, "1", [("message.max.bytes", SET, "2000000")])
         assert send(client, "t", big)[0].error_code is ErrorCode.none
-        assert world.node.topics.get("t").ranges[0].config.max_batch_bytes == 2_000_000
+        assert replicas(world)[0].config.max_batch_bytes == 2_000_000
         change(client, BROKER, "1", [("log.segment.bytes", SET, "70000")])
-        assert world.node.topics.get("t").ranges[0].config.segment_bytes == 70_000
+        assert replicas(world)[0].config.segment_bytes == 70_000
         create_topic(client, "u")
-        assert world.node.topics.get("u").ranges[0].config.segment_bytes == 70_000
+        assert replicas(world, "u")[0].config.segment_bytes == 70_000
 
     def test_other_dynamic_settings_take_effect_immediately(self) -> None:
         world = SimNode()
@@ -453,7 +454,8 @@ class TestBroker:
 
         world = SimNode()
         stored = {"num.partitions": "4", "of.another.age": "1"}
-        world.node.store.apply([Put(keys.broker_config("broker"), stored)])
+        world.metadata_store.apply([Put(keys.broker_config("node-1"), stored)])
+        world.scheduler.advance(1_000)
         world.restart()
         assert world.node.config.num_partitions == 4
 

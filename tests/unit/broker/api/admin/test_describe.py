@@ -8,6 +8,7 @@ import pytest
 
 from broker.api.admin.describe_topic_partitions import MAX_PARTITIONS
 from tests.support.sim.admin import delete_records, grow, send
+from tests.support.sim.layout import replicas
 from tests.support.sim.node import SimClient, SimNode
 from tests.support.sim.producer import create_topic
 from wire.apis import ApiKey
@@ -174,11 +175,11 @@ class TestLogDirs:
         for _ in range(20):
             send(client, "t", {0: [bytes(9_000)]})
             world.scheduler.advance(50)
-        assert len(world.node.topics.get("t").ranges[0].segments) > 2
+        assert len(replicas(world)[0].segments) > 2
         before = self.sizes(client)
         assert 180_000 < before["t", 0] < 185_000
         for ending in ("kill", "cut_power", "restart"):
             getattr(world, ending)()
             assert self.sizes(world.client()) == before, ending
-        delete_records(world.client(), "t", {0: 10})
+        delete_records(world.client(), "t", {0: 3})
         assert self.sizes(world.client()) == before, "the size is unchanged until the segment is deleted"

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from tests.support.sim.groups import Member, commit_offsets, committed
+from tests.support.sim.internals import stored, stored_count
 from tests.support.sim.node import SimClient, SimNode
 from tests.support.sim.producer import Producer, create_topic
 from txn import keys
@@ -183,7 +184,7 @@ class TestDelete:
             client = world.client()
             assert not {"empty", "simple"} & set(list_groups(client))
             assert committed(client, "empty") == committed(client, "simple") == {}
-        assert not [key for key, _ in world.node.store.scan(keys.GROUPS) if "/empty/" in key]
+        assert not [key for key in stored(world, keys.GROUPS) if "/empty/" in key]
         assert delete_groups(world.client(), "empty") == {"empty": ErrorCode.group_id_not_found}
 
     def test_deleted_group_can_be_created_again(self) -> None:
@@ -269,11 +270,11 @@ class TestExpiry:
     def later(self, world: SimNode, days: float, *members: Member) -> None:
         """Advance time while `members` keep their sessions alive."""
         if not members:
-            world.scheduler.advance(days * DAY_MS)
+            world.scheduler.fast_forward(days * DAY_MS)
             return
         end_ms = world.scheduler.now_ms() + days * DAY_MS
         while world.scheduler.now_ms() < end_ms:
-            world.scheduler.advance(25 * MINUTE_MS)
+            world.scheduler.fast_forward(25 * MINUTE_MS, steps=5)
             for member in members:
                 assert member.heartbeat() is ErrorCode.none
 
@@ -291,7 +292,7 @@ class TestExpiry:
         assert list_groups(world.client()) == {}
         assert committed(world.client(), "g") == {}
         world.cut_power()
-        assert world.node.store.count(keys.GROUPS) == 0
+        assert stored_count(world, keys.GROUPS) == 0
 
     def test_offsets_of_a_simple_consumer_expire_a_week_after_their_commit(self) -> None:
         world = world_with_topics(**SHORT_WEEK)
@@ -342,7 +343,7 @@ class TestExpiry:
         world = world_with_topics()
         Member(world.client(), "g", "t").settle().leave()
         assert set(list_groups(world.client())) == {"g"}
-        world.scheduler.advance(11 * MINUTE_MS)
+        world.scheduler.fast_forward(11 * MINUTE_MS)
         assert list_groups(world.client()) == {}
 
     def test_sweep_spares_a_group_with_a_pending_member(self) -> None:
@@ -350,7 +351,7 @@ class TestExpiry:
         member = Member(world.client(), "g", "t", session_timeout_ms=1_800_000)
         answer = member.client.ask(ApiKey.JOIN_GROUP, 5, **member.join_fields())
         assert answer.error_code is ErrorCode.member_id_required
-        world.scheduler.advance(11 * MINUTE_MS)
+        world.scheduler.fast_forward(11 * MINUTE_MS)
         member.member_id = answer.member_id
         member.settle()
 
@@ -398,10 +399,10 @@ class TestExpiry:
             numbers.append(client.send(ApiKey.OFFSET_COMMIT, 7, **fields))
         world.scheduler.run_until(lambda: all(number in client.answers for number in numbers))
         left = set()
-        while world.node.store.count(keys.GROUPS):
+        while stored_count(world, keys.GROUPS):
             if not world.scheduler.run_iteration():
                 due = world.scheduler._next_due()
                 assert due is not None
                 world.scheduler._now_ms = due
-            left.add(world.node.store.count(keys.GROUPS))
+            left.add(stored_count(world, keys.GROUPS))
         assert len(left) >= 5

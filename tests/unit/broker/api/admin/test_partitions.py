@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
+import errno
 import itertools
 
 import pytest
 
 from broker.config.broker_config import Limits
+from broker.metadata.data_directory import METADATA_DIRECTORY
 from storage.recovery.check import check_directory
-from storage.segment.format import SEGMENT_SUFFIX
-from storage.segment.layout import SegmentInfo, chain_of, tails
 from tests.support.sim.admin import delete_topic, grow, grow_fields, run_iterations, send
-from tests.support.sim.node import SimClient, SimNode, batch
+from tests.support.sim.layout import replicas, segment_paths, segments_in_use, topic_directories
+from tests.support.sim.node import ConnectionClosed, SimClient, SimNode, batch
 from tests.support.sim.producer import Producer, create_topic, list_offset, produce_fields, read_all
-from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -30,18 +30,6 @@ def partition_count(client: SimClient, name: str = "t") -> int:
     indexes = [one.partition_index for one in answer.topics[0].partitions]
     assert indexes == list(range(len(indexes)))
     return len(indexes)
-
-
-def segment_files(world: SimNode) -> int:
-    return sum(
-        name.endswith(SEGMENT_SUFFIX)
-        for folder in world.disk.list("topics")
-        for name in world.disk.list(f"topics/{folder}")
-    )
-
-
-def named_segments(world: SimNode) -> int:
-    return sum(len(record.value["segments"]) for _, record in world.node.store.scan(keys.LAYOUTS))
 
 
 @pytest.mark.parametrize("version", [0, 1, 2, 3])
@@ -65,7 +53,7 @@ def test_adding_partitions_keeps_existing_records(version: int) -> None:
         assert partition_count(client) == 5
         for partition, values in expected.items():
             assert read_all(client, "t", partition)[0] == values, (ending, partition)
-    ranges = world.node.topics.get("t").ranges
+    ranges = replicas(world)
     assert [(log.first, log.last) for log in ranges] == [(0, 1), (2, 4)]
 
 
@@ -82,15 +70,14 @@ def test_repeated_growth_with_segment_rolls_in_every_range() -> None:
             for partition, values in records.items():
                 written.setdefault(partition, []).extend(values)
         world.scheduler.advance(1_000)
-    assert named_segments(world) > 8, "every range has rolled"
+    assert len(segments_in_use(world)) > 8, "every range has rolled"
     for ending in ("kill", "cut_power", "restart", "cut_power"):
         getattr(world, ending)()
-        assert [report.orphans_removed for report in world.report.ranges] == [[]]
-        assert segment_files(world) == named_segments(world)
+        assert segment_paths(world) == segments_in_use(world)
         client = world.client()
         for partition, values in written.items():
             assert read_all(client, "t", partition)[0] == values
-    assert all(finding.status == "ok" for finding in check_directory(world.disk, "topics"))
+    assert all(finding.status == "ok" for finding in check_directory(world.disk))
 
 
 @pytest.mark.parametrize("ending", ["kill", "cut_power-none", "cut_power-prefix", "cut_power-all"])
@@ -115,7 +102,7 @@ def test_adding_partitions_is_atomic_under_crashes(ending: str) -> None:
         if answer is not None:
             assert answer.results[0].error_code is ErrorCode.none
             assert count == 4, "acknowledged records are present"
-        assert segment_files(world) == named_segments(world), "no orphans"
+        assert segment_paths(world) == segments_in_use(world), "no orphans"
         assert read_all(world.client(), "t")[0] == [b"kept"]
         assert grow(world.client(), "t", 6) is ErrorCode.none
         send(world.client(), "t", {5: [b"new"]})
@@ -160,7 +147,7 @@ def test_validate_only_changes_nothing() -> None:
     assert grow(client, "t", 4, validate_only=True) is ErrorCode.none
     assert grow(client, "t", 1, validate_only=True) is ErrorCode.invalid_partitions
     assert partition_count(client) == 2
-    assert segment_files(world) == 1
+    assert len(segment_paths(world)) == 1
 
 
 def test_assignments_may_name_only_this_broker() -> None:
@@ -218,7 +205,7 @@ def test_topic_deleted_while_it_grows_stays_deleted() -> None:
         world.scheduler.advance(1_000)
         code = client.answers[number].results[0].error_code
         assert code in (ErrorCode.none, ErrorCode.unknown_topic_or_partition)
-        assert world.disk.list("topics") == [], turns
+        assert topic_directories(world) == [], turns
         create_topic(other, "u", 4)  # the deleted topic no longer counts against the limit
         assert delete_topic(other, "u") is ErrorCode.none
         world.kill()
@@ -227,29 +214,31 @@ def test_topic_deleted_while_it_grows_stays_deleted() -> None:
         assert partition_count(world.client()) == 2
 
 
-@pytest.mark.parametrize("kind", ["write", "allocate", "flush"])
-def test_disk_failure_leaves_the_topic_unchanged(kind: str) -> None:
+@pytest.mark.parametrize("kind", ["create", "write", "allocate", "flush", "flush_dir"])
+@pytest.mark.parametrize("error", [errno.EIO, errno.ENOSPC], ids=["EIO", "ENOSPC"])
+def test_a_range_that_cannot_be_created_is_retried_and_disturbs_no_other(kind: str, error: int) -> None:
     world = world_with_topic()
     client = world.client()
     send(client, "t", {0: [b"kept"]})
-    world.disk.fail(kind, "topics/", times=1)
-    assert grow(client, "t", 4) is ErrorCode.kafka_storage_error
-    assert partition_count(client) == 2
-    assert read_all(client, "t")[0] == [b"kept"]
-    assert segment_files(world) == 1
+    world.disk.fail(kind, "ranges/", error=error)
     assert grow(client, "t", 4) is ErrorCode.none
+    assert read_all(client, "t")[0] == [b"kept"]
+    world.scheduler.advance(3_000)
+    assert not world.failures
+    assert len(segment_paths(world)) == 2
     send(client, "t", {3: [b"new"], 0: [b"more"]})
     world.cut_power()
     assert read_all(world.client(), "t")[0] == [b"kept", b"more"]
     assert read_all(world.client(), "t", 3)[0] == [b"new"]
 
 
-def test_every_request_fails_after_a_metadata_store_failure() -> None:
-    """The in-memory layout then contains a range whose record never became durable."""
+def test_the_broker_stops_without_an_answer_if_its_metadata_log_fails() -> None:
     world = world_with_topic()
-    world.disk.fail("flush", "metadata")
-    for _ in range(3):
-        assert grow(world.client(), "t", 4) is ErrorCode.kafka_storage_error
+    world.disk.fail("flush", METADATA_DIRECTORY)
+    with pytest.raises(ConnectionClosed):
+        grow(world.client(), "t", 4)
+    assert world.failures
+    world.cut_power(keep="none")
     assert partition_count(world.client()) == 2
 
 
@@ -280,6 +269,7 @@ def test_waiting_write_fails_when_its_topic_is_deleted() -> None:
     world = world_with_topic()
     client, other = world.client(), world.client()
     assert grow(other, "t", 5) is ErrorCode.none
+    world.disk.flush_delay_ms = lambda path: 50.0 if path.startswith("ranges/") else 1.0
     both = {4: batch(b"x"), 0: batch(b"y")}
     client.send(ApiKey.PRODUCE, 9, **produce_fields("t", both))
     world.scheduler.run_iteration()  # a flush is in progress, so later writes wait for the next one
@@ -289,8 +279,8 @@ def test_waiting_write_fails_when_its_topic_is_deleted() -> None:
     world.scheduler.advance(1_000)
     results = client.answers[number].responses[0].partition_responses
     assert {one.index: one.error_code for one in results} == {
-        0: ErrorCode.unknown_topic_or_partition,
-        4: ErrorCode.unknown_topic_or_partition,
+        0: ErrorCode.not_leader_or_follower,
+        4: ErrorCode.not_leader_or_follower,
     }
 
 
@@ -299,28 +289,10 @@ def test_failed_range_does_not_fail_writes_to_another_range(partition: int) -> N
     world = world_with_topic(flush_linger_ms=60_000)
     client = world.client()
     assert grow(client, "t", 5) is ErrorCode.none
-    ranges = world.node.topics.get("t").ranges
+    ranges = replicas(world)
     failing = ranges[0] if partition == 0 else ranges[1]
     world.disk.fail("flush", failing.active.path)
     results = send(client, "t", {0: [b"x"], 4: [b"y"]})
     codes = {0: ErrorCode.none, 4: ErrorCode.none} | {partition: ErrorCode.kafka_storage_error}
     assert {index: one.error_code for index, one in results.items()} == codes
     assert results[partition].base_offset == -1
-
-
-def test_chains_follow_parents() -> None:
-    def info(number: int, first: int, last: int, *parents: int) -> SegmentInfo:
-        return SegmentInfo(number, first, last, "ACTIVE", parents)
-
-    def ids(*segments: SegmentInfo) -> list[list[int]]:
-        return [
-            [segment.segment_id for segment in chain]
-            for chain in (chain_of(tail, segments) for tail in tails(segments))
-        ]
-
-    assert ids(info(1, 0, 3)) == [[1]]
-    assert ids(info(1, 0, 1), info(2, 2, 3), info(3, 0, 1, 1), info(4, 2, 3, 2)) == [[1, 3], [2, 4]]
-    assert ids(info(5, 0, 1, 1), info(6, 0, 1, 5)) == [[5, 6]], "a parent that was dropped"
-    split = (info(1, 0, 3), info(2, 0, 1, 1), info(3, 2, 3, 1))
-    assert ids(*split) == [[1, 2], [1, 3]], "a shared parent"
-    assert ids(*split, info(4, 0, 3, 2, 3)) == [[1, 2, 3, 4]], "a merge"

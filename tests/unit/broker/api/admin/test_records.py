@@ -10,7 +10,6 @@ import pytest
 from tests.support.sim.admin import change, delete_records, delete_topic, grow, run_iterations, send
 from tests.support.sim.node import SimClient, SimNode
 from tests.support.sim.producer import Producer, create_topic, fetch_fields, fetch_one, list_offset, read_all
-from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -175,7 +174,7 @@ class TestTransactions:
         producer.send("t", {0: [value]})
         assert producer.end(commit=False) is ErrorCode.none
 
-    def test_aborted_ranges_below_the_log_start_are_dropped_from_memory_and_store(self) -> None:
+    def test_aborted_ranges_below_the_log_start_are_dropped_for_good(self) -> None:
         world = world_with_records(1)
         client = world.client()
         for number in range(5):
@@ -183,10 +182,10 @@ class TestTransactions:
             send(client, "t", {0: [b"yes-%d" % number]})
         world.scheduler.advance(2_000)
         partition = world.node.topics.get("t").partitions[0]
-        assert (partition.transactions.aborted_count, world.node.store.count(keys.ABORTED)) == (5, 5)
+        assert partition.transactions.aborted_count == 5
         # 0: plain, 1: aborted, 2: plain, 3: aborted, ...
         assert delete_records(client, "t", {0: 4}) == {0: (ErrorCode.none, 4)}
-        assert (partition.transactions.aborted_count, world.node.store.count(keys.ABORTED)) == (3, 3)
+        assert partition.transactions.aborted_count == 3
         expected = [b"yes-1", b"yes-2", b"yes-3", b"yes-4"]
         for ending in ("", "kill", "cut_power"):
             if ending:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from storage.log.range_chain import LINGERING_BYTES, QUICK_FLUSH_MS, SLOW_FLUSHES
+from tests.support.sim.internals import flushed_logs, is_unavailable
+from tests.support.sim.layout import directory_of
 from tests.support.sim.node import SimNode
 from tests.support.sim.producer import Producer, create_topic, fetch_fields, list_offset, read_all
 from wire.apis import ApiKey
@@ -30,7 +32,7 @@ def commit_in_flight(world: SimNode, producer: Producer) -> tuple[float, dict[st
 @both_protocols
 @pytest.mark.parametrize("width", [1, 10, 100])
 def test_a_commit_costs_one_flush_delay_however_many_partitions(width: int, v2: bool) -> None:
-    """The metadata log and the range are flushed concurrently, so the commit takes one delay instead of two."""
+    """The coordinator's log and the range are flushed concurrently, so the commit takes one delay instead of two."""
     world = SimNode(flush_delay_ms=FLUSH_MS, flush_linger_ms=60_000)
     client = world.client()
     create_topic(client, "t", width)
@@ -47,7 +49,7 @@ def test_a_commit_costs_one_flush_delay_however_many_partitions(width: int, v2: 
     flushed = world.disk.flushes - before
     assert client.answers[number].error_code is ErrorCode.none
     assert client.answered_at_ms[number] - began == FLUSH_MS
-    assert sorted(path.split("/")[0] for path in flushed) == ["metadata", "topics"]
+    assert flushed_logs(world, flushed) == ["coordinator", "topic"]
     assert set(flushed.values()) == {1}
     assert world.disk.most_flushes_in_flight == 2
 
@@ -55,9 +57,9 @@ def test_a_commit_costs_one_flush_delay_however_many_partitions(width: int, v2: 
 @pytest.mark.parametrize(
     ("flush_ms", "size_bytes", "left_to_the_commit"),
     [
-        (QUICK_FLUSH_MS, LINGERING_BYTES, ["metadata"]),
-        (QUICK_FLUSH_MS, LINGERING_BYTES // 2, ["metadata", "topics"]),
-        (FLUSH_MS, LINGERING_BYTES, ["metadata", "topics"]),
+        (QUICK_FLUSH_MS, LINGERING_BYTES, ["coordinator"]),
+        (QUICK_FLUSH_MS, LINGERING_BYTES // 2, ["coordinator", "topic"]),
+        (FLUSH_MS, LINGERING_BYTES, ["coordinator", "topic"]),
     ],
     ids=["large", "small", "slow device"],
 )
@@ -73,7 +75,7 @@ def test_a_large_transaction_is_flushed_before_its_commit_where_flushes_are_quic
         producer.send("t", {0: [bytes(size_bytes)]})
         took_ms, flushed = commit_in_flight(world, producer)
     assert took_ms == flush_ms
-    assert sorted(path.split("/")[0] for path in flushed) == left_to_the_commit
+    assert flushed_logs(world, flushed) == left_to_the_commit
 
 
 def test_three_topics_cost_one_flush_delay_as_well() -> None:
@@ -92,7 +94,7 @@ def test_three_topics_cost_one_flush_delay_as_well() -> None:
     assert sum((world.disk.flushes - before).values()) == 4
 
 
-def test_commit_of_durable_data_flushes_only_the_metadata_log() -> None:
+def test_commit_of_durable_data_flushes_only_the_coordinators_log() -> None:
     world = SimNode(flush_delay_ms=FLUSH_MS)
     client = world.client()
     create_topic(client, "t", 2)
@@ -101,7 +103,7 @@ def test_commit_of_durable_data_flushes_only_the_metadata_log() -> None:
     producer.send("t", {0: [b"x"], 1: [b"y"]})
     taken_ms, flushed = commit_in_flight(world, producer)
     assert taken_ms == FLUSH_MS
-    assert [path.split("/")[0] for path in flushed] == ["metadata"]
+    assert flushed_logs(world, flushed) == ["coordinator"]
 
 
 @both_protocols
@@ -199,20 +201,20 @@ def test_failed_log_flush_aborts_the_commit_and_never_returns_success() -> None:
     producer = Producer(client, "p")
     producer.init()
     producer.send("t", {0: [b"a"]})
-    world.disk.fail("flush", "topics/")
+    world.disk.fail("flush", directory_of(world))
     assert producer.end() is ErrorCode.kafka_storage_error
     assert producer.send("t", {0: [b"b"]})[0] is not ErrorCode.none
 
 
-def test_failed_metadata_flush_returns_no_success_and_recovery_decides_once() -> None:
+def test_failed_coordinator_flush_returns_no_success_and_recovery_decides_once() -> None:
     world = SimNode(flush_linger_ms=60_000)
     client = world.client()
     create_topic(client, "t")
     producer = Producer(client, "p")
     producer.init()
     producer.send("t", {0: [b"a"]})
-    world.disk.fail("flush", "metadata/")
-    assert producer.end() is ErrorCode.coordinator_not_available
+    world.disk.fail("flush", world.coordinator_log)
+    assert is_unavailable(producer.end)
     world.kill()
     client = world.client()
     first = read_all(client, "t")

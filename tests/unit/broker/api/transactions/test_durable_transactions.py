@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from tests.support.sim.internals import stored_count
+from tests.support.sim.layout import directory_of
 from tests.support.sim.producer import Producer, list_offset, read_all
 from tests.unit.broker.api.transactions.test_multi_producer import World, member
 from txn import keys
@@ -54,7 +56,7 @@ def test_records_and_offsets_survive_a_power_cut_after_every_step(v2: bool, comm
     assert producer.end(commit) is OK
     assert read_all(world.client(), "t", 0)[0] == ([*VALUES, b"more"] if commit else [])
     assert read_all(world.client(), "t", 1)[0] == ([b"other"] if commit else [])
-    assert len(list(world.node.store.scan(keys.group_offsets("g")))) == commit
+    assert stored_count(world, keys.group_offsets("g")) == commit
 
 
 @both_protocols
@@ -101,7 +103,7 @@ def test_each_init_producer_id_decides_again(before_ms: int, after_ms: int) -> N
 def test_the_timeout_stays_in_force_across_a_power_cut(v2: bool) -> None:
     world, producer = start(v2=v2)
     producer.send("t", {0: VALUES})
-    world.scheduler.advance(LONG_MS - 10_000)
+    world.scheduler.fast_forward(LONG_MS - 10_000)
     cut_power(world, producer)
     assert list_offset(world.client(), "t") == 0
     world.scheduler.advance(20_000)
@@ -122,8 +124,9 @@ def test_a_new_producer_aborts_it(v2: bool) -> None:
 
 def test_a_write_is_not_acknowledged_if_its_transaction_cannot_be_recorded() -> None:
     world, producer = start()
-    world.disk.fail("flush", "metadata", error=errno.EIO)
-    assert producer.send("t", {0: VALUES}) == {0: ErrorCode.kafka_storage_error}
+    world.disk.fail("flush", world.coordinator_log, error=errno.EIO)
+    assert producer.send("t", {0: VALUES})[0].retriable
+    assert list_offset(world.client(), "t", committed=False) == 0
 
 
 @both_protocols
@@ -133,7 +136,7 @@ def test_a_failed_write_does_not_abort_what_was_acknowledged_before(v2: bool) ->
     other = Producer(world.client(), "other", timeout_ms=LONG_MS)
     other.init()
     producer.send("t", {0: VALUES})
-    world.disk.fail("flush", "topics", error=errno.EIO)
+    world.disk.fail("flush", directory_of(world), error=errno.EIO)
     assert other.send("t", {0: [b"fails"]}) == {0: ErrorCode.kafka_storage_error}
     assert producer.end() is OK
     cut_power(world, producer)

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from tests.support.sim.admin import SET, TOPIC, change, delete_records, delete_topic, run_iterations
-from tests.support.sim.layout import files_on_disk, seal
+from tests.support.sim.layout import seal, segment_paths
 from tests.support.sim.node import SimNode
 from tests.support.sim.producer import Producer, create_topic, list_offset, read_all
 from txn import keys
@@ -70,7 +70,7 @@ def test_retention(world: SimNode) -> None:
     assert list_offset(world.client(), "t", at=-2) == ABORTS
     # Once the producers expire, the segment that was kept to restore their state is deleted too.
     world.scheduler.advance(120_000)
-    assert len(files_on_disk(world)) == 2
+    assert len(segment_paths(world)) == 2
     assert_only_others_are_left(world)
 
 

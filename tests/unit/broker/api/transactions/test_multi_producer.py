@@ -11,8 +11,9 @@ from typing import Any
 
 import pytest
 
+from tests.support.sim.internals import flushed_logs, is_unavailable, stored_count
 from tests.support.sim.node import SimClient, SimNode
-from tests.support.sim.producer import Producer, create_topic, list_offset, read_all
+from tests.support.sim.producer import Producer, create_topic, fetch_one, list_offset, read_all
 from txn import keys
 from wire.admin import multi_producer as messages
 from wire.admin import private_api
@@ -84,13 +85,7 @@ class World(SimNode):
 
 
 def ask(client: SimClient, request: messages.Request) -> messages.Response:
-    client._correlation_id += 1
-    number = client._correlation_id
-    client._asked.append((ApiKey.SEALOG_MULTI_PRODUCER, 0, number))
-    client.session.received(private_api.encode_request(ApiKey.SEALOG_MULTI_PRODUCER, number, "sim", request))
-    client._scheduler.run_until(lambda: number in client.answers or client.closed)
-    assert not client.closed
-    answer: messages.Response = client.answers[number]
+    answer: messages.Response = client.wait(client.send_private(ApiKey.SEALOG_MULTI_PRODUCER, request))
     return answer
 
 
@@ -110,7 +105,7 @@ def test_records_become_visible_at_the_commit_and_not_at_the_vote(v2: bool) -> N
     assert world.everything() == [[b"a", b"b"], [b"c"], []]
 
 
-def test_a_commit_is_one_flush_of_the_metadata_log_however_many_members() -> None:
+def test_a_commit_is_one_flush_of_the_coordinators_log_however_many_members() -> None:
     world = World(flush_delay_ms=5.0)
     members = [world.writer(f"w{n}", n % 3, b"%d" % n)[1] for n in range(12)]
     world.scheduler.advance(10_000)
@@ -118,7 +113,7 @@ def test_a_commit_is_one_flush_of_the_metadata_log_however_many_members() -> Non
     client = world.client()
     assert ask(client, messages.Commit(sink="s", batch=1, attempt="a", members=tuple(members))).members == 12
     assert max(client.answered_at_ms.values()) - began == 5.0
-    assert [path.split("/")[0] for path in world.disk.flushes - before] == ["metadata"]
+    assert flushed_logs(world, world.disk.flushes - before) == ["coordinator"]
 
 
 def test_the_fingerprint_of_the_first_commit_is_durable_and_returned_to_replays() -> None:
@@ -224,12 +219,13 @@ def test_outcome_that_was_not_stored_is_never_returned(commit: bool, earlier: bo
     world = World()
     _, first = world.writer("w1", 0, b"a")
     _, _ = world.writer("w2", 1, b"b")
-    world.disk.fail("flush", "metadata")
+    world.disk.fail("flush", world.coordinator_log)
     if earlier:
-        assert Producer(world.client(), "other", v2=True).init() is ErrorCode.coordinator_not_available
+        assert is_unavailable(Producer(world.client(), "other", v2=True).init)
     for _ in range(3):
-        answer = world.commit(first) if commit else world.abort()
-        assert answer.error_code is ErrorCode.coordinator_not_available
+        assert is_unavailable(lambda: (world.commit(first) if commit else world.abort()).error_code)
+    assert [fetch_one(world.client(), "t", 0, partition).records for partition in (0, 1)] == [b"", b""]
+    world.cut_power(keep="none")
     assert world.everything() == [[], [], []]
 
 
@@ -279,8 +275,8 @@ def test_votes_survive_every_kind_of_restart(ending: str, v2: bool) -> None:
     world.cut_power()
     assert world.everything() == [[b"a"], [b"b"], []]
     world.scheduler.advance(5_000)
-    assert world.node.store.count(keys.TXNS) == 0
-    assert world.node.store.count(keys.TXN_GROUPS) == 0
+    assert stored_count(world, keys.TXNS) == 0
+    assert stored_count(world, keys.TXN_GROUPS) == 0
 
 
 @pytest.mark.parametrize("keep", ["none", "prefix", "sectors", "all"])

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.sim.producer import read_all
+from tests.support.sim.internals import stored
+from tests.support.sim.producer import Producer, read_all
 from tests.unit.broker.api.transactions.test_multi_producer import World
 from txn import keys
 from txn.multi_producer import sink_expiry
@@ -22,7 +23,7 @@ def make_world() -> World:
 
 
 def is_known(world: World, sink: str = "s") -> bool:
-    return world.node.store.get(keys.sink(sink)) is not None
+    return world.store_of(sink).get(keys.sink(sink)) is not None
 
 
 @pytest.mark.parametrize("ending", ["", "kill", "restart", "cut_power"])
@@ -64,7 +65,8 @@ def test_many_sinks_expire_in_bounded_steps(monkeypatch: pytest.MonkeyPatch) -> 
     world = make_world()
     now_ms = world.scheduler.now_ms()
     done = {"batch": 1, "attempt": "a", "members": 1, "done_ms": now_ms}
-    world.node.store.apply([Put(keys.sink(f"a/sink {n}"), done) for n in range(95)])
-    world.node.store.apply([Put(keys.sink("young"), done | {"done_ms": now_ms + EXPIRATION_MS})])
+    Producer(world.client(), "a").init()  # the sinks below share its shard
+    world.store_of("a").apply([Put(keys.sink(f"a#/sink {n}"), done) for n in range(95)])
+    world.store_of("a").apply([Put(keys.sink("a#young"), done | {"done_ms": now_ms + EXPIRATION_MS})])
     world.scheduler.advance(EXPIRATION_MS + 2 * INTERVAL_MS)
-    assert [key for key, _ in world.node.store.scan(keys.SINKS)] == [keys.sink("young")]
+    assert list(stored(world, keys.SINKS)) == [keys.sink("a#young")]

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.support.sim.internals import open_transactions
 from tests.support.sim.node import SimNode
 from tests.support.sim.producer import Producer, create_topic, list_offset, read_all
 from tests.support.sim.transactions import Caller, set_epoch
@@ -41,7 +42,7 @@ def end_process(world: SimNode, producer: Producer, ending: str) -> None:
 
 
 def recorded(world: SimNode) -> tuple[int, int]:
-    record = world.node.store.get(keys.txid("p"))
+    record = world.store_of("p").get(keys.txid("p"))
     assert record is not None
     assert 0 <= record.value["epoch"] < MAX_EPOCH
     return record.value["pid"], record.value["epoch"]
@@ -125,7 +126,7 @@ def test_a_timeout_bumps_once(epoch: int, v2: bool, ending: str) -> None:
     assert producer.send("t", {0: [b"slow"]}) == {0: OK}
     old = Caller.of(producer)
     world.scheduler.advance(6_000)
-    assert world.node.coordinator.open.count == 0
+    assert open_transactions(world) == []
     after = recorded(world)
     if epoch == LAST:
         assert after[0] != old.producer_id
@@ -156,7 +157,7 @@ def test_init_producer_id_while_the_timeout_aborts() -> None:
     """KAFKA-19367: at the last epoch, the fence and the abort each bump once. There is no third bump."""
     world, producer = producer_at(LAST)
     assert producer.send("t", {0: [b"slow"]}) == {0: OK}
-    world.scheduler.run_until(lambda: world.node.coordinator.get("p").busy)  # type: ignore[union-attr]
+    world.scheduler.run_until(lambda: world.coordinator_of("p").get("p").busy)  # type: ignore[union-attr]
     second = Producer(world.client(), "p")
     assert second.init() is OK
     assert second.producer_id != producer.producer_id
@@ -178,7 +179,7 @@ def test_admin_request_at_the_last_epoch() -> None:
     world, producer = producer_at(LAST)
     assert producer.send("t", {0: [b"x"]}) == {0: OK}
     outcome: list[object] = []
-    world.node.coordinator.open.abort_by_administrator(producer.producer_id, outcome.append)
+    world.coordinator_of("p").open.abort_by_administrator(producer.producer_id, outcome.append)
     world.scheduler.run_until(lambda: bool(outcome))
     assert outcome == [None]
     assert recorded(world)[0] != producer.producer_id

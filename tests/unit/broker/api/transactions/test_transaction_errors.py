@@ -192,7 +192,10 @@ def test_a_timeout_out_of_bounds(version: int, timeout_ms: int) -> None:
     caller = nothing_open().but(name="new", producer_id=-1, epoch=-1)
     answer = caller.init_answer(version, timeout_ms=timeout_ms)
     assert (answer.error_code, answer.producer_id, answer.producer_epoch) == (TIMEOUT, -1, -1)
-    assert caller.client.session._node.coordinator.get("new") is None
+    (described,) = caller.client.ask(
+        ApiKey.DESCRIBE_TRANSACTIONS, 0, transactional_ids=("new",)
+    ).transaction_states
+    assert described.error_code is ErrorCode.transactional_id_not_found
     assert caller.init(version, timeout_ms=900_000) is OK
 
 

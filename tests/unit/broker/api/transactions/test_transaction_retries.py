@@ -7,13 +7,16 @@ clean restart.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
 
 from tests.support.sim.admin import run_iterations
+from tests.support.sim.internals import is_unavailable, open_transactions
+from tests.support.sim.layout import directory_of
 from tests.support.sim.node import SimNode
-from tests.support.sim.producer import Producer, create_topic, list_offset, read_all
+from tests.support.sim.producer import Producer, create_topic, fetch_one, list_offset, read_all
 from tests.support.sim.transactions import Caller
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -43,7 +46,7 @@ class Scene:
         self.producer.client = self.world.client()
 
     def open_count(self) -> int:
-        return self.world.node.coordinator.open.count
+        return len(open_transactions(self.world))
 
     def committed_offset(self) -> tuple[int, ErrorCode]:
         answer = self.world.client().ask(
@@ -303,8 +306,8 @@ def test_offset_commit_waits_no_longer_than_its_own_transaction(ended_by: str) -
     expected = ErrorCode.invalid_txn_state if ended_by == "abort" else ErrorCode.invalid_producer_epoch
     assert code is expected
     assert other.end() is OK
-    assert not world.node.offsets._waits
-    assert not world.node.offsets._waiting
+    assert not world.offsets_of("g")._waits
+    assert not world.offsets_of("g")._waiting
 
 
 @pytest.mark.parametrize("stop", ["kill", "cut_power"])
@@ -318,7 +321,7 @@ def test_commit_rejected_by_a_failed_flush_does_not_succeed_after_a_crash(v2: bo
         producer = Producer(world.client(), "p", v2=v2)
         assert producer.init() is OK
         assert producer.send("t", {0: [b"x"]}) == {0: OK}
-        world.disk.fail("flush", "topics")
+        world.disk.fail("flush", directory_of(world))
         producer.end_request(commit=True)
         run_iterations(world, turns)
         if stop == "cut_power":
@@ -343,23 +346,15 @@ def test_retry_does_not_succeed_if_the_store_failed_to_record_the_request(call: 
     producer = Producer(world.client(), "p", v2=v2)
     assert producer.init() is OK
     assert producer.send("t", {0: [b"x"]}) == {0: OK}
-    world.disk.fail("flush", "metadata")
+    world.disk.fail("flush", world.coordinator_log)
     other = Producer(world.client(), "other", v2=v2)
-    assert other.init() is ErrorCode.coordinator_not_available
+    assert is_unavailable(other.init)
     for _ in range(3):
-        if call == "end":
-            assert producer.end(commit=True) is ErrorCode.coordinator_not_available
-        else:
-            again = producer.client.ask(
-                ApiKey.INIT_PRODUCER_ID,
-                4,
-                transactional_id="p",
-                transaction_timeout=60_000,
-                producer_id=producer.producer_id,
-                producer_epoch=producer.epoch,
-            )
-            assert again.error_code is ErrorCode.coordinator_not_available
-    assert read_all(world.client(), "t")[0] == []
+        caller = Caller.of(producer).but(client=world.client())
+        assert is_unavailable(
+            partial(caller.commit, 5 if v2 else 3) if call == "end" else partial(caller.init, 4)
+        )
+    assert not fetch_one(world.client(), "t", 0).records
 
 
 @pytest.mark.parametrize("version", [1, 7, 9])
@@ -367,21 +362,25 @@ def test_no_offset_is_returned_after_the_store_has_failed(version: int) -> None:
     """The offsets of an acknowledged commit may then be missing from memory."""
     world = SimNode()
     create_topic(world.client(), "t", 1)
-    world.disk.fail("flush", "metadata")
-    assert Producer(world.client(), "p").init() is ErrorCode.coordinator_not_available
+    world.disk.fail("flush", world.coordinator_log)
+    assert is_unavailable(Producer(world.client(), "p").init)
     wanted = ({"name": "t", "partition_indexes": (0,)},)
-    if version < 8:
-        answer = world.client().ask(
-            ApiKey.OFFSET_FETCH, version, group_id="g", topics=wanted, require_stable=True
-        )
-        told = answer if version > 1 else answer.topics[0].partitions[0]
-    else:
-        answer = world.client().ask(
-            ApiKey.OFFSET_FETCH,
-            version,
-            groups=({"group_id": "g", "topics": wanted, "member_id": None, "member_epoch": -1},),
-            require_stable=True,
-        )
-        told = answer.groups[0]
-    assert told.error_code is ErrorCode.coordinator_not_available
-    assert version == 1 or not told.topics
+
+    def fetch_offsets() -> ErrorCode:
+        if version < 8:
+            answer = world.client().ask(
+                ApiKey.OFFSET_FETCH, version, group_id="g", topics=wanted, require_stable=True
+            )
+            told = answer if version > 1 else answer.topics[0].partitions[0]
+        else:
+            answer = world.client().ask(
+                ApiKey.OFFSET_FETCH,
+                version,
+                groups=({"group_id": "g", "topics": wanted, "member_id": None, "member_epoch": -1},),
+                require_stable=True,
+            )
+            told = answer.groups[0]
+        assert version == 1 or not told.topics
+        return told.error_code
+
+    assert is_unavailable(fetch_offsets)

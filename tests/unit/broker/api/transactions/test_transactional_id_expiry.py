@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from tests.support.sim.admin import BROKER, SET, change, describe
+from tests.support.sim.internals import is_unavailable, stored, stored_count
 from tests.support.sim.node import SimNode, batch
 from tests.support.sim.producer import Producer, create_topic, produce_fields, read_all
 from tests.support.sim.transactions import Caller
@@ -45,8 +46,8 @@ def started(world: SimNode, name: str = "p", *, v2: bool = True, timeout_ms: int
 
 
 def is_known(world: SimNode, name: str = "p") -> bool:
-    known = world.node.coordinator.get(name) is not None
-    assert known is (world.node.store.get(keys.txid(name)) is not None)
+    known = world.coordinator_of(name).get(name) is not None
+    assert known is (keys.txid(name) in stored(world, keys.TXIDS))
     return known
 
 
@@ -211,7 +212,7 @@ def test_recording_a_use_needs_no_extra_write(v2: bool) -> None:
     producer = started(world, v2=v2)
 
     def version() -> int:
-        record = world.node.store.get(keys.txid("p"))
+        record = world.store_of("p").get(keys.txid("p"))
         assert record is not None
         return record.version
 
@@ -223,7 +224,7 @@ def test_recording_a_use_needs_no_extra_write(v2: bool) -> None:
             world.scheduler.advance(5_000)
         assert version() == before
         assert producer.end() is OK
-        record = world.node.store.get(keys.txid("p"))
+        record = world.store_of("p").get(keys.txid("p"))
         assert record is not None
         assert record.version != before
         assert world.scheduler.now_ms() - record.value["used_ms"] < 1_000
@@ -255,28 +256,29 @@ def test_idempotent_producers_are_not_affected() -> None:
 def test_sweep_runs_in_bounded_steps() -> None:
     """Thousands of ids expire in bounded steps, with other requests served in between. Ids in use are kept."""
     world = make_world()
-    coordinator = world.node.coordinator
+    started(world, "many")  # the ids below share its shard
+    coordinator = world.coordinator_of("many")
     many = 3 * IDS_PER_STEP + 500
     answers: list[object] = []
-    for number in range(many):
-        coordinator.init_producer(InitRequest(f"many-{number}", 60_000), answers.append)
-    world.scheduler.run_until(lambda: len(answers) == many)
+    for number in range(many - 1):
+        coordinator.init_producer(InitRequest(f"many#{number}", 60_000), answers.append)
+    world.scheduler.run_until(lambda: len(answers) == many - 1)
     used = [started(world, f"used-{number}") for number in range(20)]
     world.scheduler.advance(EXPIRATION_MS - INTERVAL_MS)
     for producer in used:
         producer.send("t", {0: [b"a"]})
-    left = [world.node.store.count(keys.TXIDS)]
+    left = [stored_count(world, keys.TXIDS)]
     assert left == [many + 20]
-    world.scheduler.run_until(lambda: world.node.store.count(keys.TXIDS) < left[0])
+    world.scheduler.run_until(lambda: stored_count(world, keys.TXIDS) < left[0])
     while left[-1] > 20:
-        left.append(world.node.store.count(keys.TXIDS))
-        world.scheduler.run_until(lambda: world.node.store.count(keys.TXIDS) < left[-1] or left[-1] == 20)
+        left.append(stored_count(world, keys.TXIDS))
+        world.scheduler.run_until(lambda: stored_count(world, keys.TXIDS) < left[-1] or left[-1] == 20)
     steps = [before - after for before, after in pairwise(left)]
     assert sum(steps) == many
     assert max(steps) <= IDS_PER_STEP
     assert all(producer.end() is OK for producer in used)
     world.kill()
-    assert world.node.store.count(keys.TXIDS) == 20
+    assert stored_count(world, keys.TXIDS) == 20
 
 
 def test_expiry_settings_have_kafka_defaults_and_are_dynamic() -> None:
@@ -286,7 +288,7 @@ def test_expiry_settings_have_kafka_defaults_and_are_dynamic() -> None:
     shown = describe(world.client(), BROKER, "1", *names)
     assert [shown[name].value for name in names] == ["604800000", "3600000"], "as in Kafka"
     started(world)
-    world.scheduler.advance(86_400_000)
+    world.scheduler.fast_forward(86_400_000)
     assert is_known(world)
     new = [(names[0], SET, "5000"), (names[1], SET, "1000")]
     assert change(world.client(), BROKER, "1", new)[0] is OK
@@ -295,13 +297,12 @@ def test_expiry_settings_have_kafka_defaults_and_are_dynamic() -> None:
     assert change(world.client(), BROKER, "1", [(names[0], SET, "0")])[0] is ErrorCode.invalid_config
 
 
-def test_a_stopped_or_failed_store_ends_the_sweeps() -> None:
+def test_no_id_expires_while_the_coordinators_log_has_failed() -> None:
     world = make_world()
     started(world)
     world.scheduler.advance(EXPIRATION_MS - INTERVAL_MS)
-    world.disk.fail("flush", "metadata/")
-    assert Producer(world.client(), "q").init() is ErrorCode.coordinator_not_available
+    world.disk.fail("flush", world.coordinator_log)
+    assert is_unavailable(Producer(world.client(), "q").init)
     world.scheduler.advance(5 * EXPIRATION_MS)
-    assert world.node.coordinator.get("p") is not None
     world.kill()
     assert is_known(world)

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.sim.internals import open_transactions
 from tests.support.sim.node import SimNode
 from tests.support.sim.producer import Producer, create_topic, list_offset, read_all
 from wire.apis import ApiKey
@@ -58,7 +59,7 @@ def test_a_prepared_transaction_never_times_out() -> None:
     producer = TwoPhaseProducer(made.client(), "p", timeout_ms=1_000)
     producer.init()
     producer.send("t", {0: [b"a"]})
-    made.scheduler.advance(3_600_000)
+    made.scheduler.fast_forward(3_600_000)
     assert producer.end() is ErrorCode.none
     assert read_all(made.client(), "t")[0] == [b"a"]
 
@@ -119,7 +120,7 @@ def test_acknowledged_write_survives_a_power_cut() -> None:
     producer.init()
     producer.send("t", {0: [b"a"]})
     made.cut_power(keep="none")
-    assert made.report.transactions.resumed == 1
+    assert open_transactions(made) == ["p"]
     producer.client = made.client()
     assert producer.send("t", {0: [b"b"]}) == {0: ErrorCode.none}
     assert producer.end() is ErrorCode.none

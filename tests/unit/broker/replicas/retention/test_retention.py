@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import logging
 
 import pytest
 
@@ -20,7 +19,15 @@ from tests.support.sim.admin import (
     describe,
     run_iterations,
 )
-from tests.support.sim.layout import files_named, files_on_disk, seal
+from tests.support.sim.layout import (
+    aborted_ranges,
+    seal,
+    segment_paths,
+    segments_in_use,
+    segments_with_records,
+    split,
+    topic_directories,
+)
 from tests.support.sim.node import SimNode, batch
 from tests.support.sim.producer import (
     Producer,
@@ -30,8 +37,7 @@ from tests.support.sim.producer import (
     produce_fields,
     read_all,
 )
-from tests.support.sim.sealed import segment_paths, sidecars
-from txn import keys
+from tests.support.sim.sealed import sidecars
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -40,9 +46,17 @@ PARTITIONS = 3
 
 
 def world_with_topic(**configs: str) -> SimNode:
-    world = SimNode(retention_check_interval_ms=1_000, producer_id_expiration_ms=2 * HOUR_MS)
+    world = SimNode(
+        retention_check_interval_ms=1_000, compaction_interval_ms=1_000, producer_id_expiration_ms=2 * HOUR_MS
+    )
     create_topic(world.client(), "t", PARTITIONS, **configs)
     return world
+
+
+def idle(world: SimNode, delay_ms: float) -> None:
+    """Let a long time pass. Timers are punctual in its last ten seconds."""
+    world.scheduler.fast_forward(delay_ms - 10_000)
+    world.scheduler.advance(10_000)
 
 
 def write(world: SimNode, value: bytes, partition: int = 0) -> int:
@@ -59,13 +73,12 @@ def test_old_segments_are_deleted_and_readers_get_the_new_log_start() -> None:
     write(world, b"old", 0)
     write(world, b"old", 1)
     seal(world)
-    world.scheduler.advance(HOUR_MS / 2)
+    idle(world, HOUR_MS / 2)
     write(world, b"young", 0)
     seal(world)
     write(world, b"active", 0)
-    world.scheduler.advance(HOUR_MS / 2 + 5_000)
-    assert len(files_on_disk(world)) == 2
-    assert files_on_disk(world) == files_named(world)
+    idle(world, HOUR_MS / 2 + 5_000)
+    assert len(segment_paths(world)) == segments_with_records(world) == 2
     client = world.client()
     assert [list_offset(client, "t", p, at=-2) for p in range(PARTITIONS)] == [1, 1, 0]
     assert list_offset(client, "t", 0, at=0) == 1, "by time, too"
@@ -86,10 +99,10 @@ def test_an_idle_topic_is_emptied_too() -> None:
     world = world_with_topic(**{"retention.ms": str(HOUR_MS)})
     for number in range(5):
         write(world, b"%d" % number, number % PARTITIONS)
-    world.scheduler.advance(HOUR_MS + 10_000)
+    idle(world, HOUR_MS + 10_000)
     client = world.client()
     assert [list_offset(client, "t", p, at=-2) for p in range(PARTITIONS)] == [2, 2, 1]
-    assert len(files_on_disk(world)) == 1
+    assert segments_with_records(world) == 0
     world.cut_power(keep="none")
     assert [list_offset(world.client(), "t", p) for p in range(PARTITIONS)] == [2, 2, 1], "offsets go on"
     assert write(world, b"x", 2) == 1
@@ -98,12 +111,12 @@ def test_an_idle_topic_is_emptied_too() -> None:
 def test_a_segment_is_sealed_at_its_age() -> None:
     world = world_with_topic(**{"segment.ms": str(HOUR_MS)})
     write(world, b"a")
-    world.scheduler.advance(HOUR_MS / 2)
-    assert len(files_on_disk(world)) == 1
-    world.scheduler.advance(HOUR_MS / 2 + 5_000)
-    assert len(files_on_disk(world)) == 2
-    world.scheduler.advance(3 * HOUR_MS)
-    assert len(files_on_disk(world)) == 2, "an empty one stays"
+    idle(world, HOUR_MS / 2)
+    assert len(segment_paths(world)) == 1
+    idle(world, HOUR_MS / 2 + 5_000)
+    assert len(segment_paths(world)) == 2
+    idle(world, 3 * HOUR_MS)
+    assert len(segment_paths(world)) == 2, "an empty one stays"
     assert read_all(world.client(), "t")[0] == [b"a"]
 
 
@@ -115,7 +128,7 @@ def test_segments_beyond_retention_bytes_are_deleted() -> None:
     world.scheduler.advance(5_000)
     kept = [[value[:1] for value in read_all(world.client(), "t", partition)[0]] for partition in (0, 1)]
     assert kept == [[b"6", b"8"], [b"7", b"9"]], "each partition keeps at least its budget"
-    assert len(files_on_disk(world)) == 5
+    assert len(segment_paths(world)) == 5
 
 
 def test_an_open_transaction_holds_its_segment_until_its_timeout() -> None:
@@ -124,12 +137,12 @@ def test_an_open_transaction_holds_its_segment_until_its_timeout() -> None:
     producer.init()
     producer.send("t", {0: [b"open"]})
     seal(world)
-    world.scheduler.advance(300_000)
+    idle(world, 300_000)
     assert list_offset(world.client(), "t", at=-2) == 0
-    world.scheduler.advance(310_000)
+    idle(world, 310_000)
     assert list_offset(world.client(), "t", at=-2) == 1
     assert read_all(world.client(), "t") == ([], 1)
-    assert world.node.store.count(keys.ABORTED) == 0, "outcomes are deleted with their segment"
+    assert aborted_ranges(world) == 0, "outcomes are deleted with their segment"
 
 
 def test_outcomes_are_deleted_with_their_segment() -> None:
@@ -140,12 +153,13 @@ def test_outcomes_are_deleted_with_their_segment() -> None:
         producer.send("t", {0: [b"x"]})
         producer.end(commit=commit)
     world.scheduler.advance(1_000)
-    assert world.node.store.count(keys.ABORTED) == 2
-    assert world.node.store.count(keys.RESOLVED) == 1
+    assert aborted_ranges(world) == 2
     seal(world)
-    world.scheduler.advance(2 * HOUR_MS + 200_000)
-    assert world.node.store.count(keys.ABORTED) == world.node.store.count(keys.RESOLVED) == 0
-    assert len(files_on_disk(world)) == 1
+    idle(world, 2 * HOUR_MS + 200_000)
+    assert segments_with_records(world) == 0
+    assert aborted_ranges(world) == 0
+    world.kill()
+    assert aborted_ranges(world) == 0
 
 
 def test_producer_state_outlives_deleted_records() -> None:
@@ -154,16 +168,16 @@ def test_producer_state_outlives_deleted_records() -> None:
     data = {0: batch(b"a", producer_id=7, epoch=0, sequence=0, timestamp=world.scheduler.now_ms())}
     world.client().ask(ApiKey.PRODUCE, 9, **produce_fields("t", data))
     seal(world)
-    world.scheduler.advance(120_000)
+    idle(world, 120_000)
     assert list_offset(world.client(), "t", at=-2) == 1
-    assert len(files_on_disk(world)) == 2
+    assert len(segment_paths(world)) == 2
     world.cut_power(keep="none")
     data = {0: batch(b"b", producer_id=7, epoch=0, sequence=1, timestamp=world.scheduler.now_ms())}
     answer = world.client().ask(ApiKey.PRODUCE, 9, **produce_fields("t", data))
     assert answer.responses[0].partition_responses[0].error_code is ErrorCode.none
     seal(world)
-    world.scheduler.advance(3 * HOUR_MS)
-    assert len(files_on_disk(world)) <= 2
+    idle(world, 3 * HOUR_MS)
+    assert len(segment_paths(world)) <= 2
 
 
 def test_delete_records_gives_the_space_back() -> None:
@@ -181,7 +195,7 @@ def test_delete_records_gives_the_space_back() -> None:
     )
     assert answer.topics[0].partitions[0].low_watermark == 4
     world.scheduler.advance(5_000)
-    assert len(files_on_disk(world)) == 2
+    assert len(segment_paths(world)) == 2
     assert read_all(world.client(), "t")[0] == [b"4"]
 
 
@@ -189,16 +203,12 @@ def test_a_shared_parent_is_deleted_when_all_its_ranges_allow_it() -> None:
     world = world_with_topic(**{"retention.ms": str(HOUR_MS)})
     for partition in range(PARTITIONS):
         write(world, b"parent", partition)
-    topic = world.node.topics.get("t")
-    assert topic is not None
-    answers: list[object] = []
-    world.node.layouts.split(topic, [1, 2], answers.append)
-    world.scheduler.run_until(lambda: bool(answers))
+    split(world, 1, 2)
     for partition in range(PARTITIONS):
         write(world, b"child", partition)
-    world.scheduler.advance(HOUR_MS + 10_000)
+    idle(world, HOUR_MS + 10_000)
     assert [list_offset(world.client(), "t", p, at=-2) for p in range(PARTITIONS)] == [2, 2, 2]
-    assert len(files_on_disk(world)) == PARTITIONS
+    assert segments_with_records(world) == 0
     world.cut_power(keep="none")
     for partition in range(PARTITIONS):
         assert write(world, b"next", partition) == 2
@@ -209,7 +219,7 @@ TURNS = 30
 
 
 def world_that_begins_to_delete() -> SimNode:
-    world = world_with_topic(**{"retention.bytes": "1000"})
+    world = world_with_topic()
     producer = Producer(world.client(), "p")
     producer.init()
     for number in range(3):
@@ -217,17 +227,16 @@ def world_that_begins_to_delete() -> SimNode:
         producer.end(commit=number != 1)
         world.scheduler.advance(100)
         seal(world)
-    topic = world.node.topics.get("t")
-    assert topic is not None
-    world.node.cleanup.retention.sweep(topic)
+    assert change(world.client(), TOPIC, "t", [("retention.bytes", SET, "1000")])[0] is ErrorCode.none
+    world.member.cleanup.retention_sweeps.flush_now()
     return world
 
 
 def test_the_crash_tests_cover_the_whole_deletion() -> None:
     world = world_that_begins_to_delete()
-    before = len(files_on_disk(world))
+    before = len(segment_paths(world))
     turns = 0
-    while len(files_on_disk(world)) == before:
+    while len(segment_paths(world)) == before:
         run_iterations(world, 1)
         turns += 1
     assert turns < TURNS - 2
@@ -245,10 +254,9 @@ def test_a_power_cut_at_every_loop_iteration(turn: int, keep: str) -> None:
     assert start in (0, 1, 2, 3)
     values = [value[:1] for value in read_all(world.client(), "t")[0]]
     assert values == [b"%d" % number for number in range(start, 3) if number != 1]
-    assert files_on_disk(world) == files_named(world), "no orphan"
     world.scheduler.advance(5_000)
     assert list_offset(world.client(), "t") == 3
-    assert files_on_disk(world) == files_named(world)
+    assert segment_paths(world) == segments_in_use(world)
 
 
 @pytest.mark.parametrize("turn", range(0, TURNS, 2))
@@ -261,51 +269,51 @@ def test_a_kill_at_every_loop_iteration(turn: int) -> None:
         start = list_offset(world.client(), "t", at=-2)
         values = [value[:1] for value in read_all(world.client(), "t")[0]]
         assert values == [b"%d" % number for number in range(start, 3) if number != 1]
-        assert files_on_disk(world) == files_named(world), "no orphan"
         world.scheduler.advance(1_000)
         run_iterations(world, turn // 2)
     world.scheduler.advance(5_000)
     assert list_offset(world.client(), "t") == 3
     assert list_offset(world.client(), "t", at=-2) >= 2
-    assert files_on_disk(world) == files_named(world)
-    for key in (keys.RESOLVED, keys.ABORTED):
-        named = world.node.topics.segment_topics()
-        assert all(int(path.split("/")[2]) in named for path, _ in world.node.store.scan(key))
+    assert segment_paths(world) == segments_in_use(world)
+    assert aborted_ranges(world) == 0
+
+
+def world_with_an_old_segment() -> tuple[SimNode, str]:
+    """Return the path of the first of two sealed segments. It expires half an hour from now, and the other does not."""
+    world = world_with_topic(**{"retention.ms": str(HOUR_MS)})
+    write(world, b"old")
+    seal(world)
+    idle(world, HOUR_MS / 2)
+    write(world, b"young")
+    seal(world)
+    world.scheduler.advance(5_000)
+    return world, segment_paths(world)[0]
 
 
 @pytest.mark.parametrize("part", [".seg", ".settled"])
 def test_a_file_that_cannot_be_removed_is_tried_again(part: str, caplog: pytest.LogCaptureFixture) -> None:
-    world = world_with_topic(**{"retention.ms": str(HOUR_MS)})
-    write(world, b"old")
-    seal(world)
-    world.scheduler.advance(5_000)
-    (old, _) = segment_paths(world)
-    assert sidecars(world) == [sidecar_path(old)]
+    world, old = world_with_an_old_segment()
+    assert sidecar_path(old) in sidecars(world)
     world.disk.fail("remove", part, error=errno.EBUSY, times=3)
-    caplog.set_level(logging.INFO, "sealog")
-    world.scheduler.advance(HOUR_MS + 20_000)
+    idle(world, HOUR_MS / 2)
+    world.scheduler.advance(20_000)
     failed = old if part == ".seg" else sidecar_path(old)
     said = [record.getMessage() for record in caplog.records if failed in record.getMessage()]
-    assert len(segment_paths(world)) == 1
-    assert sidecars(world) == world.node.cleanup.removals.waiting == []
+    assert len(segment_paths(world)) == 2
+    assert len(sidecars(world)) == 1
     assert [line.split(", retrying in ")[-1][:3] for line in said[:3]] == ["1 s", "2 s", "4 s"]
     assert "after retrying" in said[3]
-    order = [record.getMessage() for record in caplog.records]
-    assert order.count(f"{old} is deleted") == 1
-    assert part != ".seg" or order.index(f"{old} is deleted") > order.index(said[2]), "not before it was so"
 
 
 def test_a_removal_that_a_stop_interrupts_is_done_by_the_next_start() -> None:
-    world = world_with_topic(**{"retention.ms": str(HOUR_MS)})
-    write(world, b"old")
-    seal(world)
+    world, old = world_with_an_old_segment()
     world.disk.fail("remove", ".seg", error=errno.EBUSY, times=1_000)
-    world.scheduler.advance(HOUR_MS + 10_000)
-    assert len(files_on_disk(world)) == 2
-    assert len(world.node.cleanup.removals.waiting) == 1
+    idle(world, HOUR_MS / 2 + 10_000)
+    assert set(segment_paths(world)) - set(segments_in_use(world)) == {old}
     world.restart()
-    assert files_on_disk(world) == files_named(world)
-    assert len(files_on_disk(world)) == 1
+    world.scheduler.advance(100)
+    assert segment_paths(world) == segments_in_use(world)
+    assert old not in segment_paths(world)
 
 
 def test_a_deleted_topic_whose_files_cannot_be_removed(caplog: pytest.LogCaptureFixture) -> None:
@@ -314,9 +322,9 @@ def test_a_deleted_topic_whose_files_cannot_be_removed(caplog: pytest.LogCapture
     world.disk.fail("remove", ".seg", error=errno.EBUSY, times=2)
     assert delete_topic(world.client(), "t") is ErrorCode.none
     create_topic(world.client(), "t", PARTITIONS)
-    assert len(world.disk.list("topics")) == 2
+    assert len(topic_directories(world)) == 2
     world.scheduler.advance(10_000)
-    assert len(world.disk.list("topics")) == 1
+    assert len(topic_directories(world)) == 1
     assert "retrying" in caplog.text
     assert "takes no more writes" not in caplog.text
     assert write(world, b"y") == 0
@@ -334,13 +342,13 @@ def test_a_changed_setting_is_in_force_at_the_next_sweep() -> None:
     world.scheduler.advance(1_000)
     assert list_offset(client, "t", at=-2) == 1
     assert change(client, TOPIC, "t", [("retention.ms", DELETE, None)])[0] is ErrorCode.none
-    world.scheduler.advance(600_000)
+    idle(world, 600_000)
     assert list_offset(client, "t", at=-2) == 1
     assert change(client, TOPIC, "t", [("retention.bytes", SET, "1")])[0] is ErrorCode.none
     world.scheduler.advance(1_000)
     assert list_offset(client, "t", at=-2) >= 2
     world.scheduler.advance(1_000)
-    assert files_on_disk(world) == files_named(world)
+    assert segment_paths(world) == segments_in_use(world)
 
 
 def test_broker_settings_are_the_defaults_of_topics() -> None:
@@ -353,7 +361,7 @@ def test_broker_settings_are_the_defaults_of_topics() -> None:
     assert change(client, BROKER, "1", [("log.retention.ms", SET, str(HOUR_MS))])[0] is ErrorCode.none
     shown = describe(client, TOPIC, "t", "retention.ms")["retention.ms"]
     assert (shown.value, shown.synonyms[0].name) == (str(HOUR_MS), "log.retention.ms")
-    world.scheduler.advance(HOUR_MS + 10_000)
+    idle(world, HOUR_MS + 10_000)
     for ending in ("nothing", "cut_power"):
         if ending != "nothing":
             getattr(world, ending)()

@@ -13,7 +13,7 @@ from storage.segment.format import CorruptLog, sidecar_name, sidecar_path
 from storage.segment.sidecar import RANGES_PER_STEP, Aborted
 from tests.support.sim.admin import delete_records, delete_topic, run_iterations
 from tests.support.sim.disk import PowerCut
-from tests.support.sim.layout import seal
+from tests.support.sim.layout import directory_of, seal, segment_paths, topic_directories
 from tests.support.sim.node import SimNode
 from tests.support.sim.producer import Producer, create_topic, list_offset, produce_fields, read_all
 from tests.support.sim.sealed import (
@@ -21,7 +21,6 @@ from tests.support.sim.sealed import (
     committed_on_disk,
     committed_values,
     sealed_paths,
-    segment_paths,
     sidecars,
 )
 from wire.apis import ApiKey
@@ -193,9 +192,7 @@ def test_a_power_cut_at_every_change_while_retention_removes_both() -> None:
         write_rounds(world, 2)
         world.scheduler.advance(4_000)
         assert all_resolved(world)
-        topic = world.node.topics.get("t")
-        assert topic is not None
-        world.node.cleanup.retention.sweep(topic)
+        world.member.cleanup.retention_sweeps.flush_now()
         if not cut_at(world, change):
             break
         cuts += 1
@@ -232,7 +229,7 @@ def test_a_power_cut_at_every_change_of_a_compaction() -> None:
             seal(world)
         world.scheduler.advance(4_000)
         assert all_resolved(world)
-        world.node.cleanup.cleaner.run()
+        world.member.cleanup.cleaner.run()
         came = cut_at(world, change)
         world.scheduler.advance(6_000)
         assert all_resolved(world), sidecars(world)
@@ -276,14 +273,14 @@ def test_startup_writes_missing_sidecars_and_removes_orphaned_ones() -> None:
     world.scheduler.advance(3_000)
     assert sidecars(world) == [first, second, third]
     assert_files_say_what_consumers_see(world)
-    assert world.node.cleanup.sidecar_files._timer is None, "nothing is looked for any more"
+    assert world.member.cleanup._sidecar_files._timer is None, "nothing is looked for any more"
 
 
 @pytest.mark.parametrize("kind", ["create", "write", "flush", "rename", "flush_dir"])
 def test_a_failed_step_is_tried_again(kind: str) -> None:
     world = world_with_topic()
     write_rounds(world, 1)
-    part = ".settled" if kind != "flush_dir" else "topics/t"
+    part = ".settled" if kind != "flush_dir" else directory_of(world)
     world.disk.fail(kind, part, error=errno.EIO)
     world.scheduler.advance(3_000)
     world.scheduler.advance(70_000)
@@ -300,7 +297,7 @@ def test_deleting_a_topic_removes_its_sidecars_at_any_moment() -> None:
         run_iterations(world, turn)
         assert delete_topic(world.client(), "t") is ErrorCode.none
         world.scheduler.advance(5_000)
-        assert world.disk.list("topics") == []
+        assert topic_directories(world) == []
 
 
 def test_damage_is_found_and_named() -> None:

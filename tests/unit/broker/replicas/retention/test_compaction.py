@@ -11,7 +11,15 @@ import pytest
 from broker.config.broker_config import Limits
 from storage.segment.format import segment_name
 from tests.support.sim.admin import run_iterations
-from tests.support.sim.layout import files_on_disk, seal
+from tests.support.sim.layout import (
+    replicas,
+    seal,
+    segment_paths,
+    segments_in_use,
+    start_merge,
+    start_seal,
+    start_split,
+)
 from tests.support.sim.node import SimClient, SimNode
 from tests.support.sim.producer import (
     Producer,
@@ -22,7 +30,6 @@ from tests.support.sim.producer import (
     produce_fields,
     read_all,
 )
-from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 from wire.records.batch import TRANSACTIONAL_BIT, parse_header
@@ -97,9 +104,7 @@ def compacted(world: SimNode) -> None:
 
 
 def generations(world: SimNode) -> list[int]:
-    topic = world.node.topics.get("t")
-    assert topic is not None
-    return [segment.header.generation for segment in topic.ranges[0].segments]
+    return [segment.header.generation for segment in replicas(world)[0].segments]
 
 
 @pytest.mark.parametrize("ending", ["nothing", "kill", "cut_power", "restart"])
@@ -116,7 +121,7 @@ def test_the_last_value_of_each_key_stays_at_its_offset(ending: str) -> None:
     compacted(world)
     expected = {2: (b"c", b"1"), 4: (b"b", b"2"), 5: (b"a", b"3"), 6: (b"c", b"not sealed yet")}
     assert before.keys() == set(range(7))
-    assert len(files_on_disk(world)) == 3
+    assert len(segment_paths(world)) == 3
     assert generations(world) == [1, 0, 0], "the second segment had nothing to remove"
     if ending != "nothing":
         getattr(world, ending)()
@@ -124,7 +129,7 @@ def test_the_last_value_of_each_key_stays_at_its_offset(ending: str) -> None:
     assert read(world.client(), 1) == {0: (b"x", b"other")}
     for start in range(7):
         assert read(world.client(), 0, start) == {o: kv for o, kv in expected.items() if o >= start}
-    assert len(files_on_disk(world)) == 3
+    assert len(segment_paths(world)) == 3
     # The second compaction builds its key map from new records only, and rewrites the old segments again.
     seal(world)
     compacted(world)
@@ -209,13 +214,12 @@ def test_a_transaction_over_a_compacted_and_an_active_segment_survives_a_kill() 
     seal(world)
     write(world, (b"a", b"3"))
     seal(world)
-    # Its header is kept while an earlier record of another transaction in that partition is undecided.
+    # An earlier record of another transaction in that partition stays undecided.
     write(world, (b"z", b"open"), producer=blocker, partition=1)
     write(world, (b"a", b"2"), producer=producer, partition=1)
     assert producer.end() is ErrorCode.none
     world.scheduler.advance(5_000)
     assert generations(world) == [1, 0, 0]
-    assert world.node.store.count(keys.TXNS) == 2
     for ending in ("kill", "restart"):
         getattr(world, ending)()
         assert read(world.client()) == {1: (b"k", b"1"), 2: (b"a", b"3")}
@@ -267,14 +271,14 @@ def world_that_compacts() -> SimNode:
     for number in range(3):
         write(world, *[(b"%d" % key, b"%d" % number) for key in range(3)])
         seal(world)
-    world.node.cleanup.cleaner.run()
+    world.member.cleanup.cleaner.run()
     return world
 
 
 def test_the_power_cut_test_covers_the_whole_compaction() -> None:
     world = world_that_compacts()
     turns = 0
-    while 1 not in generations(world) or len(files_on_disk(world)) > 4:
+    while 1 not in generations(world) or len(segment_paths(world)) > 4:
         run_iterations(world, 1)
         turns += 1
     assert turns < TURNS - 2
@@ -291,30 +295,39 @@ def test_a_power_cut_at_every_loop_iteration_of_a_compaction(turn: int, keep: st
     assert found == expected or found == {
         3 * number + key: (b"%d" % key, b"%d" % number) for number in range(3) for key in range(3)
     }
-    assert len(files_on_disk(world)) == 4, "no orphan"
+    assert len(segment_paths(world)) == 4, "no orphan"
     compacted(world)
     assert read(world.client()) == expected
-    assert len(files_on_disk(world)) == 4
+    assert len(segment_paths(world)) == 4
 
 
 @pytest.mark.parametrize("after", [1, 2, 3])
-def test_an_unreadable_output_file_is_adopted_later_and_never_rewritten(
+def test_a_job_whose_output_file_is_unreadable_is_repeated(
     after: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """For example with EMFILE. The layout already names the file, and the next job would reuse that name."""
+    """For example with EMFILE. Readers keep the old files meanwhile."""
     world = world_with_topic()
     for number in range(3):
         write(world, *[(b"%d" % key, b"%d" % number) for key in range(3)])
         seal(world)
-    number = world.node.topics.get("t").ranges[0].segments[0].segment_id  # type: ignore[union-attr]
+    number = replicas(world)[0].segments[0].segment_id
     world.disk.fail("read", segment_name(number, 1), error=errno.EMFILE, times=3, after=after)
     for _ in range(6):
-        compacted(world)
+        world.scheduler.fast_forward(60_000)
         assert read(world.client()).items() >= {6 + key: (b"%d" % key, b"2") for key in range(3)}.items()
-    assert "cannot open a rewritten segment" in caplog.text, "the fault met the switch"
+    assert "Too many open files" in caplog.text, "the fault met the job"
     assert generations(world)[0] == 1
     world.kill()
     assert read(world.client()) == {6 + key: (b"%d" % key, b"2") for key in range(3)}
+
+
+def test_a_replaced_file_that_cannot_be_removed_is_tried_again() -> None:
+    world = world_that_compacts()
+    world.disk.fail("remove", segment_paths(world)[0], error=errno.EBUSY, times=2)
+    world.scheduler.advance(500)
+    assert len(segment_paths(world)) == 5
+    world.scheduler.advance(5_000)
+    assert segment_paths(world) == segments_in_use(world)
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -337,15 +350,12 @@ def test_random_writes_transactions_layout_changes_and_crashes(seed: int) -> Non
         for partition, key, value in pending if commit else ():
             table[partition][key] = value
         choice = rng.random()
-        topic = world.node.topics.get("t")
-        assert topic is not None
-        answers: list[object] = []
         if choice < 0.3:
-            world.node.layouts.seal(topic, rng.randrange(4), answers.append)
+            start_seal(world, rng.randrange(4))
         elif choice < 0.4:
-            world.node.layouts.split(topic, [rng.randrange(4)], answers.append)
+            start_split(world, rng.randrange(4))
         elif choice < 0.5:
-            world.node.layouts.merge(topic, 0, 3, answers.append)
+            start_merge(world, 0, 3)
         if rng.random() < 0.4:
             world.scheduler.advance(rng.choice((100, 1_500, 4_000)))
         if rng.random() < 0.08:
@@ -357,9 +367,9 @@ def test_random_writes_transactions_layout_changes_and_crashes(seed: int) -> Non
             check(world, table)
     world.scheduler.advance(20_000)
     check(world, table)
-    topic = world.node.topics.get("t")
-    assert topic is not None
-    assert any(one.header.generation for log in topic.ranges for one in log.segments), "nothing was compacted"
+    assert any(one.header.generation for log in replicas(world) for one in log.segments), (
+        "nothing was compacted"
+    )
 
 
 def check(world: SimNode, table: list[dict[bytes, bytes | None]]) -> None:

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from broker.replicas.single.layout_controller import Arranged
-
 from storage.cleanup.compaction import JOIN_AT_LEAST
 from storage.log.sealed import SealedSegment
 from storage.recovery.check import check_directory
 from tests.support.sim.admin import delete_records, run_iterations
 from tests.support.sim.disk import PowerCut
-from tests.support.sim.layout import files_on_disk, seal
+from tests.support.sim.internals import stored_count
+from tests.support.sim.layout import replicas, seal, segment_paths, segments_in_use, split
 from tests.support.sim.node import SimNode
 from tests.support.sim.producer import Producer, batches, create_topic, fetch_one, list_offset, produce_fields
 from tests.support.sim.sealed import all_resolved, sealed_paths
@@ -90,14 +89,17 @@ def expected(count: int = JOIN_AT_LEAST + 1, partition: int = 0) -> dict[int, tu
 
 def compact(world: SimNode, ms: int = 3_000) -> None:
     """Run compaction jobs until none is left."""
-    world.node.cleanup.cleaner.run()
+    world.member.cleanup.cleaner.run()
     world.scheduler.advance(ms)
 
 
 def layout(world: SimNode) -> list[tuple[int, list[int], int]]:
-    record = world.node.store.get(keys.layout("t"))
-    assert record is not None
-    return [(one["id"], one["parents"], one["generation"]) for one in record.value["segments"]]
+    """Return the id, parents and generation of each segment. A parent that ranges share is listed once for each."""
+    return [
+        (one.segment_id, list(log.parents_of(one)), one.generation)
+        for log in replicas(world)
+        for one in log.segments
+    ]
 
 
 def assert_whole(world: SimNode, *, from_offsets: bool = False) -> None:
@@ -107,8 +109,7 @@ def assert_whole(world: SimNode, *, from_offsets: bool = False) -> None:
         for start in range(0, 14, 3) if from_offsets else ():
             assert read(world, partition, start) == {at: kv for at, kv in wanted.items() if at >= start}
     assert not [finding for finding in check_directory(world.disk) if finding.damaged]
-    named = {(segment_id, generation) for segment_id, _, generation in layout(world)}
-    assert len(files_on_disk(world)) == len(named), "no orphan"
+    assert segment_paths(world) == segments_in_use(world), "no orphan"
 
 
 def test_small_neighbours_become_one() -> None:
@@ -119,8 +120,6 @@ def test_small_neighbours_become_one() -> None:
     (first, _, _), *_, (last, _, _), (active, _, _) = before
     assert layout(world) == [(last, [], 1 + world_generation(world, last)), (active, [last], 0)]
     assert_whole(world, from_offsets=True)
-    assert world.node.store.count(keys.RESOLVED) == 1
-    assert world.node.store.count(keys.ABORTED) <= 1
     assert all_resolved(world)
     with SealedSegment(world.disk, sealed_paths(world)[0]) as segment:
         found = [r.value for b in segment.committed(0) for r in iterate_records(b.data)]
@@ -131,7 +130,7 @@ def test_small_neighbours_become_one() -> None:
     for ending in ("kill", "cut_power", "restart"):
         getattr(world, ending)()
         assert_whole(world, from_offsets=True)
-        assert world.node.store.count(keys.TXNS) == 0, "no resolved transaction is treated as unknown"
+        assert stored_count(world, keys.TXNS) == 0, "no resolved transaction is treated as unknown"
     # New segments are joined with each other, and the producer's sequence continues.
     producer = Producer(world.client(), "p")
     producer.init()
@@ -159,11 +158,9 @@ def test_a_power_cut_at_every_disk_operation() -> None:
         world = world_with_topic()
         write_segments(world)
         world.scheduler.advance(4_000)
-        world.node.cleanup.cleaner.run()
+        world.member.cleanup.cleaner.run()
         # Finish the compaction first, so that the power cuts hit only the join.
-        topic = world.node.topics.get("t")
-        assert topic is not None
-        while not any(segment.header.generation for segment in topic.segments().values()):
+        while not any(generation for _, _, generation in layout(world)):
             run_iterations(world, 1)
         world.disk.stop_after(change)
         over = False
@@ -173,7 +170,7 @@ def test_a_power_cut_at_every_disk_operation() -> None:
         if not over:
             world.kill() if change % 5 == 0 else world.cut_power(keep=("none", "sectors")[change % 2])
         assert_whole(world)
-        world.node.cleanup.cleaner.run()
+        world.member.cleanup.cleaner.run()
         world.disk.stop_after(1 << 40)
         world.scheduler.advance(4_000)
         assert_whole(world)
@@ -188,20 +185,15 @@ def test_a_power_cut_at_every_disk_operation() -> None:
 def test_a_shared_parent_is_joined_with_its_predecessor() -> None:
     world = world_with_topic()
     write_segments(world)
-    topic = world.node.topics.get("t")
-    assert topic is not None
-    answers: list[object] = []
-    world.node.layouts.split(topic, [1], answers.append)
-    world.scheduler.run_until(lambda: bool(answers))
-    assert isinstance(answers[0], Arranged)
+    split(world, 1)
     world.scheduler.advance(2_000)
     compact(world)
     assert_whole(world)
     shape = layout(world)
-    assert len(shape) == 3, shape
-    (parent, _, generation), *children = shape
-    assert generation > 0
-    assert [parents for _, parents, _ in children] == [[parent], [parent]]
+    assert len(shape) == 4, shape
+    for (parent, _, generation), (_, parents, _) in (shape[:2], shape[2:]):
+        assert generation > 0
+        assert parents == [parent]
     for ending in ("kill", "cut_power"):
         getattr(world, ending)()
         assert_whole(world)
@@ -221,6 +213,6 @@ def test_log_start_and_deletion_still_work_after_a_join() -> None:
     assert read(world) == {at: kv for at, kv in expected().items() if at >= 4}
     end = list_offset(world.client(), "t"), list_offset(world.client(), "t", 1)
     delete_records(world.client(), "t", {0: end[0], 1: end[1]})
-    world.scheduler.advance(25 * 3_600_000 // 100)
+    world.scheduler.fast_forward(25 * 3_600_000 // 100)
     assert read(world) == {}
     assert (list_offset(world.client(), "t"), list_offset(world.client(), "t", 1)) == end
