@@ -4,26 +4,28 @@ from __future__ import annotations
 
 from typing import Any
 
+from broker.metadata.records import directory
 from storage.log.sealed import NotSealed, SealedSegment
 from tests.simulation.actors.actor import PADDING
+from tests.simulation.engine.machine import Machine
 from tests.simulation.history import FinalEnds, FinalRead
-from tests.support.sim.disk import SimDisk
 from wire.records.encoding import iterate_records
 
 
-def check_sealed(disk: SimDisk, finals: list[Any], leave_out: tuple[str, ...]) -> tuple[int, list[str]]:
+def check_sealed(machine: Machine, finals: list[Any], leave_out: tuple[str, ...]) -> tuple[int, list[str]]:
     """Check the committed records of each resolved segment. Return the segment count and the mismatches."""
+    disk = machine.disk
     reads = {
         (one.topic, one.partition): one for one in finals if isinstance(one, FinalRead) and one.committed
     }
     starts = {(one.topic, one.partition): one.log_start for one in finals if isinstance(one, FinalEnds)}
     count, wrong = 0, []
-    for folder in disk.list("ranges"):
-        for name in disk.list(f"ranges/{folder}"):
+    for group, served in sorted(machine.member.topics.ranges.items()):
+        for name in disk.list(directory(group)):
             if not name.endswith(".seg"):
                 continue
             try:
-                segment = SealedSegment(disk, f"ranges/{folder}/{name}")
+                segment = SealedSegment(disk, f"{directory(group)}/{name}")
             except NotSealed:
                 continue
             with segment:
@@ -32,7 +34,8 @@ def check_sealed(disk: SimDisk, finals: list[Any], leave_out: tuple[str, ...]) -
                 count += 1
                 for partition, index in sorted(segment.partitions.items()):
                     final = reads.get((segment.topic, partition))
-                    if final is None or not index.runs:
+                    # A child range has its own link to a segment of its parent, and settles only its own partitions.
+                    if final is None or not index.runs or not served.first <= partition <= served.last:
                         continue
                     first = max(index.start_offset, starts[segment.topic, partition])
                     expected = [record for record in final.records if first <= record[0] < index.end_offset]

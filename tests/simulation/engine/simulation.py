@@ -154,7 +154,7 @@ class _Run:
             str(violation) for violation in check(world.events, markerless=True, replicated=world.is_cluster)
         ]
         if not world.is_cluster:
-            count, wrong = sealed_files.check_sealed(world.machine.disk, first, CHANGING)
+            count, wrong = sealed_files.check_sealed(world.machine, first, CHANGING)
             world.count("sealed segments read as files", count)
             violations += wrong
         for machine in world.machines:

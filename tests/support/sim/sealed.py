@@ -6,7 +6,7 @@ from pathlib import Path
 
 from storage.log.sealed import NotSealed, SealedSegment
 from storage.segment.format import sidecar_path
-from tests.support.sim.layout import segment_paths, topic_directories
+from tests.support.sim.layout import directory_of, segment_paths, topic_directories
 from tests.support.sim.node import SimNode
 from wire.records.encoding import iterate_records
 
@@ -48,17 +48,15 @@ def committed_values(segment: SealedSegment, partition: int, start: int = 0) -> 
 
 
 def committed_on_disk(world: SimNode, partition: int) -> list[bytes]:
-    """Return the `committed_values` of all sealed segments in offset order.
-
-    A segment counts once, although each range that descends from it has a link to it.
-    """
-    found: dict[int, list[bytes]] = {}
+    """Return the `committed_values` of all sealed segments of the partition's range in offset order."""
+    found: list[tuple[int, list[bytes]]] = []
     for path in sealed_paths(world):
-        with SealedSegment(world.disk, path) as segment:
-            if partition in segment.partitions and segment.partitions[partition].runs:
-                start = segment.partitions[partition].start_offset
-                found[start] = committed_values(segment, partition)
-    return [value for _, values in sorted(found.items()) for value in values]
+        if path.startswith(directory_of(world, "t", partition)):
+            with SealedSegment(world.disk, path) as segment:
+                if partition in segment.partitions and segment.partitions[partition].runs:
+                    start = segment.partitions[partition].start_offset
+                    found.append((start, committed_values(segment, partition)))
+    return [value for _, values in sorted(found) for value in values]
 
 
 def export(world: SimNode, root: Path) -> Path:
