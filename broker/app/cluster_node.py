@@ -417,7 +417,12 @@ class ClusterNode:
         """Call `done` when this node is the controller and leads all its intact ranges. Only for a single broker."""
 
         async def wait() -> None:
-            while not (self.has_started and self.node.controller and self.replica_manager.leads_all):
+            while not (
+                self.has_started
+                and self.node.controller
+                and self.view.shard_count
+                and self.replica_manager.leads_all
+            ):
                 await sleep(self._scheduler, SERVING_POLL_MS)
             # An interrupted split or merge would make clients retry. On a failing disk it may never finish.
             deadline_ms = self._scheduler.monotonic_ms() + LAYOUT_WAIT_MS

@@ -221,6 +221,12 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     """How fast a node verifies the checksums of its sealed segments in the background. 0 turns this off."""
     scrub_interval_ms: Positive = 86_400_000
     """How often all sealed segments are verified again."""
+    coordinator_shards: Annotated[int, Meta(ge=1, le=1024)] = 36
+    """How many shards coordinate transactions and consumer groups. At most this many nodes share that work. Only the
+    value with which the cluster or single broker first starts counts."""
+    coordinator_segment_bytes: Annotated[int, Meta(ge=1 << 10, le=1 << 30)] = 2 * MIB
+    """The segment size of the coordinator shards' logs. A new coordinator replays up to twice its live records plus one
+    segment."""
     snapshot_log_bytes: Positive = 4 * MIB
     """The metadata store writes a snapshot when its log has grown by this much."""
     limits: Limits = Limits()

@@ -7,10 +7,12 @@ from typing import Final
 
 from wire.errors import ErrorCode, KafkaError
 
+SHARDS_TOPIC: Final = "__coordinator_shards"
+"""The name under which operators see the ranges of the coordinator shards. For clients there is no such topic."""
 RESERVED: Final = frozenset(
-    {"__consumer_offsets", "__transaction_state", "__share_group_state", "__cluster_metadata"}
+    {"__consumer_offsets", "__transaction_state", "__share_group_state", "__cluster_metadata", SHARDS_TOPIC}
 )
-"""Kafka's internal topics. sealog has none, and tools would misread an ordinary topic with such a name."""
+"""The internal topics of Kafka and sealog. Tools would misread an ordinary topic with such a name."""
 
 _LEGAL: Final = re.compile(r"[a-zA-Z0-9._-]{1,249}")
 
@@ -42,7 +44,8 @@ def check_creatable(name: str) -> None:
     """
     check_legal(name)
     if name in RESERVED:
+        user = "sealog" if name == SHARDS_TOPIC else "Apache Kafka"
         raise KafkaError(
             ErrorCode.invalid_topic_exception,
-            f"the topic name {name!r} is reserved, because Apache Kafka uses it for an internal topic",
+            f"the topic name {name!r} is reserved, because {user} uses it for an internal topic",
         )

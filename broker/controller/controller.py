@@ -18,6 +18,7 @@ from broker.controller.dead_nodes import DeadNodeDetector
 from broker.controller.merging import Merging
 from broker.controller.range_placement import RangePlacement
 from broker.controller.reassigner import Reassigner
+from broker.controller.shard_ranges import ShardRanges
 from broker.controller.split_merge import SplitMergeController
 from broker.controller.topic_changes import ControllerTopics
 from broker.coordinator.shard import CoordinatorShard
@@ -125,6 +126,13 @@ class Controller:
             merging=merging,
             max_ranges=settings.current.limits.ranges_per_topic,
         )
+        shard_ranges = ShardRanges(
+            store, scheduler, topics, view, self.registry, self.layouts, self.changes.new_group
+        )
+        if not topics.shard_groups:
+            shard_ranges.create(settings.current.coordinator_shards, new_uuid())
+        if view.has_peers:
+            Periodic(scheduler, NODES_MS, shard_ranges.reconcile)
         self.partition_placement = Reassigner(
             store,
             topics,

@@ -181,7 +181,7 @@ class SplitMergeController:
             spans = succession.cut(ranges[group].first, ranges[group].last, at)
             if len(ranges) - 1 + len(spans) > self._max_ranges:
                 raise KafkaError(ErrorCode.policy_violation, f"a topic has at most {self._max_ranges} ranges")
-            self._record_request({group: ranges[group]}, spans)
+            self.record_request({group: ranges[group]}, spans)
             changed = True
 
     async def _merge(self, topic: ReplicatedTopic, first: int, last: int) -> Arranged:
@@ -205,7 +205,7 @@ class SplitMergeController:
             if len(parents) == 1:
                 return Arranged(self.spans(topic), changed)
             if succession.same_members(list(parents.values())):
-                self._record_request(parents, [(first, last)])
+                self.record_request(parents, [(first, last)])
                 changed = True
             elif all(
                 len(one.replicas) <= one.factor for one in parents.values()
@@ -270,7 +270,7 @@ class SplitMergeController:
                     merge.first,
                     merge.last,
                 )
-                self._record_request(parents, [(merge.first, merge.last)])
+                self.record_request(parents, [(merge.first, merge.last)])
             self._create_children()
             self._delete_parents()
         except MetaStoreError as error:
@@ -278,7 +278,7 @@ class SplitMergeController:
         finally:
             self._is_reconciling = False
 
-    def _record_request(self, parents: Parents, spans: Sequence[succession.Span]) -> None:
+    def record_request(self, parents: Parents, spans: Sequence[succession.Span]) -> None:
         """Write children with these spans into the parents' records. Raises MetaStoreError."""
         children = [(self._new_group(), first, last) for first, last in spans]
         ops: list[Op] = []

@@ -81,6 +81,7 @@ class RangeStatus:
     is_fixed: bool = False
     is_moving: bool = False
     preferred_leader: int | None = None
+    shards: int = 0
     """This and the fields above it are as in `RangeView`."""
     out_of_sync: frozenset[int] = frozenset()
     """Replicas that do not answer their leader, or that it has reported as too far behind."""
@@ -105,6 +106,7 @@ class RangeStatus:
             self.is_moving,
             self.preferred_leader,
             is_metadata=self.name == METADATA,
+            shards=self.shards,
         )
 
 

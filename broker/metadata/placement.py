@@ -10,6 +10,7 @@ replicas.
 - No replica is removed if the remaining ones would lack a live majority, and none moves in a range that lacks one.
 - A dead node's replicas are replaced where another node can take them. No replica moves for balance while a node that
   is down holds one: it would use up the free nodes, and the counts are about to change.
+- The ranges of the coordinator shards are a class of their own, with their own counts and limits.
 - Moves converge. Each replica move lowers the total cost, and each balancing leader move narrows the gap between two
   nodes. Cooldowns exempt flapping nodes and new leaders from balancing.
 """
@@ -22,6 +23,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal
 
 from broker.metadata.placement_cost import NOTHING, Cost, Costs, racks_of
+from broker.metadata.shard_leaders import Transfer, best_chain
 
 State = Literal["up", "draining", "leaving", "away"]
 """A draining node gives up its leaderships, and its replicas if other nodes can take them. A leaving node gives up
@@ -80,6 +82,8 @@ class RangeView:
     """Set if a client assigned the replicas. Neither they nor the leader are then moved for balance."""
     is_metadata: bool = False
     """Its leader is the controller. Moving that cuts off admin requests, so it takes no part in leader balancing."""
+    shards: int = 0
+    """The number of coordinator shards in the range, or 0 for a topic's range."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,8 +202,10 @@ def place(nodes: Sequence[NodeView], usage: Usage, replication_factor: int) -> t
 
 
 def decide(nodes: Sequence[NodeView], ranges: Sequence[RangeView], policy: Policy, now_ms: int) -> Plan:
-    """Return the next moves, the most urgent first and at most one per range."""
-    return _Decision(nodes, ranges, policy, now_ms).plan()
+    """Return the next moves, at most one per range. Those of each class of ranges come in the order of urgency."""
+    of_shards = _ShardDecision(nodes, [one for one in ranges if one.shards], policy, now_ms).plan()
+    others = _Decision(nodes, [one for one in ranges if not one.shards], policy, now_ms).plan()
+    return Plan(others.moves + of_shards.moves, others.waiting + of_shards.waiting)
 
 
 def _majority(replicas: Iterable[int], up: set[int]) -> bool:
@@ -475,6 +481,29 @@ class _Decision:
             return f"in place of node {gone}: {crowd} replicas of it are in rack {self.nodes[gone].rack}"
         counts = f"holds {costs.held[gone]} replicas; node {target} holds {costs.held[target]}"
         return f"in place of node {gone}, which {counts}"
+
+
+class _ShardDecision(_Decision):
+    """Like `_Decision`, but it balances the number of coordinator shards that each node leads."""
+
+    def _spread_leaders(self) -> None:
+        if self.moves or any(one.leader is None for one in self.ranges):
+            return
+        led: Counter[int] = Counter()
+        possible: list[Transfer] = []
+        for one in self.ranges:
+            assert one.leader is not None
+            led[one.leader] += one.shards
+            targets = filter(self._is_warm, self._successors(one)) if self._is_stable(one) else ()
+            possible += [Transfer(one.name, one.shards, one.leader, target) for target in targets]
+        chain = best_chain(led, possible)
+        for step in chain:
+            most, least = (
+                chain[0].source,
+                chain[-1].target if chain[-1].target != chain[0].source else chain[0].target,
+            )
+            reason = f"node {most} leads {led[most]} coordinator shards, node {least} leads {led[least]}"
+            self._move(MoveLeader(step.name, step.source, step.target, reason))
 
 
 def _less(replicas: Sequence[int], gone: int | None) -> tuple[int, ...]:

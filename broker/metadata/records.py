@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass
 from typing import Any, Final
 from uuid import UUID
 
+from broker.config.topic_names import SHARDS_TOPIC
 from raftish.core import membership
 from raftish.core.membership import Membership
 from txn import keys
@@ -92,6 +93,11 @@ class RangeRecord:
     def factor(self) -> int:
         """The replication factor."""
         return self.wanted or len(self.founders)
+
+    @property
+    def holds_shards(self) -> bool:
+        """Whether the partitions are coordinator shards. See `broker.metadata.shards`."""
+        return self.topic == SHARDS_TOPIC
 
     @property
     def id(self) -> UUID:

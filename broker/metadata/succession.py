@@ -93,6 +93,9 @@ def succeeded(
         mine = [group for group in ordered if parents[group].first <= last and parents[group].last >= first]
         leader = leader_statuses[mine[0]].leader
         like = parents[mine[0]]
+        if like.holds_shards:
+            # Shard ranges are split to spread them, so the children start on different nodes.
+            leader = like.replicas[(like.replicas.index(leader) + len(children)) % len(like.replicas)]
         rest = tuple(node for node in like.replicas if node != leader)
         before = {one for group in mine for one in leader_statuses[group].before}
         assigned = all(parents[group].assigned for group in mine)

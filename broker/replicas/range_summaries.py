@@ -69,7 +69,7 @@ class RangeSummaries:
         return self._published_views
 
     def usage(self) -> Usage:
-        """Return how many ranges each node holds and leads. A leaderless range counts for its first replica."""
+        """Return how many ranges of topics each node holds and leads. A leaderless one counts for its first replica."""
         self._refresh()
         return self._usage
 
@@ -94,7 +94,8 @@ class RangeSummaries:
         for one, count in ((old, -1), (new, 1)):
             if one is not None:
                 replicas, leader = one.record.replicas, one.status.leader
-                self._usage.add(replicas, replicas[0] if leader == NO_NODE else leader, count)
+                if not one.record.holds_shards:
+                    self._usage.add(replicas, replicas[0] if leader == NO_NODE else leader, count)
                 if one.leader is not None:
                     self._digest ^= _hash(group, one.leader)
         if new is None:

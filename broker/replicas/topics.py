@@ -10,10 +10,11 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import Any, Final, cast
 from uuid import UUID
 
 from broker.config.broker_config import BrokerConfig
+from broker.config.topic_names import SHARDS_TOPIC
 from broker.metadata.records import RangeRecord
 from broker.metadata.topic import Rules
 from broker.replicas.deleted_sequences import DeletedSequences
@@ -27,6 +28,11 @@ from txn import keys
 from txn.participant.partition import Partition
 from txn.store import MetaStore
 from wire.errors import ErrorCode, KafkaError
+
+MAX_SHARD_BATCH_BYTES: Final = 32 << 20
+"""Above the largest batch of a store, together with the small ones that may share its record."""
+SHARD_LINGER_MS: Final = 100
+"""Most transactions commit within this time, so their commit finds no flush of the shard's log in progress."""
 
 
 class AbsentRange(RangeReader):
@@ -84,6 +90,8 @@ class RangeTopics:
         """Incremented whenever a topic is created, deleted or grown."""
         self.ranges: dict[int, RangeRecord] = {}
         """The committed range records, by Raft group id."""
+        self.shard_groups: list[int] = []
+        """The Raft group of each coordinator shard. Empty until this node has their records."""
         self.partition_count = 0
         self.deleted_sequences = DeletedSequences()
         self._ranges_of: dict[str, set[int]] = {}
@@ -152,6 +160,13 @@ class RangeTopics:
 
     def log_config(self, record: RangeRecord) -> LogConfig:
         """Return the log settings for a replica of this range."""
+        if record.holds_shards:
+            return LogConfig(
+                segment_bytes=self.config.coordinator_segment_bytes,
+                max_batch_bytes=MAX_SHARD_BATCH_BYTES,
+                flush_linger_ms=SHARD_LINGER_MS,
+                is_internal=True,
+            )
         topic = self._records.get(record.topic)
         config = dict(topic["config"]) if topic is not None and topic["id"] == record.topic_id else {}
         return Rules.of(config, self.config).log_config(self.config)
@@ -197,6 +212,10 @@ class RangeTopics:
     def settle(self) -> None:
         """Rebuild the topics whose records changed."""
         touched, self._touched = self._touched, set()
+        if SHARDS_TOPIC in touched:
+            groups = (group for group in self.groups_of(SHARDS_TOPIC) if not self.ranges[group].retired)
+            spans = sorted((self.ranges[group].first, self.ranges[group].last, group) for group in groups)
+            self.shard_groups = [group for first, last, group in spans for _ in range(first, last + 1)]
         for name in touched:
             record = self._records.get(name)
             topic = self._by_name.get(name)

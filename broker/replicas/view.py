@@ -90,6 +90,16 @@ class RangesView:
     def coordinator(self, kind: int, key: str) -> int:
         return self.controller()
 
+    @property
+    def shard_count(self) -> int:
+        """The number of coordinator shards, or 0 until this node has their records."""
+        return len(self._topics.shard_groups)
+
+    def shard_leader(self, shard: int) -> int | None:
+        """Return the leader of a coordinator shard, or None if none is known."""
+        groups = self._topics.shard_groups
+        return self.leader_of(groups[shard]) if 0 <= shard < len(groups) else None
+
     # Partitions.
 
     def leads(self, partition: Partition) -> bool:
@@ -436,6 +446,7 @@ class RangesView:
             is_moving=bool(record.target or record.becomes),
             out_of_sync=frozenset(known.replicas).difference(known.in_sync),
             preferred_leader=record.replicas[0] if record.assigned else None,
+            shards=record.last - record.first + 1 if record.holds_shards else 0,
         )
 
     def quorum(self) -> Quorum:

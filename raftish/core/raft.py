@@ -281,6 +281,11 @@ class Raft:
         if self.leader is None and self.role in (Role.FOLLOWER, Role.PRE_CANDIDATE) and self._is_electable():
             self._start_pre_vote()
 
+    def step_down(self, now_ms: float) -> None:
+        """Stop leading. The next leader, which may be this node, has a later term."""
+        self._advance_clock(now_ms)
+        self._become_follower(self.term, None)
+
     def postpone_election(self, delay_ms: float) -> None:
         """Extend the running election timer, so that another replica can campaign first."""
         self._timeout_at_ms += delay_ms

@@ -251,6 +251,12 @@ class Group:
         self.raft.campaign(self._host.now_ms())
         self._host.wake(self)
 
+    def step_down(self, term: int) -> None:
+        """End this node's leadership in `term`, if it still has it, and campaign for the next term."""
+        if self.failure is None and self.raft.is_leader and self.raft.term == term:
+            self.raft.step_down(self._host.now_ms())
+            self.campaign()
+
     def begin_rebuild(self) -> None:
         """See `Raft.begin_rebuild`."""
         self.raft.begin_rebuild()

@@ -63,18 +63,27 @@ class DiskGuard:
         if self._timer is not None:
             self._timer.cancel()
 
-    def grow(self, size_bytes: int, allocate: Callable[[], None], *, replicating: bool = False) -> None:
+    def grow(
+        self,
+        size_bytes: int,
+        allocate: Callable[[], None],
+        *,
+        replicating: bool = False,
+        is_internal: bool = False,
+    ) -> None:
         """Call `allocate`, which takes `size_bytes` of disk space, unless that would cut into the reserve.
 
         Args:
             replicating: The space is for records that a leader has accepted. They may use half of the reserve, so that
                 followers keep up when all nodes fill at the same rate.
+            is_internal: The space is for the broker's own records, which may use all of the reserve.
 
         Raises:
             OSError: ENOSPC if the guard refuses, or the error of `allocate`.
         """
         try:
-            check_space(self._disk, size_bytes, self._reserve_bytes, use_half=replicating)
+            if not is_internal:
+                check_space(self._disk, size_bytes, self._reserve_bytes, use_half=replicating)
             allocate()
         except OSError as error:
             self.note_error(error, size_bytes)

@@ -158,7 +158,8 @@ class SequencedRange(RangeChain):
         if guard is None:
             reserve()
         else:
-            guard.grow(self._active.growth(needed, self.config), reserve, replicating=replicating)
+            size_bytes = self._active.growth(needed, self.config)
+            guard.grow(size_bytes, reserve, replicating=replicating, is_internal=self.config.is_internal)
 
     @abstractmethod
     def _write_out(self) -> None:

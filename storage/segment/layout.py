@@ -199,6 +199,8 @@ class LogConfig:
     """A read stops after skipping this many bytes and reports how far it got."""
     footer_step_bytes: int = 1 << 20
     """Footer bytes written per event-loop iteration."""
+    is_internal: bool = False
+    """The broker itself writes the log. It asks for each flush that it needs, and may use the disk's reserve."""
 
     def __post_init__(self) -> None:
         if not 0 < self.segment_bytes <= MAX_SEGMENT_BYTES // 2:

@@ -11,6 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from broker.api.context import TopicLookup
+from broker.config.topic_names import SHARDS_TOPIC
 from broker.metadata.cluster_view import METADATA
 from broker.monitoring.problems import Kind
 from broker.security.visibility import Visibility
@@ -44,7 +45,8 @@ _ABOUT_RANGES: Final = frozenset(
 def shown_range(name: str, visibility: Visibility, topics: TopicLookup) -> str:
     """Return a range's name, with a hidden topic replaced by its id, which is the same on every node."""
     topic_name, _, partitions = name.partition(" ")
-    if name == METADATA or name.startswith(f"{METADATA} on node ") or visibility.topic(topic_name):
+    is_internal = name == METADATA or name.startswith(f"{METADATA} on node ") or topic_name == SHARDS_TOPIC
+    if is_internal or visibility.topic(topic_name):
         return name
     topic = topics.get(topic_name)
     return f"{HIDDEN}{topic.id.hex if topic is not None else ''} {partitions}"

@@ -111,6 +111,8 @@ class ReplicaCleanup:
         if self._is_closed or hosted is None or hosted.stage is not Stage.HERE or hosted.record.retired:
             return
         hosted.note_change()
+        if hosted.record.holds_shards:
+            return  # See `broker.coordinator.trimming`.
         log = self._log_of(hosted)
         if log is not None:
             self._sidecar_files.check(log)

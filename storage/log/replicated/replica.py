@@ -221,7 +221,7 @@ class RangeReplica(NumberedChain):
                 if txn_seq:
                     producer_id, epoch = _PRODUCER.unpack_from(rest, _PRODUCER_ID_AT)
                     record.transaction = (producer_id, epoch, txn_seq)
-                else:
+                elif not self.config.is_internal:
                     linger_ms = 0
                 record.payload = encode_batch(log.partition, txn_seq, prefix, rest)
                 record.after = record.lsn = self._proposed_lsn

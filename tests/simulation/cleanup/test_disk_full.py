@@ -8,6 +8,7 @@ import pytest
 
 from storage.cleanup.retention import HURRIED_INTERVAL_MS
 from tests.simulation.cleanup.world import World
+from tests.simulation.cluster.harness.sim_ranges import topic_replicas
 from tests.support.sim.disk import TOTAL_BYTES
 from tests.support.sim.node import batch
 from wire.errors import ErrorCode
@@ -96,7 +97,7 @@ def test_a_replica_whose_write_fails_for_lack_of_space_rejoins(role: str) -> Non
     world.disk(full).fail("write", ".seg", error=errno.ENOSPC)
     acknowledged = produce(world, b"during") is ErrorCode.none
     world.advance(3_000)
-    (hosted,) = world.node(full).replica_manager.hosted.values()
+    (hosted,) = topic_replicas(world.node(full)).values()
     assert hosted.has_failed
     assert produce(world, b"after") is ErrorCode.none
     free_disk(world, full)
@@ -114,7 +115,7 @@ def test_a_replica_whose_flush_fails_becomes_suspect() -> None:
     world.advance(100)
     follower = (world.leaders("t")[0] + 1) % 3
     manager = world.node(follower).replica_manager
-    (group,) = manager.hosted
+    (group,) = (number for number, one in manager.hosted.items() if not one.record.holds_shards)
     assert not manager._hard_states.state(group).suspect
     world.disk(follower).fail("flush", ".seg")
     assert produce(world, b"during") is ErrorCode.none

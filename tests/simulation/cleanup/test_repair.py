@@ -7,7 +7,14 @@ from typing import Any
 import pytest
 
 from tests.simulation.cleanup.world import World
-from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer, values_in, write_more
+from tests.simulation.cluster.harness.sim_ranges import (
+    SimRanges,
+    Writer,
+    topic_ranges,
+    topic_replicas,
+    values_in,
+    write_more,
+)
 from tests.support.campaigns import campaign_size
 from tests.support.sim.producer import fetch_one
 from wire.errors import ErrorCode
@@ -43,7 +50,7 @@ def stop_flip_start(world: World, node: int, text: bytes) -> None:
     world.cluster.cut_power(node)
     flip(world, node, text, paths)
     world.cluster.start(node)
-    world.cluster.run_until(lambda: len(world.node(node).replica_manager.hosted) == 2)
+    world.cluster.run_until(lambda: len(topic_replicas(world.node(node))) == 2)
     world.cluster.run_until(lambda: replica_of(world, node).damage is not None)
 
 
@@ -177,7 +184,7 @@ def test_no_acknowledged_record_is_lost_when_damage_meets_other_faults(seed: int
     write_more([writer], 10)
     nodes.whole()
     bad = rng.choice(nodes.names)
-    (group,) = nodes.members[bad].topics.ranges
+    (group,) = topic_ranges(nodes.members[bad])
     flips = 0
     for step in range(120):
         writer.step()

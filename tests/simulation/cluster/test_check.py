@@ -13,7 +13,7 @@ from broker.replicas.raft.hard_states import SLOT_BYTES, HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from raftish.core.entries import HardState
 from storage.segment.files import delete_files
-from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges
+from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, topic_ranges
 from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, Transactor, take_turns
 from tests.simulation.cluster.test_moves import written
 from tests.support.sim.loop import SimScheduler
@@ -41,7 +41,7 @@ def test_healthy_data_directory_passes():
     _, disk = stopped()
     assert not damage(disk)
     assert [one.status for one in findings(disk)] == ["ok", "ok"]
-    assert "hard states of 4 Raft groups" in str(findings(disk)[0])
+    assert "hard states of 7 Raft groups" in str(findings(disk)[0])
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -86,7 +86,7 @@ def test_each_kind_of_damage_is_reported():
         cluster.advance(2000)
     cluster.cut_power(0)
     disk = cluster.disks[0].crash(1, keep="all")
-    group = min(cluster.members[1].topics.ranges)
+    group = min(topic_ranges(cluster.members[1]))
     log = next(name for name in disk.list(f"{METADATA_DIRECTORY}/log") if name.endswith(".raft"))
     for harm, said in (
         (

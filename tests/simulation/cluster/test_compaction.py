@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import pytest
 
-from broker.metadata.records import directory
 from broker.peers.transfer import ListSegmentsRequest
 from broker.replicas.retention.cleanup_log import needed_from
 from tests.simulation.cluster.harness.sim_compaction import (
@@ -21,7 +20,7 @@ from tests.simulation.cluster.harness.sim_compaction import (
     run,
     shown,
 )
-from tests.simulation.cluster.harness.sim_ranges import SimRanges
+from tests.simulation.cluster.harness.sim_ranges import SimRanges, topic_replicas
 from tests.simulation.cluster.mutants.compaction_mutants import PLANTED, WITHIN
 from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
@@ -49,9 +48,7 @@ def write(writer, count):
 
 
 def hosted_at(cluster):
-    return {
-        node: next(iter(member.replica_manager.hosted.values())) for node, member in cluster.members.items()
-    }
+    return {node: next(iter(topic_replicas(member).values())) for node, member in cluster.members.items()}
 
 
 def rewritten(cluster, node):
@@ -87,7 +84,7 @@ def test_every_replica_keeps_the_last_value_of_each_key():
         assert partition.log_start_offset == 0
         assert replica.first_index > 1
         # The files that were replaced are gone.
-        names = [n for n in cluster.disks[node].list(directory(16 + 1)) if n.endswith(".seg")]
+        names = [n for n in cluster.disks[node].list(replica.directory) if n.endswith(".seg")]
         assert len(names) == len(replica.segments)
     check(cluster, writer)
     assert epochs.count(epochs[0]) == 3
@@ -188,12 +185,13 @@ def test_segments_are_not_compacted_while_a_peer_fetches_them():
     leader = cluster.leader("t", 0)[0]
     other = next(node for node in cluster.names if node != leader)
     member = cluster.members[leader]
+    group = hosted_at(cluster)[leader].number
     before = rewritten(cluster, leader)
     write(writer, 40)
     for _ in range(6):
-        cluster.members[other].rpc.call(leader, ListSegmentsRequest(17))
+        cluster.members[other].rpc.call(leader, ListSegmentsRequest(group))
         cluster.advance(700)
-    assert member.replica_manager.restores.is_served(17)
+    assert member.replica_manager.restores.is_served(group)
     assert rewritten(cluster, leader) == before
     cluster.advance(13_000)
     assert rewritten(cluster, leader) > before
@@ -213,7 +211,7 @@ def test_small_compacted_segments_are_joined_and_compaction_then_stops():
         assert held == list(range(held[0], replica.active.segment_id + 1)), (
             "every record is present exactly once"
         )
-        names = [n for n in cluster.disks[node].list(directory(16 + 1)) if n.endswith(".seg")]
+        names = [n for n in cluster.disks[node].list(replica.directory) if n.endswith(".seg")]
         assert len(names) == len(replica.segments)
     check(cluster, writer)
     before = dict(cluster.jobs)

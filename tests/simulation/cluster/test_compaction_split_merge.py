@@ -23,7 +23,7 @@ from tests.simulation.cluster.harness.sim_compaction import (
     transacted,
     transacted_key,
 )
-from tests.simulation.cluster.harness.sim_ranges import SimRanges
+from tests.simulation.cluster.harness.sim_ranges import SimRanges, topic_ranges, topic_replicas
 from tests.simulation.cluster.harness.sim_reshapes import layout
 from tests.simulation.cluster.harness.sim_transactors import Transactor
 from tests.simulation.cluster.mutants.compaction_mutants import (
@@ -77,8 +77,8 @@ def settled(cluster, count):
     """Wait until the metadata lists exactly `count` ranges and every node has opened its replicas of them."""
 
     def is_so(member):
-        hosted = member.replica_manager.hosted
-        return len(member.topics.ranges) == count == len(hosted) and all(
+        hosted = topic_replicas(member)
+        return len(topic_ranges(member)) == count == len(hosted) and all(
             one.range is not None for one in hosted.values()
         )
 
@@ -86,7 +86,7 @@ def settled(cluster, count):
 
 
 def replicas(cluster, node):
-    return [hosted.replica for hosted in cluster.members[node].replica_manager.hosted.values()]
+    return [hosted.replica for hosted in topic_replicas(cluster.members[node]).values()]
 
 
 def expected(writer):

@@ -11,7 +11,13 @@ from broker.peers.transactions import CloseRequest, OutcomesResponse, PartitionO
 from raftish.core.messages import AppendResponse
 from tests.simulation.actors.actor import fetch_fields
 from tests.simulation.cluster.harness.sim_link import nothing_is_lost
-from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer, values_in, write_more
+from tests.simulation.cluster.harness.sim_ranges import (
+    SimRanges,
+    Writer,
+    topic_replicas,
+    values_in,
+    write_more,
+)
 from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, Transactor, all_seen, led_elsewhere
 from txn import keys
 from wire.apis import ApiKey
@@ -154,7 +160,7 @@ def test_stopping_node_counts_as_down_at_once_and_until_it_serves_again(scene):
     assert scene.leader in [one.id for one in view.brokers()]
     cluster.start_stopped()
     cluster.run_until(lambda: not view.down_nodes())
-    assert len(cluster.members[scene.leader].replica_manager.active()) == 3
+    assert len(cluster.members[scene.leader].replica_manager.active()) == 3 + 3  # the topic's and the shards'
 
 
 def test_node_without_a_controller_closes_the_connection_on_find_coordinator(scene):
@@ -178,14 +184,14 @@ def test_restart_from_an_old_snapshot_does_not_recreate_a_deleted_range():
     cluster.members[scene.third].metadata.snapshot()
     cluster.advance(200)
     cluster.ask(scene.controller, ApiKey.DELETE_TOPICS, 4, topic_names=("t",), timeout=1000)
-    cluster.run_until(lambda: not cluster.members[scene.third].replica_manager.hosted)
+    cluster.run_until(lambda: not topic_replicas(cluster.members[scene.third]))
     cluster.cut_power(scene.third)
     cluster.isolate(scene.third)
     cluster.start(scene.third)
     cluster.advance(200)
     member = cluster.members[scene.third]
     assert scene.group in member.topics.ranges
-    assert not member.replica_manager.hosted
+    assert not topic_replicas(member)
     cluster.heal()
     cluster.create_topic("new", 3)
     cluster.whole()

@@ -26,7 +26,7 @@ from raftish.core.membership import Change, Membership, Step
 from raftish.core.messages import TimeoutNow, VoteRequest
 from raftish.core.raft import Raft, Role
 from tests.simulation.cluster.harness.sim_moves import at_rest, judge, run
-from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, Writer
+from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, Writer, topic_ranges
 from tests.simulation.cluster.mutants.move_mutants import PLANTED, WITHIN
 from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
@@ -155,7 +155,7 @@ def test_restarted_node_finds_a_leader_that_joined_while_it_was_down():
 def holders(cluster):
     """Return the replica set of each Raft group, from the most up-to-date node."""
     member = max(cluster.members.values(), key=lambda one: one.metadata.replicated.applied_lsn)
-    return {group: set(record.replicas) for group, record in member.topics.ranges.items()}
+    return {group: set(record.replicas) for group, record in topic_ranges(member).items()}
 
 
 def test_added_node_receives_replicas_and_removed_node_gives_them_up_first():
@@ -185,7 +185,7 @@ def test_added_node_receives_replicas_and_removed_node_gives_them_up_first():
     judge(cluster, writers)
     # Replicas that moved away are deleted from disk.
     for node in (1, 2, 3):
-        groups = {group for group, nodes in holders(cluster).items() if node in nodes}
+        groups = {group for group, one in cluster.members[node].topics.ranges.items() if node in one.replicas}
         assert {int(name) for name in cluster.disks[node].list("ranges")} == groups
 
 
@@ -309,7 +309,7 @@ def test_stale_range_record_does_not_recreate_a_replica():
     cluster = SimRanges(7)
     cluster.create_topic("t", 1, factor=1)
     written(cluster, "t", 1)
-    group, record = next(iter(cluster.controller().topics.ranges.items()))
+    group, record = next(iter(topic_ranges(cluster.controller()).items()))
     member = cluster.members[record.replicas[0]]
     replica_manager = member.replica_manager
     other = next(node for node in cluster.names if node != member.node_id)
@@ -449,7 +449,7 @@ def test_vote_requests_of_a_removed_node_do_not_reach_a_range(monkeypatch):
     operator.finish()
     cluster.run_until(lambda: all(is_removed(cluster.members[node].metadata.view, 3) for node in (0, 1, 2)))
     member, sources = cluster.members[0], []
-    (group,) = member.topics.ranges
+    (group,) = topic_ranges(member)
     monkeypatch.setattr(member.host, "received", lambda number, message: sources.append(message.source))
     for source in (3, 1):
         member.received(group, VoteRequest(source, 0, 100, 1000, 99, False))

@@ -18,7 +18,7 @@ from broker.replicas.raft.metadata_group import METADATA_GROUP
 from raftish.core.membership import Membership
 from raftish.core.messages import AppendRequest
 from storage.recovery.check import check_directory
-from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges
+from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, topic_ranges
 from tests.simulation.cluster.harness.sim_recovery import (
     NOW_MS,
     come_back,
@@ -178,7 +178,7 @@ def alone_with_some_lost():
     for partition in PARTITIONS:
         list(transactor.write(partition, [f"open-{partition}".encode()]))
     cluster.whole()
-    ranges = cluster.members[0].topics.ranges.values()
+    ranges = topic_ranges(cluster.members[0]).values()
     here = [n for one in ranges if one.replicas == (0,) for n in range(one.first, one.last + 1)]
     lost = [n for n in PARTITIONS if n not in here]
     assert here
@@ -208,7 +208,7 @@ def test_lost_ranges_stay_leaderless_while_the_others_are_served():
     operator.finish()
     cluster.drain(0)
     cluster.run_until(
-        lambda: all(one.lost or one.replicas == (3,) for one in cluster.members[3].topics.ranges.values())
+        lambda: all(one.lost or one.replicas == (3,) for one in topic_ranges(cluster.members[3]).values())
     )
 
 
@@ -285,7 +285,7 @@ def test_range_that_was_being_split_is_served_after_recovery(behind):
     cluster.advance(500)
     replica = cluster.members[left].replica_manager.replica_of(group)
     assert replica.is_retiring == (behind == "metadata")
-    assert (len(cluster.members[left].topics.ranges) > 3) == (behind == "range")
+    assert (len(topic_ranges(cluster.members[left])) > 3) == (behind == "range")
     go_on_alone(cluster, left)
     cluster.run_until(lambda: all(cluster.leader("t", partition)[0] == left for partition in PARTITIONS))
     for writer in writers:
@@ -310,9 +310,7 @@ def test_recovery_refuses_unsuitable_data_directories():
             Recovery(disk, NOW_MS, 1)
         return str(error.value)
 
-    assert "not the data directory of a cluster node" in refused(
-        SimDisk(cluster.scheduler, flush_delay_ms=1.0)
-    )
+    assert "not a sealog data directory" in refused(SimDisk(cluster.scheduler, flush_delay_ms=1.0))
     empty = SimDisk(cluster.scheduler, flush_delay_ms=1.0)
     claim(empty, 7)
     assert "never taken part" in refused(empty)
@@ -341,7 +339,7 @@ def test_inspection_does_not_modify_the_data_directory():
     before = contents(cluster.disks[1])
     recovery = recovery_of(cluster, 1)
     assert contents(cluster.disks[1]) == before
-    assert len(recovery.found.replicas) == 3
+    assert len(recovery.found.replicas) == 3 + 3  # the topic's and the shards'
 
 
 def test_interrupted_recovery_blocks_startup_until_it_is_run_again():

@@ -11,7 +11,7 @@ from broker.metadata.records import directory
 from broker.replicas import snapshot_installs
 from broker.replicas.hosted import Stage
 from broker.replicas.retention.log_starts import record
-from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer
+from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer, topic_ranges, topic_replicas
 from tests.support.campaigns import campaign_size
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -165,7 +165,7 @@ def test_segments_beyond_retention_bytes_are_deleted():
         assert begins[0] > 0
         check_content(cluster, writer, begins[0])
     for one in cluster.members.values():
-        for hosted in one.replica_manager.hosted.values():
+        for hosted in topic_replicas(one).values():
             sealed = [segment for segment in hosted.replica.segments if segment.state == "SEALED"]
             for partition in range(hosted.record.first, hosted.record.last + 1):
                 assert sum(segment.indexes[partition].size_bytes for segment in sealed[1:]) <= 20_000
@@ -267,9 +267,9 @@ def test_disk_failure_during_a_snapshot_install_fails_only_that_replica():
     gone_for(cluster, away, writer)
     cluster.start(away)
     cluster.disks[away].fail("write", ".seg.tmp")
-    group = next(iter(cluster.members[away].topics.ranges), None)
-    cluster.run_until(lambda: cluster.members[away].replica_manager.hosted)
-    group, hosted = next(iter(cluster.members[away].replica_manager.hosted.items()))
+    group = next(iter(topic_ranges(cluster.members[away])), None)
+    cluster.run_until(lambda: topic_replicas(cluster.members[away]))
+    group, hosted = next(iter(topic_replicas(cluster.members[away]).items()))
     cluster.run_until(lambda: hosted.stage is Stage.FAILED)
     write(writer, 3)
     cluster.cut_power(away)
@@ -383,7 +383,6 @@ def live_with_retention(seed, beside=lambda cluster: lambda: None):
 def test_nothing_above_the_log_start_is_lost_under_faults(seed):
     cluster = live_with_retention(seed)
     first = [
-        replica.first_index
-        for replica in (h.replica for h in cluster.members[0].replica_manager.hosted.values())
+        replica.first_index for replica in (h.replica for h in topic_replicas(cluster.members[0]).values())
     ]
     assert any(index > 1 for index in first)

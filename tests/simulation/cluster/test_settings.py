@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from broker.config.broker_settings import Level
 from broker.metadata.followed_settings import record_of
-from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer
+from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer, topic_replicas
 from txn.store import Put
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -64,7 +64,7 @@ def test_every_node_applies_its_own_and_the_cluster_wide_settings():
         ttl = 30_000 if node == 1 else 40_000
         assert member.node.config.producer_id_expiration_ms == ttl
         assert member.topics.config.producer_id_expiration_ms == ttl
-        for hosted in member.replica_manager.hosted.values():
+        for hosted in topic_replicas(member).values():
             assert hosted.replica.config.producer_ttl_ms == ttl
     assert describe(cluster, 1, "1", name) == (
         "30000",
@@ -107,7 +107,7 @@ def test_topic_without_an_override_uses_the_broker_setting():
     for member in cluster.members.values():
         assert member.topics.get("t").rules.segment_bytes == 1048577
         assert member.topics.get("own").rules.segment_bytes == 1 << 20
-        for hosted in member.replica_manager.hosted.values():
+        for hosted in topic_replicas(member).values():
             wanted = 1 << 20 if hosted.record.topic == "own" else 1048577
             assert hosted.replica.config.segment_bytes == wanted
 

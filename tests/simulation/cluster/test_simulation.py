@@ -13,7 +13,13 @@ import pytest
 from broker.metadata.fatal import Fatal
 from broker.metadata.records import directory
 from broker.peers.ranges import LeaderChanges
-from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer
+from tests.simulation.cluster.harness.sim_ranges import (
+    SimRanges,
+    Writer,
+    topic_leaderships,
+    topic_ranges,
+    topic_replicas,
+)
 from tests.support.campaigns import campaign_size
 from tests.support.sim.disk import SimDisk
 from wire.apis import ApiKey
@@ -95,7 +101,7 @@ def test_acknowledged_writes_survive_a_power_cut_of_all_nodes():
         assert {value: values.index(value) for value in writer.acked} == writer.acked
         while not writer.step():
             pass
-    assert any(len(one.replica_manager.hosted) == 3 for one in cluster.members.values())
+    assert any(len(topic_replicas(one)) == 3 for one in cluster.members.values())
 
 
 def test_restarted_node_creates_new_replicas_and_removes_deleted_ones():
@@ -103,7 +109,7 @@ def test_restarted_node_creates_new_replicas_and_removes_deleted_ones():
     cluster.create_topic("old", 3)
     written(cluster, "old", 3)
     away = next(node for node in cluster.names if cluster.members[node].node.controller is None)
-    groups = list(cluster.members[away].topics.ranges)
+    groups = list(topic_ranges(cluster.members[away]))
     cluster.cut_power(away)
     answer = None
     while answer is None:
@@ -179,7 +185,7 @@ def test_range_is_not_deleted_between_applying_its_record_and_notifying_watchers
 
     member.metadata.committed = and_look
     cluster.whole()
-    assert len(member.replica_manager.hosted) == 3
+    assert len(topic_replicas(member)) == 3
     for writer in writers:
         partition = member.topics.get("t").partitions[writer.partition]
         assert partition.high_watermark == len(writer.acked)
@@ -193,7 +199,7 @@ def test_leaderships_leave_a_draining_node_and_return_after_undrain():
 
     def led():
         """Return how many ranges each node leads."""
-        return {name: len(one.replica_manager.led()) for name, one in cluster.members.items()}
+        return {name: len(topic_leaderships(one)) for name, one in cluster.members.items()}
 
     assert sorted(led().values()) == [1, 1, 1]
     cluster.drain(node)
@@ -254,7 +260,7 @@ def test_node_with_missing_range_files_refuses_to_start():
     cluster = SimRanges(6)
     cluster.create_topic("t", 1)
     written(cluster, "t", 1)
-    group = next(iter(cluster.members[0].topics.ranges))
+    group = next(iter(topic_ranges(cluster.members[0])))
     cluster.cut_power(0)
     cluster.disks[0] = cluster.disks[0].crash(1, keep="all")
     for name in cluster.disks[0].list(directory(group)):
@@ -391,6 +397,7 @@ def test_leader_changes_of_many_ranges_are_announced_in_batches():
             validate_only=False,
         )
         assert {one.error_code for one in answer.topics} == {ErrorCode.none}
+        cluster.advance(50)
         sent = [call.args[1] for say in says for call in say.call_args_list]
     told = [message.leaders for message in sent if isinstance(message, LeaderChanges)]
     assert sum(len(words) for words in told) >= 2 * 3 * 60

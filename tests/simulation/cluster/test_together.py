@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, Writer
+from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, Writer, topic_replicas
 from tests.simulation.cluster.harness.sim_transactors import (
     PARTITIONS,
     Transactor,
@@ -29,7 +29,7 @@ def test_new_node_receives_ranges_whose_oldest_entries_are_deleted():
     first = min(
         hosted.replica.first_index
         for one in cluster.members.values()
-        for hosted in one.replica_manager.hosted.values()
+        for hosted in topic_replicas(one).values()
     )
     assert first > 1, "entries are gone on every node"
     operator = Operator(cluster)
@@ -40,7 +40,7 @@ def test_new_node_receives_ranges_whose_oldest_entries_are_deleted():
     operator.finish()
     cluster.run_until(lambda: at_rest(cluster), max_ms=120_000)
     assert all(one == {0, 2, 3} for one in holders(cluster).values())
-    for hosted in cluster.members[3].replica_manager.hosted.values():
+    for hosted in topic_replicas(cluster.members[3]).values():
         assert hosted.replica.first_index > 1, "it has fetched segments"
     for writer in writers:
         write(writer, 3)

@@ -13,7 +13,7 @@ import pytest
 from broker.replicas.topics import AbsentRange
 from raftish.core.messages import AppendRequest
 from tests.simulation.cluster.harness.sim_link import nothing_is_lost
-from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges
+from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, topic_ranges
 from tests.simulation.cluster.harness.sim_reshapes import layout
 from tests.simulation.cluster.harness.sim_transactors import (
     PARTITIONS,
@@ -317,7 +317,7 @@ def on_a_range_that_went_elsewhere():
     wrote = {partition: [b"%d" % partition] for partition in range(3)}
     for partition, values in wrote.items():
         run(one.write(partition, values))
-    first = set(cluster.controller().topics.ranges)
+    first = set(topic_ranges(cluster.controller()))
     for what, fields in (("merge", {"first": 0, "last": 2}), ("split", {"at": (1,)})):
         assert layout(cluster, what, "t", **fields).changed
         cluster.advance(3000)
@@ -328,7 +328,7 @@ def on_a_range_that_went_elsewhere():
     operator.finish()
 
     def holders():
-        ranges = cluster.controller().topics.ranges
+        ranges = topic_ranges(cluster.controller())
         return {node for group, one in ranges.items() if group not in first for node in one.replicas}
 
     for node in (0, 1, 2):
@@ -339,7 +339,7 @@ def on_a_range_that_went_elsewhere():
     for node in (0, 1, 2):
         partition = cluster.members[node].topics.get("t").partitions[0]
         assert isinstance(partition.log, AbsentRange)
-    assert first < set(cluster.controller().topics.ranges)
+    assert first < set(topic_ranges(cluster.controller()))
     operator.wants("remove", 0)
     for _ in range(20):
         operator.step()
@@ -356,7 +356,7 @@ def on_a_range_that_went_elsewhere():
     cluster.heal()
     check([one], all_seen(cluster, partitions=[0, 1, 2]))
     operator.finish()
-    assert not first & set(cluster.controller().topics.ranges)
+    assert not first & set(topic_ranges(cluster.controller()))
 
 
 def test_prepared_transaction_survives_splits_merges_and_moves():

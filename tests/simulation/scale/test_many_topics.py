@@ -13,7 +13,13 @@ from pathlib import Path
 import pytest
 
 import broker
-from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, Writer, write_more
+from tests.simulation.cluster.harness.sim_ranges import (
+    Operator,
+    SimRanges,
+    Writer,
+    topic_leaderships,
+    write_more,
+)
 from wire.errors import ErrorCode
 
 ROOT = Path(broker.__file__).parent.parent
@@ -89,7 +95,7 @@ def test_idle_ranges_cause_no_work_and_no_elections():
     many = idle_lines(cluster)
     assert grown(few, many) == {}
     assert terms(cluster) == elected
-    assert [len(member.replica_manager.led()) for member in cluster.members.values()] == [TOPICS + 1] * 3
+    assert [len(topic_leaderships(member)) for member in cluster.members.values()] == [TOPICS + 1] * 3
 
 
 def test_the_work_for_one_topic_does_not_grow_with_the_number_of_topics():

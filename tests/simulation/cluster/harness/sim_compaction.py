@@ -9,7 +9,13 @@ from __future__ import annotations
 
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from broker.replicas.raft.range_restore import RangeRestore
-from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, Writer
+from tests.simulation.cluster.harness.sim_ranges import (
+    Operator,
+    SimRanges,
+    Writer,
+    topic_leaderships,
+    topic_replicas,
+)
 from tests.simulation.cluster.harness.sim_reshapes import Reshaper
 from tests.simulation.cluster.harness.sim_transactors import Transactor
 from txn import keys
@@ -178,7 +184,7 @@ def trouble(cluster, rng):
         cluster.loss = 0.05
     elif what < 0.72:
         for member in cluster.members.values():
-            for hosted in member.replica_manager.led():
+            for hosted in topic_leaderships(member):
                 member.leaderships.transfer_leadership(hosted.number, rng.choice(alive))
     elif what < 0.76:
         for member in cluster.members.values():
@@ -216,7 +222,7 @@ def counted(cluster):
     counts = Counts()
     counts.restores = cluster.restores
     for member in cluster.members.values():
-        for hosted in member.replica_manager.hosted.values():
+        for hosted in topic_replicas(member).values():
             replica = hosted.replica
             written = [one for one in replica.segments if one.generation > 0]
             counts.rewritten += len(written)

@@ -357,6 +357,21 @@ class SimRanges:
         self.run_until(same)
 
 
+def topic_ranges(member):
+    """Return a node's range records by Raft group, without those of the coordinator shards."""
+    return {group: one for group, one in member.topics.ranges.items() if not one.holds_shards}
+
+
+def topic_replicas(member):
+    """Return a node's replicas by Raft group, without those of the coordinator shards."""
+    return {group: one for group, one in member.replica_manager.hosted.items() if not one.record.holds_shards}
+
+
+def topic_leaderships(member):
+    """Return the replicas that a node leads, without those of the coordinator shards."""
+    return [one for one in member.replica_manager.led() if not one.record.holds_shards]
+
+
 def headers_and_values(records):
     """Return (header, [(offset, value), ...]) for each batch."""
     found = []

@@ -10,7 +10,15 @@ import pytest
 from broker.metadata.data_directory import HARD_STATES
 from broker.peers.transactions import CloseRequest, VerifyWriteRequest
 from tests.simulation.cluster.harness import sim_moves
-from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, Writer, write_more
+from tests.simulation.cluster.harness.sim_ranges import (
+    Operator,
+    SimRanges,
+    Writer,
+    topic_leaderships,
+    topic_ranges,
+    topic_replicas,
+    write_more,
+)
 from tests.simulation.cluster.harness.sim_reshapes import Reshaper, check_epochs, layout, spans
 from tests.simulation.cluster.harness.sim_transactors import (
     PARTITIONS,
@@ -37,7 +45,7 @@ CHUNK = 3
 
 def settled(cluster, count):
     """Wait until every node's metadata lists exactly `count` ranges."""
-    cluster.run_until(lambda: all(len(one.topics.ranges) == count for one in cluster.members.values()))
+    cluster.run_until(lambda: all(len(topic_ranges(one)) == count for one in cluster.members.values()))
 
 
 def check(cluster, writers):
@@ -168,7 +176,7 @@ def test_node_that_joins_later_receives_inherited_segments():
     check(cluster, writers)
     for node in (3, 4):
         member = cluster.members[node]
-        replicas = [one.replica for one in member.replica_manager.hosted.values()]
+        replicas = [one.replica for one in topic_replicas(member).values()]
         assert replicas
         assert all(replica.ancestry.segments for replica in replicas)
     for node in tuple(cluster.members):
@@ -256,7 +264,7 @@ def split_while_new_replicas_are_slow_to_open(seed):
     for disk in cluster.disks.values():
         disk.flush_delay_ms = 1.0
     members = cluster.members.values()
-    cluster.run_until(lambda: sum(len(one.replica_manager.led()) for one in members) >= 4, max_ms=3_000)
+    cluster.run_until(lambda: sum(len(topic_leaderships(one)) for one in members) >= 4, max_ms=3_000)
     check(cluster, writers)
 
 

@@ -1,0 +1,61 @@
+"""Which coordinator shard owns a key, and how the shards are divided into ranges. No I/O.
+
+Shard N is partition N of `SHARDS_TOPIC`. That topic has range records but no topic record, so no client request can
+find it. See docs/design.md, "Coordinator shards".
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections import Counter
+from collections.abc import Sequence
+from typing import Final
+
+from broker.metadata.assignment import split_evenly
+from broker.metadata.placement import NodeView
+from broker.metadata.placement_cost import racks_of
+
+MEMBER_SEPARATOR: Final = "#"
+"""The transactional id of a multi-producer transaction's member is its sink id, this character, and any suffix."""
+HASHED_CHARACTERS: Final = 200
+MAX_REPLICAS: Final = 3
+
+
+def shard_of(key: str, count: int) -> int:
+    """Return the shard of a transactional id, sink id or consumer group id, out of `count` shards.
+
+    Only the text before the first `MEMBER_SEPARATOR` is hashed, so a sink and its members share a shard. The function
+    is part of the storage format.
+    """
+    prefix = key[:HASHED_CHARACTERS].partition(MEMBER_SEPARATOR)[0]
+    return zlib.crc32(prefix.encode("utf-8", "surrogatepass")) % count
+
+
+def shard_replicas(nodes: int) -> int:
+    """Return the replication factor of the shards in a cluster of this many nodes."""
+    return min(MAX_REPLICAS, nodes)
+
+
+def initial_ranges(count: int, nodes: Sequence[NodeView]) -> list[tuple[int, int, tuple[int, ...]]]:
+    """Return (first shard, last shard, replicas) of the ranges of a new cluster, with the preferred leader first.
+
+    The nodes form a ring in which racks alternate. Each leads one range and follows its predecessors' ranges.
+    """
+    racks = racks_of((node.id, node.rack) for node in nodes)
+    seen: Counter[object] = Counter()
+    order = []
+    for node in nodes:
+        order.append((seen[racks[node.id]], node.rack or "", node.id))
+        seen[racks[node.id]] += 1
+    ring = [node_id for _, _, node_id in sorted(order)] * 2
+    factor = shard_replicas(len(nodes))
+    return [
+        (first, last, tuple(ring[index : index + factor]))
+        for index, (first, last) in enumerate(split_evenly(0, count, len(nodes)))
+    ]
+
+
+def split_points(first: int, last: int, count: int, nodes: int) -> range:
+    """Return where to split the range of shards `first` to `last`, so that no part exceeds one node's share."""
+    share = -(-count // nodes)
+    return range(first + share, last + 1, share)
