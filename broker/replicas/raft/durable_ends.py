@@ -16,7 +16,7 @@ from contextlib import closing
 from functools import partial
 from typing import Final
 
-import msgpack
+import msgspec
 from crc32c import crc32c
 
 from broker.replicas.manager import ReplicaManager
@@ -40,8 +40,10 @@ def read_durable_ends(disk: Disk) -> Ends:
         data = file.pread(file.size(), 0)
     if len(data) <= 4 or crc32c(data[4:]) != int.from_bytes(data[:4], "big"):
         return {}
-    ends: Ends = msgpack.unpackb(data[4:], strict_map_key=False)
-    return ends
+    try:
+        return msgspec.msgpack.decode(data[4:], type=Ends)
+    except msgspec.DecodeError:
+        return {}
 
 
 def remove_durable_ends(disk: Disk) -> None:
@@ -107,7 +109,7 @@ class DurableEnds:
     def _write(self) -> File:
         if self._disk.exists(_NEW):
             self._disk.remove(_NEW)
-        body = msgpack.packb(self._ends)
+        body = msgspec.msgpack.encode(self._ends)
         file = self._disk.open(_NEW, create=True)
         try:
             file.pwritev([crc32c(body).to_bytes(4, "big") + body], 0)

@@ -36,7 +36,7 @@ from wire.records.encoding import Record, build_batch, iterate_records
 
 SETTINGS: dict[str, Any] = {
     "segment_bytes": 1 << 16,
-    "snapshot_log_bytes": 1 << 14,
+    "snapshot_log_bytes": 1 << 10,
     "compaction_interval_ms": 1_000,
     "retention_check_interval_ms": 3_600_000,
 }
@@ -200,6 +200,7 @@ def build_images() -> list[Image]:
         _image("checkpointed", checkpointed, settings=large),
     ]
     assert any(path.endswith(".ckpt") for path in images[-1].files)
+    assert any("/snapshot-" in path for path in images[0].files)
     assert any(path.endswith(".1.seg") for path in images[0].files), "nothing was compacted"
     return images
 

@@ -72,23 +72,24 @@ def test_the_last_record_flushed_long_ago_is_never_cut_away(images: dict[str, Im
 def test_a_metadata_log_that_was_cut_short_is_refused(images: dict[str, Image], name: str) -> None:
     """The truncation also removes the frames that recorded how far the log was durable."""
     image = images[name]
-    path = max(path for path in image.files if path.startswith("metadata/log-"))
-    for size in range(4096, used(image.files[path]) - 60, 97):
+    path = max(path for path in image.files if path.endswith(".raft"))
+    for size in range(0, used(image.files[path]) - 1, 97):
         with pytest.raises(REFUSALS):
             FolderNode(image.files | {path: image.files[path][:size]}, boot=image.boot, **image.settings)
 
 
 def test_topics_are_not_removed_because_the_metadata_store_is_gone(images: dict[str, Image]) -> None:
     image = images["killed"]
-    for gone in (("metadata/",), ("metadata/", "durable")):
+    for gone in (("raft/metadata/",), ("raft/metadata/", "raft/durable-ends"), ("raft/",)):
         files = {path: data for path, data in image.files.items() if not path.startswith(gone)}
         with pytest.raises(REFUSALS, match=r"missing|has no files"):
             FolderNode(files)
 
 
-def test_a_damaged_or_missing_durable_watermark_is_ignored(images: dict[str, Image]) -> None:
+@pytest.mark.parametrize("name", ["raft/durable-ends", "raft/metadata/log/durable"])
+def test_a_damaged_or_missing_durable_watermark_is_ignored(images: dict[str, Image], name: str) -> None:
     image = images["clean"]
-    note = image.files["durable"]
-    others = {path: data for path, data in image.files.items() if path != "durable"}
-    for files in (others, others | {"durable": b""}, others | {"durable": note.replace(b"0", b"9", 1)}):
+    note = image.files[name]
+    others = {path: data for path, data in image.files.items() if path != name}
+    for files in (others, others | {name: b""}, others | {name: note[:5] + b"9" + note[6:]}):
         assert read_all(FolderNode(files)) == image.truth

@@ -195,7 +195,7 @@ def changes_of_the_disk() -> int:
     return story.world.disk.changes - before
 
 
-CUTS = 280
+CUTS = 700
 """An upper bound for the scenario's disk operations."""
 PARTS = 4
 """The number of slices per test. A kill loses less than a power cut, so it tries every eighth operation."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from broker.metadata.records import directory
 from storage.log.replicated.replica import RangeReplica
 from storage.segment.format import SEGMENT_SUFFIX
 from tests.support.sim.node import SimNode
@@ -82,29 +83,27 @@ def directory_of(world: SimNode, topic: str = "t", partition: int = 0) -> str:
 
 
 def topic_directories(world: SimNode) -> list[str]:
-    """Return all range directories on the disk that hold, or once held, records of clients."""
-    return [path for name in world.disk.list("ranges") if (path := f"ranges/{name}") != world.coordinator_log]
+    """Return all range directories on the disk but those of the coordinator shards."""
+    of_shards = {directory(group) for group, record in world.topics.ranges.items() if record.holds_shards}
+    return [path for name in world.disk.list("ranges") if (path := f"ranges/{name}") not in of_shards]
 
 
 def segment_paths(world: SimNode) -> list[str]:
     """Return the paths of all segment files of topics, sorted."""
     return sorted(
-        f"{directory}/{name}"
-        for directory in topic_directories(world)
-        for name in world.disk.list(directory)
+        f"{path}/{name}"
+        for path in topic_directories(world)
+        for name in world.disk.list(path)
         if name.endswith(SEGMENT_SUFFIX)
     )
 
 
 def segments_in_use(world: SimNode) -> list[str]:
     """Return the paths of the segments that the logs of topics refer to, sorted. Any other file is an orphan."""
-    logs = (world.topics.replica_of(group) for group in world.topics.ranges)
-    return sorted(
-        segment.path
-        for log in logs
-        if log is not None and log.directory != world.coordinator_log
-        for segment in log.segments
+    logs = (
+        world.topics.replica_of(group) for group, one in world.topics.ranges.items() if not one.holds_shards
     )
+    return sorted(segment.path for log in logs if log is not None for segment in log.segments)
 
 
 def aborted_ranges(world: SimNode, topic: str = "t") -> int:

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pyarrow as pa
 
 from pyspark_sealog.data_source import DefaultSource
 from tests.support.sim.admin import delete_records
-from tests.support.sim.layout import seal, split, topic_directories
+from tests.support.sim.layout import replicas, seal, split
 from tests.support.sim.node import SimNode
 from tests.support.sim.producer import Producer, batches, create_topic, fetch_one, list_offset, produce_fields
-from tests.support.sim.sealed import all_resolved, export
+from tests.support.sim.sealed import all_resolved
 from wire.apis import ApiKey
 from wire.records.batch import parse_header
 from wire.records.encoding import Record, build_batch, iterate_records
@@ -92,6 +93,8 @@ def node_with_history() -> SimNode:
     return world
 
 
-def export_topic(world: SimNode, root: Path, topic: str) -> Path:
-    (name,) = (one for one in topic_directories(world) if one.startswith(f"{topic}."))
-    return export(world, root) / "topics" / name
+def copy_topic(world: SimNode, data: Path, topic: str, target: Path) -> Path:
+    """Copy a topic's range directories from the exported data directory `data` into `target`."""
+    for log in replicas(world, topic):
+        shutil.copytree(data / log.directory, target / Path(log.directory).name)
+    return target

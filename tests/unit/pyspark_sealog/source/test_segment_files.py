@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 
 import pytest
@@ -10,10 +9,11 @@ import pytest
 from pyspark_sealog.data_source import DefaultSource
 from storage.segment.log_starts import decode_log_starts
 from tests.support.sim.admin import delete_records
-from tests.support.sim.layout import topic_directories
+from tests.support.sim.layout import directory_of, replicas
 from tests.support.sim.node import SimNode
+from tests.support.sim.sealed import export
 from tests.unit.pyspark_sealog.source.segment_data import (
-    export_topic,
+    copy_topic,
     node_with_history,
     read_files,
     read_from_broker,
@@ -27,7 +27,7 @@ def world() -> SimNode:
 
 @pytest.fixture
 def data(world: SimNode, tmp_path: Path) -> Path:
-    return export_topic(world, tmp_path / "data", "t").parents[1]
+    return export(world, tmp_path / "data")
 
 
 def test_files_give_the_same_records_as_the_broker(world: SimNode, data: Path, tmp_path: Path) -> None:
@@ -40,14 +40,9 @@ def test_files_give_the_same_records_as_the_broker(world: SimNode, data: Path, t
     assert read_files(data, subscribe="t") == read_files(data, subscribePattern="t|u") == seen["t"]
     for partitions in (3, 7, 40):
         assert read_files(data, subscribe="t", minPartitions=str(partitions)) == seen["t"]
-    copied = tmp_path / "a copy"
-    shutil.copytree(next((data / "topics").glob("t.*")), copied)
+    copied = copy_topic(world, data, "t", tmp_path / "a copy")
     assert read_files(copied) == seen["t"]
-    flat = tmp_path / "flat"
-    flat.mkdir()
-    for file in copied.iterdir():
-        shutil.copy(file, flat / file.name)
-    named = [path for path in sorted(flat.glob("*.seg")) if path.with_suffix(".settled").exists()]
+    named = [path for path in sorted(copied.rglob("*.seg")) if path.with_suffix(".settled").exists()]
     assert read_files(",".join(map(str, named))) == seen["t"]
 
 
@@ -71,8 +66,10 @@ def test_streaming_and_broker_options_are_refused(data: Path) -> None:
             read_files(data, **{name: "x"})
 
 
-def test_missing_unsealed_and_damaged_files_are_named_in_the_error(data: Path, tmp_path: Path) -> None:
-    folder = next((data / "topics").glob("t.*"))
+def test_missing_unsealed_and_damaged_files_are_named_in_the_error(
+    world: SimNode, data: Path, tmp_path: Path
+) -> None:
+    folder = data / directory_of(world)
     settled = sorted(path for path in folder.glob("*.seg") if path.with_suffix(".settled").exists())
     active = next(path for path in sorted(folder.glob("*.seg")) if path not in settled)
     for path, words in (
@@ -106,21 +103,20 @@ def test_missing_unsealed_and_damaged_files_are_named_in_the_error(data: Path, t
 
 def test_the_log_starts_file_is_rewritten_after_a_power_cut_and_after_its_removal() -> None:
     world = node_with_history()
-    (path,) = (
-        f"topics/{folder}/log-starts"
-        for folder in topic_directories(world)
-        if "log-starts" in world.disk.list(f"topics/{folder}")
-    )
+    paths = [f"{log.directory}/log-starts" for log in replicas(world)]
 
     def stored() -> dict[int, int]:
-        return decode_log_starts(world.disk.content(path), path).offsets
+        files = (
+            decode_log_starts(world.disk.content(path), path) for path in paths if world.disk.exists(path)
+        )
+        return {partition: offset for file in files for partition, offset in file.offsets.items()}
 
     assert stored() == {0: 3, 2: 2}
     delete_records(world.client(), "t", {1: 5})
     world.cut_power()  # The file is not written yet.
     world.scheduler.advance(1_000)
     assert stored() == {0: 3, 1: 5, 2: 2}
-    world.disk.remove(path)
+    world.disk.remove(paths[0])
     world.restart()
     world.scheduler.advance(1_000)
     assert stored() == {0: 3, 1: 5, 2: 2}
