@@ -200,6 +200,8 @@ class ClusterNode:
                 "the Raft hard state is missing although this node has logs. "
                 "Start it with an empty data directory to rebuild it from its peers"
             )
+        if not peers and disk.list("ranges") and not self.metadata.log.last_index:
+            raise Fatal(f"the files in {METADATA_DIRECTORY} are missing although this node has ranges")
         self.metadata_barrier = MetadataBarrier(scheduler, self.rpc, self.metadata, self._controller_id)
         self.leaders = Leaders()
         self.topics = RangeTopics(config, self._replica_of)
@@ -407,7 +409,7 @@ class ClusterNode:
 
     def start(self) -> None:
         """Open the local replicas and begin to join the cluster. Raises OSError or `Fatal`."""
-        self.replica_manager.start()
+        self.replica_manager.start(has_only_copy=not self.view.has_peers)
         self.rebuilds.start()
         self._expiry.restart()
         self._tasks.spawn(self._join())
@@ -428,7 +430,12 @@ class ClusterNode:
             deadline_ms = self._scheduler.monotonic_ms() + LAYOUT_WAIT_MS
             while self._is_changing_layout() and self._scheduler.monotonic_ms() < deadline_ms:
                 await sleep(self._scheduler, SERVING_POLL_MS)
-            done()
+            # After an unsafe recovery, the metadata may be older than the logs.
+            missing = self.log_starts.find_gap() if self.metadata.view.get(keys.RECOVERIES) is None else None
+            if missing is not None:
+                self._fatal(Fatal(missing))
+            else:
+                done()
 
         self._tasks.spawn(wait())
 

@@ -101,10 +101,16 @@ class ReplicaManager:
         self._has_passed_barrier = False
         self._deferred: dict[int, int] = {}
         """Groups that list this node but have no slot, each with its record's index. They wait for `on_caught_up`."""
+        self._without_slot: list[str] = []
+        """The directories that had no slot at the start, until they are deleted."""
         self._is_closed = False
 
-    def start(self) -> None:
-        """Find the replicas on disk, and delete the files of interrupted removals. Raises OSError or `Fatal`."""
+    def start(self, *, has_only_copy: bool) -> None:
+        """Find the replicas on disk, and delete the files of interrupted removals. Raises OSError or `Fatal`.
+
+        Args:
+            has_only_copy: Delete nothing before the metadata confirms it, because a damaged table may lack slots.
+        """
         self._unclaimed = {
             group: since for group, since in self._hard_states.groups.items() if _is_range(group)
         }
@@ -113,9 +119,13 @@ class ReplicaManager:
             for group in self._unclaimed
             if not self._hard_states.has_left(group)
         }
-        for name in self._disk.list("ranges"):
-            if name not in known:
-                delete_files(self._disk, f"ranges/{name}")
+        self._without_slot = [f"ranges/{name}" for name in self._disk.list("ranges") if name not in known]
+        if not has_only_copy:
+            self._delete_without_slot()
+
+    def _delete_without_slot(self) -> None:
+        while self._without_slot:
+            delete_files(self._disk, self._without_slot.pop())
 
     def replica_of(self, group: int) -> RangeReplica | None:
         hosted = self.hosted.get(group)
@@ -148,6 +158,11 @@ class ReplicaManager:
                 lsn  # the replica may have been removed since, along with its term and vote
             )
             return
+        if since is None and directory(group) in self._without_slot:
+            self._without_slot.clear()
+            self._is_closed = True
+            self._fatal(Fatal(f"the Raft hard state of {directory(group)} is missing; restore a backup"))
+            return
         if since is None:
             self._hard_states.add(group, lsn, record.base_term)
         elif has_left:
@@ -173,6 +188,10 @@ class ReplicaManager:
         self._has_caught_up = self._has_passed_barrier = True
         for group, lsn in list(self._deferred.items()):
             self.on_record(group, self._records[group], lsn)
+        try:
+            self._delete_without_slot()
+        except OSError as error:
+            log.warning("cannot delete the files of a deleted range; the next start tries again: %s", error)
 
     def _update_record(self, hosted: HostedReplica, record: RangeRecord, lsn: int) -> None:
         hosted.record, hosted.lsn = record, lsn

@@ -151,6 +151,22 @@ class LogStarts:
                     list(dropped),
                 )
 
+    def find_gap(self) -> str | None:
+        """Describe a replica whose oldest segments are gone although the log start has not passed them, if any."""
+        for group, record in self._topics.ranges.items():
+            replica = self._replica_of(group)
+            if replica is None or record.holds_shards:
+                continue
+            for index in range(record.first, record.last + 1):
+                wanted = self._starts.get(record.topic, {}).get(index, 0)
+                found = replica.partition(index).log_start_offset
+                if found > wanted:
+                    return (
+                        f"a segment is missing from {replica.directory}: offsets {wanted} to {found - 1} "
+                        f"of {record.topic}-{index} are in no file"
+                    )
+        return None
+
     # Requests of partition leaders.
 
     def move_log_starts(

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from pyspark_sealog.data_source import DefaultSource
+from storage.log.sealed import open_sealed
 from storage.segment.log_starts import decode_log_starts
 from tests.support.sim.admin import delete_records
 from tests.support.sim.layout import directory_of, replicas
@@ -69,7 +70,7 @@ def test_streaming_and_broker_options_are_refused(data: Path) -> None:
 def test_missing_unsealed_and_damaged_files_are_named_in_the_error(
     world: SimNode, data: Path, tmp_path: Path
 ) -> None:
-    folder = data / directory_of(world)
+    folder = data / directory_of(world, "t", 1)
     settled = sorted(path for path in folder.glob("*.seg") if path.with_suffix(".settled").exists())
     active = next(path for path in sorted(folder.glob("*.seg")) if path not in settled)
     for path, words in (
@@ -92,7 +93,9 @@ def test_missing_unsealed_and_damaged_files_are_named_in_the_error(
     (tmp_path / "away.seg").rename(middle)
     (tmp_path / "away").rename(middle.with_suffix(".settled"))
     damaged = bytearray(middle.read_bytes())
-    damaged[4096 + 100] ^= 1
+    with open_sealed(str(middle)) as segment:
+        batch = bytes(next(segment.committed(1)).data)
+    damaged[damaged.index(batch) + len(batch) - 1] ^= 1
     middle.write_bytes(damaged)
     with pytest.raises(Exception, match=f"{middle.name}.*damaged"):
         read_files(folder)
