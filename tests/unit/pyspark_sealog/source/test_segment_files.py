@@ -67,6 +67,11 @@ def test_streaming_and_broker_options_are_refused(data: Path) -> None:
             read_files(data, **{name: "x"})
 
 
+def committed_batches(path: Path, partition: int) -> list[bytes]:
+    with open_sealed(str(path)) as segment:
+        return [bytes(batch.data) for batch in segment.committed(partition)]
+
+
 def test_missing_unsealed_and_damaged_files_are_named_in_the_error(
     world: SimNode, data: Path, tmp_path: Path
 ) -> None:
@@ -92,9 +97,8 @@ def test_missing_unsealed_and_damaged_files_are_named_in_the_error(
     assert len(read_files(folder, failOnDataLoss="false")) > len(seen)
     (tmp_path / "away.seg").rename(middle)
     (tmp_path / "away").rename(middle.with_suffix(".settled"))
+    middle, batch = next((path, batch) for path in settled for batch in committed_batches(path, 1))
     damaged = bytearray(middle.read_bytes())
-    with open_sealed(str(middle)) as segment:
-        batch = bytes(next(segment.committed(1)).data)
     damaged[damaged.index(batch) + len(batch) - 1] ^= 1
     middle.write_bytes(damaged)
     with pytest.raises(Exception, match=f"{middle.name}.*damaged"):
