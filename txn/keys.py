@@ -33,8 +33,6 @@ REASSIGNMENTS = "/reassignment/"
 LOG_STARTS = "/log-start/"
 TIERED = "/tiered/"
 DURABLE_ENDS = "/durable-end/"
-RESOLVED = "/resolved/"
-ABORTED = "/aborted/"
 GROUPS = "/group/"
 LAST = "\U0010ffff"
 """Appended to a prefix, this gives an upper bound for the keys under that prefix."""
@@ -147,26 +145,6 @@ def log_starts(name: str) -> str:
 
 def durable_ends(topic: str) -> str:
     return DURABLE_ENDS + topic
-
-
-def resolved(segment_id: int) -> str:
-    return f"{RESOLVED}{segment_id:020d}"
-
-
-def aborted(segment_id: int, partition: int, first_offset: int) -> str:
-    return f"{aborted_in(segment_id, partition)}{first_offset:020d}"
-
-
-def aborted_in(segment_id: int, partition: int | None = None) -> str:
-    """Return the prefix of the aborted ranges of a segment, or of one partition in it."""
-    prefix = f"{ABORTED}{segment_id:020d}/"
-    return prefix if partition is None else f"{prefix}{partition:010d}/"
-
-
-def parse_aborted(path: str) -> tuple[int, int, int]:
-    """Return (segment id, partition, first offset)."""
-    _, _, segment_id, partition, first = path.split("/")
-    return int(segment_id), int(partition), int(first)
 
 
 def txn_group(sink: str, batch: int) -> str:

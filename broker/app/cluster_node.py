@@ -37,7 +37,6 @@ from broker.metadata.fatal import Fatal
 from broker.metadata.followed_settings import FollowedSettings
 from broker.metadata.leaders import Leaders
 from broker.metadata.node_registry import is_removed
-from broker.metadata.records import RangeRecord
 from broker.monitoring.monitor import Monitor
 from broker.net.fetch_session_cache import FetchSessionCache
 from broker.peers.membership import NodeRemoved
@@ -216,7 +215,7 @@ class ClusterNode:
                 on_open=self._on_replica_opened,
                 on_gone=self.topics.gone,
                 on_progress=self._on_progress,
-                on_transactional=lambda group, batches: self.transactions.committed(group, batches),
+                on_transactions=lambda *changes: self.transactions.changed(*changes),
                 on_sealed=lambda group: self.cleanup.changed(group),
                 on_leader=self._leader_changed,
                 on_end=self._on_range_retired,
@@ -241,7 +240,7 @@ class ClusterNode:
             self.replica_manager.replica_of,
             self.replica_manager.deleter_of,
             self._send_to_controller,
-            self._log_starts_moved,
+            lambda group: self.cleanup.changed(group),
         )
         self.view: RangesView = RangesView(
             node_id,
@@ -274,7 +273,6 @@ class ClusterNode:
             self.replica_manager,
             self.log_starts,
             compaction_worker,
-            self.transactions.outcomes.resolved,
         )
         engine = ClusterEngine(
             self.topics,
@@ -398,7 +396,7 @@ class ClusterNode:
             self.topics,
             self.replica_manager,
             self.reassigner,
-            on_gone=self._on_range_deleted,
+            on_gone=self.leaderships.forget,
             on_settled=self._reconciles.wake,
         )
         self.rpc.serve(ProducerIdsRequest, self._on_producer_ids_request)
@@ -517,11 +515,6 @@ class ClusterNode:
         self.shards.reconfigure()
         self._expiry.restart()
 
-    def _on_range_deleted(self, group: int, record: RangeRecord | None) -> None:
-        self.leaderships.forget(group)
-        if self.node.controller is not None:
-            self.node.controller.forget_range(group, record)
-
     def _reconcile(self) -> None:
         if self.node.controller is not None:
             self.node.controller.topics.reconcile()
@@ -543,10 +536,6 @@ class ClusterNode:
     def _on_progress(self, group: int, partitions: Iterable[int]) -> None:
         self.log_starts.progressed(group)
         self.topics.progressed(group, partitions)
-
-    def _log_starts_moved(self, group: int) -> None:
-        self.transactions.outcomes.on_resolved_events()
-        self.cleanup.changed(group)
 
     def _controller_id(self) -> int | None:
         return self.membership.group.leader if self.membership.group is not None else None

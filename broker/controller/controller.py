@@ -22,12 +22,10 @@ from broker.controller.shard_ranges import ShardRanges
 from broker.controller.split_merge import SplitMergeController
 from broker.controller.topic_changes import ControllerTopics
 from broker.coordinator.shard import CoordinatorShard
-from broker.metadata import succession
 from broker.metadata.cluster_view import Broker
 from broker.metadata.followed_settings import record_of
 from broker.metadata.node_registry import NodeRegistry, views
 from broker.metadata.placement import NodeView
-from broker.metadata.records import RangeRecord
 from broker.peers.shards import ProducerIdBlock
 from broker.peers.transactions import (
     ReadBarrierRequest,
@@ -37,7 +35,6 @@ from broker.replicas.leader_client import LeaderClient
 from broker.replicas.raft.term_tasks import TermTasks
 from broker.replicas.retention import log_starts
 from broker.replicas.topics import RangeTopics
-from broker.replicas.transactions import outcome_records
 from broker.replicas.view import RangesView
 from broker.tiering.service import Tiering
 from raftish.net.rpc import Respond
@@ -96,7 +93,6 @@ class Controller:
         self.shard = load_shard()
         self.taken_over_lsn = self.shard.loaded_lsn
         """Durable before this controller serves a request."""
-        outcome_records.forget_gone(store, scheduler, succession.alive(topics.ranges))
         self._log_starts_lsn = self.taken_over_lsn
         """No log start was recorded after this position in the metadata."""
         self.registry = NodeRegistry(store, scheduler.now_ms)
@@ -185,20 +181,10 @@ class Controller:
     def record_log_starts(
         self, name: str, topic_id: bytes, offsets: Mapping[int, int], *, local_only: bool = False
     ) -> None:
-        """Record the log starts that a range leader requests, and delete the outcome records below them."""
+        """Record the log starts that a range leader requests."""
         starts = log_starts.record(self.store, name, topic_id, offsets, local_only=local_only)
         if starts is not None:
             self._log_starts_lsn = self.store.lsn
-        topic = self.topics.get(name)
-        if starts is not None and topic is not None:
-            groups = succession.alive({group: self._ranges.ranges[group] for group, _ in topic.groups})
-            outcome_records.forget_below(self.store, self.scheduler, groups, starts)
-
-    def forget_range(self, group: int, record: RangeRecord | None) -> None:
-        """Delete the outcome records that became obsolete when a range's record was deleted."""
-        before = record.before if record is not None else ()
-        gone = {group, *before} - succession.alive(self._ranges.ranges)
-        outcome_records.forget_ranges(self.store, self.scheduler, sorted(gone))
 
     def reserve_producer_ids(self, respond: Respond[ProducerIdBlock]) -> None:
         """Serve `ProducerIdsRequest`, once the reservation is committed."""

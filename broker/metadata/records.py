@@ -45,8 +45,6 @@ class RangeRecord:
     """The children have their own records, and this range no longer holds the partitions."""
     parents: tuple[int, ...] = ()
     """The groups that this range was split or merged from, in partition order."""
-    before: tuple[int, ...] = ()
-    """The ancestors whose segments the log may begin with."""
     wanted: int = 0
     """The replication factor, or 0 for the number of initial members."""
     base_term: int = 0

@@ -67,7 +67,6 @@ def loss_terms(record: RangeRecord, own: int) -> LossTerms:
     return record.loss_terms if record.loss_terms and not own else ((record.first, record.last, own),)
 
 
-# fault point: succession.inherited-loss-terms
 def _inherited(parents: Iterable[tuple[RangeRecord, LeaderStatus]], first: int, last: int) -> LossTerms:
     """Return a child's `RangeRecord.loss_terms`.
 
@@ -97,7 +96,6 @@ def succeeded(
             # Shard ranges are split to spread them, so the children start on different nodes.
             leader = like.replicas[(like.replicas.index(leader) + len(children)) % len(like.replicas)]
         rest = tuple(node for node in like.replicas if node != leader)
-        before = {one for group in mine for one in leader_statuses[group].before}
         assigned = all(parents[group].assigned for group in mine)
         children[child] = RangeRecord(
             like.topic,
@@ -107,7 +105,6 @@ def succeeded(
             like.replicas if assigned else (leader, *rest),
             now_ms,
             parents=tuple(mine),
-            before=tuple(sorted(before)),
             wanted=max(parents[group].factor for group in mine),
             base_term=base_term,
             loss_terms=_inherited([(parents[group], leader_statuses[group]) for group in mine], first, last),
@@ -129,8 +126,3 @@ def is_over(
         if led is None or not led.all_have_replica or not set(known.replicas) <= set(led.voters):
             return False
     return record.retired
-
-
-def alive(ranges: Mapping[int, RangeRecord]) -> set[int]:
-    """Return the groups that may still have segments, in their own range or in its descendants."""
-    return {one for group, record in ranges.items() for one in (group, *record.before)}

@@ -32,8 +32,6 @@ class LeaderStatus(Struct, frozen=True, array_like=True):
     """Every member has created its replica."""
     is_retired: bool = False
     """A split or merge has ended the range's log."""
-    before: tuple[int, ...] = ()
-    """For a retired range, the groups whose segments its log contains."""
     loss_term: int = 0
     """For a retired range, the leader's `Raft.loss_term`. It covers every write that the range has lost."""
 

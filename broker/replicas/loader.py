@@ -34,7 +34,8 @@ from storage.recovery.replica_recovery import create_replica, open_replica
 from storage.segment.cache import SegmentCache
 from storage.segment.files import delete_files
 from storage.segment.format import CorruptLog, UnknownFormat
-from storage.segment.layout import LogConfig, RangeHooks, RollEvent, TransactionalBatch
+from storage.segment.layout import LogConfig, RangeHooks, RollEvent
+from storage.segment.payloads import TxnKey
 from wire.errors import KafkaError
 
 log = logging.getLogger("sealog")
@@ -54,8 +55,8 @@ class ReplicaEvents:
     """The replica can serve. Called again after a snapshot has replaced it."""
     on_gone: Callable[[int], None]
     """The replica has moved to another node or is being repaired. The range still exists."""
-    on_transactional: Callable[[int, list[TransactionalBatch]], None]
-    """These batches are committed. Called before the `on_progress` that makes them readable."""
+    on_transactions: Callable[[int, list[TxnKey], list[TxnKey]], None]
+    """Committed entries have begun, and have resolved, these transactions. Called before `on_progress`."""
     on_progress: Callable[[int, Iterable[int]], None]
     """The high watermarks of these partitions have moved."""
     on_sealed: Callable[[int], None]
@@ -412,7 +413,9 @@ class ReplicaLoader:
             disk_guard=self._owner.disk_guard,
             on_sealed=sealed,
             on_rolled=lambda event: self._scheduler.call_soon(self._rolled, hosted),
-            on_transactional=lambda batches: self._events.on_transactional(hosted.number, batches),
+            on_transactions=lambda begun, resolved: self._events.on_transactions(
+                hosted.number, begun, resolved
+            ),
         )
 
     def _rolled(self, hosted: HostedReplica) -> None:

@@ -17,7 +17,7 @@ class RecordWatch:
     """Passes committed `/topic/` and `/range/` changes to this node's topics, replica manager and reassigner.
 
     Args:
-        on_gone: Called with the id and the last record of a deleted range.
+        on_gone: Called with the id of a deleted range.
         on_settled: Called after each batch of changes.
     """
 
@@ -27,7 +27,7 @@ class RecordWatch:
         replica_manager: ReplicaManager,
         reassigner: ReplicaReassigner,
         *,
-        on_gone: Callable[[int, RangeRecord | None], None],
+        on_gone: Callable[[int], None],
         on_settled: Callable[[], None],
     ) -> None:
         self._topics = topics
@@ -70,11 +70,10 @@ class RecordWatch:
         self._settle()
 
     def _range_is(self, group: int, record: RangeRecord | None, lsn: int) -> None:
-        before = self._topics.ranges.get(group)
         self._topics.range_is(group, record)
         if record is None:
             self._replica_manager.on_record_deleted(group)
-            self._on_gone(group, before)
+            self._on_gone(group)
         else:
             self._replica_manager.on_record(group, record, lsn)
             self._reassigner.touch(group)

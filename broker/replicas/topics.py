@@ -76,10 +76,6 @@ class RangeTopics:
 
     def __init__(self, config: BrokerConfig, replica_of: Callable[[int], RangeReplica | None]) -> None:
         self.config = config
-        self.on_served: Callable[[Partition], None] = lambda _: None
-        """Called when a partition gets a local replica, or a different one."""
-        self.on_absent: Callable[[Partition], None] = lambda _: None
-        """Called when a partition loses its local replica."""
         self.on_dropped: Callable[[Partition], None] = lambda _: None
         """Called when a partition's topic is deleted."""
         self.on_changed: Callable[[int], None] = lambda _: None
@@ -272,9 +268,6 @@ class RangeTopics:
         self.partition_count += len(added)
         self.changes += 1
         self.on_grown(topic)
-        for partition in added:
-            if partition.log is not absent:
-                self.on_served(partition)
 
     def _log_of(self, group: int, index: int) -> SequencedRange | None:
         """Return the local replica of `group`, or else of a parent, that holds partition `index`."""
@@ -293,10 +286,8 @@ class RangeTopics:
             log = self._log_of(group, partition.index)
             if log is None and not isinstance(partition.log, AbsentRange):
                 partition.serve_from(absent)
-                self.on_absent(partition)
             elif log is not None and partition.log is not log:
                 partition.serve_from(log)
-                self.on_served(partition)
             else:
                 continue
             partition.wake()

@@ -32,7 +32,6 @@ from broker.replicas.topics import RangeTopics
 from raftish.host.group import Group
 from storage.io.clock import Scheduler
 from storage.segment.payloads import LossTerms
-from txn import keys
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode
 from wire.records.batch import BatchHeader
@@ -335,9 +334,6 @@ class RangesView:
             if moves.is_done(record.goal, raft.membership) and behind <= set(record.replicas):
                 step = record.step
         replica = hosted.range.replica
-        before: set[int] = set()
-        if replica.is_retired:
-            before = {keys.range_of(segment.segment_id) for segment in replica.segments}
         return LeaderStatus(
             self.node_id,
             raft.term,
@@ -349,7 +345,6 @@ class RangesView:
             all_have_membership,
             all_have_replica,
             replica.is_retired,
-            tuple(sorted(before)),
             raft.loss_term if replica.is_retired else 0,
         )
 

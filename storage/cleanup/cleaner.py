@@ -142,7 +142,7 @@ class Cleaner(Generic[Log]):
                     one.size_before,
                     one.size_bytes,
                 )
-        self._end(log, None, rest=outcome.postponed)
+        self._end(log, None, rest=False)
 
     def _end(self, log: Log, failure: str | None, *, rest: bool) -> None:
         if failure is None or not log.is_open:

@@ -53,7 +53,7 @@ class Candidate:
     tombstones: bool = False
     """Whether the segment's compacted extents contain tombstones."""
     joinable: bool = False
-    """A job has processed it or it is empty, and nothing depends on its segment id any more."""
+    """A job has processed it or it is empty, and all its transactions have ended."""
     parent: int | None = None
     """The segment that it continues and could be joined with."""
 

@@ -30,8 +30,7 @@ class JobSegment(msgspec.Struct, frozen=True, kw_only=True):
     """The partitions whose batches in this segment have never been compacted."""
     cleaned_ms: int | None = None
     tombstones: bool = False
-    pending: bool = False
-    """This and the two fields above are the segment's `Compacted` state before the job."""
+    """This and the field above are the segment's `Compacted` state before the job."""
     without_tombstones: bool = False
     """Remove the tombstones of those `partitions` that are not `dirty`."""
     settled: bool = True
@@ -53,8 +52,6 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     """The job fails rather than use more than half of this reserve (`storage.io.disk_guard`)."""
     log_starts: dict[int, int] = {}
     log_ends: dict[int, int] = {}
-    recorded: dict[int, int] = {}
-    """Transactional batches from this offset on stay unchanged, because a coordinator may still look for them."""
 
 
 class Rewritten(msgspec.Struct, frozen=True, kw_only=True):
@@ -69,7 +66,6 @@ class Rewritten(msgspec.Struct, frozen=True, kw_only=True):
     restarts_clock: bool = False
     """`delete.retention.ms` counts from the moment this result is published, instead of from `cleaned_ms`."""
     tombstones: bool = False
-    pending: bool = False
     dirty: tuple[int, ...] = ()
 
     @property
@@ -81,7 +77,7 @@ class Rewritten(msgspec.Struct, frozen=True, kw_only=True):
         """Return the state to record if the result is published at `now_ms`."""
         cleaned_ms = now_ms if self.restarts_clock else self.cleaned_ms
         dirty = self.dirty if cleaned_ms is not None else ()
-        return Compacted(self.generation, cleaned_ms, self.tombstones, self.pending, dirty)
+        return Compacted(self.generation, cleaned_ms, self.tombstones, dirty)
 
 
 class BadBatch(msgspec.Struct, frozen=True):
@@ -100,8 +96,6 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     joined: list[int] = []
     """The ids of the segments whose content has moved into the one in `segments`."""
     bad_batches: list[BadBatch] = []
-    postponed: bool = False
-    """Some partition stays dirty until the outcome of a transaction has been recorded."""
 
 
 JobDone = Callable[[Outcome | str], None]

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
-from typing import Any, Final
+from typing import Any
 
 from storage.cleanup.compacted_file import CompactedFile, batch_of, entries_of, open_segment
 from storage.cleanup.compaction_job import BadBatch, Job, JobSegment, Outcome, Rewritten
@@ -29,8 +29,6 @@ from storage.segment.sidecar import ResolvedPartition
 from wire.errors import KafkaError
 from wire.records.batch import COMPRESSION_MASK, pack_batch
 from wire.records.encoding import Record, build_batch, iterate_records
-
-MAX_OFFSET: Final = (1 << 63) - 1
 
 
 def rewrite(disk: Disk, job: Job) -> Outcome:
@@ -91,9 +89,6 @@ class _Compaction:
         self._latest: dict[int, dict[bytes, int]] = {}
         """By partition and key, the offset of the last committed record."""
         self._bad_batches: dict[int, BadBatch] = {}
-        self._postponed: set[int] = set()
-        """Partitions in which a superseded record had to stay for now. From there on they remain dirty. Otherwise a
-        later tombstone would expire and the value in that batch would come back."""
 
     def run(self) -> Outcome:
         scopes: list[tuple[JobSegment, frozenset[int]]] = []
@@ -109,7 +104,6 @@ class _Compaction:
         return Outcome(
             segments=[self._filter(one, scope) for one, scope in scopes],
             bad_batches=list(self._bad_batches.values()),
-            postponed=bool(self._postponed),
         )
 
     def _learn(self, one: JobSegment, partitions: frozenset[int]) -> None:
@@ -134,8 +128,7 @@ class _Compaction:
         with ExitStack() as files:
             old = files.enter_context(closing(open_segment(self._disk, job.directory, one)))
             batches = _BatchFilter(job, one, old, scope, self._latest)
-            # The `pending` flag can only be cleared by looking at every partition.
-            inspected = _live_entries(job, old, old.indexes if one.pending else scope)
+            inspected = _live_entries(job, old, scope)
             changes = job.task == "trim" or any(not batches.apply(entry)[1] for entry in inspected)
             size_bytes = old.file_size
             if changes:
@@ -149,8 +142,7 @@ class _Compaction:
                     if batch is not None:
                         new.add(entry, batch)
                 size_bytes = new.finish(job.topic, one.outcomes.items() if one.settled else None)
-        self._postponed |= batches.postponed
-        cleaned = (scope & one.dirty) - self._postponed
+        cleaned = scope & one.dirty
         dirty = one.dirty - cleaned
         unseen = {
             number
@@ -166,7 +158,6 @@ class _Compaction:
             cleaned_ms=one.cleaned_ms,
             restarts_clock=bool(cleaned if one.cleaned_ms is None else cleaned & batches.with_tombstones),
             tombstones=bool(batches.with_tombstones - dirty) or (one.tombstones and bool(unseen)),
-            pending=batches.pending,
             dirty=tuple(sorted(dirty)),
         )
 
@@ -189,21 +180,11 @@ class _BatchFilter:
         self._aborted = _is_aborted(one)
         self._expire_tombstones = scope - one.dirty if one.without_tombstones else frozenset()
         self.with_tombstones: set[int] = set()
-        self.postponed: set[int] = set()
-        self.pending = False
 
     def apply(self, entry: ScannedEntry) -> tuple[bytes | None, bool]:
         """Return the batch to write, or None to drop it, and whether that is the stored batch unchanged."""
         header, partition = entry.header, entry.partition
         batch = batch_of(self._segment, entry)
-        if header.is_transactional and header.base_offset >= self._job.recorded.get(partition, MAX_OFFSET):
-            self.pending = True
-            is_committed = partition in self._scope and header.record_count and not self._aborted(entry)
-            if is_committed and any(
-                self._is_superseded(partition, record) for record in iterate_records(batch)
-            ):
-                self.postponed.add(partition)
-            return batch, True
         if partition not in self._scope:
             return batch, True
         records = []

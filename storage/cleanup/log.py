@@ -63,10 +63,6 @@ class CleanupLog(ABC):
     @abstractmethod
     def last_stable_offset(self, number: int) -> int: ...
 
-    @abstractmethod
-    def aborted_within(self, number: int, first: int, last: int) -> list[tuple[int, int, int]]:
-        """Return (producer id, first offset, last offset) of the aborted ranges that touch `first`..`last`."""
-
     def cleanable_offset(self, number: int) -> int:
         """Return the offset below which every transaction's outcome is final."""
         return self.last_stable_offset(number)
@@ -74,13 +70,6 @@ class CleanupLog(ABC):
     def has_older_remote_records(self, number: int) -> bool:
         """Whether the partition's log begins in tiered storage, before the local log."""
         return False
-
-    def recorded_offsets(self) -> dict[int, int]:
-        """Return, by partition, the offset from which transactional batches must keep their place.
-
-        A coordinator may still look for those batches. A partition that is not listed has no such limit.
-        """
-        return {}
 
     # Segments.
 
@@ -136,7 +125,9 @@ class CleanupLog(ABC):
         first, last = extent.start_offset, extent.end_offset - 1
         clipped = (
             Aborted(producer_id, max(first, begin), min(last, end))
-            for producer_id, begin, end in self.aborted_within(extent.partition, first, last)
+            for producer_id, begin, end in self.partition(extent.partition).transactions.aborted_within(
+                first, last
+            )
         )
         return sorted(clipped, key=lambda aborted: aborted.first)
 

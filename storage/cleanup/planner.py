@@ -60,7 +60,6 @@ def plan_job(
         disk_reserve_bytes=limits.disk_reserve_bytes,
         log_starts=log.log_starts(),
         log_ends={number: log.partition(number).high_watermark for number in log.partition_numbers()},
-        recorded=log.recorded_offsets(),
     )
     return Plan(job, choice.reason)
 
@@ -116,13 +115,7 @@ def _describe(
         live_bytes = sum(extent.size_bytes for extent in live)
         is_ancestor = log.is_ancestor(segment)
         foreign_bytes = _foreign_bytes(segment, own_bytes, live_bytes, policy) if is_ancestor else 0
-        joinable = (
-            (segment.generation > 0 or state.cleaned_ms is not None or not segment.runs)
-            and not (state.pending and live)
-            and log.is_settled(segment)
-            # Aborted ranges are recorded under the segment's id. Only compaction removes their batches.
-            and (policy.compact or not any(log.aborted_in(extent) for extent in live))
-        )
+        was_seen = segment.generation > 0 or state.cleaned_ms is not None or not segment.runs
         extents = [
             Extent(
                 partition=extent.partition,
@@ -143,7 +136,7 @@ def _describe(
                 expired_bytes=own_bytes - live_bytes + foreign_bytes,
                 cleaned_ms=state.cleaned_ms,
                 tombstones=state.tombstones,
-                joinable=joinable,
+                joinable=was_seen and log.is_settled(segment),
                 parent=numbers.get(parents[segment]) if segment in parents else None,
             )
         )
@@ -181,7 +174,7 @@ def _foreign_bytes(segment: Segment, own_bytes: int, live_bytes: int, policy: Cl
 def _job_segments(
     log: CleanupLog, segments: Sequence[Segment], candidates: Sequence[Candidate], choice: Choice, now_ms: int
 ) -> list[JobSegment]:
-    policy, states = log.policy(), log.compaction_states()
+    policy = log.policy()
     generations = log.next_generations([segments[number] for number in choice.segments])
     # A join of anything but clean segments counts as never compacted.
     keeps_state = choice.task != "join" or all(is_clean(candidates[number]) for number in choice.segments)
@@ -198,7 +191,6 @@ def _job_segments(
                 dirty=frozenset(extent.partition for extent in candidate.extents if extent.dirty),
                 cleaned_ms=candidate.cleaned_ms if keeps_state else None,
                 tombstones=candidate.tombstones,
-                pending=states.get(segment, NEVER_CLEANED).pending,
                 without_tombstones=tombstones_expired(candidate, policy, now_ms),
                 settled=log.is_settled(segment),
                 outcomes=dict(log.outcomes(segment)),

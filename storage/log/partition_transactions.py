@@ -48,8 +48,7 @@ class PartitionTransactions:
     def add_aborted(self, producer_id: int, first: int, last: int) -> None:
         """Add an aborted range, merging it with the ranges that it overlaps.
 
-        A replica may learn of one abort both per batch and as a whole, and the binary searches need disjoint
-        ranges.
+        The binary searches need disjoint ranges.
         """
         firsts, lasts = self._aborted.setdefault(producer_id, ([], []))
         begin, end = bisect_left(lasts, first), bisect_right(firsts, last)
@@ -68,13 +67,6 @@ class PartitionTransactions:
                 self.aborted_count -= keep
                 if not firsts:
                     del self._aborted[producer_id]
-
-    def clear(self) -> None:
-        """Remove all open transactions and aborted ranges."""
-        self._open.clear()
-        self._writers.clear()
-        self._aborted.clear()
-        self.aborted_count = 0
 
     def __contains__(self, key: TxnKey) -> bool:
         """Return whether the transaction is open in this partition."""

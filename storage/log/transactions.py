@@ -70,7 +70,9 @@ class RangeTransactions:
         if isinstance(entry, Prepare):
             self._prepare(entry, term)
             return []
-        aborted: list[AbortedRange] = []
+        aborted = list(entry.revoked)
+        for partition, *values in aborted:
+            self._partitions[partition].add_aborted(*values)
         for key in entry.committed:
             self._resolve(key, None)
         for key in entry.aborted:

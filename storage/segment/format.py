@@ -148,9 +148,7 @@ class HeaderBlock(NamedTuple):
 
     @property
     def ids(self) -> range:
-        """The ids of the segments whose data this file holds. The /aborted and /resolved records of all of them
-        apply.
-        """
+        """The ids of the segments whose data this file holds."""
         return range(self.first_covered_id or self.segment_id, self.segment_id + 1)
 
     @property

@@ -11,6 +11,7 @@ A payload contains no file position or durable watermark, because each replica w
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from msgspec import DecodeError, Struct, msgpack
@@ -68,11 +69,13 @@ class Prepare(Struct, frozen=True, array_like=True, tag=1):
     keys: list[TxnKey]
 
 
-class Outcomes(Struct, frozen=True, array_like=True, tag=2):
+class Outcomes(Struct, frozen=True, array_like=True, omit_defaults=True, tag=2):
     """Resolves transactions whose outcomes are committed at their coordinators."""
 
     committed: list[TxnKey]
     aborted: list[TxnKey]
+    revoked: Sequence[tuple[int, int, int, int]] = ()
+    """(partition, producer id, first offset, last offset) of resolved batches that an unsafe recovery aborts."""
 
 
 class ForgetSequences(Struct, frozen=True, array_like=True, tag=3):

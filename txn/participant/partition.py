@@ -6,13 +6,12 @@ See docs/design.md, "Reading without markers".
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from uuid import UUID
 
 from msgspec import Struct
 from typing_extensions import Buffer
 
-from storage.log.partition_transactions import PartitionTransactions
 from storage.log.sequencing import SequencedRange
 from storage.segment.producers import ProducerStates
 from wire.records.batch import control_batch
@@ -58,13 +57,12 @@ class Partition:
         self.topic_id = topic_id
         self.index = index
         self.log = log
-        self.transactions = PartitionTransactions()
         self.acknowledged_end = 0
         """The end offset of the last write that is acknowledged without waiting for the high watermark."""
         self.remote_start = _NOT_TIERED
         """The first offset of the remote log (`broker.tiering`); above every offset if there is none."""
         self._state = log.partition(index)
-        self._state.producers.open_producers = self.transactions.open_producers
+        self.transactions = self._state.transactions
         self._waiters: dict[Waiter, None] = {}
         self.bytes_in = self.bytes_out = self.records_in = 0
         """Client traffic on this node since the process started, for metrics."""
@@ -73,7 +71,7 @@ class Partition:
         """Switch to another log after a replica was opened or restored. The caller must call `wake`."""
         self.log = log
         self._state = log.partition(self.index)
-        self._state.producers.open_producers = self.transactions.open_producers
+        self.transactions = self._state.transactions
 
     def __repr__(self) -> str:
         return f"{self.topic}-{self.index}"
@@ -200,31 +198,6 @@ class Partition:
         limit = self.readable_end(read_committed=read_committed)
         self.log.expect(self.index, offset, limit_offset=limit, size_bytes=size_bytes)
 
-    def segment_of(self, offset: int) -> int:
-        """Return the id of the segment that holds `offset`."""
-        return self._state.indexes[self._state.chain_position(offset)].segment.segment_id
-
-    def segments(self) -> Iterator[int]:
-        """Yield the partition's segment ids, newest first, including the ids of segments that compaction merged."""
-        for index in reversed(self._state.indexes):
-            yield from reversed(index.segment.header.ids)
-
-    def segments_within(self, first: int, last: int) -> list[tuple[int, int, int]]:
-        """Return (segment id, start offset, exclusive end offset) for the segments that overlap [first, last]."""
-        indexes = self._state.indexes
-        if not indexes:
-            return []
-        ends = [index.start_offset for index in indexes[1:]] + [self._state.end_offset]
-        return [
-            (index.segment.segment_id, index.start_offset, end)
-            for index, end in zip(indexes, ends, strict=True)
-            if index.start_offset <= last and end > first
-        ]
-
-    def segments_below(self, offset: int) -> list[int]:
-        """Return the ids of the segments that start below `offset` in this partition."""
-        return [index.segment.segment_id for index in self._state.indexes if index.start_offset < offset]
-
     def advance_log_start(self, offset: int) -> None:
         """Advance the log start to `offset`, which the caller has made durable. A lower offset has no effect.
 
@@ -232,7 +205,6 @@ class Partition:
             KafkaError: OFFSET_OUT_OF_RANGE if `offset` is above the high watermark.
         """
         self._state.advance_log_start(offset)
-        self.transactions.drop_aborted_below(self._state.log_start_offset)
         self.wake()
 
     def add_waiter(self, waiter: Waiter) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 import click
 
 from broker.cli.dump import metadata_files, segment_files, text_output
+from broker.cli.dump.range_outcomes import RangeOutcomes
 from broker.cli.dump.segment_files import Item, Outcomes, Wanted
 from broker.cli.offline.stopped_node import Metadata
 from broker.metadata.data_directory import has_marker
@@ -52,6 +53,7 @@ def dump(
     """
     wanted = Wanted(partition, from_offset, limit, records)
     damaged = False
+    _range_outcomes.cache_clear()
     for path in [file for given in paths for file in _files(Path(given))]:
         try:
             for item in _items(path, wanted):
@@ -142,9 +144,11 @@ def _topic(path: Path) -> str | None:
 
 
 def _outcomes(path: Path) -> Outcomes:
-    """Return the outcome lookup for a file, if it is in a data directory. The metadata is read at most once."""
-    root = path.resolve().parent.parent.parent
-    metadata = _metadata(root)
-    if metadata is not None:
-        return metadata_files.outcomes_by(metadata.records)
-    return metadata_files.no_outcomes
+    """Return the outcome lookup for a segment file. Its directory is scanned at the first lookup."""
+    resolved = path.resolve()
+    return lambda entry: _range_outcomes(resolved.parent).of(resolved.name, entry)
+
+
+@cache
+def _range_outcomes(folder: Path) -> RangeOutcomes:
+    return RangeOutcomes(RealDisk(str(folder), lambda callback, *args: callback(*args), make=False))

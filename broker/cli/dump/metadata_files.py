@@ -1,4 +1,4 @@
-"""Dumps the files of the metadata store, and looks up transaction outcomes in it."""
+"""Dumps the files of the metadata store."""
 
 from __future__ import annotations
 
@@ -7,12 +7,10 @@ from typing import Any
 
 import msgpack
 
-from broker.cli.dump.segment_files import Item, Outcomes, as_text, problem
+from broker.cli.dump.segment_files import Item, as_text, problem
 from broker.security.audit import REDACTED
 from broker.security.records import USERS
 from storage.io.disk import Disk
-from storage.segment.scan import ScannedEntry
-from txn import keys
 from txn.store import MetaStoreError, frames
 from txn.store.loading import READ_BYTES
 
@@ -90,29 +88,3 @@ def plain(value: Any) -> Any:
     if isinstance(value, (list, tuple)):
         return [plain(one) for one in value]
     return value
-
-
-def no_outcomes(entry: ScannedEntry, segment_id: int) -> str:
-    return "unknown"
-
-
-def outcomes_by(records: Mapping[str, Any]) -> Outcomes:
-    """Return an outcome lookup over these metadata records."""
-    aborted: dict[tuple[int, int, int], list[tuple[int, int]]] = {}
-    for key, value in records.items():
-        if key.startswith(keys.ABORTED):
-            segment_id, partition, first = keys.parse_aborted(key)
-            last, producer_id = value
-            aborted.setdefault((segment_id, partition, producer_id), []).append((first, last))
-
-    def outcome(entry: ScannedEntry, segment_id: int) -> str:
-        """Return the outcome that a consumer would see (T8)."""
-        header = entry.header
-        resolved = records.get(keys.resolved(segment_id), {})
-        if header.base_offset < resolved.get(entry.partition, 0):
-            ranges = aborted.get((segment_id, entry.partition, header.producer_id), ())
-            return "aborted" if any(a <= header.base_offset <= b for a, b in ranges) else "committed"
-        found = records.get(keys.txn((header.producer_id, header.producer_epoch, entry.txn_seq)))
-        return str(found["state"]).lower() if found is not None else "unknown"
-
-    return outcome

@@ -79,7 +79,12 @@ def _transaction_entry(payload: bytes) -> Item:
     if isinstance(content, Prepare):
         return {"says": "prepare", "loss_terms": content.loss_terms, "transactions": content.keys}
     if isinstance(content, Outcomes):
-        return {"says": "outcomes", "committed": content.committed, "aborted": content.aborted}
+        return {
+            "says": "outcomes",
+            "committed": content.committed,
+            "aborted": content.aborted,
+            "revoked": content.revoked,
+        }
     return {"says": "forget-sequences", "producer_id": content.producer_id, "partitions": content.partitions}
 
 

@@ -27,8 +27,8 @@ Item = dict[str, Any]
 
 COMPRESSIONS = {0: "none", 1: "gzip", 2: "snappy", 3: "lz4", 4: "zstd"}
 
-Outcomes = Callable[[ScannedEntry, int], str]
-"""Takes an entry and its segment's id, and returns the outcome of the entry's transaction."""
+Outcomes = Callable[[ScannedEntry], str]
+"""Returns the outcome of an entry's transaction."""
 
 
 @dataclass(slots=True)
@@ -139,7 +139,7 @@ def _entries(segment: Segment, settled: Sidecar | None, wanted: Wanted, outcomes
             if wanted.left <= 0:
                 return
             wanted.left -= 1
-        yield _batch(entry, _outcome(entry, segment.segment_id, settled, outcomes), index)
+        yield _batch(entry, _outcome(entry, settled, outcomes), index)
         if wanted.records:
             yield from _records(segment, entry, wanted)
     if sealed:
@@ -165,12 +165,12 @@ def _entries(segment: Segment, settled: Sidecar | None, wanted: Wanted, outcomes
         yield problem(segment.path, scanner.position, reason, damaged=False)
 
 
-def _outcome(entry: ScannedEntry, segment_id: int, settled: Sidecar | None, outcomes: Outcomes) -> str | None:
+def _outcome(entry: ScannedEntry, settled: Sidecar | None, outcomes: Outcomes) -> str | None:
     header = entry.header
     if not header.is_transactional:
         return None
     if settled is None:
-        return outcomes(entry, segment_id)
+        return outcomes(entry)
     found = settled.partitions.get(entry.partition)
     if found is None or header.base_offset < found.first:
         return "unknown"

@@ -110,15 +110,21 @@ def warning(recovery: Recovery, *, replace_lost: bool) -> Iterator[str]:
         "partitions",
     )
     yield from _some(
-        "will be aborted because some of their writes are lost",
-        [f"{producer}/{epoch}/{seq}" for producer, epoch, seq in plan.halves],
+        "will be aborted because some of their writes may be lost",
+        [f"{producer}/{epoch}/{seq}" for producer, epoch, seq in recovery.transactions.halves],
         "committed transactions",
+    )
+    yield from _some(
+        "may be partly visible, because this node cannot tell whether it has all their writes",
+        [f"{producer}/{epoch}/{seq}" for producer, epoch, seq in recovery.transactions.doubtful],
+        "transactions",
     )
     yield from _some(
         "have no record and will be deleted", [str(group) for group in found.unnamed], "range groups"
     )
     yield "WHAT MAY BE LOST: every acknowledged record, commit and abort that is not in this node's logs."
     yield "  Committed transactions may become aborted, and offsets will be reused."
+    yield "  A transaction that is older than this node's log of its coordinator may be partly visible."
     yield "  Entries in this node's logs that were never acknowledged become committed."
     yield f"Nodes {others} must NEVER start again with their old data directories: they could form a second cluster."
     yield "If several nodes survive, run this without --accept-data-loss on each. Recover the one whose metadata log"

@@ -8,26 +8,25 @@ Each range falls into one of three cases:
 
 The metadata and the range logs may be from different moments, so the plan restores these invariants:
 
-- `/resolved`, `/aborted` and `/log-start` do not reach beyond the end of a log, because those offsets will be
-  reused.
+- `/log-start` does not reach beyond the end of a log, because those offsets will be reused.
 - A tiered topic uploads and deletes nothing until its bucket is known to hold none of those offsets.
-- A committed transaction, single or multi-producer, is aborted as a whole if one of its writes is known to be lost.
-  The next coordinator decides PREPARING transactions (T1).
+- A range that starts anew has a loss term, so that no transaction that wrote to it elsewhere commits.
 - Producer ids and Raft group ids that the other nodes may have allocated are skipped.
+
+`broker.cli.offline.transaction_plan` plans the outcomes of transactions.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final
 
-from broker.cli.offline.stopped_node import Position, Records, Replica
+from broker.cli.offline.stopped_node import Records, Replica
 from broker.metadata.node_registry import NodeRecord, NodeState
 from broker.metadata.records import FIRST_GROUP, RangeRecord
 from broker.tiering.records import RemoteRecord, after_unsafe_recovery, is_tiered
 from txn import keys
-from txn.transaction import State
 
 TERMS_BETWEEN: Final = 1000
 """How far a recovered group's term jumps. The other nodes may have used later terms, which clients have seen as
@@ -52,10 +51,9 @@ class Here:
 
 @dataclass(slots=True)
 class Plan:
-    """The result of planning. `puts` and `deletes` are the changes to the metadata."""
+    """The result of planning. `puts` are the changes to the metadata."""
 
     puts: Records = field(default_factory=dict)
-    deletes: set[str] = field(default_factory=set)
     alone: list[int] = field(default_factory=list)
     """Groups that have a replica on this node."""
     fresh: list[int] = field(default_factory=list)
@@ -66,43 +64,18 @@ class Plan:
     """The lost groups that empty ranges replace."""
     cut: dict[tuple[str, int], tuple[int, int]] = field(default_factory=dict)
     """By (topic, partition): the local end offset, and the higher offset that the metadata refers to."""
-    halves: list[keys.TxnKey] = field(default_factory=list)
-    """Committed transactions that are aborted because some of their writes are lost."""
     out: set[int] = field(default_factory=set)
     """All other known nodes."""
-
-
-def positions_of(*records: Records) -> dict[int, tuple[Position, ...]]:
-    """Return the positions of all recorded transaction writes, by Raft group."""
-    found: dict[int, list[Position]] = {}
-    for some in records:
-        for key, op in _writes(some):
-            group = keys.range_of(op["segment"])
-            found.setdefault(group, []).extend((index, key, last) for index, _, last in op["writes"])
-    return {group: tuple(positions) for group, positions in found.items()}
-
-
-def _writes(records: Records) -> Iterator[tuple[keys.TxnKey, dict[str, Any]]]:
-    """Yield (transaction key, operation) for each write whose transaction has a record."""
-    for path, op in records.items():
-        if path.startswith(keys.TXN_OPS) and op["kind"] == "write":
-            key = keys.parse_txn(path)
-            if keys.txn(key) in records:
-                yield key, op
 
 
 class Planner:
     """Builds a `Plan`.
 
-    `records` is the metadata at the end of this node's log. `settled` holds the deleted transaction records that
-    the log still has. `now_ms` is wall-clock time.
+    `records` is the metadata at the end of this node's log. `now_ms` is wall-clock time.
     """
 
-    def __init__(
-        self, records: Records, settled: Records, here: Here, now_ms: int, *, replace_lost: bool
-    ) -> None:
+    def __init__(self, records: Records, here: Here, now_ms: int, *, replace_lost: bool) -> None:
         self._records = records
-        self._settled = settled
         self._here = here
         self._now_ms = now_ms
         self._replace_lost = replace_lost
@@ -125,10 +98,8 @@ class Planner:
         self._nodes()
         for group, record in sorted(self._ranges.items()):
             self._range(group, record)
-        self._outcomes()
         self._log_starts()
         self._remote_logs()
-        self._transactions()
         self._numbers()
         return plan
 
@@ -197,9 +168,7 @@ class Planner:
         return node in record.replicas and not record.began
 
     def _fresh(self, record: RangeRecord) -> RangeRecord:
-        base_term = record.base_term
-        if record.parents:
-            base_term = max(base_term, self._here.base_term)
+        base_term = self._here.base_term
         return replace(
             record,
             replicas=(self._here.node,),
@@ -209,6 +178,7 @@ class Planner:
             dropped=(),
             wanted=record.factor,
             base_term=base_term,
+            loss_terms=((record.first, record.last, base_term),),
         )
 
     def _is_lost(self, key: str, group: int, record: RangeRecord) -> None:
@@ -228,6 +198,7 @@ class Planner:
                 self._now_ms,
                 wanted=record.factor,
                 base_term=self._here.base_term,
+                loss_terms=((record.first, record.last, self._here.base_term),),
             )
             self._put(keys.replicated_range(successor), empty.value())
         self._put(key, lost.value())
@@ -253,43 +224,6 @@ class Planner:
             record = self._ranges[group]
             ends.update({(record.topic, index): 0 for index in range(record.first, record.last + 1)})
         return ends
-
-    def _topics_of_segments(self) -> dict[int, str]:
-        """Map each Raft group whose segments this node will serve, ancestors included, to its topic."""
-        topics: dict[int, str] = {}
-        for group in (*self._plan.alone, *self._plan.fresh):
-            record = self._ranges[group]
-            topics |= dict.fromkeys((group, *record.before), record.topic)
-        return topics
-
-    # fault point: unsafe-recovery.trim-outcomes
-    def _outcomes(self) -> None:
-        ends, topics = self._ends(), self._topics_of_segments()
-        segments = {one for replica in self._here.replicas.values() for one in replica.segments}
-        for key, value in self._records.items():
-            if key.startswith(keys.RESOLVED):
-                segment = int(key[len(keys.RESOLVED) :])
-                topic = topics.get(keys.range_of(segment))
-                if topic is None:
-                    continue
-                cut = {index: min(limit, ends.get((topic, index), 0)) for index, limit in value.items()}
-                for index, limit in value.items():
-                    self._note_cut(ends, (topic, index), limit)
-                if segment not in segments:
-                    self._plan.deletes.add(key)
-                else:
-                    self._put(key, cut)
-            elif key.startswith(keys.ABORTED):
-                segment, index, first = keys.parse_aborted(key)
-                topic = topics.get(keys.range_of(segment))
-                if topic is None:
-                    continue
-                last, producer_id = value
-                end = ends.get((topic, index), 0)
-                if segment not in segments or first >= end:
-                    self._plan.deletes.add(key)
-                else:
-                    self._put(key, [min(last, end - 1), producer_id])
 
     def _note_cut(self, ends: Mapping[tuple[str, int], int], at: tuple[str, int], offset: int) -> None:
         end = ends.get(at, offset)
@@ -327,70 +261,6 @@ class Planner:
             # A lost range that is not replaced takes no writes, so it reuses no offset.
             put = after_unsafe_recovery(record, [ends.get((name, index), NO_END) for index in indexes]).put()
             self._put(put.key, put.value)
-
-    # Transactions.
-
-    # fault point: unsafe-recovery.abort-partial-transactions
-    def _transactions(self) -> None:
-        """Abort committed transactions that have lost a write. A multi-producer transaction is aborted as a whole."""
-        units: dict[Any, list[keys.TxnKey]] = {}
-        writes: dict[keys.TxnKey, list[dict[str, Any]]] = {}
-        for records in (self._records, self._settled):
-            for key, header in records.items():
-                if key.startswith(keys.TXNS) and self._is_committed(header):
-                    txn_key = keys.parse_txn(key)
-                    unit = tuple(header["member"][:2]) if header["member"] else txn_key
-                    units.setdefault(unit, []).append(txn_key)
-            for txn_key, op in _writes(records):
-                writes.setdefault(txn_key, []).append(op)
-        for members in units.values():
-            if any(self._is_half(one, op) for one in members for op in writes.get(one, ())):
-                for one in members:
-                    self._abort(one, writes.get(one, ()))
-
-    def _is_committed(self, header: dict[str, Any]) -> bool:
-        if header["state"] == State.COMMITTED.value:
-            return True
-        if header["state"] in (State.OPEN.value, State.ABORTED.value) or not header["member"]:
-            return False
-        sink, batch, _ = header["member"]
-        group = self._records.get(keys.txn_group(sink, batch))
-        return group is not None and group["state"] == State.COMMITTED.value
-
-    # fault point: unsafe-recovery.is-partly-lost
-    def _is_half(self, key: keys.TxnKey, op: dict[str, Any]) -> bool:
-        """Whether one of the writes in `op` is missing on this node."""
-        group = keys.range_of(op["segment"])
-        record = self._ranges.get(group)
-        if keys.topic(op["topic"]) not in self._records:
-            return False  # The topic was deleted, and these writes with it.
-        starts = self._records.get(keys.log_starts(op["topic"]), {})
-        wanted = [(index, key, last) for index, _, last in op["writes"] if last >= starts.get(index, 0)]
-        replica = self._here.replicas.get(group)
-        if replica is not None:
-            return any(one in replica.lost for one in wanted)
-        # A group without a record is an ancestor of other ranges, and is present either completely or not at all.
-        return bool(wanted) and record is not None and (not record.retired or self._is_fresh(record))
-
-    def _is_fresh(self, record: RangeRecord) -> bool:
-        """Whether none of the range's children has a replica on this node."""
-        return not any(child in self._here.replicas for child, _, _ in record.becomes)
-
-    def _abort(self, key: keys.TxnKey, ops: Collection[dict[str, Any]]) -> None:
-        plan = self._plan
-        plan.halves.append(key)
-        header = self._records.get(keys.txn(key))
-        if header is not None:
-            self._put(keys.txn(key), {**header, "state": State.ABORTED.value})
-        ends = self._ends()
-        segments = {one for replica in self._here.replicas.values() for one in replica.segments}
-        for op in ops:
-            for index, first, last in op["writes"]:
-                end = ends.get((op["topic"], index), 0)
-                if op["segment"] in segments and first < end:
-                    # Without this, batches below `/resolved` would be visible once the transaction's record is
-                    # deleted.
-                    self._put(keys.aborted(op["segment"], index, first), [min(last, end - 1), key[0]])
 
     # Id counters.
 

@@ -5,9 +5,11 @@ The metadata is replayed to the end of the node's log, so it may include uncommi
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final
+from uuid import UUID
 
 import msgpack
 
@@ -24,7 +26,6 @@ from raftish.core import membership
 from raftish.core.entries import Entry, Kind
 from raftish.core.membership import Membership
 from storage.io.disk import Disk
-from storage.log.reader import batch_at
 from storage.log.replicated import ancestry
 from storage.log.replicated.install_snapshot import is_taking_over
 from storage.recovery.replica_recovery import ANY_TERM, ReplicaRecovery
@@ -100,7 +101,7 @@ class Metadata:
         self.log_goes_on = False
         """Whether the log continues the snapshot. If not, a snapshot installation was interrupted."""
         self.settled: Records = {}
-        """The `/txn/` and `/txn-op/` records that are deleted from the metadata but still in the log."""
+        """The `/txn/` records that are deleted from the metadata but still in the log."""
         self.terms: list[int] = []
         """The term of each log entry, starting at `first_index - 1`."""
         self.torn: tuple[str, int] | None = None
@@ -137,9 +138,7 @@ class Metadata:
         elif entry.kind is Kind.NORMAL:
             next_sequence, flat, deletes = msgpack.unpackb(entry.payload, strict_map_key=False)
             puts = dict(zip(flat[::2], flat[1::2], strict=True))
-            self.settled |= {
-                key: value for key, value in puts.items() if key.startswith((keys.TXNS, keys.TXN_OPS))
-            }
+            self.settled |= {key: value for key, value in puts.items() if key.startswith(keys.TXNS)}
             if is_new:
                 self.next_sequence = next_sequence
                 self.records |= puts
@@ -175,10 +174,6 @@ def has_files(disk: Disk, group: int, record: RangeRecord) -> bool:
     return any(name.endswith(SEGMENT_SUFFIX) for name in disk.list(folder)) or is_taking_over(disk, folder)
 
 
-Position = tuple[int, keys.TxnKey, int]
-"""(partition, transaction, last offset that the transaction wrote to the partition)"""
-
-
 @dataclass(frozen=True, slots=True)
 class Replica:
     """A summary of this node's log of one range."""
@@ -192,42 +187,34 @@ class Replica:
     members: Membership
     ends: dict[int, int]
     """The end offset of each partition."""
-    segments: frozenset[int]
     has_ended: bool
     """The log ends with the final roll of a split or merge."""
-    lost: frozenset[Position] = frozenset()
-    """The requested positions that are not in the log."""
+    unresolved: Mapping[keys.TxnKey, bool]
+    """The unresolved transactions at the end of the log, and whether each is prepared."""
 
 
-def inspect_replica(
-    disk: Disk, group: int, record: RangeRecord, positions: tuple[Position, ...] = ()
-) -> Replica:
-    """Scan a replica as recovery would, without changing it. Raises CorruptLog or OSError."""
-    folder = directory(group)
-    identity = RangeIdentity(folder, record.id, record.first, record.last, ANY_TERM)
+@contextmanager
+def scanned(disk: Disk, folder: str, topic_id: UUID, first: int, last: int) -> Iterator[ReplicaRecovery]:
+    """Scan a replica without changing it, and treat all its entries as committed. Raises CorruptLog or OSError."""
+    identity = RangeIdentity(folder, topic_id, first, last, ANY_TERM)
     scan = ReplicaRecovery(disk, identity, LogConfig(), SegmentCache(), 0, readonly=True)
     try:
         scan.scan_chain(None)
+        for record in scan.uncommitted:
+            record.commit(scan.transactions)
+        yield scan
+    finally:
+        scan.close()
+
+
+def inspect_replica(disk: Disk, group: int, record: RangeRecord) -> Replica:
+    """Summarize a replica. Raises CorruptLog or OSError."""
+    with scanned(disk, directory(group), record.id, record.first, record.last) as scan:
         own = [found.segment for found in scan.found]
         numbering, header = own[-1].numbering, own[-1].header.numbered
         if numbering is None or header is None:
             raise CorruptLog(own[-1].path, 0, "it is not a segment of a replicated range")
         members = numbering.members[-1][1] if numbering.members else header.members
-        logs = {log.partition: log for log in scan.partitions}
-        certain = {log.partition: log.high_watermark for log in scan.partitions}
-        for log in scan.partitions:
-            log.high_watermark = log.end_offset  # The recovery will commit every entry.
-        lost = set()
-        for position in positions:
-            partition, key, last = position
-            log = logs[partition]
-            if last < certain[partition]:
-                continue
-            found = batch_at(log, last) if last < log.end_offset else None
-            # A missing batch below the end was removed by compaction or retention.
-            is_other = found is not None and (found.producer_id, found.producer_epoch, found.txn_seq) != key
-            if last >= log.end_offset or is_other:
-                lost.add(position)
         return Replica(
             numbering.last_index,
             numbering.last_term if numbering.last_term is not None else header.previous_term,
@@ -235,12 +222,9 @@ def inspect_replica(
             _term_at(own, scan.commit_index),
             membership.decode(members),
             {log.partition: log.end_offset for log in scan.partitions},
-            frozenset(one.segment_id for one in (*own, *scan.before)),
             scan.retired_at > 0,
-            frozenset(lost),
+            {key: scan.transactions.is_prepared(key) for key in scan.transactions.unresolved()},
         )
-    finally:
-        scan.close()
 
 
 def _term_at(segments: list[Segment], index: int) -> int:

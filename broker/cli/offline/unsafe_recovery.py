@@ -10,8 +10,9 @@ Each step is durable before the next:
 2. Record the fenced nodes.
 3. Raise the term in every hard state, so that no log is ever ahead of its hard state.
 4. Recover each range as a start would, and append the membership entry.
-5. Append the metadata changes, then the membership entry.
-6. Write RECOVERED and remove RECOVERING.
+5. Append the outcomes of `broker.cli.offline.transaction_plan` to the ranges.
+6. Append the metadata changes, then the membership entry.
+7. Write RECOVERED and remove RECOVERING.
 
 Every step can be repeated, so an interrupted recovery is simply run again.
 """
@@ -19,17 +20,17 @@ Every step can be repeated, so an interrupted recovery is simply run again.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Final
 
 import msgpack
 
 from broker.app import fenced_nodes
-from broker.cli.offline.recovery_plan import TERMS_BETWEEN, Here, Plan, Planner, positions_of
+from broker.cli.offline.recovery_plan import TERMS_BETWEEN, Here, Plan, Planner
 from broker.cli.offline.stopped_node import (
     Metadata,
     NullScheduler,
-    Position,
     Replica,
     Unreadable,
     has_files,
@@ -37,7 +38,10 @@ from broker.cli.offline.stopped_node import (
     is_range,
     node_of,
     open_hard_states,
+    scanned,
 )
+from broker.cli.offline.transaction_plan import Coordinators, TransactionPlan, TransactionPlanner
+from broker.cli.offline.transaction_traces import Tail, read_tail
 from broker.controller.bootstrap import ClusterBootstrap
 from broker.controller.node_join import BOOTSTRAP_FILE, read_state
 from broker.metadata.data_directory import HARD_STATES, METADATA_DIRECTORY, REMOVED, STATE_LOST
@@ -51,11 +55,13 @@ from raftish.core.entries import Entry, HardState, Kind
 from raftish.core.membership import Membership
 from storage.io.disk import Disk
 from storage.log.replicated.install_snapshot import is_taking_over
+from storage.log.replicated.replica import RangeReplica
 from storage.recovery.replica_recovery import open_replica
-from storage.segment.format import CorruptLog
+from storage.segment.format import SIDECAR_SUFFIX, CorruptLog
 from storage.segment.layout import RangeHooks, RollEvent
-from storage.segment.numbering import MEMBERSHIP
+from storage.segment.numbering import MEMBERSHIP, NORMAL
 from storage.segment.numbering import Entry as StoredEntry
+from storage.segment.payloads import Outcomes, encode_transaction_entry
 from txn import keys
 
 OPS_IN_BATCH: Final = 1000
@@ -128,6 +134,7 @@ class Recovery:
             raise CannotRecover(f"node {self._node} is the only member already")
         self._base_term = found.highest_term + 2 * TERMS_BETWEEN
         self.plan = self._planned()
+        self.transactions = self._planned_transactions()
         self._terms: dict[int, int] = {}
         """The terms that `carry_out` has written to the hard states."""
 
@@ -162,14 +169,13 @@ class Recovery:
         return ClusterBootstrap.unpacked(self._node, data).founders
 
     def _inspect_ranges(self, found: Found, metadata: Metadata, table: HardStateTable) -> None:
-        asked = positions_of(metadata.records, metadata.settled)
         for group, record in found.ranges.items():
             if self._is_here(table, group, record):
                 found.promised[group] = table.state(group).term
                 if is_taking_over(self._disk, directory(group)):
                     found.replaced.append(group)
                 else:
-                    found.replicas[group] = self._inspect_replica(group, record, asked.get(group, ()))
+                    found.replicas[group] = self._inspect_replica(group, record)
             elif group not in table or table.is_coming(group) or self._is_new(table, group, record):
                 found.coming.add(group)
         known = [group for group in table.groups if is_range(group)]
@@ -181,14 +187,11 @@ class Recovery:
         )
         found.highest_group = max([*known, *found.ranges, 0])
 
-    def _inspect_replica(self, group: int, record: RangeRecord, asked: tuple[Position, ...]) -> Replica:
+    def _inspect_replica(self, group: int, record: RangeRecord) -> Replica:
         try:
-            return inspect_replica(self._disk, group, record, asked)
+            return inspect_replica(self._disk, group, record)
         except CorruptLog as error:
-            raise CannotRecover(
-                f"{record.topic} {record.first}-{record.last} is damaged: {error}. Move its directory away "
-                "to treat it as lost"
-            ) from error
+            raise _damaged(record, error) from error
 
     def _is_here(self, table: HardStateTable, group: int, record: RangeRecord) -> bool:
         if group not in table or table.has_left(group) or table.is_coming(group):
@@ -216,11 +219,30 @@ class Recovery:
             self._base_term,
             found.highest_group,
         )
-        metadata = self._metadata
-        planner = Planner(
-            metadata.records, metadata.settled, here, self._now_ms, replace_lost=self._replace_lost
-        )
+        planner = Planner(self._metadata.records, here, self._now_ms, replace_lost=self._replace_lost)
         return planner.make(found.members.voters | found.members.learners)
+
+    def _transaction_records(self) -> Coordinators:
+        records, deleted = self._metadata.records, self._metadata.settled
+        seqs = (keys.parse_txn(path)[2] for path in (*records, *deleted) if path.startswith(keys.TXNS))
+        return Coordinators(records, deleted, {0: max(seqs, default=0)})
+
+    def _planned_transactions(self) -> TransactionPlan:
+        found, coordinators = self.found, self._transaction_records()
+        known = {*coordinators.headers, *(key for one in found.replicas.values() for key in one.unresolved)}
+        producers = {producer_id for producer_id, _, _ in coordinators.headers}
+        tails: dict[int, Tail] = {}
+        for group in found.replicas:
+            record = found.ranges[group]
+            try:
+                with scanned(self._disk, directory(group), record.id, record.first, record.last) as scan:
+                    tails[group] = read_tail(
+                        scan, lambda key: key in known or coordinators.is_newer(key), producers
+                    )
+            except CorruptLog as error:
+                raise _damaged(record, error) from error
+        replicas = {**found.replicas, **dict.fromkeys(found.replaced, _UNKNOWN)}
+        return TransactionPlanner(coordinators, found.ranges, replicas, tails).make()
 
     # Changes.
 
@@ -240,6 +262,9 @@ class Recovery:
         # Plan again, because opening the replicas has cut torn tails and completed snapshot installations.
         self.found, self._metadata = self._inspect()
         self.plan = plan = self._planned()
+        self.transactions = self._planned_transactions()
+        for group, entries in self.transactions.entries.items():
+            self._append_outcomes(group, entries)
         self._write_metadata(plan)
         lost = ", ".join(sorted(self.lost_names())) or "none"
         line = (
@@ -289,7 +314,7 @@ class Recovery:
         finally:
             table.close()
 
-    def _make_sole_voter(self, group: int, record: RangeRecord) -> None:
+    def _open(self, group: int, record: RangeRecord) -> RangeReplica:
         replica, _ = open_replica(
             self._disk,
             NullScheduler(),
@@ -299,12 +324,26 @@ class Recovery:
             last=record.last,
             hooks=RangeHooks(_no_segment, _no_layout),
         )
-        try:
+        return replica
+
+    def _make_sole_voter(self, group: int, record: RangeRecord) -> None:
+        with closing(self._open(group, record)) as replica:
             if replica.members_known()[-1][1] != self._alone:
                 term, index = self._terms[group], replica.last_index + 1
                 replica.write(None, [StoredEntry(term, index, MEMBERSHIP, self._alone)])
-        finally:
-            replica.close()
+
+    def _append_outcomes(self, group: int, entries: list[Outcomes]) -> None:
+        folder = directory(group)
+        if any(entry.revoked for entry in entries):
+            # A sidecar would still list these batches as committed. The node writes new ones.
+            for name in self._disk.list(folder):
+                if name.endswith(SIDECAR_SUFFIX):
+                    self._disk.remove(f"{folder}/{name}")
+            self._disk.flush_dir(folder)
+        with closing(self._open(group, self.found.ranges[group])) as replica:
+            term, first = self._terms[group], replica.last_index + 1
+            payloads = enumerate(map(encode_transaction_entry, entries), first)
+            replica.write(None, [StoredEntry(term, index, NORMAL, payload) for index, payload in payloads])
 
     @property
     def _alone(self) -> bytes:
@@ -330,25 +369,28 @@ class Recovery:
     def _batches(self, plan: Plan) -> list[bytes]:
         """Encode the plan in the batch format of `txn.store`. The membership entry follows, and marks completion."""
         known = self._metadata.records.get(keys.RECOVERIES, [])
-        puts, deletes = list(plan.puts.items()), sorted(plan.deletes)
+        puts = list(plan.puts.items())
         puts.append((keys.RECOVERIES, [*known, self._number]))
         batches: list[bytes] = []
         for start in range(0, len(puts), OPS_IN_BATCH):
             flat = [one for put in puts[start : start + OPS_IN_BATCH] for one in put]
             batches.append(msgpack.packb([self._metadata.next_sequence, flat, []]))
-        for start in range(0, len(deletes), OPS_IN_BATCH):
-            part = deletes[start : start + OPS_IN_BATCH]
-            batches.append(msgpack.packb([self._metadata.next_sequence, [], part]))
         return batches
 
 
-_UNKNOWN: Final = Replica(0, 0, 0, 0, Membership(frozenset({0})), {}, frozenset(), False)
+_UNKNOWN: Final = Replica(0, 0, 0, 0, Membership(frozenset({0})), {}, False, {})
 """A placeholder for a replica whose snapshot installation is unfinished."""
 
 
 def name_of(record: RangeRecord) -> str:
     span = f"{record.first}" if record.first == record.last else f"{record.first}-{record.last}"
     return f"{record.topic} {span}"
+
+
+def _damaged(record: RangeRecord, error: CorruptLog) -> CannotRecover:
+    return CannotRecover(
+        f"{record.topic} {record.first}-{record.last} is damaged: {error}. Move its directory away to treat it as lost"
+    )
 
 
 def _names(nodes: set[int]) -> str:

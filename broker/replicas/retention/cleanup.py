@@ -31,7 +31,6 @@ from storage.cleanup.retention import (
 from storage.cleanup.sidecar_files import SidecarFiles
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
-from txn.participant.partition import Partition
 from wire.errors import KafkaError
 
 logger = logging.getLogger("sealog")
@@ -42,11 +41,7 @@ RANGES_PER_ITERATION: Final = 200
 
 
 class ReplicaCleanup:
-    """Starts on construction and runs until `close`. It is also the `Publisher` of its `Cleaner`.
-
-    Args:
-        resolved: Returns the offset below which all of a partition's transaction outcomes are recorded.
-    """
+    """Starts on construction and runs until `close`. It is also the `Publisher` of its `Cleaner`."""
 
     def __init__(
         self,
@@ -56,13 +51,11 @@ class ReplicaCleanup:
         replica_manager: ReplicaManager,
         log_starts: LogStarts,
         worker: Worker,
-        resolved: Callable[[Partition], int],
     ) -> None:
         self._scheduler = scheduler
         self._topics = topics
         self._replica_manager = replica_manager
         self._log_starts = log_starts
-        self._resolved = resolved
         self._moving: set[int] = set()
         """Ranges whose new log start offsets are not recorded yet."""
         self._unchecked: set[int] = set()
@@ -95,7 +88,7 @@ class ReplicaCleanup:
         topic = self._topics.get(hosted.record.topic)
         if topic is None or topic.id.bytes != hosted.record.topic_id or hosted.compaction is None:
             return None
-        log = ReplicaLog(hosted, topic, self._replica_manager, self._topics, self._resolved)
+        log = ReplicaLog(hosted, topic, self._replica_manager, self._topics)
         return log if log.is_open else None
 
     def log_of_group(self, group: int) -> ReplicaLog | None:

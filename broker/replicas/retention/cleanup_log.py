@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import pairwise
 
 from broker.replicas.hosted import HostedReplica, Stage
@@ -15,15 +15,10 @@ from storage.cleanup.replica_compaction import Generations
 from storage.log.partition import PartitionLog
 from storage.log.replicated.compacted_names import Compacted
 from storage.segment.segment_file import Segment
-from txn.participant.partition import Partition
 
 
 class ReplicaLog(CleanupLog):
-    """The replica that `hosted` has open now.
-
-    Args:
-        resolved: Returns the offset below which all of a partition's transaction outcomes are recorded.
-    """
+    """The replica that `hosted` has open now."""
 
     def __init__(
         self,
@@ -31,7 +26,6 @@ class ReplicaLog(CleanupLog):
         topic: ReplicatedTopic,
         replica_manager: ReplicaManager,
         topics: RangeTopics,
-        resolved: Callable[[Partition], int],
     ) -> None:
         assert hosted.compaction is not None
         self.hosted = hosted
@@ -41,11 +35,9 @@ class ReplicaLog(CleanupLog):
         super().__init__(topic.name, topic.id, self.replica.directory)
         self._replica_manager = replica_manager
         self._topics = topics
-        self._resolved = resolved
 
     @property
     def is_open(self) -> bool:
-        # Transaction outcomes are tracked only for the replica that serves the partitions.
         replica = self.replica
         return (
             self.hosted.stage is Stage.HERE
@@ -88,12 +80,6 @@ class ReplicaLog(CleanupLog):
     def has_older_remote_records(self, number: int) -> bool:
         partition = self.owner.partitions[number]
         return partition.earliest_offset < partition.log_start_offset
-
-    def aborted_within(self, number: int, first: int, last: int) -> list[tuple[int, int, int]]:
-        return self.owner.partitions[number].transactions.aborted_within(first, last)
-
-    def recorded_offsets(self) -> dict[int, int]:
-        return {number: self._resolved(self.owner.partitions[number]) for number in self.partition_numbers()}
 
     def segments(self) -> Sequence[Segment]:
         return self.replica.segments

@@ -214,7 +214,6 @@ def _of_both(one: Compacted | None, other: Compacted | None) -> Compacted | None
         0,
         max(one.cleaned_ms, other.cleaned_ms),
         one.tombstones or other.tombstones,
-        one.pending or other.pending,
         tuple(sorted({*one.dirty, *other.dirty})),
     )
 

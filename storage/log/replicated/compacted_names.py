@@ -4,7 +4,7 @@ A single broker keeps this in its layout, but replicas compact independently. A 
 generation 0 or, if it is inherited, the generation in `ancestors`. The file is replaced atomically and protected by
 a CRC.
 
-    compacted    CRC32C, then msgpack: [[segment id, generation, cleaned_ms or nil, tombstones, pending,
+    compacted    CRC32C, then msgpack: [[segment id, generation, cleaned_ms or nil, tombstones,
                  generation in `ancestors`, dirty partition, ...], ...]
 """
 
@@ -33,8 +33,6 @@ class Compacted(NamedTuple):
     """The time from which `delete.retention.ms` is counted. None: this node has not compacted any of it."""
     tombstones: bool
     """Its compacted partitions contain tombstones."""
-    pending: bool = False
-    """At the last compaction, it held batches of transactions whose outcome was not recorded yet."""
     dirty: tuple[int, ...] = ()
     """The partitions that have not been compacted in it, although others have."""
 
@@ -53,9 +51,8 @@ def read_names(disk: Disk, directory: str) -> Names:
     if found is None:
         return {}
     names: Names = {}
-    for segment_id, generation, cleaned_ms, tombstones, *rest in found:
-        pending, listed, *dirty = rest or (False, 0)
-        names[segment_id, listed] = Compacted(generation, cleaned_ms, tombstones, pending, tuple(dirty))
+    for segment_id, generation, cleaned_ms, tombstones, listed, *dirty in found:
+        names[segment_id, listed] = Compacted(generation, cleaned_ms, tombstones, tuple(dirty))
     return names
 
 
@@ -67,7 +64,7 @@ def generation_of(names: Mapping[Slot, Compacted], segment_id: int, listed: int 
 def packed_names(names: Mapping[Slot, Compacted]) -> bytes:
     return packed(
         [
-            [segment_id, one.generation, one.cleaned_ms, one.tombstones, one.pending, listed, *one.dirty]
+            [segment_id, one.generation, one.cleaned_ms, one.tombstones, listed, *one.dirty]
             for (segment_id, listed), one in sorted(names.items())
         ]
     )

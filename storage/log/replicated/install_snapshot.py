@@ -271,7 +271,7 @@ def take_over(disk: Disk, directory: str, config: LogConfig) -> bool:
             disk.rename(f"{directory}/{copy}", f"{directory}/{name}")
     # The time of compaction is unknown here, so keep the tombstones until this node has compacted the files itself.
     compacted = {
-        (segment_id, 0): Compacted(generation, None, tombstones=True, pending=True)
+        (segment_id, 0): Compacted(generation, None, tombstones=True)
         for segment_id, generation in chain.own
         if generation
     }

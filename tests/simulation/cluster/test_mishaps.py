@@ -7,7 +7,7 @@ import errno
 import pytest
 
 from broker.metadata.cluster_view import NO_NODE
-from broker.peers.transactions import CloseRequest, OutcomesResponse, PartitionOutcomes
+from broker.peers.transactions import CloseRequest
 from raftish.core.messages import AppendResponse
 from tests.simulation.actors.actor import fetch_fields
 from tests.simulation.cluster.harness.sim_link import nothing_is_lost
@@ -19,7 +19,6 @@ from tests.simulation.cluster.harness.sim_ranges import (
     write_more,
 )
 from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, Transactor, all_seen, led_elsewhere
-from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -136,18 +135,6 @@ def test_fetch_waits_until_a_new_leader_has_committed_in_its_term(scene):
     cluster.lost = nothing_is_lost
     cluster.run_until(lambda: number in client.answers, max_ms=1_000)
     assert values_in(client.answers[number].responses[0].partitions[0].records, 0) == list(scene.writer.acked)
-
-
-def test_stale_outcome_report_does_not_shrink_an_aborted_offset_range(scene):
-    controller = scene.cluster.controller().node.controller
-    segment = scene.replica(scene.leader).active.segment_id
-    for limit in (20, 14):
-        report = PartitionOutcomes(
-            scene.place, limit, False, [(segment, limit)], [(segment, 11, limit - 1, 7)]
-        )
-        controller.shard.resolution._on_report(scene.group, 0, OutcomesResponse([report]))
-    assert controller.store.get(keys.resolved(segment)).value == {scene.place: 20}
-    assert list(controller.store.get(keys.aborted(segment, scene.place, 11)).value) == [19, 7]
 
 
 def test_stopping_node_counts_as_down_at_once_and_until_it_serves_again(scene):

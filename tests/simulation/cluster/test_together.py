@@ -13,9 +13,6 @@ from tests.simulation.cluster.harness.sim_transactors import (
 )
 from tests.simulation.cluster.test_moves import at_rest, holders
 from tests.simulation.cluster.test_retention import SMALL, check_content, delete_at_leader, write
-from txn import keys
-from wire.apis import ApiKey
-from wire.errors import ErrorCode
 
 
 def test_new_node_receives_ranges_whose_oldest_entries_are_deleted():
@@ -77,13 +74,13 @@ def test_transactions_continue_while_replicas_move():
     check_replicas(cluster, seen)
 
 
-def outcome_records(cluster):
-    """Return the keys of the controller's aborted-range records and resolved-offset records."""
-    view = cluster.controller().metadata.view
-    return [[key for key, _ in view.scan(prefix)] for prefix in (keys.ABORTED, keys.RESOLVED)]
+def aborted_counts(cluster):
+    """Return, for each node, the number of aborted ranges that it keeps for each partition."""
+    topics = [member.topics.get("t") for member in cluster.members.values()]
+    return [[partition.transactions.aborted_count for partition in topic.partitions] for topic in topics]
 
 
-def test_outcome_records_are_deleted_with_their_data():
+def test_aborted_ranges_are_forgotten_with_their_data():
     cluster = SimRanges(33, **SMALL)
     cluster.create_topic("t", 6)
     transactor = Transactor(cluster, "x", "t", PARTITIONS, 2)
@@ -91,19 +88,11 @@ def test_outcome_records_are_deleted_with_their_data():
         transactor.run(False)
         transactor.run(True)
     cluster.run_until(lambda: not headers(cluster))
-    aborted, resolved = outcome_records(cluster)
-    assert len(aborted) > 10
-    assert resolved
+    cluster.whole()
+    aborted = aborted_counts(cluster)[0]
+    assert sum(aborted) > 10
+    assert aborted[0]
     # Deleting all of partition 0 leaves the aborted ranges of the other partitions.
     delete_at_leader(cluster, "t", 0, -1)
     cluster.advance(500)
-    left = outcome_records(cluster)[0]
-    assert [key for key in aborted if keys.parse_aborted(key)[1] != 0] == left
-    assert len(left) < len(aborted)
-    answer = None
-    while answer is None:
-        answer = cluster.ask(
-            cluster.controller().node_id, ApiKey.DELETE_TOPICS, 4, topic_names=("t",), timeout=1000
-        )
-    assert answer.responses[0].error_code is ErrorCode.none
-    cluster.run_until(lambda: outcome_records(cluster) == [[], []])
+    assert aborted_counts(cluster) == [[0, *aborted[1:]]] * 3

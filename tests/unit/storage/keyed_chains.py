@@ -83,7 +83,6 @@ def job_of(
     join: Sequence[int] = (),
     over: Any = (),
     aborted: Any = (),
-    recorded: Any = None,
     max_keys: int = 1000,
 ) -> Job:
     """Build a compaction job. `dirty` and `over` are segment ids, and `join` lists the segments to join."""
@@ -106,7 +105,6 @@ def job_of(
                 dirty=frozenset(one.indexes if dirty is None or one.segment_id in dirty else ()),
                 cleaned_ms=state(one).cleaned_ms,
                 tombstones=state(one).tombstones,
-                pending=state(one).pending,
                 without_tombstones=one.segment_id in over,
                 outcomes={
                     number: ResolvedPartition(index.start_offset, index.end_offset, list(aborted))
@@ -117,7 +115,6 @@ def job_of(
             if one.state == "SEALED" and (not join or one.segment_id in join)
         ],
         max_keys=max_keys,
-        recorded=recorded or {},
     )
 
 

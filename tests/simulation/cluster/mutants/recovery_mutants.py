@@ -10,45 +10,37 @@ from collections.abc import Iterator
 from unittest import mock
 
 from broker.app import fenced_nodes
+from broker.cli.offline.transaction_plan import Coordinators
 from broker.replicas.raft.hard_states import HardStateTable
 from tests.simulation.cluster.harness.sim_recovery import run
 from tests.simulation.detection import Planted, survey
 from tests.support.fault_points import fault_point
-from txn import keys
 
 WITHIN = 60
 """The number of seeds within which each fault must be detected."""
 
 
 @contextlib.contextmanager
-def outcomes_are_kept() -> Iterator[None]:
-    """The outcomes of lost offsets stay in the metadata, and apply to the records that reuse those offsets."""
-    with mock.patch.object(*fault_point("unsafe-recovery.trim-outcomes")):
-        yield
-
-
-@contextlib.contextmanager
 def partial_transactions_stay_committed() -> Iterator[None]:
     """A transaction stays committed although some of its writes are lost."""
-    with mock.patch.object(*fault_point("unsafe-recovery.abort-partial-transactions")):
+    with mock.patch.object(*fault_point("unsafe-recovery.is-complete"), return_value=True):
         yield
 
 
 @contextlib.contextmanager
 def resolved_transactions_are_not_checked() -> Iterator[None]:
     """Only transactions that still have a record are checked for lost writes."""
-    with mock.patch.object(
-        *fault_point("unsafe-recovery.is-partly-lost"),
-        _only_with_header(fault_point("unsafe-recovery.is-partly-lost").function),
-    ):
+    point = fault_point("unsafe-recovery.is-committed")
+    real = point.function
+    with mock.patch.object(*point, lambda self, key: self._coordinators.is_live(key) and real(self, key)):
         yield
 
 
-def _only_with_header(is_half):  # type: ignore[no-untyped-def]
-    def looks(self, key, op):  # type: ignore[no-untyped-def]
-        return keys.txn(key) in self._records and is_half(self, key, op)
-
-    return looks
+@contextlib.contextmanager
+def transactions_newer_than_the_coordinator_stay() -> Iterator[None]:
+    """A range keeps the commits of which the coordinator's log ends too early to list the participants."""
+    with mock.patch.object(Coordinators, "is_newer", return_value=False):
+        yield
 
 
 @contextlib.contextmanager
@@ -76,7 +68,7 @@ def metadata_is_not_updated() -> Iterator[None]:
 
 
 PLANTED = (
-    Planted(outcomes_are_kept, 27),
+    Planted(transactions_newer_than_the_coordinator_stay, 0),
     Planted(partial_transactions_stay_committed, 1),
     Planted(resolved_transactions_are_not_checked, 0),
     Planted(old_records_count, 0),

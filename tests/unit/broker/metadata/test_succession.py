@@ -15,12 +15,12 @@ from broker.metadata.records import RangeRecord
 from broker.peers.ranges import LeaderStatus
 
 PARENT = RangeRecord("t", b"i" * 16, 0, 5, (1, 2, 3), 7)
-LED = LeaderStatus(2, 4, (1, 2, 3), (1, 2), 0, is_retired=True, before=(16,))
+LED = LeaderStatus(2, 4, (1, 2, 3), (1, 2), 0, is_retired=True)
 CHILDREN = ((20, 0, 2), (21, 3, 5))
 
 
 def test_range_record_round_trips_through_msgpack():
-    record = replace(succession.requested(PARENT, CHILDREN), before=(1, 2), base_term=9)
+    record = replace(succession.requested(PARENT, CHILDREN), loss_terms=((0, 5, 2),), base_term=9)
     assert RangeRecord.of(msgpack.unpackb(msgpack.packb(record.value()))) == record
     assert RangeRecord.of({key: one for key, one in PARENT.value().items() if key != "becomes"}) == PARENT
 
@@ -63,19 +63,30 @@ def test_split_creates_children_that_inherit_from_the_parent():
     assert [(group, one.first, one.last) for group, one in children.items()] == list(CHILDREN)
     for one in children.values():
         assert one.replicas == (2, 1, 3), "the parent's leader is the preferred leader"
-        assert (one.parents, one.before, one.factor, one.becomes) == ((16,), (16,), 3, ())
+        assert (one.parents, one.loss_terms, one.factor, one.becomes) == ((16,), (), 3, ())
         assert one.base_term > LED.term + 1
-    assert succession.alive({21: children[21]}) == {16, 21}
+
+
+def test_children_inherit_the_loss_terms_of_all_their_ancestors():
+    wished = succession.requested(replace(PARENT, loss_terms=((0, 1, 3), (2, 5, 0))), CHILDREN)
+    _, children = succession.succeeded({16: wished}, {16: LED}, 50)
+    assert [one.loss_terms for one in children.values()] == [((0, 1, 3), (2, 2, 0)), ()]
+    _, children = succession.succeeded({16: wished}, {16: msgspec.structs.replace(LED, loss_term=4)}, 50)
+    assert [one.loss_terms for one in children.values()] == [((0, 2, 4),), ((3, 5, 4),)]
 
 
 def test_merged_range_inherits_all_parents_and_their_replication_factor():
     left = replace(PARENT, last=2, becomes=((30, 0, 5),), began=(1, 2), wanted=0)
     right = replace(PARENT, first=3, becomes=((30, 0, 5),))
-    leader_statuses = {18: LED, 17: msgspec.structs.replace(LED, leader=3, term=9, before=(5, 17))}
+    leader_statuses = {18: LED, 17: msgspec.structs.replace(LED, leader=3, term=9, loss_term=8)}
     _, children = succession.succeeded({18: right, 17: left}, leader_statuses, 50)
     assert list(children) == [30]
     merged = children[30]
-    assert (merged.parents, merged.before) == ((17, 18), (5, 16, 17))
+    assert merged.parents == (17, 18)
+    assert succession.loss_terms(merged, 0) == ((0, 2, 8), (3, 5, 0)), (
+        "term 8 of one parent is no loss in the other"
+    )
+    assert succession.loss_terms(merged, 120) == ((0, 5, 120),)
     assert merged.replicas[0] == 3
     assert merged.base_term > 9
     assert merged.factor == 3

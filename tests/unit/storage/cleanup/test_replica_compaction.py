@@ -220,49 +220,6 @@ def test_tombstones_stay_until_they_expire() -> None:
     assert chain.replica.names[3, 0].cleaned_ms == cleaned, "counted from the first time"
 
 
-def test_committed_batch_stays_in_place_until_its_transaction_is_resolved() -> None:
-    """T1: a new coordinator may ask whether the last batch of a transaction is there."""
-    chain = KeyedChain(1)
-    first = chain.ends[0]
-    for value in (b"one", b"two", b"three"):
-        chain.replica.write(None, [chain.keyed(0, b"k", value, 500, 0, TRANSACTIONAL_BIT)])
-    chain.roll(3)
-    chain.replica.write(None, [chain.keyed(0, b"k", b"four", -1, 0)])
-    chain.roll(4)
-    chain.settle()
-    compact(chain, recorded={0: first + 1})
-    pending = {slot[0]: one.pending for slot, one in chain.replica.names.items()}
-    assert pending == {1: False, 2: True, 3: False}
-    assert [value for _, key, value in records(chain.replica)[0] if key == b"k"] == [
-        b"two",
-        b"three",
-        b"four",
-    ]
-    batch = chain.replica.batch_at(0, first + 2)
-    assert batch is not None
-    assert (batch.base_offset, batch.producer_id) == (first + 2, 500)
-    compact(chain, recorded={0: first + 3})
-    assert not any(one.pending for one in chain.replica.names.values())
-    assert [value for _, key, value in records(chain.replica)[0] if key == b"k"] == [b"four"]
-
-
-def test_a_tombstone_stays_dirty_while_the_value_that_it_deletes_must_stay() -> None:
-    """Otherwise the tombstone would expire and the value would come back."""
-    chain = KeyedChain(1)
-    first = chain.ends[0]
-    chain.replica.write(None, [chain.keyed(0, b"k", b"value", 500, 0, TRANSACTIONAL_BIT)])
-    chain.roll(3)
-    chain.replica.write(None, [chain.keyed(0, b"k", None, -1, 0)])
-    chain.roll(4)
-    chain.settle()
-    outcome = compact(chain, recorded={0: first})
-    assert outcome.postponed
-    assert [0 in one.dirty for one in outcome.segments] == [False, True, True]
-    outcome = compact(chain, recorded={0: first + 1})
-    assert not outcome.postponed
-    assert [value for _, key, value in records(chain.replica)[0] if key == b"k"] == [None]
-
-
 def test_closing_during_adoption_tells_the_caller() -> None:
     """The node runs one job at a time, so a caller that waited for ever would stop all compaction."""
     chain = KeyedChain(3)
@@ -285,10 +242,7 @@ def test_aborted_records_are_removed_once_their_transaction_is_resolved() -> Non
     chain.settle()
     aborted = {"aborted": [Aborted(500, first + 1, first + 2)]}
     before = shape(chain.replica)[:-1]
-    compact(chain, recorded={0: first + 2}, **aborted)
-    values = [value for _, key, value in records(chain.replica)[0] if key == b"k"]
-    assert values == [b"old", b"aborted too"], "the second segment is found only by scanning it"
-    compact(chain, recorded={0: first + 3}, **aborted)
+    compact(chain, **aborted)
     values = [value for _, key, value in records(chain.replica)[0] if key == b"k"]
     assert values == [b"old"]
     assert shape(chain.replica)[:-1] == before

@@ -1,0 +1,112 @@
+"""Which outcomes an unsafe recovery gives to transactions whose logs end at different moments."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from broker.cli.offline.stopped_node import Replica
+from broker.cli.offline.transaction_plan import Coordinators, TransactionPlan, TransactionPlanner
+from broker.cli.offline.transaction_traces import Tail, Trace
+from broker.metadata.records import RangeRecord
+from raftish.core.membership import Membership
+from storage.segment.payloads import Outcomes
+from txn import keys
+
+ID = bytes(16)
+KEY, OTHER = (5, 0, 10), (6, 0, 11)
+RANGES = {16: RangeRecord("t", ID, 0, 1, (0,), 1), 17: RangeRecord("t", ID, 2, 3, (0,), 1)}
+BATCH = (0, 5, 8, 9)
+REVOKED = Outcomes([], [], [BATCH])
+
+
+def header(state="COMMITTED", groups=(16, 17), member=None, **more):
+    joined = [[group, ID, RANGES[group].first, RANGES[group].last, 1] for group in groups]
+    return {"state": state, "member": member, "joined": joined, **more}
+
+
+def log(unresolved=(), traces=(), *, has_ended=False, **tail):
+    replica = Replica(9, 3, 4, 3, Membership(frozenset({0})), {}, has_ended, dict(unresolved))
+    return replica, Tail(dict(traces), **tail)
+
+
+def resolved():
+    return log(traces={KEY: Trace(is_committed=True, visible=[BATCH])})
+
+
+def planned(logs, live=(), deleted=(), last_seq=11, ranges=RANGES):
+    records = [{keys.txn(key): value for key, value in dict(some).items()} for some in (live, deleted)]
+    replicas, tails = ({group: one[part] for group, one in logs.items()} for part in (0, 1))
+    return TransactionPlanner(Coordinators(*records, {0: last_seq}), ranges, replicas, tails).make()
+
+
+@pytest.mark.parametrize("where", ["live", "deleted"])
+@pytest.mark.parametrize("state", ["PREPARING", "COMMITTED"])
+def test_complete_transaction_is_committed_where_it_is_unresolved(state, where):
+    plan = planned({16: resolved(), 17: log({KEY: True})}, **{where: {KEY: header(state)}})
+    assert plan == TransactionPlan({17: [Outcomes([KEY], [])]})
+
+
+@pytest.mark.parametrize("where", ["live", "deleted"])
+@pytest.mark.parametrize(
+    "behind",
+    [
+        {},
+        {17: log()},
+        {17: log(is_whole=False, last_seqs={5: 9})},
+        {17: log(traces={KEY: Trace(has_aborted_batches=True)}, last_seqs={5: 10})},
+    ],
+    ids=["lost range", "no entry", "an earlier batch is the last", "interrupted recovery"],
+)
+def test_transaction_that_one_range_lacks_is_revoked_in_the_others(behind, where):
+    plan = planned({16: resolved()} | behind, **{where: {KEY: header()}})
+    assert plan == TransactionPlan({16: [REVOKED]}, [KEY])
+
+
+def test_batches_without_a_prepare_entry_may_be_incomplete():
+    plan = planned({16: resolved(), 17: log({KEY: False})}, {KEY: header()})
+    assert plan == TransactionPlan({16: [REVOKED], 17: [Outcomes([], [KEY], [])]}, [KEY])
+
+
+@pytest.mark.parametrize("live", [{}, {KEY: header("OPEN", [16])}])
+def test_commit_whose_participants_are_unknown_is_revoked(live):
+    assert planned({16: resolved(), 17: log()}, live, last_seq=9) == TransactionPlan({16: [REVOKED]}, [KEY])
+
+
+def test_members_of_a_multi_producer_transaction_are_aborted_together():
+    members = {
+        KEY: header(groups=[16], member=["s", 1, "a"]),
+        OTHER: header(groups=[17], member=["s", 1, "a"]),
+    }
+    plan = planned({16: resolved(), 17: log({OTHER: False})}, members)
+    assert plan == TransactionPlan({16: [REVOKED], 17: [Outcomes([], [OTHER], [])]}, [KEY, OTHER])
+
+
+def test_writes_to_an_ancestor_or_a_deleted_topic_are_not_missing():
+    child = {18: replace(RANGES[17], parents=(17,)), 16: RANGES[16]}
+    assert planned({16: resolved(), 18: log()}, {KEY: header()}, ranges=child) == TransactionPlan()
+    assert planned({16: resolved()}, {KEY: header()}, ranges={16: RANGES[16]}) == TransactionPlan()
+    replaced = {18: RANGES[17], 16: RANGES[16]}
+    assert planned({16: resolved(), 18: log()}, {KEY: header()}, ranges=replaced).halves == [KEY]
+
+
+def test_undecided_transaction_is_left_to_its_coordinator():
+    logs = {16: log({KEY: True}), 17: log({KEY: False})}
+    assert planned(logs, {KEY: header("PREPARING")}) == TransactionPlan()
+    assert planned(logs, last_seq=9) == TransactionPlan()
+
+
+@pytest.mark.parametrize(
+    ("logs", "live"),
+    [
+        ({16: resolved(), 17: log(is_whole=False)}, {KEY: header()}),
+        ({16: resolved(), 17: log({KEY: True}, has_ended=True)}, {KEY: header()}),
+        ({16: log({KEY: True}), 17: log()}, {KEY: header("PREPARING", durable=True)}),
+        ({16: log({KEY: False}), 17: log()}, {KEY: header("OPEN", durable=True)}),
+        ({16: log(is_whole=False), 17: log({KEY: True})}, {}),
+    ],
+    ids=["beyond the tail", "retired range", "durable and preparing", "durable and open", "record trimmed"],
+)
+def test_what_cannot_be_known_is_reported(logs, live):
+    assert planned(logs, live) == TransactionPlan(doubtful=[KEY])
