@@ -13,6 +13,8 @@ from urllib.parse import quote, unquote
 from txn.store import IndexSpec, Schema
 
 NODE = "/node"
+SHARD = "/shard"
+"""In a coordinator shard: the term of its last leader, and those of the last losses."""
 NODES = "/nodes/"
 RECOVERIES = "/recoveries"
 """The random ids of the unsafe recoveries that the cluster has gone through."""
@@ -43,17 +45,38 @@ TxnKey = tuple[int, int, int]
 """(producer id, epoch, txn_seq): identifies a transaction in the store and in every batch it wrote."""
 
 
-def first_seq(term: int) -> int:
+MAX_SHARDS = 1 << 10
+_TERM_SHIFT = 32
+_SHARD_SHIFT = 53
+
+
+def first_seq(shard: int, term: int) -> int:
     """Return the first txn_seq of a coordinator term.
 
-    The term is the upper 32 bits, so a number is never reused even if a crash loses its transaction's header.
+    A txn_seq has 10 bits for the shard, 21 for the term and 32 for a counter. It therefore names its coordinator, and
+    is not reused even if a crash loses its transaction's record.
     """
-    return (term << 32) + 1
+    return (shard << _SHARD_SHIFT) + (term << _TERM_SHIFT) + 1
+
+
+def shard_of_seq(txn_seq: int) -> int:
+    """Return the coordinator shard of a transaction."""
+    return txn_seq >> _SHARD_SHIFT
 
 
 def term_of(txn_seq: int) -> int:
     """Return the coordinator term in which a transaction began."""
-    return txn_seq >> 32
+    return (txn_seq & ((1 << _SHARD_SHIFT) - 1)) >> _TERM_SHIFT
+
+
+def shard_participant(shard: int) -> int:
+    """Return the id under which a shard's consumer groups take part in transactions. Ranges have positive ids."""
+    return -1 - shard
+
+
+def shard_of_participant(participant: int) -> int:
+    """The inverse of `shard_participant`."""
+    return -1 - participant
 
 
 def broker_config(level: str) -> str:

@@ -14,23 +14,15 @@ from __future__ import annotations
 import enum
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
 
-from txn.keys import TxnKey, range_of
-
-if TYPE_CHECKING:
-    from txn.participant.partition import Partition
+from txn.keys import TxnKey
+from txn.messages import Scope
 
 NEVER_MS = 1 << 62
 """The deadline of a two-phase transaction, which never times out (KIP-939)."""
-
-UNKNOWN_TERM = -1
-"""In `Transaction.terms`: the transaction may have been verified for the partition under any leader epoch."""
-
-UNKNOWN_RANGE = -1
-"""In `Transaction.terms`: stands for every range that holds or has held the partition."""
 
 PRODUCER_ID_STEP: Final = 1 << 40
 """New producers get ids below this number. An id that runs out of epochs is raised by it, so ending or fencing a
@@ -60,9 +52,6 @@ class AbortCause(enum.StrEnum):
     RECOVERY = "recovery"
 
 
-STATES: Final = {state.value: state for state in State}
-"""A dict lookup costs a tenth of `State(value)`, and every node does several per transaction."""
-
 TRANSITIONS: dict[State, frozenset[State]] = {
     State.OPEN: frozenset({State.PREPARING, State.ABORTED}),
     State.PREPARING: frozenset({State.PREPARED, State.COMMITTED, State.ABORTED}),
@@ -76,48 +65,9 @@ class IllegalTransition(Exception):
     """A transition outside `TRANSITIONS` was attempted. This is a broker bug, not a client error."""
 
 
-class SegmentWrite(Struct):
-    """The inclusive offset range that a transaction wrote to one partition in one segment."""
-
-    first: int
-    last: int
-
-
-WritesBySegment = dict[int, SegmentWrite]
-"""By segment id."""
-
-
-def extend(writes: WritesBySegment, segment_id: int, first: int, last: int) -> None:
-    """Add a batch to `writes`. Batches must be added in log order."""
-    write = writes.get(segment_id)
-    if write is None:
-        writes[segment_id] = SegmentWrite(first, last)
-    else:
-        write.last = max(write.last, last)
-
-
-def within(writes: WritesBySegment, group: int) -> WritesBySegment:
-    """Return the writes to segments that Raft group `group` created."""
-    return {segment_id: write for segment_id, write in writes.items() if range_of(segment_id) == group}
-
-
-def joined(one: WritesBySegment, other: WritesBySegment) -> WritesBySegment:
-    """Return the union of two sets of writes."""
-    found = {segment_id: SegmentWrite(write.first, write.last) for segment_id, write in one.items()}
-    for segment_id, write in other.items():
-        known = found.setdefault(segment_id, write)
-        found[segment_id] = SegmentWrite(min(known.first, write.first), max(known.last, write.last))
-    return found
-
-
-def may_have_lost(verified_term: int, loss_term: int) -> bool:
-    """Whether a range leader with this `HardState.loss_term` may lack writes acknowledged in `verified_term`."""
-    return UNKNOWN_TERM != verified_term < loss_term
-
-
-def span(writes: WritesBySegment) -> tuple[int, int]:
-    """Return the first and last offset of a non-empty set of writes."""
-    return min(write.first for write in writes.values()), max(write.last for write in writes.values())
+def may_have_lost(joined_term: int, loss_term: int) -> bool:
+    """Return whether a participant with this loss term may lack writes that it acknowledged in `joined_term`."""
+    return joined_term < loss_term
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,8 +80,6 @@ class PendingOffset:
 
 
 TopicPartition = tuple[str, int]
-Place = tuple[int, str, int]
-"""(the range's Raft group id, topic, partition)"""
 
 
 class Membership(NamedTuple):
@@ -156,15 +104,8 @@ class Transaction:
     finalized_ms: int = 0
     partitions: set[TopicPartition] = field(default_factory=set)
     groups: set[str] = field(default_factory=set)
-    writes: dict[Partition, WritesBySegment] = field(default_factory=dict)
-    """The offsets written, by partition and segment."""
-    lsns: dict[Any, int] = field(default_factory=dict)
-    """For each range log, the position that must be durable before the transaction can commit."""
-    terms: dict[Place, int] = field(default_factory=dict)
-    """On a cluster: the leader epoch under which each partition was last verified or written.
-
-    A partition has several entries if its range was split or merged during the transaction.
-    """
+    joined: dict[int, Scope] = field(default_factory=dict)
+    """The participants by id, each with the latest term in which it joined. Only a waiver changes it after OPEN."""
     offsets: dict[str, dict[TopicPartition, PendingOffset]] = field(default_factory=dict)
     op_count: int = 0
     durable: bool = False
@@ -181,7 +122,7 @@ class Transaction:
     def from_record(
         cls, key: TxnKey, header: Mapping[str, Any], ops: Iterable[Mapping[str, Any]]
     ) -> Transaction:
-        """Rebuild a transaction from its header and op records. The caller must fill in `writes`."""
+        """Rebuild a transaction from its header and op records."""
         transaction = cls(
             header["txid"],
             *key,
@@ -192,16 +133,14 @@ class Transaction:
             partitions={(topic, index) for topic, index in header["partitions"]},
             groups=set(header["groups"]),
             membership=Membership(*header["member"]) if header["member"] else None,
-            terms={(group, topic, index): term for group, topic, index, term in header.get("terms", ())},
-            # Older headers carry the flag under the name "two_phase".
-            durable=header.get("durable", header.get("two_phase", False)),
+            joined={one[0]: Scope(*one) for one in header["joined"]},
+            durable=header["durable"],
         )
         for op in ops:
             transaction.op_count += 1
-            if op["kind"] == "offsets":
-                offsets = transaction.offsets.setdefault(op["group"], {})
-                for topic, index, offset, leader_epoch, metadata in op["offsets"]:
-                    offsets[(topic, index)] = PendingOffset(offset, leader_epoch, metadata)
+            offsets = transaction.offsets.setdefault(op["group"], {})
+            for topic, index, offset, leader_epoch, metadata in op["offsets"]:
+                offsets[(topic, index)] = PendingOffset(offset, leader_epoch, metadata)
         return transaction
 
     def move(self, state: State) -> None:
@@ -211,63 +150,22 @@ class Transaction:
             )
         self.state = state
 
-    def record_write(self, partition: Partition, segment_id: int, first: int, last: int) -> bool:
-        """Record an append and return whether it was the transaction's first to this partition."""
-        segments = self.writes.get(partition)
-        if segments is None:
-            self.writes[partition] = {segment_id: SegmentWrite(first, last)}
-            return True
-        extend(segments, segment_id, first, last)
-        return False
-
-    def header(self, state: State | None = None) -> dict[str, Any]:
-        """Return the record for `/txn/`, optionally with another `state`.
-
-        It includes `terms` so that the next coordinator can continue the transaction or close it on its
-        participants.
-        """
-        state = self.state if state is None else state
-        is_open = state is State.OPEN
-        record: dict[str, Any] = {
-            "state": str(state),
+    # fault point: transaction.header
+    def header(self) -> dict[str, Any]:
+        """Return the record for `/txn/`."""
+        is_open = self.state is State.OPEN
+        return {
+            "state": str(self.state),
             "txid": self.transactional_id,
             "created_ms": self.created_ms,
             "deadline_ms": self.deadline_ms,
-            "finalized_ms": 0 if is_open else self.finalized_ms,
-            "partitions": [list(at) for at in sorted(self.partitions)] if is_open else [],
+            "finalized_ms": self.finalized_ms,
+            "partitions": list(map(list, sorted(self.partitions))) if is_open else [],
             "groups": sorted(self.groups) if is_open else [],
             "member": list(self.membership) if self.membership else None,
+            "joined": list(map(list, self.joined.values())),
+            "durable": self.durable,
         }
-        if self.durable:
-            record["durable"] = True
-        if self.terms and state in (State.OPEN, State.ABORTED):
-            record["terms"] = [[*place, term] for place, term in sorted(self.terms.items())]
-        return record
-
-    def write_ops(self) -> list[dict[str, Any]]:
-        """Return the `write` records for `/txn-op/`. There is one per segment, not per partition, to keep commits
-        cheap.
-        """
-        by_segment: dict[int, dict[str, Any]] = {}
-        for partition, segments in self.writes.items():
-            for segment_id, write in segments.items():
-                term = partition.log.term
-                if self.terms:
-                    term = self.terms.get((range_of(segment_id), partition.topic, partition.index), term)
-                op = by_segment.get(segment_id)
-                if op is None:
-                    op = by_segment[segment_id] = {
-                        "kind": "write",
-                        "topic": partition.topic,
-                        "segment": segment_id,
-                        "term": term,
-                        "writes": [],
-                    }
-                elif term > op["term"]:
-                    # After a leader change, partitions of one segment can have different terms. Keep the newest.
-                    op["term"] = term
-                op["writes"].append([partition.index, write.first, write.last])
-        return list(by_segment.values())
 
 
 def offsets_op(group_id: str, offsets: dict[TopicPartition, PendingOffset]) -> dict[str, Any]:

@@ -10,7 +10,7 @@ The two engines have different topic classes. A parameter `topic: Any` takes a t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 from uuid import UUID
 
@@ -26,21 +26,19 @@ from broker.metadata.topic import TopicView
 from broker.monitoring.monitor import Monitor
 from broker.net.fetch_session_cache import FetchSessionCache
 from broker.net.read_ahead import Budget
+from broker.replicas.transactions.participants import RangeParticipants
+from broker.replicas.transactions.read_barrier import ReadBarrier
 from broker.security.access import AccessControl
 from broker.tiering.service import Tiering
 from storage.io.clock import Scheduler
 from txn.coordinator.coordinator import Coordinator
 from txn.core.offsets import GroupOffsets
-from txn.keys import TxnKey
 from txn.participant.partition import Partition
 from txn.store import MetaStore, Op
-from txn.transaction import TopicPartition
 from wire.errors import KafkaError
 
 Done = Callable[[KafkaError | None], None]
 """Called once: with None when the change is durable, or with the error."""
-ReadBarrierDone = Callable[[Collection[TxnKey], bool], None]
-"""Gets the transactions that are still in doubt, and whether the log starts are."""
 
 
 class TopicLookup(Protocol):
@@ -91,67 +89,17 @@ class MonitoredContext(NodeContext, Protocol):
     def tiering(self) -> Tiering: ...
 
 
-class WriteVerification(Protocol):
-    """Checks that a transactional batch belongs to an open transaction, and records the write.
-
-    See `txn.coordinator.verification.Verification` for the arguments and errors.
-    """
-
-    def verify_write(
-        self, name: str | None, producer_id: int, epoch: int, at: TopicPartition, /, *, implicit: bool
-    ) -> Any: ...
-
-    def verify_further(self, transaction: Any, at: TopicPartition, /, *, implicit: bool) -> None: ...
-
-    def wrote(
-        self, transaction: Any, partition: Partition, segment_id: int, first: int, last: int, lsn: int, /
-    ) -> None: ...
-
-    def is_writing(self, partition: Partition, producer_id: int, epoch: int, /) -> bool: ...
-
-    def when_recorded(self, durably: bool, done: Callable[[Exception | None], None], /) -> None: ...
-
-
-class AdministrativeAbort(Protocol):
-    def abort_by_administrator(self, producer_id: int, reply: Done, /) -> None:
-        """Abort the producer's open transaction and fence the producer (KIP-664)."""
-        ...
-
-
-class CoordinatorAccess(Protocol):
-    """The transaction coordinator as a range leader reaches it: directly, or over the network."""
-
-    @property
-    def admission(self) -> WriteVerification: ...
-
-    @property
-    def open(self) -> AdministrativeAbort: ...
-
-
 class LogStartChanges(Protocol):
     def move_log_starts(self, topic: Any, offsets: Mapping[int, int], done: Done) -> None:
         """Raise the log start offsets; `offsets` maps partition indexes to offsets."""
         ...
 
 
-class ReadBarrier(Protocol):
-    """Lets a read wait for outcomes and log starts that have not reached this node yet.
-
-    See `broker.replicas.transactions.read_barrier.ReadBarrier`.
-    """
-
-    def closed_transactions(self, partition: Partition) -> list[TxnKey]: ...
-
-    def before_fetch(self, transactions: Iterable[TxnKey], done: ReadBarrierDone) -> None: ...
-
-    def before_list_offsets(self, transactions: Iterable[TxnKey], done: ReadBarrierDone) -> None: ...
-
-
 class DataContext(NodeContext, Protocol):
     """For handlers that read and write the ranges on this node."""
 
     @property
-    def coordinator(self) -> CoordinatorAccess: ...
+    def participants(self) -> RangeParticipants: ...
 
     @property
     def changes(self) -> LogStartChanges: ...
@@ -169,9 +117,7 @@ class DataContext(NodeContext, Protocol):
     def tiering(self) -> Tiering: ...
 
     @property
-    def read_barrier(self) -> ReadBarrier | None:
-        """None on a single broker, which knows every outcome before its clients do."""
-        ...
+    def read_barrier(self) -> ReadBarrier: ...
 
 
 class CoordinatorContext(NodeContext, Protocol):

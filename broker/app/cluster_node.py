@@ -21,7 +21,7 @@ from broker.app.lost_state import LostState
 from broker.app.metadata_leader import MetadataLeader
 from broker.app.probes import ClusterProbe
 from broker.app.request_router import RequestRouter
-from broker.app.transaction_services import RangeTransactions
+from broker.app.transaction_services import TransactionServices
 from broker.config.broker_config import BrokerConfig
 from broker.controller.controller import Controller
 from broker.controller.member_changes import MemberChanges
@@ -45,6 +45,7 @@ from broker.peers.shards import ProducerIdBlock, ProducerIdsRequest
 from broker.replicas.integrity.rebuild import RebuildDriver
 from broker.replicas.integrity.repair import ReplicaRepair
 from broker.replicas.integrity.scrubber import Scrubber
+from broker.replicas.leader_client import LeaderClient
 from broker.replicas.load_reports import LoadReports
 from broker.replicas.loader import ReplicaEvents
 from broker.replicas.manager import ReplicaManager
@@ -213,9 +214,8 @@ class ClusterNode:
             log_config=self.topics.log_config,
             events=ReplicaEvents(
                 on_open=self._on_replica_opened,
-                on_gone=self.topics.gone,
+                on_gone=self._on_replica_gone,
                 on_progress=self._on_progress,
-                on_transactions=lambda *changes: self.transactions.changed(*changes),
                 on_sealed=lambda group: self.cleanup.changed(group),
                 on_leader=self._leader_changed,
                 on_end=self._on_range_retired,
@@ -255,14 +255,15 @@ class ClusterNode:
             has_peers=bool(peers),
         )
         self.shards = LocalShards()
-        self.transactions = RangeTransactions(
+        self.transactions = TransactionServices(
             scheduler,
             self.rpc,
             self.topics,
             self.view,
             self.shards,
-            metadata=lambda: self.metadata.view,
-            nodes=self.membership.members,
+            self.metadata_barrier,
+            shard_of=lambda name: 0,
+            shard_leader=lambda number: self._controller_id(),
         )
         SealHandler(scheduler, self.replica_manager, self.rpc, self._tasks)
         self._reconciles = Paced(scheduler, RECONCILE_MS, self._reconcile)
@@ -370,8 +371,7 @@ class ClusterNode:
                 self._controller_id,
                 max_per_owner=config.limits.producer_ids_per_principal,
             ),
-            participants=self.transactions.participants,
-            resolution=self.transactions.settlement,
+            routes=self.transactions.exchange,
         )
         self._expiry = Expiry(scheduler, self._settings.settings, lambda: self.shards)
         self.monitor = Monitor(self._probe, scheduler, lambda: self._settings.settings.current)
@@ -383,7 +383,7 @@ class ClusterNode:
             relay,
             self._cluster_id,
             self.log_starts,
-            self.transactions.admissions,
+            self.transactions.participants,
             self.transactions.read_barrier,
             access=self.access,
             has_caught_up=lambda: self._has_caught_up,
@@ -490,7 +490,6 @@ class ClusterNode:
         # First, so that a partition knows of its remote log before its local log start offset moves.
         self.tiering.catalog.watch(view)
         self._records.watch(view)
-        self.transactions.watch(view)
         self.log_starts.watch(view)
         self.membership.watch(view)
         serve_commit_index(self.rpc, self.metadata)
@@ -528,6 +527,10 @@ class ClusterNode:
         self.log_starts.opened(group)
         self.cleanup.changed(group)
         self.reassigner.touch(group)
+
+    def _on_replica_gone(self, group: int) -> None:
+        self.topics.gone(group)
+        self.transactions.participants.leader_changed(group)
 
     def _on_range_retired(self, group: int) -> None:
         self.leaderships.changed([group])
@@ -572,6 +575,7 @@ class ClusterNode:
 
     def _leader_changed(self, group: int) -> None:
         self._probe.elections["range"] += self.view.leader_of(group) == self.node_id
+        self.transactions.participants.leader_changed(group)
         self.topics.wake(group)
         self.reassigner.touch(group)
         self.leaderships.changed([group])
@@ -601,7 +605,9 @@ class ClusterNode:
             peer_address=self.membership.peer_address,
             transfer_leadership=self.leaderships.request_transfer,
             new_uuid=self._new_uuid,
-            leaders=self.transactions.leader_client(term_tasks),
+            leaders=LeaderClient(
+                self.rpc, term_tasks, self.view.leader_of, lambda group: group in self.topics.ranges
+            ),
             load_shard=lambda: CoordinatorShard(
                 store,
                 0,
@@ -609,13 +615,11 @@ class ClusterNode:
                 self.metadata.group.raft.loss_term,
                 term_tasks,
                 self.shard_services,
-                self.metadata.confirm,
             ),
         )
 
     def _serve(self, controller: Controller, term_tasks: TermTasks) -> None:
         self.shards.add(controller.shard)
-        self.transactions.lead(controller)
         self.node.serve_as(controller, self.metadata.begin_confirmation)
         if self.view.has_peers:
             MemberChanges(
@@ -634,7 +638,7 @@ class ClusterNode:
         self.shards.remove(0)
         if self._metadata_leader.controller is not None:
             self._metadata_leader.controller.shard.close()
-        self.transactions.follow(term_tasks)
+        self.rpc.cancel_calls(term_tasks)
         self.membership.directory.extra_addresses = {}
 
     def transfer_leadership(self, target: int) -> None:
@@ -748,7 +752,7 @@ class ClusterNode:
         self.cleanup.close()
         self._load_reports.close()
         self.log_starts.close()
-        self.transactions.read_barrier.close()
+        self.transactions.close()
         self.membership.directory.close()
         self.reassigner.close()
         self._reconciles.close()

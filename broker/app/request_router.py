@@ -38,8 +38,8 @@ from broker.net.fetch_session_cache import FetchSessionCache
 from broker.net.read_ahead import Budget
 from broker.replicas.retention.log_starts import LogStarts
 from broker.replicas.topics import RangeTopics
+from broker.replicas.transactions.participants import RangeParticipants, Unjoined
 from broker.replicas.transactions.read_barrier import ReadBarrier
-from broker.replicas.transactions.verification import Unverified, WriteVerifier
 from broker.replicas.view import RangesView
 from broker.security.access import AccessControl
 from broker.tiering.service import Tiering
@@ -55,7 +55,7 @@ BeginConfirmation = Callable[[], Callable[[Callable[[Exception | None], None]], 
 OF_DATA: Final = frozenset(
     {ApiKey.PRODUCE, ApiKey.FETCH, ApiKey.LIST_OFFSETS, ApiKey.OFFSET_FOR_LEADER_EPOCH, ApiKey.DELETE_RECORDS}
 )
-VERIFIED_PER_STEP: Final = 500
+CHECKED_PER_STEP: Final = 500
 """How many batches of a transactional Produce are checked before the request may pause."""
 RECHECK_MS: Final = 5
 MAX_HELD_MS: Final = 10_000
@@ -74,7 +74,7 @@ class RequestRouter:
         relay: Relay,
         cluster_id: Callable[[], str],
         log_starts: LogStarts,
-        admissions: WriteVerifier,
+        participants: RangeParticipants,
         read_barrier: ReadBarrier,
         access: AccessControl,
         has_caught_up: Callable[[], bool],
@@ -93,8 +93,7 @@ class RequestRouter:
         self.topics = topics
         self.cluster = view
         self.changes = log_starts
-        self.coordinator = admissions
-        """Verifies transactional writes. Produce uses it like the coordinator of a single broker."""
+        self.participants = participants
         self.read_barrier = read_barrier
         self.read_ahead_budget = Budget(self.config.limits.read_ahead_bytes)
         self.controller: Controller | None = None
@@ -335,44 +334,47 @@ class RequestRouter:
         self._when_ready(call, request, deadline_ms, admit, otherwise=admit)
 
     def _admit(self, call: Call, request: Any, deadline_ms: int) -> None:
-        def write() -> None:
-            HANDLERS[ApiKey.PRODUCE](self, call, request)
+        if request.transactional_id is None:
+            self._write(call, request)
+        else:
+            call.run(self._join(call, request, deadline_ms))
 
-        def admitted() -> None:
-            # A range may have been split or merged while the coordinator was asked.
-            again = partial(self._admit, call, request, deadline_ms)
-            self._when_ready(call, request, deadline_ms, again, otherwise=write)
+    def _write(self, call: Call, request: Any) -> None:
+        HANDLERS[ApiKey.PRODUCE](self, call, request)
 
-        def answered(must_route_again: bool) -> None:
-            if not must_route_again:
-                call.release(admitted)
-            elif self.scheduler.monotonic_ms() > deadline_ms:
-                call.release(write)
-            else:
-                again = partial(self._start_write, call, request, deadline_ms)
-                self.scheduler.call_later(RECHECK_MS, call.release, again)
-
-        def verify(name: str) -> Steps[None]:
-            unverified: Unverified = {}
-            batches = self._batches(call, request)
-            while some := list(islice(batches, VERIFIED_PER_STEP)):
-                for producer, partitions in self.coordinator.unverified(some).items():
-                    unverified.setdefault(producer, {}).update(partitions)
-                if len(some) == VERIFIED_PER_STEP:
-                    yield 5 * VERIFIED_PER_STEP
-            if unverified:
-                call.hold()
-                implicit = call.version >= IMPLICIT_ADD_VERSION
-                self.coordinator.verify(name, unverified, refused, answered, implicit=implicit)
-            else:
-                write()
-
+    def _join(self, call: Call, request: Any, deadline_ms: int) -> Steps[None]:
+        """Join the request's transaction at the ranges that it has not written to yet, then write."""
+        unjoined: Unjoined = {}
+        batches = self._batches(call, request)
+        while True:
+            some = list(islice(batches, CHECKED_PER_STEP))
+            self.participants.find_unjoined(some, unjoined)
+            if len(some) < CHECKED_PER_STEP:
+                break
+            yield 5 * CHECKED_PER_STEP
         refused: dict[tuple[int, int], KafkaError] = {}
         call.refused_producers = refused
-        if request.transactional_id is None:
-            write()
+        if not unjoined:
+            self._write(call, request)
+            return
+        joined = partial(call.release, partial(self._joined, call, request, deadline_ms))
+        implicit = call.version >= IMPLICIT_ADD_VERSION
+        if self.participants.join(request.transactional_id, unjoined, refused, joined, implicit=implicit):
+            call.hold()
+        elif self.scheduler.monotonic_ms() > deadline_ms:
+            self._write(call, request)
         else:
-            call.run(verify(request.transactional_id))
+            call.hold()
+            again = partial(self._start_write, call, request, deadline_ms)
+            self.scheduler.call_later(RECHECK_MS, call.release, again)
+
+    def _joined(self, call: Call, request: Any, deadline_ms: int) -> None:
+        if not self.topics.changing:
+            self._write(call, request)
+            return
+        # A range may have been split or merged while the coordinator was asked.
+        again = partial(self._admit, call, request, deadline_ms)
+        self._when_ready(call, request, deadline_ms, again, otherwise=partial(self._write, call, request))
 
     def _when_ready(
         self,

@@ -27,10 +27,6 @@ from broker.metadata.followed_settings import record_of
 from broker.metadata.node_registry import NodeRegistry, views
 from broker.metadata.placement import NodeView
 from broker.peers.shards import ProducerIdBlock
-from broker.peers.transactions import (
-    ReadBarrierRequest,
-    ReadBarrierResponse,
-)
 from broker.replicas.leader_client import LeaderClient
 from broker.replicas.raft.term_tasks import TermTasks
 from broker.replicas.retention import log_starts
@@ -93,8 +89,6 @@ class Controller:
         self.shard = load_shard()
         self.taken_over_lsn = self.shard.loaded_lsn
         """Durable before this controller serves a request."""
-        self._log_starts_lsn = self.taken_over_lsn
-        """No log start was recorded after this position in the metadata."""
         self.registry = NodeRegistry(store, scheduler.now_ms)
         self.register_nodes()
         if view.has_peers:
@@ -117,7 +111,6 @@ class Controller:
             scheduler,
             led=view.leader_status,
             new_group=self.changes.new_group,
-            is_needed=self._is_needed,
             leaders=leaders,
             merging=merging,
             max_ranges=settings.current.limits.ranges_per_topic,
@@ -162,29 +155,11 @@ class Controller:
         """Whether requests can be served now. They wait during a leadership transfer and while Raft is full."""
         return self.store.takes()
 
-    # fault point: split-merge.parent-is-needed
-    def _is_needed(self, group: int) -> bool:
-        return self.shard.is_needed(group)
-
-    def read_barrier(self, request: ReadBarrierRequest, respond: Respond[ReadBarrierResponse]) -> None:
-        """Serve `ReadBarrierRequest`, after confirming that no later coordinator has decided anything."""
-
-        def confirmed(error: Exception | None) -> None:
-            if error is not None:
-                respond(None)
-                return
-            undecided = self.shard.ending.undecided(request.transactions, term=self.term)
-            respond(ReadBarrierResponse(undecided, min(self._log_starts_lsn, self.store.durable_lsn)))
-
-        self.store.when_replicated(confirmed)
-
     def record_log_starts(
         self, name: str, topic_id: bytes, offsets: Mapping[int, int], *, local_only: bool = False
     ) -> None:
         """Record the log starts that a range leader requests."""
-        starts = log_starts.record(self.store, name, topic_id, offsets, local_only=local_only)
-        if starts is not None:
-            self._log_starts_lsn = self.store.lsn
+        log_starts.record(self.store, name, topic_id, offsets, local_only=local_only)
 
     def reserve_producer_ids(self, respond: Respond[ProducerIdBlock]) -> None:
         """Serve `ProducerIdsRequest`, once the reservation is committed."""

@@ -3,7 +3,7 @@
 1. The controller writes the planned children into the parents' records. The parents' leaders then end their logs.
 2. When all parents have ended, one metadata write retires them and creates the children. The nodes then build and serve
 their replicas of the children.
-3. The parents' records are deleted when every member has the children and no transaction needs a parent.
+3. The parents' records are deleted when every member has the children.
 
 Each step follows from the records, so a new controller continues the work. A request states the wanted result, so
 concurrent requests for the same result make one change. See docs/internals/peer-protocol.md, "Split, merge and seal".
@@ -50,7 +50,6 @@ class SplitMergeController:
     Args:
         led: Returns the status that a range's leader last reported.
         new_group: Allocates the id of a new Raft group.
-        is_needed: Returns whether a transaction still depends on a retired range.
         merging: Moves the replicas of ranges onto the same nodes before a merge.
         max_ranges: The limit of ranges per topic.
     """
@@ -63,7 +62,6 @@ class SplitMergeController:
         *,
         led: Callable[[int], LeaderStatus | None],
         new_group: Callable[[], int],
-        is_needed: Callable[[int], bool],
         leaders: LeaderClient,
         merging: Merging,
         max_ranges: int,
@@ -73,7 +71,6 @@ class SplitMergeController:
         self._scheduler = scheduler
         self._led = led
         self._new_group = new_group
-        self._is_needed = is_needed
         self._max_ranges = max_ranges
         self._merging = merging
         self._seals = Seals(topics, scheduler, leaders, self.spans)
@@ -322,9 +319,7 @@ class SplitMergeController:
             if not record.retired or self._record(group) is None:
                 continue
             leader_statuses = {child: self._led(child) for child, _, _ in record.becomes}
-            if succession.is_over(record, self._topics.ranges, leader_statuses) and not self._is_needed(
-                group
-            ):
+            if succession.is_over(record, self._topics.ranges, leader_statuses):
                 self._store.apply([Delete(keys.replicated_range(group))])
 
     def _changing(self) -> list[tuple[int, RangeRecord]]:

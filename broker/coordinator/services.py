@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol
 from uuid import UUID
 
@@ -13,14 +13,11 @@ from broker.groups.consumer.topics import TopicAccess
 from broker.groups.usage import GroupUsage
 from broker.replicas.raft.metadata_barrier import MetadataBarrier
 from broker.replicas.topics import RangeTopics
-from broker.replicas.transactions.participants import Participants
-from broker.replicas.transactions.resolution import ClusterResolution
 from broker.replicas.view import RangesView
 from raftish.net.rpc import RpcEndpoint
-from storage.io.clock import Scheduler
 from txn.core.node import NodeTotals
+from txn.core.routes import Routes
 from txn.core.stats import TransactionStats
-from txn.store import MetaStore
 
 
 class Totals(NodeTotals, Protocol):
@@ -44,6 +41,6 @@ class NodeServices:
     stats: TransactionStats
     totals: Totals
     producer_ids: ProducerIds
-    participants: Callable[[Scheduler], Participants]
-    """Returns a client whose calls end with the term of the given scheduler."""
-    resolution: Callable[[MetaStore, Scheduler], ClusterResolution]
+    routes: Routes
+    loaded: set[int] = field(default_factory=set)
+    """The shards that this process has loaded so far."""

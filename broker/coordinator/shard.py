@@ -6,36 +6,22 @@ builds a new shard from the store.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
 
 from broker.config.broker_config import BrokerConfig
 from broker.coordinator import configs
 from broker.coordinator.services import NodeServices
-from broker.coordinator.transaction_load import LoadedTransactions
-from broker.coordinator.write_verification import WriteVerification
 from broker.groups import Groups, group_views
 from broker.groups.group_store import GroupStore
 from broker.groups.offset_expiry import OffsetExpiry
 from broker.peers.transactions import AbortRequest, Ack, Refused
 from broker.replicas.raft.term_tasks import TermTasks
-from broker.replicas.transactions.outcomes import RECOVERED_TERM
 from raftish.net.rpc import Respond
 from storage.io.clock import Timer
-from txn import keys
-from txn.coordinator.coordinator import Coordinator
-from txn.coordinator.load import take_over
-from txn.core.commit_protocol import CommitProtocol
-from txn.core.offsets import GroupOffsets
+from txn.coordinator.load import load_coordinator
 from txn.participant.partition import Partition
-from txn.store import MetaStore, Put
+from txn.store import MetaStore
 from wire.errors import KafkaError
-
-FENCE_TERM: Final = "fence_term"
-"""In the shard's own record: the term of the last leader that found that records may have been lost."""
-
-Confirm = Callable[[Callable[[Exception | None], None]], None]
 
 
 class CoordinatorShard:
@@ -49,14 +35,12 @@ class CoordinatorShard:
         loss_term: int,
         scheduler: TermTasks,
         services: NodeServices,
-        confirm: Confirm,
     ) -> None:
         """Load the shard. It may serve once `loaded_lsn` is durable.
 
         Args:
             term: The term of the Raft group whose log holds `store`.
             loss_term: `Raft.loss_term` of that group.
-            confirm: Calls back after a barrier of that group.
 
         Raises:
             StoreFailed: This node no longer leads the shard.
@@ -69,14 +53,23 @@ class CoordinatorShard:
         self.topics = services.topics
         self.cluster = services.cluster
         self._services = services
-        self.participants = services.participants(scheduler)
-        self.resolution = services.resolution(store, scheduler)
-        self.offsets = GroupOffsets(store)
-        self.ending = CommitProtocol(
-            store, scheduler, self.offsets, self.resolution, self.participants, services.stats
+        self.coordinator = load_coordinator(
+            store,
+            scheduler,
+            services.routes,
+            configs.transaction_config(self.config),
+            shard=number,
+            term=term,
+            loss_term=loss_term,
+            totals=services.totals,
+            producer_ids=services.producer_ids,
+            stats=services.stats,
+            joins_may_survive=self.cluster.has_peers or number in services.loaded,
         )
-        self._load_transactions(loss_term)
-        self.writes = WriteVerification(store, scheduler, self.coordinator, self.topics, confirm)
+        services.loaded.add(number)
+        self.offsets = self.coordinator.offsets
+        self.loaded_lsn = store.lsn
+        """Durable before the shard serves a request, so that the next leader knows the last serving term."""
         self._group_timer: Timer | None = None
         self._group_timer_at_ms = 0
         self._load_groups()
@@ -107,58 +100,6 @@ class CoordinatorShard:
 
     # Transactions.
 
-    def _load_transactions(self, loss_term: int) -> None:
-        """Load the previous leader's transactions in one batch. See docs/design.md, "Coordinator failover"."""
-        record = self.store.get(keys.NODE)
-        before: dict[str, Any] = record.value if record is not None else {}
-        nothing_lost = RECOVERED_TERM in before and loss_term <= before[RECOVERED_TERM]
-        fence_term = before[FENCE_TERM] if nothing_lost else self.term
-        found = take_over(
-            self.store,
-            self._find_partition,
-            self.scheduler.now_ms(),
-            nothing_lost=nothing_lost,
-        )
-        begun = {**before, RECOVERED_TERM: self.term, FENCE_TERM: fence_term}
-        self.loaded_lsn = self.store.apply([*found.ops, Put(keys.NODE, begun)]).lsn
-        """Durable before the shard serves a request, so that the next leader knows the last serving term."""
-        self.coordinator = Coordinator(
-            self.store,
-            self.scheduler,
-            self.offsets,
-            self.ending,
-            configs.transaction_config(self.config),
-            term=self.term,
-            fence_term=fence_term,
-            totals=self._services.totals,
-            producer_ids=self._services.producer_ids,
-            loss_needs_new_epoch=True,
-        )
-        self.coordinator.restore(found.ids.values(), found.groups.values())
-        self.coordinator.ends.forget_producer = partial(self.participants.forget_producer, term=self.term)
-        LoadedTransactions(
-            self.store,
-            self.scheduler,
-            self.coordinator,
-            self.offsets,
-            self.ending,
-            self.participants,
-            self.resolution,
-        ).resume(found)
-
-    def _find_partition(self, name: str, index: int) -> Partition | None:
-        topic = self.topics.get(name)
-        return topic.partitions[index] if topic is not None and index < len(topic.partitions) else None
-
-    def is_needed(self, group: int) -> bool:
-        """Whether a transaction without an outcome wrote to the range, or its leader has yet to answer."""
-        living = [held.open for held in self.coordinator.transactional_ids() if held.open is not None]
-        return self.participants.awaits(group) or any(
-            group == place[0]
-            for transaction in (*living, *self.coordinator.open_transactions())
-            for place in transaction.terms
-        )
-
     def abort_by_administrator(self, request: AbortRequest, respond: Respond[Ack | Refused]) -> None:
         """Serve `AbortRequest`."""
         if not self.is_active_leader:
@@ -173,7 +114,6 @@ class CoordinatorShard:
     def forget_partition(self, partition: Partition) -> None:
         """Remove a partition of a deleted topic from all transactions."""
         self.coordinator.forget_partition(partition)
-        self.resolution.forget_partition(partition)
 
     # Consumer groups.
 

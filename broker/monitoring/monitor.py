@@ -267,7 +267,6 @@ def _describe_replacement(dead: int, nodes: Sequence[Node], ranges: Sequence[Ran
 
 
 def _describe_open(transaction: Transaction) -> inspection.OpenTransaction:
-    written = {(partition.topic, partition.index) for partition in transaction.writes}
     member = transaction.membership
     return inspection.OpenTransaction(
         transactional_id=transaction.transactional_id,
@@ -277,7 +276,7 @@ def _describe_open(transaction: Transaction) -> inspection.OpenTransaction:
         state=transaction.state.value.lower(),
         started_ms=transaction.created_ms,
         deadline_ms=transaction.deadline_ms if transaction.deadline_ms < NEVER_MS else None,
-        partitions=tuple(sorted(transaction.partitions | written)),
+        partitions=tuple(sorted(transaction.partitions)),
         groups=tuple(sorted(transaction.groups)),
         member_of=inspection.Sink(**member._asdict()) if member is not None else None,
     )

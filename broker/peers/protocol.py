@@ -36,13 +36,7 @@ CODEC: Final = MessageCodec(
         transfer.SegmentChunkRequest,
         transfer.RollRequest,
         transfer.ReplicaStatesRequest,
-        transactions.VerifyWriteRequest,
+        transactions.TransactionMessages,
         transactions.AbortRequest,
-        transactions.CloseRequest,
-        transactions.CheckWritesRequest,
-        transactions.ForgetSequencesRequest,
-        transactions.OutcomesRequest,
-        transactions.TransactionDecided,
-        transactions.ReadBarrierRequest,
     ]
 )

@@ -35,7 +35,6 @@ from storage.segment.cache import SegmentCache
 from storage.segment.files import delete_files
 from storage.segment.format import CorruptLog, UnknownFormat
 from storage.segment.layout import LogConfig, RangeHooks, RollEvent
-from storage.segment.payloads import TxnKey
 from wire.errors import KafkaError
 
 log = logging.getLogger("sealog")
@@ -55,8 +54,6 @@ class ReplicaEvents:
     """The replica can serve. Called again after a snapshot has replaced it."""
     on_gone: Callable[[int], None]
     """The replica has moved to another node or is being repaired. The range still exists."""
-    on_transactions: Callable[[int, list[TxnKey], list[TxnKey]], None]
-    """Committed entries have begun, and have resolved, these transactions. Called before `on_progress`."""
     on_progress: Callable[[int, Iterable[int]], None]
     """The high watermarks of these partitions have moved."""
     on_sealed: Callable[[int], None]
@@ -413,9 +410,6 @@ class ReplicaLoader:
             disk_guard=self._owner.disk_guard,
             on_sealed=sealed,
             on_rolled=lambda event: self._scheduler.call_soon(self._rolled, hosted),
-            on_transactions=lambda begun, resolved: self._events.on_transactions(
-                hosted.number, begun, resolved
-            ),
         )
 
     def _rolled(self, hosted: HostedReplica) -> None:

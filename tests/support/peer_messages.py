@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import count
+from typing import Any
 
 from broker.peers.protocol import CODEC
+from broker.peers.transactions import TransactionMessages
 from raftish.core.messages import Message, PeerPayload
 from raftish.net.envelope import PeerMessage
 from raftish.net.rpc import RpcEndpoint
@@ -26,3 +28,10 @@ def endpoint(node: int, scheduler: Scheduler, transmit: Callable[[int, bytes], N
 def peer_message(frame: Message) -> PeerMessage | None:
     """Return the typed message in a frame on a simulated link, or None for a Raft message."""
     return CODEC.decode(frame.payload).message if isinstance(frame, PeerPayload) else None
+
+
+def carried(frame: Message, *types: type) -> list[Any]:
+    """Return the commit protocol's messages of these types (`txn.messages`) in a frame on a simulated link."""
+    batch = peer_message(frame)
+    messages = batch.messages if isinstance(batch, TransactionMessages) else ()
+    return [one for one in messages if isinstance(one, types)]

@@ -2,9 +2,10 @@
 
 It serves transactions v1 (partitions and offsets are added explicitly, and the epoch stays the same) and
 transactions v2 (KIP-890: a write adds its partition, and every EndTxn bumps the epoch). It does no I/O of its own;
-durability comes from the injected metadata store and range logs.
+durability comes from the injected store, and participants are reached through the injected routes.
 
-    admission            validates writes and offset commits (`verification`)
+    admission            adds partitions and consumer groups to transactions (`verification`)
+    receive              the messages of participants (`joins`, `txn.core.commit_protocol`)
     open                 begins transactions and enforces deadlines (`open_transactions`)
     ends                 EndTxn (`end_txn`)
     init_producer        InitProducerId (`identities`)
@@ -18,14 +19,17 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 from storage.io.clock import Scheduler
+from txn import keys
 from txn.coordinator.end_txn import EndTxnHandler
 from txn.coordinator.id_expiry import IdExpiry
+from txn.coordinator.joins import Joins
 from txn.coordinator.open_transactions import OpenTransactions
 from txn.coordinator.verification import Verification
 from txn.core.commit_protocol import CommitProtocol
 from txn.core.identities import Identities, IdentityReply, InitRequest
 from txn.core.node import NodeTotals, ProducerIdSource
 from txn.core.offsets import GroupOffsets
+from txn.messages import Join, Query, Resolved, SendToParticipant, ToCoordinator, Vote
 from txn.multi_producer.sink_expiry import SinkExpiry
 from txn.multi_producer.state import GroupLimits, MultiProducerTransaction
 from txn.multi_producer.transactions import MultiProducerTransactions
@@ -51,7 +55,7 @@ class TxnConfig:
 
 
 class Coordinator:
-    """The transaction coordinator of one node for one coordinator term. See `Identities` for the terms."""
+    """The transaction coordinator of one shard for one term, built by `txn.coordinator.load.load_coordinator`."""
 
     def __init__(
         self,
@@ -61,18 +65,19 @@ class Coordinator:
         ending: CommitProtocol,
         config: TxnConfig,
         *,
+        shard: int,
         term: int,
         fence_term: int,
+        new_epoch_term: int,
         totals: NodeTotals,
         producer_ids: ProducerIdSource,
-        loss_needs_new_epoch: bool = False,
     ) -> None:
         self._ids = Identities(
             store,
             scheduler,
             term=term,
             fence_term=fence_term,
-            loss_needs_new_epoch=loss_needs_new_epoch,
+            new_epoch_term=new_epoch_term,
             max_ids=config.max_transactional_ids,
             max_timeout_ms=config.max_timeout_ms,
             durable_threshold_ms=config.durable_threshold_ms,
@@ -80,6 +85,8 @@ class Coordinator:
             producer_ids=producer_ids,
             two_phase_enabled=config.two_phase_commit,
         )
+        self.offsets = offsets
+        self.ending = ending
         self.committing = ending.committing
         self._ids.fence = ending.fence
         self.open = OpenTransactions(
@@ -87,7 +94,7 @@ class Coordinator:
             scheduler,
             self._ids,
             ending,
-            term=term,
+            first_seq=keys.first_seq(shard, term),
             max_open=config.max_open_transactions,
             max_open_per_owner=config.max_open_transactions_per_principal,
             totals=totals,
@@ -106,6 +113,7 @@ class Coordinator:
         self.admission = Verification(
             store, self._ids, self.open, offsets, max_partitions=config.max_partitions_per_transaction
         )
+        self._joins = Joins(store, scheduler, self.open, self.admission)
         self.ends = EndTxnHandler(self._ids, self.open, ending, self.multi_producer)
         self.id_expiry = IdExpiry(store, self._ids, self.multi_producer.undecided)
         self.sink_expiry = SinkExpiry(store, self.multi_producer.undecided_sinks)
@@ -117,6 +125,17 @@ class Coordinator:
         self._ids.restore(ids)
         self.multi_producer.restore(groups)
         self.open.restore()
+
+    def receive(self, message: ToCoordinator, reply: SendToParticipant) -> None:
+        """Handle a participant's message. `reply` sends to the node that it came from."""
+        if type(message) is Join:
+            self._joins.on_join(message, reply)
+        elif type(message) is Vote:
+            self.ending.votes.on_vote(message)
+        elif type(message) is Resolved:
+            self.ending.resolution.on_resolved(message)
+        elif type(message) is Query:
+            self.ending.on_query(message, reply)
 
     def get(self, transactional_id: str) -> TransactionalId | None:
         return self._ids.get(transactional_id)
@@ -154,15 +173,9 @@ class Coordinator:
             living += group.members.values()
         for transaction in living:
             transaction.partitions.discard((partition.topic, partition.index))
-            transaction.writes.pop(partition, None)
-            # Drop all of the topic's ranges, including those that were split or merged since the write.
-            for log in [log for log in transaction.lsns if log.directory == partition.log.directory]:
-                del transaction.lsns[log]
-            at = partition.topic, partition.index
-            for place in [one for one in transaction.terms if one[1:] == at]:
-                del transaction.terms[place]
 
     def close(self) -> None:
         """Cancel all timers."""
+        self.ending.close()
         self.open.close()
         self.multi_producer.close()

@@ -9,11 +9,11 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from functools import partial
 
 from txn.coordinator.open_transactions import OpenTransactions
 from txn.core.commit_protocol import CommitProtocol
-from txn.core.identities import Identities, Identity, IdentityReply, Reply, refusals
+from txn.core.identities import Identities, Identity, IdentityReply, refusals
 from txn.multi_producer.transactions import MultiProducerTransactions
 from txn.store import Op
 from txn.transaction import LastEnd, State, Transaction, TransactionalId
@@ -34,8 +34,6 @@ class EndTxnHandler:
         self._open = open_transactions
         self._ending = ending
         self._groups = groups
-        self.forget_producer: Callable[[int], None] = lambda _: None
-        """Called with a producer id whose sequence numbers must be reset in every partition."""
 
     def end(
         self, name: str, producer_id: int, epoch: int, commit: bool, reply: IdentityReply, *, bump: bool
@@ -47,8 +45,7 @@ class EndTxnHandler:
             bump: Whether to bump the epoch and return the new one (EndTxn v5, KIP-890).
 
         Errors: INVALID_PRODUCER_ID_MAPPING, PRODUCER_FENCED, INVALID_TXN_STATE, TRANSACTION_ABORTABLE,
-        COORDINATOR_NOT_AVAILABLE, KAFKA_STORAGE_ERROR if a flush failed and the transaction was aborted, and
-        COORDINATOR_LOAD_IN_PROGRESS for a commit that may have overtaken its records.
+        COORDINATOR_NOT_AVAILABLE, and COORDINATOR_LOAD_IN_PROGRESS for a commit that may have overtaken its records.
         """
         if self._open.queue_if_busy(
             name, lambda: self.end(name, producer_id, epoch, commit, reply, bump=bump)
@@ -117,9 +114,6 @@ class EndTxnHandler:
         if commit or not (bump or self._ids.may_have_lost(held)):
             raise KafkaError(ErrorCode.invalid_txn_state, f"{held.name!r} has no transaction to end")
         held.last_end = LastEnd(held.producer_id, held.epoch, False)
-        if self._ids.may_have_lost(held) and not self._ids.needs_new_epoch(held):
-            # Lost batches left a gap in the producer's sequences, so accept any sequence after this abort.
-            self.forget_producer(held.producer_id)
         self._ids.ends(held, bump=bump)
         self._ids.store_and_answer(held, reply)
 
@@ -143,38 +137,20 @@ class EndTxnHandler:
         def answer(error: KafkaError | None) -> None:
             reply(error or identity)
 
-        if commit and transaction.membership is not None:
-            self._vote(held, transaction, answer)
-        elif commit:
-            self._commit(held, transaction, answer)
+        def done(error: KafkaError | None) -> None:
+            if transaction.membership is not None and transaction.state is not State.PREPARED:
+                self._groups.forget_member(transaction)
+            self._open.closed(held)
+            answer(error)
+
+        if commit:
+            held.busy = True
+            refused_ops = partial(self._aborted_after_all, held)
+            self._ending.commit(transaction, self._ids.record_ops(held), done, refused_ops=refused_ops)
         else:
             self._open.abort(held, transaction, answer)
-
-    def _commit(self, held: TransactionalId, transaction: Transaction, reply: Reply) -> None:
-        def done(error: KafkaError | None) -> None:
-            self._open.closed(held)
-            reply(error)
-
-        held.busy = True
-        self._ending.commit(
-            transaction, self._ids.record_ops(held), done, refused_ops=lambda: self._aborted_after_all(held)
-        )
 
     def _aborted_after_all(self, held: TransactionalId) -> list[Op]:
         """Return the operations that correct the id's record after its commit ended in an abort."""
         held.commit_refused()
         return self._ids.record_ops(held)
-
-    def _vote(self, held: TransactionalId, transaction: Transaction, reply: Reply) -> None:
-        """Handle a multi-producer member's commit, which is only a durable vote (T10)."""
-
-        def done(error: KafkaError | None) -> None:
-            if transaction.state is not State.PREPARED:
-                self._groups.forget_member(transaction)
-            self._open.closed(held)
-            reply(error)
-
-        held.busy = True
-        self._ending.vote(
-            transaction, self._ids.record_ops(held), done, refused_ops=lambda: self._aborted_after_all(held)
-        )

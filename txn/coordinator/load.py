@@ -1,71 +1,119 @@
-"""Coordinator load: what a new coordinator of a cluster does with the transactions in the metadata store.
+"""Coordinator load: what a shard's new leader does with the transactions in its store.
 
-- OPEN continues if no replicated metadata was lost since the last coordinator, or if the transaction is durable.
+- OPEN continues if nothing that the shard replicated was lost since its last leader, or if the transaction is durable.
   Otherwise it is aborted.
-- PREPARING is decided by its recorded positions, however long that takes. Requests for its id wait (T3).
-- COMMITTED goes on to resolution.
-- ABORTED needs no record, because a batch from an earlier coordinator term without one is aborted. The record is kept
-  only until the range leaders have closed the transaction.
+- PREPARING is decided by sending Prepare again, however long that takes (T3).
+- COMMITTED and ABORTED go on to resolution.
 
-See docs/design.md, "Coordinator failover".
+Requests for a transactional id wait until its last transaction has ended. See docs/design.md, "Coordinator failover".
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
+from storage.io.clock import Scheduler
 from txn import keys
-from txn.coordinator.resolution import deletions
+from txn.coordinator.coordinator import Coordinator, TxnConfig
+from txn.core.commit_protocol import CommitProtocol
+from txn.core.node import NodeTotals, ProducerIdSource
 from txn.core.offsets import GroupOffsets
+from txn.core.routes import Routes
+from txn.core.stats import TransactionStats
 from txn.multi_producer.state import GroupState, MultiProducerTransaction
-from txn.participant.partition import Partition
 from txn.store import Delete, MetaStore, Op, Put
-from txn.transaction import (
-    UNKNOWN_RANGE,
-    UNKNOWN_TERM,
-    SegmentWrite,
-    State,
-    Transaction,
-    TransactionalId,
-)
-
-FindPartition = Callable[[str, int], Partition | None]
+from txn.transaction import AbortCause, State, Transaction, TransactionalId
+from wire.errors import KafkaError
 
 
 @dataclass(slots=True)
 class LoadResult:
-    """The result of a coordinator load.
-
-    The caller must apply `ops` as one batch before any other write. They are then durable before the new
-    coordinator acknowledges anything as durable.
-    """
+    """What a shard's store holds. `ops` must be committed before any participant is told an outcome."""
 
     ids: dict[str, TransactionalId] = field(default_factory=dict)
     groups: dict[tuple[str, int], MultiProducerTransaction] = field(default_factory=dict)
-    """The undecided multi-producer transactions, without their members."""
-    open: list[Transaction] = field(default_factory=list)
-    """Transactions that stay open, including multi-producer members and kept KIP-939 transactions."""
-    preparing: list[Transaction] = field(default_factory=list)
-    """Transactions to decide by their positions, including multi-producer members."""
-    committed: list[Transaction] = field(default_factory=list)
-    aborted: list[Transaction] = field(default_factory=list)
-    """Aborted transactions whose writes range leaders may still accept.
-
-    The caller closes them on those leaders, then deletes their records and releases their ids.
-    """
+    """The undecided multi-producer transactions, with their members."""
+    transactions: list[Transaction] = field(default_factory=list)
+    """In their states after the load."""
+    latest: dict[str, Transaction] = field(default_factory=dict)
+    """The last transaction of each transactional id, if it still has a record."""
     ops: list[Op] = field(default_factory=list)
 
 
-def take_over(
+def load_coordinator(
     store: MetaStore,
-    find_partition: FindPartition,
-    now_ms: int,
+    scheduler: Scheduler,
+    routes: Routes,
+    config: TxnConfig,
     *,
-    nothing_lost: bool,
-) -> LoadResult:
-    """Classify the stored transactions. Writes nothing to the store.
+    shard: int,
+    term: int,
+    loss_term: int,
+    totals: NodeTotals,
+    producer_ids: ProducerIdSource,
+    stats: TransactionStats | None = None,
+    joins_may_survive: bool = True,
+) -> Coordinator:
+    """Build the coordinator of a shard's new leader. It may get requests and messages once `store.lsn` is durable.
+
+    Args:
+        term: The term of the Raft group whose log holds `store`.
+        loss_term: That group's loss term for this shard.
+        joins_may_survive: False if no participant can remember a Join from an earlier leader, as when a single broker
+            starts. A loss then needs no new producer epochs; see `Identities.needs_new_epoch`.
+
+    Raises:
+        StoreFailed: This node no longer leads the shard.
+    """
+    record = store.get(keys.SHARD)
+    terms: dict[str, int] = record.value if record is not None else {"term": -1, "new_epoch_term": 0}
+    nothing_lost = loss_term <= terms["term"]
+    terms = {**terms, "term": term}
+    if not nothing_lost:
+        terms["fence_term"] = term
+        if joins_may_survive:
+            terms["new_epoch_term"] = term
+    found = take_over(store, scheduler.now_ms(), nothing_lost=nothing_lost)
+    lsn = store.apply([*found.ops, Put(keys.SHARD, terms)]).lsn
+    offsets = GroupOffsets(store)
+    coordinator = Coordinator(
+        store,
+        scheduler,
+        offsets,
+        CommitProtocol(store, scheduler, offsets, routes, shard, stats),
+        config,
+        shard=shard,
+        term=term,
+        fence_term=terms["fence_term"],
+        new_epoch_term=terms["new_epoch_term"],
+        totals=totals,
+        producer_ids=producer_ids,
+    )
+    coordinator.restore(found.ids.values(), found.groups.values())
+    for transaction in found.transactions:
+        if transaction.state in (State.OPEN, State.PREPARING):
+            for group_id, pending in list(transaction.offsets.items()):
+                offsets.hold(transaction, group_id, pending)
+    for name, transaction in found.latest.items():
+        found.ids[name].busy = transaction.state in (State.PREPARING, State.ABORTED)
+    for group in found.groups.values():
+        _wait_for_votes(group)
+    ending = [one for one in found.transactions if one.state is not State.OPEN]
+    coordinator.ending.inherit(ending)
+
+    def loaded(error: Exception | None) -> None:
+        if error is None:
+            # Deferred, so that the shard serves by the time that a participant on this node replies.
+            scheduler.call_soon(_resume, coordinator, found, ending, lsn)
+
+    store.when_durable(lsn, loaded)
+    return coordinator
+
+
+def take_over(store: MetaStore, now_ms: int, *, nothing_lost: bool) -> LoadResult:
+    """Read and classify the stored transactions. Writes nothing to the store.
 
     Args:
         nothing_lost: Whether the store has everything that the previous coordinator acknowledged.
@@ -86,71 +134,55 @@ def take_over(
     ops: dict[keys.TxnKey, list[dict[str, Any]]] = {}
     for key, record in store.scan(keys.TXN_OPS):
         ops.setdefault(keys.parse_txn(key), []).append(record.value)
-    ended: dict[str, Transaction] = {}
-    dropped: list[Transaction] = []
     for key, record in store.scan(keys.TXNS):
         txn_key = keys.parse_txn(key)
-        transaction = _rebuilt(txn_key, record.value, ops.get(txn_key, ()), find_partition)
+        transaction = Transaction.from_record(txn_key, record.value, ops.get(txn_key, ()))
         held = found.ids.get(transaction.transactional_id)
-        if transaction.state is State.PREPARING and transaction.membership is not None:
-            sink, batch, attempt = transaction.membership
-            group_ended = decided.get((sink, batch))
-            if (
-                group_ended is not None
-                and group_ended.state is GroupState.COMMITTED
-                and group_ended.is_winner(transaction)
-            ):
-                transaction.move(State.COMMITTED)
-                transaction.finalized_ms = now_ms
-                found.ops.append(Put(key, transaction.header()))
-                for group_id, offsets in transaction.offsets.items():
-                    found.ops += GroupOffsets.put_ops(group_id, offsets, now_ms)
-            elif (sink, batch) not in found.groups or found.groups[sink, batch].attempt != attempt:
-                transaction.move(State.ABORTED)
-                if held is not None:
-                    # Finish the interrupted fencing, because the producer may still be running.
-                    held.producer_id, held.epoch = held.next_epoch(1)
-                    found.ops.append(Put(keys.txid(held.name), held.record()))
-        match transaction.state:
-            case State.COMMITTED:
-                found.committed.append(transaction)
-            case State.PREPARING:
-                found.preparing.append(transaction)
-                if held is not None:
-                    held.open = transaction
-            case State.OPEN if _may_continue(found, transaction, held, nothing_lost=nothing_lost):
-                assert held is not None
-                held.open = transaction
-                found.open.append(transaction)
-            case _:
-                if transaction.state is State.OPEN:
-                    _aborted(found, transaction, held)
-                elif transaction.terms and held is not None:
-                    ended[held.name] = transaction  # keys are in order, so the latest transaction wins
-                dropped.append(transaction)
-    found.aborted += _perhaps_not_closed(found, ended)
-    to_close = set(found.aborted)
-    for transaction in dropped:
-        if transaction in to_close:
-            # Should this coordinator fail too, the next one must know that the transaction is not closed yet.
-            found.ops.append(Put(keys.txn(transaction.key), transaction.header()))
-        else:
-            found.ops += deletions(transaction.key, transaction.op_count)
+        stored_state = transaction.state
+        if stored_state is State.PREPARING and transaction.membership is not None:
+            _load_member(found, transaction, held, decided.get(transaction.membership[:2]), now_ms)
+        elif stored_state is State.OPEN and not _may_continue(
+            found, transaction, held, nothing_lost=nothing_lost
+        ):
+            _abort_open(found, transaction, held)
+        if transaction.state is not stored_state:
+            transaction.finalized_ms = now_ms
+            found.ops.append(Put(key, transaction.header()))
+        found.transactions.append(transaction)
+        if transaction.membership is not None and transaction.state in (State.OPEN, State.PREPARING):
+            found.groups[transaction.membership[:2]].members[txn_key] = transaction
+        latest = found.latest.get(transaction.transactional_id)
+        if held is not None and (latest is None or latest.txn_seq < transaction.txn_seq):
+            found.latest[held.name] = transaction
+            held.open = transaction if transaction.state in (State.OPEN, State.PREPARING) else None
     return found
 
 
-def _perhaps_not_closed(found: LoadResult, ended: Mapping[str, Transaction]) -> list[Transaction]:
-    """Return the aborted transactions that a range leader may still treat as open.
+def _load_member(
+    found: LoadResult,
+    transaction: Transaction,
+    held: TransactionalId | None,
+    decided: MultiProducerTransaction | None,
+    now_ms: int,
+) -> None:
+    """Give a PREPARING member the outcome of its multi-producer transaction, if there is one."""
+    if decided is not None and decided.state is GroupState.COMMITTED and decided.is_winner(transaction):
+        transaction.move(State.COMMITTED)
+        for group_id, offsets in transaction.offsets.items():
+            found.ops += GroupOffsets.put_ops(group_id, offsets, now_ms)
+    elif not _is_in_current_attempt(found, transaction):
+        transaction.move(State.ABORTED)
+        transaction.abort_cause = AbortCause.RECOVERY
+        if held is not None:
+            # Finish the interrupted fencing, because the producer may still be running.
+            held.producer_id, held.epoch = held.next_epoch(1)
+            found.ops.append(Put(keys.txid(held.name), held.record()))
 
-    If the producer has the same epoch and no newer transaction, its next write could join the aborted one there.
-    """
-    aborted = []
-    for name, transaction in ended.items():
-        held = found.ids[name]
-        if held.open is None and (held.producer_id, held.epoch) == transaction.key[:2]:
-            transaction.terms = dict.fromkeys(transaction.terms, UNKNOWN_TERM)
-            aborted.append(transaction)
-    return aborted
+
+def _is_in_current_attempt(found: LoadResult, transaction: Transaction) -> bool:
+    assert transaction.membership is not None
+    group = found.groups.get(transaction.membership[:2])
+    return group is not None and group.attempt == transaction.membership.attempt
 
 
 # fault point: coordinator-load.may-continue
@@ -168,35 +200,62 @@ def _may_continue(
         return False
     if (held.producer_id, held.epoch) != transaction.key[:2] and not held.two_phase:
         return False
-    if transaction.membership is None:
-        return True
-    sink, batch, attempt = transaction.membership
-    return (sink, batch) in found.groups and found.groups[sink, batch].attempt == attempt
+    return transaction.membership is None or _is_in_current_attempt(found, transaction)
 
 
-def _aborted(found: LoadResult, transaction: Transaction, held: TransactionalId | None) -> None:
+def _abort_open(found: LoadResult, transaction: Transaction, held: TransactionalId | None) -> None:
     transaction.move(State.ABORTED)
-    transaction.terms = {(UNKNOWN_RANGE, *at): UNKNOWN_TERM for at in sorted(transaction.partitions)}
-    found.aborted.append(transaction)
+    transaction.abort_cause = AbortCause.RECOVERY
     if held is not None and (held.producer_id, held.epoch) == transaction.key[:2]:
         held.lost = True
         held.note_lost()
         found.ops.append(Put(keys.txid(held.name), held.record()))
 
 
-def _rebuilt(
-    key: keys.TxnKey,
-    header: Mapping[str, Any],
-    ops: Sequence[Mapping[str, Any]],
-    find_partition: FindPartition,
-) -> Transaction:
-    transaction = Transaction.from_record(key, header, ops)
-    for op in ops:
-        if op["kind"] != "write":
-            continue
-        for index, first, last in op["writes"]:
-            partition = find_partition(op["topic"], index)
-            if partition is not None:  # None if the topic was deleted
-                transaction.writes.setdefault(partition, {})[op["segment"]] = SegmentWrite(first, last)
-                transaction.terms[keys.range_of(op["segment"]), op["topic"], index] = op["term"]
-    return transaction
+def _resume(coordinator: Coordinator, found: LoadResult, ending: list[Transaction], lsn: int) -> None:
+    """Decide or resolve the loaded transactions that are not open. The load is committed at `lsn`."""
+    protocol = coordinator.ending
+    for transaction in ending:
+        name = transaction.transactional_id
+        # If the id has a later transaction, this one's EndTxn was answered and only its resolution is missing.
+        held = found.ids[name] if found.latest.get(name) is transaction else None
+        if transaction.state is State.PREPARING:
+            group = found.groups[transaction.membership[:2]] if transaction.membership else None
+            done = partial(_decided, coordinator, transaction, held, group)
+            protocol.recover(transaction, done, refused_ops=partial(_refused, held))
+        elif transaction.state is State.COMMITTED:
+            protocol.recover_committed(transaction, lsn)
+        else:
+            protocol.recover_aborted(
+                transaction, partial(coordinator.release, held) if held else lambda: None
+            )
+
+
+def _refused(held: TransactionalId | None) -> list[Op]:
+    if held is None:
+        return []
+    held.commit_refused()
+    return [Put(keys.txid(held.name), held.record())]
+
+
+def _decided(
+    coordinator: Coordinator,
+    transaction: Transaction,
+    held: TransactionalId | None,
+    group: MultiProducerTransaction | None,
+    _: KafkaError | None,
+) -> None:
+    if held is not None:
+        coordinator.open.closed(held)
+    if group is not None:
+        if transaction.state is not State.PREPARED:
+            group.members.pop(transaction.key, None)
+        group.recovering.discard(transaction.key)
+        if not group.recovering:
+            group.resume()
+
+
+def _wait_for_votes(group: MultiProducerTransaction) -> None:
+    """Block a multi-producer transaction until the votes that its members had begun are decided."""
+    group.recovering = {key for key, member in group.members.items() if member.state is State.PREPARING}
+    group.busy = bool(group.recovering)

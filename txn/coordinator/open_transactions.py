@@ -34,7 +34,7 @@ class OpenTransactions:
         identities: Identities,
         ending: CommitProtocol,
         *,
-        term: int,
+        first_seq: int,
         max_open: int,
         max_open_per_owner: int,
         totals: NodeTotals,
@@ -53,7 +53,7 @@ class OpenTransactions:
         self.forget_member: Callable[[Transaction], None] = lambda _: None
         """Called with each aborted transaction, to remove it from its multi-producer transaction if it has one."""
         self._count = 0
-        self._next_seq = keys.first_seq(term)
+        self._next_seq = first_seq
         self._timer: Timer | None = None
         self._timer_at_ms = 0
 

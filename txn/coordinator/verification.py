@@ -8,12 +8,13 @@ adds them. Nothing is accepted outside an open transaction, so no transaction ca
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from itertools import repeat
 
 from txn import keys
 from txn.coordinator.open_transactions import OpenTransactions
 from txn.core.identities import Identities, Reply, refusals, unavailable
 from txn.core.offsets import GroupOffsets
-from txn.participant.partition import Partition
+from txn.messages import Join
 from txn.store import MetaStore, Put
 from txn.transaction import PendingOffset, TopicPartition, Transaction, TransactionalId, offsets_op
 from wire.errors import ErrorCode, KafkaError
@@ -99,75 +100,37 @@ class Verification:
             )
         return None
 
-    def verify_write(
-        self,
-        name: str | None,
-        producer_id: int,
-        epoch: int,
-        partition: TopicPartition,
-        *,
-        implicit: bool,
-        record: bool = True,
-    ) -> Transaction:
-        """Verify a transactional write to a partition and return its open transaction.
+    def admit(self, join: Join) -> Transaction:
+        """Check a participant's Join, add its partitions or its consumer group, and return the open transaction.
 
-        Args:
-            name: The transactional id.
-            implicit: Whether the write may begin the transaction and add the partition (Produce v12, KIP-890).
-            record: False if the caller stores the header of a new transaction itself.
+        The id must not be busy. The caller stores the transaction's header.
 
         Raises:
             KafkaError: INVALID_REQUEST, INVALID_PRODUCER_ID_MAPPING, PRODUCER_FENCED, INVALID_TXN_STATE,
-                TRANSACTION_ABORTABLE, TRANSACTIONAL_ID_AUTHORIZATION_FAILED without a name, or POLICY_VIOLATION at
-                a limit.
+                TRANSACTION_ABORTABLE, or POLICY_VIOLATION at a limit.
         """
-        if name is None:
-            raise KafkaError(
-                ErrorCode.transactional_id_authorization_failed,
-                "a transactional batch requires a transactional id",
-            )
-        held = self._ids.holder(name, producer_id, epoch)
+        name = join.transactional_id
+        held = self._ids.holder(name, join.producer_id, join.epoch)
         transaction = self._writable(held)
-        if held.busy:
-            raise KafkaError(ErrorCode.invalid_txn_state, f"the transaction of {name!r} is ending")
-        if transaction is None:
-            if not implicit:
-                raise _not_added(partition, name)
-            transaction = self._open.begin(held)
-            if record:
-                self._open.store_header(transaction)
-        self.verify_further(transaction, partition, implicit=implicit)
+        partitions = set(zip(repeat(join.name), join.partitions))
+        if not join.implicit:
+            if transaction is None or not (
+                partitions <= transaction.partitions if partitions else join.name in transaction.groups
+            ):
+                missing = partitions - transaction.partitions if transaction is not None else partitions
+                what = str(min(missing)) if missing else f"group {join.name!r}"
+                raise KafkaError(
+                    ErrorCode.invalid_txn_state, f"{what} was not added to a transaction of {name!r}"
+                )
+            return transaction
+        if len(partitions) > self._max_partitions:
+            raise self._too_many()  # before a transaction begins, which would have no record and so no timeout
+        transaction = transaction or self._open.begin(held)
+        if partitions:
+            self._add(transaction, partitions)
+        else:
+            transaction.groups.add(join.name)
         return transaction
-
-    def verify_further(self, transaction: Transaction, partition: TopicPartition, *, implicit: bool) -> None:
-        """Verify another partition of the same request, in the same event-loop iteration as `verify_write`.
-
-        Raises KafkaError with INVALID_TXN_STATE or POLICY_VIOLATION.
-        """
-        if partition in transaction.partitions:
-            return
-        if not implicit:
-            raise _not_added(partition, transaction.transactional_id)
-        # Not stored: after a restart, the batch itself shows that the partition belongs to the transaction.
-        if len(transaction.partitions) >= self._max_partitions:
-            raise self._too_many()
-        transaction.partitions.add(partition)
-
-    @staticmethod
-    def is_writing(partition: Partition, producer_id: int, epoch: int) -> bool:
-        """Return whether the producer has an open transaction that wrote to the partition."""
-        return partition.transactions.is_writing(producer_id)
-
-    @staticmethod
-    def wrote(
-        transaction: Transaction, partition: Partition, segment_id: int, first: int, last: int, lsn: int
-    ) -> None:
-        """Record an appended batch. The commit will wait for `lsn`, and the last stable offset stays at or below
-        `first`.
-        """
-        if transaction.record_write(partition, segment_id, first, last):
-            partition.transactions.opened(transaction.key, first)
-        transaction.lsns[partition.log] = lsn
 
     def commit_offsets(
         self,
@@ -246,16 +209,12 @@ class Verification:
             again()
 
     def _reply_when_safe(self, transaction: Transaction, reply: Reply) -> None:
-        self.when_recorded(
-            transaction.durable, lambda error: reply(unavailable(error) if error is not None else None)
-        )
+        """Reply once all store writes so far are replicated, or committed if the transaction is durable (D2)."""
 
-    def when_recorded(self, durable: bool, done: Callable[[Exception | None], None]) -> None:
-        """Call `done` once all store writes so far would survive the crash of any one process (D2).
+        def done(error: Exception | None) -> None:
+            reply(unavailable(error) if error is not None else None)
 
-        No flush is awaited unless the transaction is `durable`.
-        """
-        if durable:
+        if transaction.durable:
             self._store.when_durable(self._store.lsn, done)
         else:
             self._store.when_replicated(done)
@@ -273,7 +232,3 @@ class Verification:
                 ErrorCode.invalid_txn_state, f"the prepared transaction of {held.name!r} must end first"
             )
         return held.open
-
-
-def _not_added(partition: TopicPartition, name: str) -> KafkaError:
-    return KafkaError(ErrorCode.invalid_txn_state, f"{partition} was not added to a transaction of {name!r}")

@@ -1,311 +1,120 @@
-"""The parallel commit and the abort of a transaction. See docs/design.md, "Commit protocol".
+"""The coordinator's side of the commit and the abort of a transaction. See docs/design.md, "Commit protocol".
 
-A commit flushes the PREPARING record, which lists all written positions, while every participating range flushes
-its data. The transaction is committed as soon as all of these are durable (T1). A commit therefore takes one flush
-delay for any number of partitions.
+A commit writes the PREPARING record, which lists the participants and the terms in which they joined, and sends Prepare
+to all of them at the same time. The transaction is committed as soon as that record is committed and all have voted yes
+(T1). A commit therefore takes one flush delay for any number of partitions.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Protocol
+from functools import partial
 
 from storage.io.clock import Scheduler
 from storage.io.histogram import stopwatch
 from txn import keys
 from txn.core.identities import unavailable
 from txn.core.offsets import GroupOffsets
+from txn.core.resolution import Resolution
+from txn.core.routes import Routes
 from txn.core.stats import TransactionStats
+from txn.core.votes import Votes
+from txn.messages import Query, SendToParticipant, Status
 from txn.retry import Ops, apply_with_retry
 from txn.store import MetaStore, Op, Put, StoreFailed
-from txn.transaction import STATES, AbortCause, State, Transaction
+from txn.transaction import AbortCause, State, Transaction
 from wire.errors import ErrorCode, KafkaError
 
 Done = Callable[[KafkaError | None], None]
-"""Called once: with None when the outcome is durable and visible, or with the error for the client."""
+"""Called once: with None when the outcome is durable, or with the error for the client."""
 RefusedOps = Callable[[], Sequence[Op]]
 """Returns the store operations that correct the transactional id's record if a commit ends in an abort."""
 
 
-class Collector(Protocol):
-    """Receives finished transactions for resolution."""
-
-    def finished(self, transaction: Transaction) -> None: ...
-
-
-class Participants(Protocol):
-    """The ranges that a transaction wrote to, on this node or on others."""
-
-    def close(self, transaction: Transaction, done: Done, *, commit: bool) -> None:
-        """Stop accepting the transaction's writes.
-
-        Calls `done(None)`, possibly synchronously, once `transaction.writes` is complete, or `done(error)` if the
-        transaction cannot commit.
-        """
-        ...
-
-    def when_writes_durable(self, transaction: Transaction, done: Callable[[Exception | None], None]) -> None:
-        """Call `done(None)` when all of the transaction's writes are durable, or `done(error)` if any was lost."""
-        ...
-
-    def decided(self, transaction: Transaction) -> None:
-        """Make the transaction's outcome visible to readers."""
-        ...
-
-
 class CommitProtocol:
-    """Commits or aborts transactions and makes the outcome visible. It keeps no per-transaction state."""
+    """Commits or aborts the transactions of one shard, and tells their participants."""
 
     def __init__(
         self,
         store: MetaStore,
         scheduler: Scheduler,
         offsets: GroupOffsets,
-        settlement: Collector,
-        participants: Participants,
+        routes: Routes,
+        shard: int,
         stats: TransactionStats | None = None,
     ) -> None:
         self.stats = stats or TransactionStats()
         self.committing: set[Transaction] = set()
         """Transactions between the start of their commit and their outcome."""
+        self.votes = Votes(store, scheduler, routes)
+        self.resolution = Resolution(store, scheduler, routes, shard)
         self._store = store
         self._scheduler = scheduler
         self._offsets = offsets
-        self._settlement = settlement
-        self._participants = participants
+        self._in_doubt: set[keys.TxnKey] = set()
+        """Transactions that a client may know as committed, although `resolution` does not have them yet."""
+
+    # Commit.
 
     def commit(
         self, transaction: Transaction, with_ops: Sequence[Op], done: Done, *, refused_ops: RefusedOps
     ) -> None:
-        """Run the parallel commit and make the transaction visible.
+        """Run the parallel commit.
+
+        A member of a multi-producer transaction stops at PREPARED, which makes nothing visible (T10).
 
         Args:
             with_ops: Written atomically with the PREPARING record, such as the producer's next epoch.
+            done: Gets TRANSACTION_ABORTABLE if a participant may have lost writes, and the transaction was aborted.
+                After COORDINATOR_NOT_AVAILABLE, the next coordinator decides.
             refused_ops: Written with the ABORTED record if the commit fails. They must undo the success that
                 `with_ops` recorded, or after a crash a retried EndTxn would report a commit that no reader sees.
         """
-        started = stopwatch()
-
-        def prepared(error: KafkaError | None) -> None:
-            if error is None:
-                self.finish_commit(transaction)
-                self.stats.commit_latency.observe(stopwatch() - started)
-            done(error)
-
-        self._prepare(transaction, with_ops, prepared, refused_ops)
-
-    def vote(
-        self, transaction: Transaction, with_ops: Sequence[Op], done: Done, *, refused_ops: RefusedOps
-    ) -> None:
-        """Run the commit up to PREPARED: a durable vote in a multi-producer transaction, not yet visible (T10)."""
-
-        def prepared(error: KafkaError | None) -> None:
-            if error is None:
-                transaction.move(State.PREPARED)
-            done(error)
-
-        self._prepare(transaction, with_ops, prepared, refused_ops)
-
-    # fault point: commit.prepare
-    def _prepare(
-        self, transaction: Transaction, with_ops: Sequence[Op], done: Done, refused_ops: RefusedOps
-    ) -> None:
-        """Run the parallel step. Calls `done(None)` when T1 holds, or `done(error)`."""
-
-        def closed(error: KafkaError | None) -> None:
-            if error is not None:
-                self._record_abort(transaction, refused_ops(), lambda failure: done(failure or error))
-            else:
-                self._prepare_closed(transaction, with_ops, done, refused_ops)
-
-        self._participants.close(transaction, closed, commit=True)
-
-    def _prepare_closed(
-        self, transaction: Transaction, with_ops: Sequence[Op], done: Done, refused_ops: RefusedOps
-    ) -> None:
         transaction.move(State.PREPARING)
         self.committing.add(transaction)
-        batch: list[Op] = [Put(keys.txn(transaction.key), transaction.header())]
-        for op in transaction.write_ops():
-            batch.append(Put(keys.txn_op(transaction.key, transaction.op_count), op))
-            transaction.op_count += 1
-        waiting = 2
-        store_error: Exception | None = None
-        log_error: Exception | None = None
-
-        def arrived() -> None:
-            nonlocal waiting
-            waiting -= 1
-            if waiting:
-                return
-            if store_error is not None:
-                # The store has failed, so the outcome is unknown until recovery decides it (T3).
-                done(unavailable(store_error))
-            elif log_error is not None:
-                self._refused(transaction, log_error, done, refused_ops)
-            else:
-                done(None)
-
-        def store_durable(error: Exception | None) -> None:
-            nonlocal store_error
-            store_error = error
-            arrived()
-
-        def standing(error: Exception | None) -> None:
-            nonlocal log_error
-            log_error = error
-            arrived()
+        decide = partial(self._decide, transaction, done, refused_ops, stopwatch())
+        batch, earlier = self.resolution.take_records()
+        batch.append(Put(keys.txn(transaction.key), transaction.header()))
+        batch += with_ops
 
         def applied(lsn: int) -> None:
-            # Start the store flush and the range flushes in the same iteration, so that they run in parallel.
-            self._store.when_durable(lsn, store_durable)
-            self._participants.when_writes_durable(transaction, standing)
+            self.resolution.recorded(earlier, lsn)
+            self.votes.collect(transaction, lsn, decide)
 
-        self._apply([*batch, *with_ops], applied, lambda failure: done(unavailable(failure)))
+        self._apply(batch, applied, done)
 
-    def resolve_prepared(self, transaction: Transaction, done: Done, *, refused_ops: RefusedOps) -> None:
-        """Decide a transaction that an earlier coordinator left in PREPARING, by checking its positions (T1).
-
-        A member of an undecided multi-producer transaction moves to PREPARED instead of COMMITTED.
-        """
-        self.committing.add(transaction)
-
-        def standing(error: Exception | None) -> None:
-            if error is not None:
-                self._refused(transaction, error, done, refused_ops)
-                return
-            if transaction.membership is None:
-                self.finish_commit(transaction)
-            else:
-                transaction.move(State.PREPARED)
-            done(None)
-
-        self._participants.when_writes_durable(transaction, standing)
-
-    def undecided(self, transactions: Iterable[keys.TxnKey], *, term: int) -> list[keys.TxnKey]:
-        """Return the transactions for which no client can have received a commit or abort response yet.
-
-        Args:
-            term: The Raft term of this coordinator.
-        """
-        committing = {transaction.key: transaction.state for transaction in self.committing}
-
-        def is_undecided(key: keys.TxnKey) -> bool:
-            # The header lags behind the state in memory while its write is being retried.
-            state = committing.get(key)
-            if state is None and (header := self._store.get(keys.txn(key))) is not None:
-                state = STATES[header.value["state"]]
-            if state is State.PREPARING:
-                # An earlier coordinator may have acknowledged the commit.
-                return keys.term_of(key[2]) == term
-            return state in (State.OPEN, State.PREPARED)
-
-        return list(filter(is_undecided, transactions))
-
-    def fence(self, transaction: Transaction, done: Done) -> None:
-        """Keep the transaction open, but reject its writes from the time `done` is called (KIP-939)."""
-        self._participants.close(transaction, done, commit=False)
-
-    def abort(self, transaction: Transaction, with_ops: Sequence[Op], done: Done) -> None:
-        """Abort a transaction. Calls `done` once ABORTED is durable and the participants reject its writes."""
-        if transaction.durable:
-            # Record first, then close. If the record is lost, a durable transaction must be able to continue.
-            def closed(error: KafkaError | None) -> None:
-                self.expose(transaction)
-                done(error)
-
-            def recorded(failure: KafkaError | None) -> None:
-                if failure is not None:
-                    done(failure)
-                else:
-                    self._participants.close(transaction, closed, commit=False)
-
-            self._record(transaction, with_ops, recorded)
-            return
-        waiting = 2
-        failure: KafkaError | None = None
-
-        def arrived(error: KafkaError | None) -> None:
-            nonlocal waiting, failure
-            failure = failure or error
-            waiting -= 1
-            if not waiting:
-                if failure is None:
-                    self.expose(transaction)
-                done(failure)
-
-        self._record(transaction, with_ops, arrived)
-        self._participants.close(transaction, arrived, commit=False)
-
-    def _record_abort(self, transaction: Transaction, with_ops: Sequence[Op], done: Done) -> None:
-        """Abort a transaction whose participants are already closed."""
-        transaction.abort_cause = AbortCause.WRITE_FAILED
-
-        def recorded(failure: KafkaError | None) -> None:
-            if failure is None:
-                self.expose(transaction)
-            done(failure)
-
-        self._record(transaction, with_ops, recorded)
-
-    def _record(self, transaction: Transaction, with_ops: Sequence[Op], done: Done) -> None:
-        """Write the ABORTED record and call `done` when it is durable."""
-        transaction.move(State.ABORTED)
-        transaction.finalized_ms = self._scheduler.now_ms()
-
-        def applied(lsn: int) -> None:
-            self._store.when_durable(
-                lsn, lambda error: done(unavailable(error) if error is not None else None)
-            )
-
-        self._apply(
-            [Put(keys.txn(transaction.key), transaction.header()), *with_ops],
-            applied,
-            lambda failure: done(unavailable(failure)),
-        )
-
-    def _apply(
+    def _decide(
         self,
-        ops: Ops,
-        applied: Callable[[int], None],
-        failed: Callable[[StoreFailed], None],
-        *,
-        lazily: bool = False,
+        transaction: Transaction,
+        done: Done,
+        refused_ops: RefusedOps,
+        started: float | None,
+        error: KafkaError | None,
     ) -> None:
-        """Apply a batch that contains a transaction's header."""
-
-        def refused(failure: StoreFailed) -> None:
-            self.stats.failed_header_writes += 1
-            failed(failure)
-
-        self.stats.header_writes += 1
-        apply_with_retry(self._store, self._scheduler, ops, applied, refused, lazily=lazily)
-
-    def finish_abort(self, transaction: Transaction) -> None:
-        """Record and expose an abort that has already been decided durably elsewhere."""
-        transaction.move(State.ABORTED)
-        transaction.finalized_ms = self._scheduler.now_ms()
-        self._apply_and_expose(transaction, [Put(keys.txn(transaction.key), transaction.header())])
-
-    def _refused(
-        self, transaction: Transaction, error: Exception, done: Done, refused_ops: RefusedOps
-    ) -> None:
-        """Abort because a participant lost writes or failed to flush, so T1 can never hold."""
-
-        def recorded(failure: KafkaError | None) -> None:
-            done(
-                failure
-                or KafkaError(
-                    ErrorCode.kafka_storage_error, f"the commit failed because its data was lost: {error}"
-                )
-            )
-
-        self._record_abort(transaction, refused_ops(), recorded)
+        if error is None:
+            if transaction.membership is not None:
+                transaction.move(State.PREPARED)
+            else:
+                self.finish_commit(transaction)
+                if started is not None:
+                    self.stats.commit_latency.observe(stopwatch() - started)
+            done(None)
+        elif error.code is ErrorCode.transaction_abortable:
+            transaction.abort_cause = AbortCause.WRITE_FAILED
+            self.abort(transaction, refused_ops(), lambda failure: done(failure or error))
+        else:
+            done(error)
 
     def finish_commit(self, transaction: Transaction) -> None:
-        """Finish a durably decided commit: write COMMITTED, commit its offsets and make its records visible."""
+        """Finish a durably decided commit: commit its offsets and make its records visible.
+
+        Nothing waits for the COMMITTED record. If it is lost, the next coordinator reaches the same outcome (T1).
+        """
         transaction.move(State.COMMITTED)
         now_ms = transaction.finalized_ms = self._scheduler.now_ms()
+        if transaction.membership is None and not transaction.offsets:
+            self._show(transaction, None)
+            return
 
         def batch() -> list[Op]:
             # Built for each attempt, because deleting a topic removes its offsets from the transaction.
@@ -314,20 +123,132 @@ class CommitProtocol:
                 ops += self._offsets.put_ops(group_id, offsets, now_ms)
             return ops
 
-        # Do not wait for this write. If it is lost, recovery reaches the same outcome from PREPARING (T1).
-        self._apply_and_expose(transaction, batch)
+        # A member's record must precede the deletion of the record that decided it.
+        self._in_doubt.add(transaction.key)
+        self._apply(batch, partial(self._show, transaction), lambda _: None, lazily=True)
 
-    def _apply_and_expose(self, transaction: Transaction, ops: Ops) -> None:
-        def applied(_: object) -> None:
-            self.expose(transaction)
+    def _show(self, transaction: Transaction, lsn: int | None) -> None:
+        self.resolution.committed(transaction, lsn)
+        self._finished(transaction)
 
-        # Expose the outcome even if the write fails, because a new coordinator would reach the same one.
-        self._apply(ops, applied, applied, lazily=True)
-
-    def expose(self, transaction: Transaction) -> None:
-        """Make the outcome visible, release the pending offsets and queue the transaction for resolution."""
-        self._participants.decided(transaction)
+    def _finished(self, transaction: Transaction) -> None:
         self._offsets.release(transaction)
-        self._settlement.finished(transaction)
         self.committing.discard(transaction)
+        self._in_doubt.discard(transaction.key)
         self.stats.finished(transaction)
+
+    # Abort.
+
+    def fence(self, transaction: Transaction, done: Done) -> None:
+        """Keep the transaction open, but reject its writes from the time `done` is called (KIP-939)."""
+        self.votes.collect(transaction, self._store.lsn, done)
+
+    # fault point: commit.abort
+    def abort(self, transaction: Transaction, with_ops: Sequence[Op], done: Done) -> None:
+        """Abort a transaction. Calls `done` once ABORTED is committed in the shard and in all participants.
+
+        Under transactions v1, the producer's next writes could otherwise join this transaction at a participant.
+        """
+        # A replicated record can only be lost in a way that aborts such a transaction anyway. Its participants are
+        # therefore told without waiting for the flush, and the abort takes one flush delay.
+        is_final_when_replicated = transaction.state is State.OPEN and not transaction.durable
+        transaction.move(State.ABORTED)
+        transaction.finalized_ms = self._scheduler.now_ms()
+        waiting = 2
+
+        def arrived(error: Exception | None = None) -> None:
+            nonlocal waiting
+            waiting -= 1
+            if error is not None and waiting >= 0:
+                waiting = -1
+                done(unavailable(error))
+            elif not waiting:
+                self._finished(transaction)
+                done(None)
+
+        def final(error: Exception | None) -> None:
+            if error is None:
+                self.resolution.aborted(transaction, arrived)
+            else:
+                arrived(error)
+
+        def applied(lsn: int) -> None:
+            self._store.when_durable(lsn, arrived)
+            if is_final_when_replicated:
+                self._store.when_replicated(final)
+            else:
+                self._store.when_durable(lsn, final)
+
+        self._apply([Put(keys.txn(transaction.key), transaction.header()), *with_ops], applied, done)
+
+    def _apply(self, ops: Ops, applied: Callable[[int], None], failed: Done, *, lazily: bool = False) -> None:
+        """Apply a batch that contains a transaction's header."""
+
+        def refused(failure: StoreFailed) -> None:
+            self.stats.failed_header_writes += 1
+            failed(unavailable(failure))
+
+        self.stats.header_writes += 1
+        apply_with_retry(self._store, self._scheduler, ops, applied, refused, lazily=lazily)
+
+    # Transactions of an earlier coordinator.
+
+    # fault point: commit.inherit
+    def inherit(self, transactions: Iterable[Transaction]) -> None:
+        """Note the loaded transactions that are not open. Each must then be passed to one of the next methods."""
+        for transaction in transactions:
+            if transaction.state is State.PREPARING:
+                self.committing.add(transaction)
+            if transaction.state is not State.PREPARING or transaction.membership is None:
+                self._in_doubt.add(transaction.key)
+
+    # fault point: commit.recover
+    def recover(self, transaction: Transaction, done: Done, *, refused_ops: RefusedOps) -> None:
+        """Decide a PREPARING transaction by sending Prepare again (T3). The arguments are those of `commit`."""
+        decide = partial(self._decide, transaction, done, refused_ops, None)
+        self.votes.collect(transaction, self._store.lsn, decide)
+
+    def recover_committed(self, transaction: Transaction, lsn: int) -> None:
+        """Resolve a transaction whose COMMITTED record is at or before `lsn`."""
+        self._in_doubt.discard(transaction.key)
+        self.resolution.committed(transaction, lsn)
+
+    def recover_aborted(self, transaction: Transaction, done: Callable[[], None]) -> None:
+        """Resolve a transaction whose ABORTED record is committed, and call `done` when all participants have it."""
+        self._in_doubt.discard(transaction.key)
+        if transaction.abort_cause is AbortCause.RECOVERY:
+            self.stats.finished(transaction)
+        self.resolution.aborted(transaction, done)
+
+    # Queries.
+
+    # fault point: commit.query
+    def on_query(self, query: Query, reply: SendToParticipant) -> None:
+        """Answer after a barrier: a later coordinator may have decided, or begun, any of these transactions."""
+
+        def confirmed(error: Exception | None) -> None:
+            if error is None:
+                reply(self.status(query))
+
+        self._store.when_replicated(confirmed)
+
+    def status(self, query: Query) -> Status:
+        """Return what this coordinator knows. It never waits for a commit that it began, which nobody can have seen."""
+        status = Status(query.participant, query.term, query.number, [], [], [])
+        for key in query.keys:
+            is_committed = self.resolution.outcomes.get(key)
+            if is_committed is not None:
+                (status.committed if is_committed else status.aborted).append(key)
+            elif key in self._in_doubt:
+                continue
+            elif self._store.get(keys.txn(key)) is not None:
+                status.undecided.append(key)
+            else:
+                # The record exists from before the first Join is answered until all participants have the outcome.
+                status.aborted.append(key)
+        return status
+
+    def close(self) -> None:
+        """Cancel all timers."""
+        self.votes.close()
+        self.resolution.close()

@@ -62,7 +62,7 @@ class Identities:
     Args:
         term: The current coordinator term.
         fence_term: An id whose record is older than this term may have lost an open transaction; see `holder`.
-        loss_needs_new_epoch: Such an id must also change its epoch before it writes again; see `needs_new_epoch`.
+        new_epoch_term: One whose record is older than this term must also change its epoch; see `needs_new_epoch`.
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class Identities:
         *,
         term: int,
         fence_term: int,
-        loss_needs_new_epoch: bool,
+        new_epoch_term: int,
         max_ids: int,
         max_timeout_ms: int,
         durable_threshold_ms: int,
@@ -85,7 +85,7 @@ class Identities:
         self._scheduler = scheduler
         self._term = term
         self._fence_term = fence_term
-        self._loss_needs_new_epoch = loss_needs_new_epoch
+        self._new_epoch_term = new_epoch_term
         self._max_ids = max_ids
         self.max_timeout_ms = max_timeout_ms
         self._durable_threshold_ms = durable_threshold_ms
@@ -154,12 +154,12 @@ class Identities:
         return held.lost or (held.term < self._fence_term and not held.durable)
 
     def needs_new_epoch(self, held: TransactionalId) -> bool:
-        """Return whether the id must change its epoch, because a cluster may have lost its open transaction.
+        """Return whether the id must change its epoch, because the shard may have lost its open transaction.
 
         A range leader may have survived the failure and still accept writes of that transaction. No record names
         that leader any more, so only a new epoch keeps the next transaction's writes from joining the lost one.
         """
-        return self._loss_needs_new_epoch and held.term < self._fence_term and not held.durable
+        return held.term < self._new_epoch_term and not held.durable
 
     def holder(self, name: str, producer_id: int, epoch: int, *, aborting: bool = False) -> TransactionalId:
         """Return the id's state after checking that the caller is its current producer.
@@ -236,7 +236,10 @@ class Identities:
             reply(refused or identity)
 
         def durable(error: Exception | None) -> None:
-            self._fence(kept, error, done)
+            if error is None and kept is not None:
+                self.fence(kept, done)
+            else:
+                done(None if error is None else unavailable(error))
 
         apply_with_retry(
             self._store,
@@ -253,21 +256,13 @@ class Identities:
 
         Fences `kept` again, because the first attempt may have been interrupted before that step.
         """
-        identity = _identity(held, kept)
-
-        def durable(error: Exception | None) -> None:
-            self._fence(kept, error, lambda refused: reply(refused or identity))
-
-        self._store.when_record_durable(keys.txid(held.name), durable)
-
-    def _fence(self, kept: Transaction | None, error: Exception | None, done: Reply) -> None:
-        """Fence `kept`, if any, unless `error` reports that the id's record is not durable."""
-        if error is not None:
-            done(unavailable(error))
-        elif kept is not None:
-            self.fence(kept, done)
-        else:
-            done(None)
+        if kept is not None:
+            self.store_and_answer(held, reply, kept)
+            return
+        identity = _identity(held, None)
+        self._store.when_record_durable(
+            keys.txid(held.name), lambda error: reply(identity if error is None else unavailable(error))
+        )
 
     @staticmethod
     def release(held: TransactionalId) -> None:

@@ -50,7 +50,7 @@ class TransactionStats:
                 transaction.producer_id,
                 transaction.created_ms,
                 transaction.finalized_ms,
-                len(transaction.writes),
+                len(transaction.partitions),
                 cause,
             )
         )

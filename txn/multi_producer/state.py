@@ -73,6 +73,8 @@ class MultiProducerTransaction:
     superseded: set[str] = field(default_factory=set)
     winners: list[Winner] = field(default_factory=list)
     members: dict[keys.TxnKey, Transaction] = field(default_factory=dict)
+    recovering: set[keys.TxnKey] = field(default_factory=set)
+    """The members whose votes a new coordinator has yet to decide. `busy` is set meanwhile."""
     busy: bool = False
     waiting: list[Callable[[], None]] = field(default_factory=list)
 

@@ -1,13 +1,13 @@
-"""Runs the read barrier of a cluster for Fetch and ListOffsets. See docs/design.md, "Reads on a cluster"."""
+"""Runs the read barrier for Fetch and ListOffsets. See docs/design.md, "Reads"."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 
-from broker.api.context import ReadBarrier, ReadBarrierDone
 from broker.metadata.cluster_view import ClusterView
 from broker.net.call import Steps
+from broker.replicas.transactions.read_barrier import Done, ReadBarrier, Transactions, prepared_transactions
 from txn.keys import TxnKey
 from txn.participant.partition import Partition
 
@@ -29,25 +29,21 @@ class CurrentOffsets:
         self._logs: dict[Partition, object] = {}
 
     def __contains__(self, partition: Partition) -> bool:
-        # A split or merge gives the partition another log, and rebuilds its transactions from the local metadata.
+        # A split or merge gives the partition another log, which has yet to learn of commits shown from memory.
         return self._logs.get(partition) is partition.log
 
     def for_fetch(self, partitions: Iterable[Partition]) -> Steps[None]:
         """Wait until no finished transaction holds back these partitions, or the wait expires."""
         transactions: dict[Partition, list[TxnKey]] = {}
         for partition in partitions:
-            if self._add(partition) and (closed := self._barrier.closed_transactions(partition)):
-                transactions[partition] = closed
+            if self._add(partition) and (prepared := prepared_transactions(partition)):
+                transactions[partition] = prepared
             yield _PARTITION_COST_US + 2 * partition.transactions.open_count
         if transactions:
             yield from self._wait(self._barrier.before_fetch, transactions)
 
     def for_list_offsets(self, *, stable: Iterable[Partition], starts: Iterable[Partition]) -> Steps[None]:
-        """Wait until the last stable offsets of `stable` and the log starts of `starts` are current.
-
-        Unlike a Fetch, this also asks about transactions that may still write here. An earlier leader may have reported
-        an offset beyond one whose abort has yet to arrive.
-        """
+        """Wait until the last stable offsets of `stable` and the log starts of `starts` are current."""
         transactions: dict[Partition, list[TxnKey]] = {}
         for partition in starts:
             if self._add(partition):
@@ -55,7 +51,7 @@ class CurrentOffsets:
             yield _PARTITION_COST_US
         for partition in stable:
             if self._add(partition) and partition.transactions.open_count:
-                transactions[partition] = [key for key, _ in partition.transactions.open_transactions()]
+                transactions[partition] = prepared_transactions(partition)
             yield _PARTITION_COST_US + partition.transactions.open_count
         if transactions:
             yield from self._wait(self._barrier.before_list_offsets, transactions)
@@ -68,7 +64,7 @@ class CurrentOffsets:
 
     def _wait(
         self,
-        wait: Callable[[Iterable[TxnKey], ReadBarrierDone], None],
+        wait: Callable[[Transactions, Done], None],
         transactions: dict[Partition, list[TxnKey]],
     ) -> Steps[None]:
         def done(resume: Callable[[], None], in_doubt: Collection[TxnKey], log_starts_in_doubt: bool) -> None:
@@ -77,6 +73,4 @@ class CurrentOffsets:
                     del self._logs[partition]
             resume()
 
-        yield lambda resume: wait(
-            {key for keys in transactions.values() for key in keys}, partial(done, resume)
-        )
+        yield lambda resume: wait(transactions, partial(done, resume))

@@ -177,7 +177,7 @@ class _Fetch:
         session = self._session
         if session is not None:
             yield from self._select_active(session)
-        if self._reader.is_read_committed and self._node.read_barrier is not None:
+        if self._reader.is_read_committed:
             self._reader.current = CurrentOffsets(self._node.read_barrier, self._view)
             yield from self._reader.current.for_fetch(self._partitions())
         results, size, final = yield from self._read()

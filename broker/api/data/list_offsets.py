@@ -66,10 +66,8 @@ def handle(node: DataContext, call: Call, request: ListOffsetsRequest) -> Steps[
 
 def _await_current(
     node: DataContext, by_topic: dict[str, list[Any]], *, committed: bool
-) -> Steps[CurrentOffsets | None]:
-    """On a cluster, wait until no offset that the request needs is lower than one that was reported before."""
-    if node.read_barrier is None:
-        return None
+) -> Steps[CurrentOffsets]:
+    """Wait until no offset that the request needs is lower than one that was reported before."""
     stable: list[Partition] = []
     starts: list[Partition] = []
     for name, entries in by_topic.items():
@@ -91,7 +89,7 @@ def _look_up(
     call: Call,
     name: str,
     wanted: ListOffsetsPartition,
-    current: CurrentOffsets | None,
+    current: CurrentOffsets,
     *,
     committed: bool,
 ) -> Steps[dict[str, Any]]:
@@ -103,7 +101,7 @@ def _look_up(
     if timestamp not in _LOG_START:
         yield from catch_up(_leader_partition(node, call, name, wanted))
     partition = _leader_partition(node, call, name, wanted)
-    if current is not None and (committed or timestamp in _LOG_START) and partition not in current:
+    if (committed or timestamp in _LOG_START) and partition not in current:
         raise _not_available(call)
     end = partition.readable_end(read_committed=committed)
     if timestamp == _LATEST:

@@ -18,8 +18,11 @@ from broker.metadata.cluster_view import ClusterView
 from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, stepwise
 from broker.net.pacing import BUDGET_US
+from broker.replicas.transactions.read_barrier import prepared_transactions
 from storage.segment.layout import Appended
 from storage.segment.producers import SequenceGap, SequenceOverlap
+from txn.keys import TxnKey
+from txn.participant.participant import Writer
 from txn.participant.partition import Partition
 from wire.codec.produce_codec import ProducePartitionResult, ProduceTopicResult
 from wire.errors import NO_ERROR, ErrorCode, KafkaError
@@ -106,8 +109,7 @@ def _pausing(state: ProduceState) -> None:
 
 
 def _resumed(node: DataContext, state: ProduceState) -> None:
-    """Drop cached state after a pause. For example, the transaction may have ended in the meantime."""
-    state.admitted.clear()
+    """Drop cached state after a pause."""
     state.view = node.cluster
     state.now_ms = node.scheduler.now_ms()
 
@@ -148,7 +150,7 @@ def _append(
             if wait is not None:
                 state.replica_waits[log] = wait
         if not header.attributes & TRANSACTIONAL_BIT:
-            if node.coordinator.admission.is_writing(partition, header.producer_id, header.producer_epoch):
+            if node.participants.is_writing(partition, header.producer_id, header.producer_epoch):
                 call.stats.errors[ErrorCode.invalid_txn_state] += 1
                 return ProducePartitionResult(
                     part.index,
@@ -162,42 +164,24 @@ def _append(
             # A duplicate has an old LSN, which must not lower that of the request's other writes to this log.
             state.durable_at[log] = max(appended.lsn, state.durable_at.get(log, 0))
             return _accepted(state, partition, header, appended, append_time_ms)
-        admission = node.coordinator.admission
-        implicit = call.version >= IMPLICIT_ADD_VERSION
         producer = header.producer_id, header.producer_epoch
-        at = partition.topic, partition.index
-        transaction = state.admitted.get(producer)
-        if transaction is None:
-            if producer in call.refused_producers:
-                raise call.refused_producers[producer]
-            transaction = admission.verify_write(state.transactional_id, *producer, at, implicit=implicit)
-            state.admitted[producer] = transaction
-        elif at not in transaction.partitions:
-            admission.verify_further(transaction, at, implicit=implicit)
+        transaction = node.participants.writer(partition, producer)
+        if transaction is None or producer in call.refused_producers:
+            raise _not_joined(state, partition, producer)
         try:
             appended = log.append(
                 partition.index,
                 header,
                 records,
-                txn_seq=transaction.txn_seq,
+                txn_seq=transaction.key[2],
                 # If the producer's first batch was lost, its second must not be accepted as the first.
-                require_known_producer=implicit or overtakes,
+                require_known_producer=overtakes or call.version >= IMPLICIT_ADD_VERSION,
             )
         except SequenceGap as gap:
-            if state.view.tolerates_reordering(partition):
-                raise KafkaError(ErrorCode.not_enough_replicas, gap.message) from gap
-            raise
+            _forgive_gap(node, state, partition, transaction, gap, overtakes=overtakes)
+            appended = log.append(partition.index, header, records, txn_seq=transaction.key[2])
         if appended.duplicate:
-            _check_duplicate(partition, header.producer_id, appended)
-        else:
-            admission.wrote(
-                transaction,
-                partition,
-                appended.segment_id,
-                appended.base_offset,
-                appended.last_offset,
-                appended.lsn,
-            )
+            _check_duplicate(partition, transaction.key, appended)
         if transaction.durable:
             state.durable_at[log] = max(appended.lsn, state.durable_at.get(log, 0))
             state.durable = True
@@ -260,14 +244,58 @@ def _append_plain(
         raise
 
 
-def _check_duplicate(partition: Partition, producer_id: int, appended: Appended) -> None:
+def _not_joined(state: ProduceState, partition: Partition, producer: tuple[int, int]) -> KafkaError:
+    if state.transactional_id is None:
+        return KafkaError(
+            ErrorCode.transactional_id_authorization_failed,
+            "a transactional batch requires a transactional id",
+        )
+    return state.call.refused_producers.get(producer) or KafkaError(
+        ErrorCode.not_leader_or_follower,
+        f"the leader of {partition} or the transaction changed while the write waited for its coordinator",
+    )
+
+
+def _forgive_gap(
+    node: DataContext,
+    state: ProduceState,
+    partition: Partition,
+    transaction: Writer,
+    gap: SequenceGap,
+    *,
+    overtakes: bool,
+) -> None:
+    """Drop the producer's sequence numbers if the gap may be due to lost batches of an aborted transaction.
+
+    Under transactions v1 the producer keeps its epoch, and continues after the last batch that was acknowledged.
+
+    Raises:
+        KafkaError: The error for the gap in any other case. See `_append_plain` for NOT_ENOUGH_REPLICAS.
+    """
+    follows_loss = node.participants.follows_loss(partition, transaction)
+    may_continue = follows_loss and not overtakes and state.call.version < IMPLICIT_ADD_VERSION
+    if state.view.tolerates_reordering(partition) and (state.view.has_peers or not may_continue):
+        raise KafkaError(ErrorCode.not_enough_replicas, gap.message) from gap
+    if not may_continue:
+        raise gap
+    partition.producers.forget(transaction.key[0])
+
+
+def _check_duplicate(partition: Partition, key: TxnKey, appended: Appended) -> None:
     """Reject a batch that looks like a duplicate of an aborted one.
 
     Under transactions v1, an abort does not bump the epoch. A client that missed a response and aborted may reuse
     the sequence numbers for other records. Acknowledging those as duplicates would lose them silently (Redpanda
     pull request 5026).
     """
-    if partition.transactions.is_aborted(producer_id, appended.base_offset):
+    for other, _ in partition.transactions.open_transactions():
+        if other[:2] == key[:2] and other != key and other not in prepared_transactions(partition):
+            # The coordinator has lost that transaction. The original may belong to it, and is then about to be aborted.
+            raise KafkaError(
+                ErrorCode.not_enough_replicas,
+                f"an earlier transaction of the producer is open in {partition}",
+            )
+    if partition.transactions.is_aborted(key[0], appended.base_offset):
         raise KafkaError(
             ErrorCode.transaction_abortable,
             f"the batch reuses the sequence numbers of the aborted batch at offset {appended.base_offset} "

@@ -10,7 +10,6 @@ from broker.metadata.cluster_view import NO_NODE, ClusterView, ReplicaWait, on_l
 from broker.net.call import Call
 from storage.log.sequencing import SequencedRange
 from txn.participant.partition import Partition
-from txn.transaction import Transaction
 from wire.codec.produce_codec import ProducePartitionResult, ProduceTopicResult, encode_produce_response
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import ProduceRequest
@@ -24,7 +23,6 @@ class ProduceState:
 
     __slots__ = (
         "acks",
-        "admitted",
         "call",
         "durable",
         "durable_at",
@@ -50,8 +48,6 @@ class ProduceState:
         self.acks: int = request.acks
         self.now_ms = now_ms
         self.results: list[ProduceTopicResult] = []
-        self.admitted: dict[tuple[int, int], Transaction] = {}
-        """The transaction that the request's batches belong to, by (producer id, epoch)."""
         self.durable_at: dict[SequencedRange, int] = {}
         self.replica_waits: dict[SequencedRange, ReplicaWait] = {}
         """The logs whose `min.insync.replicas` asks for more than a commit."""
@@ -103,10 +99,6 @@ def _wait(node: DataContext, state: ProduceState, acks: int) -> None:
         elif acks == 1:
             state.waiting += 1
             log.when_written(partial(_arrived, state, log))
-    if state.transactional:
-        # The transaction's OPEN record must survive a process crash, as its batches do (D2).
-        state.waiting += 1
-        node.coordinator.admission.when_recorded(state.durable, partial(_recorded, state))
     _arrived(state, None, None)
 
 
@@ -115,14 +107,6 @@ def _committed(state: ProduceState, log: SequencedRange, error: Exception | None
         state.replica_waits[log](partial(_arrived, state, log))
     else:
         _arrived(state, log, error)
-
-
-def _recorded(state: ProduceState, error: Exception | None) -> None:
-    if error is not None and state.durable:
-        # Without its record in the metadata store, the transaction would not survive a restart.
-        for log in state.transactional:
-            state.failed.setdefault(log, error)
-    _arrived(state, None, None)
 
 
 def _arrived(state: ProduceState, log: SequencedRange | None, error: Exception | None) -> None:

@@ -33,9 +33,8 @@ def _state(node: CoordinatorContext, call: Call, name: str) -> Any:
         )
     partitions: dict[str, list[int]] = {}
     if held.open is not None:
-        written = {(partition.topic, partition.index) for partition in held.open.writes}
-        call.meter.spent_us += len(held.open.partitions) + len(written)
-        for topic, index in sorted(held.open.partitions | written):
+        call.meter.spent_us += len(held.open.partitions)
+        for topic, index in sorted(held.open.partitions):
             partitions.setdefault(topic, []).append(index)
     return call.build(
         "TransactionState",

@@ -11,6 +11,7 @@ from functools import partial
 from broker.api.context import DataContext
 from broker.api.data.acknowledged_writes import catch_up_on_transactions
 from broker.net.call import Call, Steps, stepwise
+from txn.keys import TxnKey
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import WriteTxnMarkersRequest, WriteTxnMarkersWritableTxnMarker
@@ -48,42 +49,42 @@ def handle(node: DataContext, call: Call, request: WriteTxnMarkersRequest) -> St
                         raise KafkaError(ErrorCode.invalid_request, "only the producer itself can commit")
                     codes[at] = ErrorCode.none
                     call.meter.spent_us += len(partition.producers) // 8
-                    if _is_open(partition, marker):
+                    if _open_transaction(partition, marker) is not None:
                         open_in.append(at)
                 except KafkaError as refused:
                     codes[at] = refused.code
             yield 2
         yield 2
         # The request may have paused since a partition was checked, and the producer may have a newer epoch by now.
-        if open_in and _is_still_open(node, open_in[0], marker):
+        if open_in and (key := _still_open(node, open_in[0], marker)) is not None:
             waiting += 1
-            node.coordinator.open.abort_by_administrator(marker.producer_id, partial(ended, open_in))
+            node.participants.exchange.abort_by_administrator(key, partial(ended, open_in))
             yield 200
     arrived()
 
 
-def _is_still_open(
+def _still_open(
     node: DataContext, at: tuple[int, str, int], marker: WriteTxnMarkersWritableTxnMarker
-) -> bool:
+) -> TxnKey | None:
     try:
-        return _is_open(node.topics.partition(node.topics.get(at[1]), at[2]), marker)
+        return _open_transaction(node.topics.partition(node.topics.get(at[1]), at[2]), marker)
     except KafkaError:
-        return False  # the topic or the marker's transaction is gone, so there is nothing to abort
+        return None  # the topic or the marker's transaction is gone, so there is nothing to abort
 
 
-def _is_open(partition: Partition, marker: WriteTxnMarkersWritableTxnMarker) -> bool:
-    """Return whether the marker's producer has an open transaction in the partition.
+def _open_transaction(partition: Partition, marker: WriteTxnMarkersWritableTxnMarker) -> TxnKey | None:
+    """Return an open transaction of the marker's producer in the partition, if it has one.
 
     Raises:
         KafkaError: INVALID_PRODUCER_EPOCH if the partition has seen a newer epoch.
     """
     state = partition.producers.states.get(marker.producer_id)
     newest = state.epoch if state is not None else -1
-    found = False
-    for (producer_id, epoch, _), _ in partition.transactions.open_transactions():
-        if producer_id == marker.producer_id:
-            found = True
-            newest = max(newest, epoch)
+    found = None
+    for key, _ in partition.transactions.open_transactions():
+        if key[0] == marker.producer_id:
+            found = key
+            newest = max(newest, key[1])
     if marker.producer_epoch < newest:
         raise KafkaError(ErrorCode.invalid_producer_epoch)
     return found

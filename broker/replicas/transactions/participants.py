@@ -1,197 +1,247 @@
-"""The coordinator's calls to the leaders of the ranges that a transaction wrote to.
+"""The ranges that this node leads, as participants of transactions. See docs/design.md, "Commit protocol".
 
-A commit makes two calls per range. `CloseRequest` stops further writes and returns the written offsets.
-`CheckWritesRequest` waits until Raft has committed them; it runs in parallel with the flush of the PREPARING record,
-and is skipped if they are committed already. See docs/design.md, "Transactions on a cluster".
+Each has a `Participant` for the length of one term. It is created when it is first needed, so an idle range has none.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
-from typing import TypeVar
 
-from broker.peers.transactions import (
-    CheckWritesRequest,
-    CheckWritesResponse,
-    CloseRequest,
-    CloseResponse,
-    ForgetSequencesRequest,
-    TransactionDecided,
-    WrittenSpan,
-)
-from broker.replicas.leader_client import LeaderClient
+from typing_extensions import Buffer
+
 from broker.replicas.topics import RangeTopics
-from broker.replicas.transactions.outcomes import spans_of
-from raftish.net.envelope import PeerMessage, Request
-from txn import keys
-from txn.transaction import UNKNOWN_RANGE, SegmentWrite, State, Transaction, may_have_lost, within
+from broker.replicas.transactions.exchange import Exchange
+from broker.replicas.view import RangesView
+from storage.io.clock import Scheduler
+from storage.log.replicated.replica import RangeReplica
+from storage.segment.payloads import LossTerms
+from txn.keys import TxnKey
+from txn.messages import Scope
+from txn.participant.participant import Participant, Producer, Writer, Written
+from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
+from wire.records.batch import TRANSACTIONAL_BIT, parse_header
 
-R = TypeVar("R", bound=PeerMessage)
-Done = Callable[[KafkaError | None], None]
-
-
-class LostPosition(Exception):
-    """A write of a PREPARING transaction is not in its range's log, and never will be."""
+Unjoined = dict[tuple[object, Producer], list[Partition]]
+"""By log and producer: the partitions of a Produce request that need a Join."""
 
 
-class Participants:
-    """Implements `txn.core.commit_protocol.Participants` for one term of the coordinator.
+class RangeLog:
+    """Implements `txn.participant.participant.ParticipantLog` for one term of a range's leader."""
 
-    A range whose topic was deleted is skipped. A range that is down delays the answer until it returns.
+    def __init__(self, replica: RangeReplica, loss_terms: LossTerms, scheduler: Scheduler) -> None:
+        self.replica = replica
+        self._loss_terms = loss_terms
+        self._loss_term = max(term for _, _, term in loss_terms)
+        self._scheduler = scheduler
+
+    def loss_term(self) -> int:
+        return self._loss_term
+
+    # fault point: range-log.vote
+    def vote(self, key: TxnKey, joined: Scope) -> int | None:
+        replica = self.replica
+        first, last = max(joined.first, replica.first), min(joined.last, replica.last)
+        return replica.transactions.vote(key, first, last, joined.term)
+
+    # fault point: range-log.prepare
+    def prepare(self, key: TxnKey, done: Written) -> None:
+        try:
+            self.replica.when_committed(self.replica.prepare((key,), self._loss_terms), done)
+        except KafkaError as error:
+            self._scheduler.call_soon(done, error)
+
+    def is_closed(self, key: TxnKey) -> bool:
+        return self.replica.is_closed(key)
+
+    def show_committed(self, key: TxnKey) -> None:
+        self.replica.show_committed(key)
+
+    # fault point: range-log.resolve
+    def resolve(self, committed: list[TxnKey], aborted: list[TxnKey], done: Written) -> None:
+        try:
+            self.replica.when_committed(self.replica.resolve(committed, aborted), done)
+        except KafkaError as error:
+            self._scheduler.call_soon(done, error)
+
+    def unresolved(self) -> Collection[TxnKey]:
+        return self.replica.transactions.unresolved()
+
+
+class RangeParticipants:
+    """Keeps the participants in step with this node's leaderships, and joins transactions for Produce.
 
     Args:
-        broadcast: Sends a message to all nodes. It may be lost.
+        shard_of: Returns the coordinator shard of a transactional id.
     """
 
     def __init__(
         self,
+        scheduler: Scheduler,
         topics: RangeTopics,
-        leaders: LeaderClient,
-        broadcast: Callable[[TransactionDecided], None],
+        view: RangesView,
+        exchange: Exchange,
+        shard_of: Callable[[str], int],
     ) -> None:
+        self._scheduler = scheduler
         self._topics = topics
-        self._leaders = leaders
-        self._broadcast = broadcast
-        self._closed: dict[keys.TxnKey, dict[int, CloseResponse]] = {}
-        """The responses, by range, from `close` until `when_writes_durable` of a commit."""
-        self._calls_in_flight: Counter[int] = Counter()
+        self._view = view
+        self.exchange = exchange
+        self._shard_of = shard_of
+        self._by_group: dict[int, Participant] = {}
+        self._by_log: dict[object, Participant] = {}
+        self._logs: dict[int, RangeReplica] = {}
+        exchange.range_participant = self.get
 
-    def awaits(self, group: int) -> bool:
-        """Whether a call to the range's leader is in flight."""
-        return group in self._calls_in_flight
+    def get(self, group: int) -> Participant | None:
+        """Return a range's participant if this node leads the range and has committed in its term.
 
-    def _call_all(self, requests: dict[int, Request[R]], done: Callable[[dict[int, R]], None]) -> None:
-        """Send each request to the leader of its range. `done` gets the responses of the ranges that still exist."""
-        responses: dict[int, R] = {}
-        waiting = len(requests)
+        Only then are the writes of earlier leaders committed, so that a Join may replace their terms with this one.
+        """
+        participant = self._by_group.get(group)
+        if participant is not None:
+            return participant
+        replica = self._topics.replica_of(group)
+        if replica is None or not replica.leads or not self._view.group_has_committed_in_term(group):
+            return None
+        record = self._topics.ranges.get(group)
+        if record is None:
+            return None
+        scope = Scope(group, record.topic_id, record.first, record.last, replica.term)
+        log = RangeLog(replica, self._view.loss_terms(group), self._scheduler)
+        participant = Participant(scope, log, self._scheduler, self.exchange.send_to_coordinator)
+        self._by_group[group] = self._by_log[replica] = participant
+        self._logs[group] = replica
+        return participant
 
-        def answered(group: int, response: R | None) -> None:
+    def of(self, partition: Partition) -> Participant | None:
+        """Return the participant of the partition's range, as `get` does."""
+        group = self._topics.serving_group(partition)
+        return self.get(group) if group is not None else None
+
+    # fault point: participants.leader-changed
+    def leader_changed(self, group: int) -> None:
+        """The range's leader or term has changed, or its replica has left this node."""
+        replica = self._topics.replica_of(group)
+        participant = self._by_group.get(group)
+        if participant is not None:
+            if replica is self._logs[group] and replica.leads and replica.term == participant.scope.term:
+                return
+            del self._by_group[group], self._by_log[self._logs.pop(group)]
+            participant.close()
+        if replica is not None and replica.leads:
+            replica.when_all_committed(partial(self._take_over, group, replica))
+
+    def _take_over(self, group: int, replica: RangeReplica, error: Exception | None) -> None:
+        """Ask about the transactions that earlier leaders left unresolved."""
+        if error is None and replica.transactions.unresolved():
+            self.get(group)
+
+    def close(self) -> None:
+        for participant in self._by_group.values():
+            participant.close()
+
+    # Before the Produce handler runs.
+
+    def find_unjoined(self, batches: Iterable[tuple[Partition, Buffer | None]], found: Unjoined) -> None:
+        """Add the partitions led here that the producers of these record batches may not write to yet."""
+        for partition, records in batches:
+            if records is None:
+                continue
+            try:
+                header = parse_header(records)
+            except KafkaError:
+                continue  # The Produce handler reports the malformed batch.
+            if header.attributes & TRANSACTIONAL_BIT:
+                log, producer = partition.log, (header.producer_id, header.producer_epoch)
+                participant = self._by_log.get(log)
+                if participant is not None:
+                    writer = participant.writers.get(producer)
+                    if writer is not None and partition.index in writer.joined:
+                        continue
+                elif not self._view.leads(partition):
+                    continue
+                found.setdefault((log, producer), []).append(partition)
+
+    def join(
+        self,
+        name: str,
+        unjoined: Unjoined,
+        refused: dict[Producer, KafkaError],
+        done: Callable[[], None],
+        *,
+        implicit: bool,
+    ) -> bool:
+        """Join the open transaction of the transactional id `name` for these writes.
+
+        Args:
+            refused: Receives the error for each producer that may not write.
+            done: Called once, in a later event-loop iteration.
+            implicit: Transactions v2 (KIP-890): the write itself adds the partitions.
+
+        Returns:
+            False, having done nothing, if a range's leadership is too new or has ended. Route the request again.
+        """
+        joins = []
+        for (log, producer), partitions in unjoined.items():
+            participant = self._by_log.get(log) or self.of(partitions[0])
+            if participant is None:
+                return False
+            joins.append((participant, producer, partitions))
+        waiting = len(joins)
+
+        def answered(producer: Producer, error: KafkaError | None) -> None:
             nonlocal waiting
-            self._calls_in_flight[group] -= 1
-            if not self._calls_in_flight[group]:
-                del self._calls_in_flight[group]
-            if response is not None:
-                responses[group] = response
+            if error is not None:
+                refused[producer] = error
             waiting -= 1
             if not waiting:
-                done(responses)
+                done()
 
-        for group in requests:
-            self._calls_in_flight[group] += 1
-            self._leaders.start_call(group, partial(requests.__getitem__, group), partial(answered, group))
-        if not requests:
-            done(responses)
+        shard = self._shard_of(name)
+        for participant, producer, partitions in joins:
+            indexes = [partition.index for partition in partitions]
+            topic = partitions[0].topic
+            participant.join(shard, name, producer, topic, indexes, implicit, partial(answered, producer))
+        return True
 
-    def close(self, transaction: Transaction, done: Done, *, commit: bool) -> None:
-        """Stop the transaction's writes at every range, and fill in `transaction.writes`.
+    # Called by the Produce handler.
 
-        For a commit, `done` gets TRANSACTION_ABORTABLE if a range may have lost an acknowledged write.
-        """
-        aborts = transaction.state is State.ABORTED
-        terms = self._terms_by_range(transaction)
-        requests: dict[int, Request[CloseResponse]] = {
-            group: CloseRequest(transaction.key, group, terms[group], transaction.durable, aborts)
-            for group in terms
-            if not self._topics.ranges[group].lost
-        }
+    def writer(self, partition: Partition, producer: Producer) -> Writer | None:
+        """Return the producer's transaction if it has joined the partition in this term and is not closed."""
+        participant = self._by_log.get(partition.log)
+        if participant is not None:
+            writer = participant.writers.get(producer)
+            if writer is not None and partition.index in writer.joined:
+                return writer
+        return None
 
-        def closed(responses: dict[int, CloseResponse]) -> None:
-            is_lost = len(requests) < len(terms)
-            for group, response in responses.items():
-                self._record_writes(transaction, group, response.written)
-                if (aborts or not transaction.durable) and any(
-                    may_have_lost(term, response.loss_term) for term in terms[group].values()
-                ):
-                    is_lost = True
-                    self._forget_in_successors(group, transaction)
-            if commit and is_lost:
-                message = (
-                    "a partition may have lost writes of this transaction, because several replicas failed"
-                )
-                done(KafkaError(ErrorCode.transaction_abortable, message))
-                return
-            if commit:
-                self._closed[transaction.key] = responses
-            done(None)
-
-        self._call_all(requests, closed)
-
-    def when_writes_durable(self, transaction: Transaction, done: Callable[[Exception | None], None]) -> None:
-        """Call `done(None)` when all the transaction's writes are committed, or `done(LostPosition)` if one is lost."""
-        closed = self._closed.pop(transaction.key, None)
-        requests: dict[int, Request[CheckWritesResponse]] = {}
-        is_lost = False
-        if closed is not None:
-            for group, response in closed.items():
-                if response.uncommitted_lsn is not None:
-                    requests[group] = CheckWritesRequest(
-                        transaction.key, group, response.term, response.written, response.uncommitted_lsn
-                    )
-        elif not transaction.durable:
-            # An earlier coordinator closed it, and its PREPARING record has the positions.
-            for group, terms in self._terms_by_range(transaction).items():
-                if self._topics.ranges[group].lost:
-                    is_lost = True
-                else:
-                    written = _spans_in(transaction, group)
-                    requests[group] = CheckWritesRequest(
-                        transaction.key, group, max(terms.values()), written, None
-                    )
-
-        def checked(responses: dict[int, CheckWritesResponse]) -> None:
-            is_whole = not is_lost and all(response.committed for response in responses.values())
-            done(None if is_whole else LostPosition("a range has lost some of its writes"))
-
-        self._call_all(requests, checked)
-
-    def decided(self, transaction: Transaction) -> None:
-        """Tell all nodes the outcome, so that readers need not wait for it to arrive in the metadata."""
-        if transaction.terms:
-            self._broadcast(TransactionDecided(transaction.key, transaction.state is State.ABORTED))
-
-    def forget_producer(self, producer_id: int, *, term: int) -> None:
-        """Let the producer restart its sequence numbers wherever it has not written under the coordinator of `term`."""
-        for group, record in self._topics.ranges.items():
-            if not record.lost:
-                self._ask_to_forget(group, producer_id, keys.first_seq(term) - 1)
-
-    def _forget_in_successors(self, group: int, transaction: Transaction) -> None:
-        """The successors of a split or merged range have inherited its producer state."""
-        record = self._topics.ranges.get(group)
-        for child, _, _ in record.becomes if record is not None and record.retired else ():
-            if child in self._topics.ranges:
-                self._ask_to_forget(child, transaction.producer_id, transaction.txn_seq)
-
-    def _ask_to_forget(self, group: int, producer_id: int, txn_seq: int) -> None:
-        self._leaders.start_call(
-            group, lambda: ForgetSequencesRequest(producer_id, txn_seq, group), lambda _: None
+    def is_writing(self, partition: Partition, producer_id: int, epoch: int) -> bool:
+        """Return whether the producer has an open transaction that wrote to the partition."""
+        # The partition learns of a batch when Raft commits it, which can be after the batch was acknowledged.
+        return (
+            partition.transactions.is_writing(producer_id)
+            or self.writer(partition, (producer_id, epoch)) is not None
         )
 
-    # fault point: commit.ranges-written
-    def _terms_by_range(self, transaction: Transaction) -> dict[int, dict[int, int]]:
-        """Return {range: {partition: the leader term in which it was verified}}, retired ranges included."""
-        found: dict[int, dict[int, int]] = {}
-        for (group, name, index), term in transaction.terms.items():
-            groups = [group] if group != UNKNOWN_RANGE else self._topics.groups_with(name, index)
-            for one in groups:
-                if one in self._topics.ranges:
-                    found.setdefault(one, {})[index] = term
-        return found
+    # fault point: participants.follows-loss
+    def follows_loss(self, partition: Partition, writer: Writer) -> bool:
+        """Return whether a gap in the producer's sequence numbers may be due to lost batches of earlier transactions.
 
-    def _record_writes(self, transaction: Transaction, group: int, written: list[WrittenSpan]) -> None:
-        partitions = self._topics.partitions_of(group)
-        for index, segment_id, first, last in written:
-            partition = partitions.get(index)
-            if partition is not None:
-                transaction.writes.setdefault(partition, {})[segment_id] = SegmentWrite(first, last)
-
-
-def _spans_in(transaction: Transaction, group: int) -> list[WrittenSpan]:
-    return [
-        span
-        for partition, writes in transaction.writes.items()
-        for span in spans_of(within(writes, group), partition.index)
-    ]
+        Raises:
+            KafkaError: TRANSACTION_ABORTABLE if it may be due to lost batches of this one.
+        """
+        state = partition.producers.states.get(writer.key[0])
+        group = self._topics.serving_group(partition)
+        if state is None or group is None or writer.durable:
+            return False
+        *_, last_offset = state.batches[-1]
+        if max(partition.epoch_at(last_offset), 0) >= self._view.loss_term(group, partition.index):
+            return False
+        if writer.key in partition.transactions:
+            raise KafkaError(
+                ErrorCode.transaction_abortable,
+                f"{partition} may have lost writes of this transaction, because several replicas failed",
+            )
+        return True

@@ -10,7 +10,6 @@ from unittest.mock import patch
 
 import pytest
 
-from broker.peers.transactions import CheckWritesResponse, CloseResponse
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges
 from tests.simulation.cluster.harness.sim_transactors import (
@@ -30,9 +29,9 @@ from tests.simulation.cluster.mutants.txn_mutants import (
 )
 from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
-from tests.support.peer_messages import peer_message
-from txn import keys
+from tests.support.peer_messages import carried
 from txn.core.commit_protocol import CommitProtocol
+from txn.messages import Vote
 from txn.store import TryAgain
 from wire.admin import multi_producer as messages
 from wire.apis import ApiKey
@@ -170,8 +169,8 @@ def test_topic_deleted_while_a_committed_record_is_retried_regains_no_offsets():
     assert list(controller.shard.offsets.committed_partitions("g")) == [("kept", 0)]
 
 
-def test_leader_repeats_where_a_transaction_wrote_when_its_responses_are_lost():
-    """Each leader's first two responses to the coordinator's commit requests are lost."""
+def test_leader_repeats_its_vote_when_it_is_lost():
+    """Each leader's first two votes are lost."""
     cluster = SimRanges(25)
     cluster.create_topic("t", 6)
     transactor = Transactor(cluster, "x", "t", PARTITIONS, 2)
@@ -182,19 +181,15 @@ def test_leader_repeats_where_a_transaction_wrote_when_its_responses_are_lost():
     controller, lost = cluster.controller().node_id, Counter()
 
     def is_lost(node, number, message):
-        if node == controller or peer_message(message) is None:
+        if not carried(message, Vote):
             return False
-        is_answer = isinstance(peer_message(message), CloseResponse | CheckWritesResponse)
-        lost[node] += is_answer
-        return is_answer and lost[node] <= 2
+        lost[node] += 1
+        return lost[node] <= 2
 
     cluster.lost = is_lost
     list(transactor.end(True))
     assert min(lost.values()) > 2
-    view = cluster.members[controller].metadata.view
-    ops = [record.value for _, record in view.scan(keys.TXN_OPS)]
-    # The commit does not wait for a write that is missing from the record, so a leader failure could lose it.
-    assert {index for op in ops for index, _, _ in op["writes"]} == set(PARTITIONS)
+    assert set(lost) == set(cluster.names) - {controller}
     transactor.committed.append(wrote)
     check([transactor], all_seen(cluster))
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
+from broker.replicas.transactions.positions import is_position_committed
 
 from broker.peers.transactions import CloseRequest, CloseResponse, VerifyWriteRequest, WriteVerified
 from broker.replicas.topics import AbsentRange
 from broker.replicas.transactions.participants import Participants
-from broker.replicas.transactions.positions import is_position_committed
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.simulation.cluster.harness.sim_two_phase import TwoPhaseTransactor
 from tests.simulation.cluster.test_two_phase_commit import outlive, prepared, producer, run, world

@@ -5,10 +5,10 @@ from __future__ import annotations
 import gc
 
 import pytest
+from txn.coordinator.resolution import PASS_DELAY_MS, PASS_TRANSACTIONS
 
 from tests.system.bench.counts import OPERATIONS, Client, count
 from txn import keys
-from txn.coordinator.resolution import PASS_DELAY_MS, PASS_TRANSACTIONS
 
 
 @pytest.mark.parametrize("nodes", [1, 3])

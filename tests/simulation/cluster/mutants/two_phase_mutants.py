@@ -6,20 +6,18 @@ from __future__ import annotations
 
 from unittest.mock import patch
 
-from broker.replicas.transactions import positions, verification
-from broker.replicas.transactions.participants import Participants
-from broker.replicas.transactions.verification import Verified
-from storage.log.replicated.replica import RangeReplica
 from tests.simulation.cluster.mutants.txn_mutants import forgets_where_transactions_wrote
 from tests.support.fault_points import fault_point
 from txn.coordinator.open_transactions import OpenTransactions
 from txn.core.commit_protocol import CommitProtocol
+from txn.participant import participant
+from txn.participant.participant import Writer
 from txn.store import MetaStore
 
 
 def acknowledges_writes_before_their_flush():
     """Writes of a durable transaction are acknowledged before their flush, like ordinary ones."""
-    return patch.object(verification, "Verified", lambda key, durable: Verified(key, False))
+    return patch.object(participant, "Writer", lambda key, durable, joined: Writer(key, False, joined))
 
 
 def verifies_writes_before_the_record_is_flushed():
@@ -55,34 +53,16 @@ def keeps_without_telling_the_leaders():
 
 def aborts_after_a_range_leader_change():
     """A commit treats the writes that an earlier range leader accepted as ordinary ones, which may be lost."""
-    close = Participants.close
+    count = fault_point("votes.count").function
 
-    def mutant(self, transaction, done, *, commit):
-        def closed(error):
-            transaction.durable = durable
-            done(error)
+    def mutant(self, vote):
+        ballot = self._ballots.get(vote.key)
+        if ballot is not None:
+            durable, ballot.transaction.durable = ballot.transaction.durable, False
+            count(self, vote)
+            ballot.transaction.durable = durable
 
-        durable, transaction.durable = transaction.durable, False
-        close(self, transaction, closed, commit=commit)
-
-    return patch.object(Participants, "close", mutant)
-
-
-def leader_reports_no_written_spans():
-    """A range leader does not report the transaction's writes that are in its log."""
-    return patch.object(
-        verification, "written_spans", lambda key, group, outcomes, log, partitions: ([], None)
-    )
-
-
-def parent_leader_reports_no_writes():
-    """The leader of a retired range whose children are on other nodes reports no writes."""
-    return patch.object(positions, "written_to", lambda log, index, key: {})
-
-
-def leader_reports_uncommitted_writes():
-    """A range leader reports its writes without waiting for their Raft commit."""
-    return patch.object(RangeReplica, "when_all_committed", lambda self, done: done(None))
+    return patch.object(*fault_point("votes.count"), mutant)
 
 
 def times_out_two_phase_transactions():
@@ -103,7 +83,6 @@ MUTANTS = {
     failover_aborts_kept_transactions: (0, 20),
     keeps_without_telling_the_leaders: (0, 20),
     aborts_after_a_range_leader_change: (0, 20),
-    leader_reports_no_written_spans: (0, 20),
     times_out_two_phase_transactions: (0, 20),
     forgets_where_transactions_wrote: (0, 20),
 }

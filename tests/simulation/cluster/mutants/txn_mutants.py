@@ -6,67 +6,66 @@ from contextlib import contextmanager
 from unittest.mock import patch
 
 from broker.api.data import list_offsets
-from broker.coordinator import write_verification
-from broker.peers.transactions import CheckWritesResponse, PartitionOutcomes
-from broker.replicas.transactions import participants
-from broker.replicas.transactions.resolution import ClusterResolution
 from raftish.host.group import Group
 from storage.log.partition_transactions import PartitionTransactions
 from storage.log.replicated.replica import RangeReplica
 from tests.support.fault_points import fault_point
-from txn import keys
-from txn.core import commit_protocol
+from txn.coordinator import joins
+from txn.core import commit_protocol, votes
 from txn.core.commit_protocol import CommitProtocol
 from txn.core.identities import Identities
+from txn.keys import shard_of_seq
+from txn.messages import Resolved, Vote
 from txn.store import StoreFailed
-from txn.store.leading import LeaderJournal
 from txn.transaction import State, Transaction
 
 
-def confirms_writes_before_they_are_committed():
-    """A range leader confirms a transaction's writes without waiting for their Raft commit (violates T1)."""
-    return patch.object(
-        *fault_point("participant.check-writes"),
-        lambda self, peer, request, respond: respond(CheckWritesResponse(True)),
-    )
+def votes_before_prepare_is_committed():
+    """A participant votes as soon as it has appended the Prepare entry (violates T1)."""
+    prepare = fault_point("participant.prepare").function
+
+    def mutant(self, request, reply):
+        prepare(self, request, reply)
+        key, joined = request.key, request.joined
+        reply(Vote(shard_of_seq(key[2]), self.scope.id, key, joined.id, joined.term, self._log.loss_term()))
+
+    return patch.object(*fault_point("participant.prepare"), mutant)
 
 
 def accepts_writes_after_end_txn():
-    """A range leader keeps accepting writes of a transaction that has been closed."""
-    return patch.object(*fault_point("participant.revoke-verification"), lambda self, key, group: None)
+    """A participant keeps accepting writes of a transaction that has been closed."""
+    return patch.object(*fault_point("participant.close-transaction"), lambda self, key: None)
 
 
 @contextmanager
 def ignores_the_loss_term_of_ranges():
     """A transaction continues although a range may have lost its writes."""
     with (
-        patch.object(participants, "may_have_lost", lambda term, loss_term: False),
-        patch.object(write_verification, "may_have_lost", lambda term, loss_term: False),
+        patch.object(votes, "may_have_lost", lambda term, loss_term: False),
+        joins_again_after_a_loss(),
     ):
         yield
 
 
+def joins_again_after_a_loss():
+    """A Join replaces the term of an earlier one, although the writes of that term may be lost."""
+    return patch.object(joins, "may_have_lost", lambda term, loss_term: False)
+
+
 def answers_before_the_record_is_durable():
-    """A commit waits for the ranges but not for its PREPARING record (violates T2)."""
-
-    def mutant(self, transaction, with_ops, done, refused_ops):
-        def closed(error):
-            if error is not None:
-                self._record_abort(transaction, refused_ops(), lambda failure: done(failure or error))
-                return
-            transaction.move(State.PREPARING)
-            done(None)
-
-        self._participants.close(transaction, closed, commit=True)
-
-    return patch.object(*fault_point("commit.prepare"), mutant)
+    """A commit waits for the votes but not for its PREPARING record (violates T2)."""
+    collect = fault_point("votes.collect").function
+    return patch.object(
+        *fault_point("votes.collect"),
+        lambda self, transaction, lsn, done: collect(self, transaction, self._store.durable_lsn, done),
+    )
 
 
 def failover_commits_preparing_transactions():
-    """A new coordinator commits a PREPARING transaction without checking its positions (violates T3)."""
+    """A new coordinator commits a PREPARING transaction without asking for its votes (violates T3)."""
     return patch.object(
         CommitProtocol,
-        "resolve_prepared",
+        "recover",
         lambda self, transaction, done, *, refused_ops: (self.finish_commit(transaction), done(None)),
     )
 
@@ -75,19 +74,32 @@ def failover_aborts_preparing_transactions():
     """A new coordinator aborts a PREPARING transaction, which the old one may have reported as committed."""
     return patch.object(
         CommitProtocol,
-        "resolve_prepared",
-        lambda self, transaction, done, *, refused_ops: self._record_abort(transaction, refused_ops(), done),
+        "recover",
+        lambda self, transaction, done, *, refused_ops: self.abort(transaction, refused_ops(), done),
     )
 
 
 def shows_transactions_without_a_record():
     """A batch whose transaction has no record counts as committed (violates T3)."""
-    outcome = fault_point("outcomes.look-up").function
+    status = CommitProtocol.status
 
-    def mutant(self, key):
-        return outcome(self, key) or (State.COMMITTED if key[2] >> 32 < self.recovered_term() else None)
+    def mutant(self, query):
+        found = status(self, query)
+        found.committed.extend(key for key in found.aborted if key not in self.resolution.outcomes)
+        found.aborted[:] = [key for key in found.aborted if key in self.resolution.outcomes]
+        return found
 
-    return patch.object(*fault_point("outcomes.look-up"), mutant)
+    return patch.object(CommitProtocol, "status", mutant)
+
+
+def never_asks_about_orphans():
+    """A transaction whose record was lost holds back the last stable offset for ever."""
+    return patch.object(*fault_point("participant.check-orphans"), lambda self: None)
+
+
+def answers_queries_without_a_barrier():
+    """A deposed coordinator calls its successor's transactions aborted, because it has no record of them."""
+    return patch.object(CommitProtocol, "on_query", lambda self, query, reply: reply(self.status(query)))
 
 
 def shows_open_transactions():
@@ -96,56 +108,73 @@ def shows_open_transactions():
 
 
 def forgets_aborted_ranges_at_startup():
-    """A replica does not load the aborted offset ranges from /aborted."""
-    load = fault_point("outcomes.load-partition").function
-
-    def mutant(self, partition):
-        with patch.object(PartitionTransactions, "add_aborted", lambda *_: None):
-            return load(self, partition)
-
-    return patch.object(*fault_point("outcomes.load-partition"), mutant)
+    """A replica does not load the aborted offset ranges from its footers and its checkpoint."""
+    return patch.object(*fault_point("recovery.load-aborted"), lambda *_: None)
 
 
 def resolves_without_the_aborted_ranges():
-    """A leader's report omits the aborted offset ranges (violates T8)."""
-    of = fault_point("resolution.partition-report").function
+    """A participant records an abort as a commit (violates T8)."""
+    resolve = RangeReplica.resolve
     return patch.object(
-        *fault_point("resolution.partition-report"),
-        lambda self, partition: of(self, partition)._replace(aborted=[]),
+        RangeReplica, "resolve", lambda self, committed, aborted: resolve(self, [*committed, *aborted], [])
     )
 
 
+def confirms_outcomes_before_they_are_committed():
+    """A transaction's record is deleted although a participant may still lose its outcome (violates T8)."""
+    write_outcomes = fault_point("participant.write-outcomes").function
+
+    def mutant(self):
+        resolves = self._resolves
+        write_outcomes(self)
+        for request, reply in resolves:
+            reply(Resolved(request.shard, self.scope.id, request.committed))
+
+    return patch.object(*fault_point("participant.write-outcomes"), mutant)
+
+
 def collects_headers_at_once():
-    """A transaction's record is deleted before the leaders' reports are stored (violates T8)."""
+    """A committed transaction's record is deleted without resolving it at its participants (violates T8)."""
+    committed = fault_point("resolution.committed").function
 
-    def mutant(self, transaction, *, has_header=True):
-        finished(self, transaction)
-        for partition in transaction.writes:
-            self.forget_partition(partition)
+    def mutant(self, transaction, lsn=None):
+        committed(self, transaction, lsn)
+        transaction.joined = {}
 
-    finished = ClusterResolution.finished
-    return patch.object(ClusterResolution, "finished", mutant)
+    return patch.object(*fault_point("resolution.committed"), mutant)
 
 
-def resolves_at_the_high_watermark():
-    """A leader reports open transactions as resolved (violates T8)."""
-    of = fault_point("resolution.partition-report").function
+def resolves_before_the_outcome_is_recorded():
+    """Participants forget their votes while the record still says PREPARING (violates T4)."""
+    committed = fault_point("resolution.committed").function
+    return patch.object(
+        *fault_point("resolution.committed"),
+        lambda self, transaction, lsn=None: committed(self, transaction, 0),
+    )
 
-    def mutant(self, partition):
-        index, _, is_all, _, ranges = of(self, partition)
-        end = partition.high_watermark
-        segments = [[segment_id, min(last, end)] for segment_id, _, last in partition.segments_within(0, end)]
-        return PartitionOutcomes(index, end, is_all, segments, ranges)
 
-    return patch.object(*fault_point("resolution.partition-report"), mutant)
+def answers_an_abort_before_the_participants_have_it():
+    """Under transactions v1, the producer's next writes may then join the aborted transaction."""
+    aborted = fault_point("resolution.aborted").function
+
+    def mutant(self, transaction, done):
+        aborted(self, transaction, lambda: None)
+        done()
+
+    return patch.object(*fault_point("resolution.aborted"), mutant)
+
+
+def refuses_sequence_gaps_after_a_loss():
+    """A producer of transactions v1 cannot continue after an abort whose batches were lost."""
+    return patch.object(*fault_point("participants.follows-loss"), lambda self, partition, writer: False)
 
 
 def ignores_the_loss_of_metadata():
     """A failover loses the record of an open transaction, and its producer may commit the remaining writes."""
     init = Identities.__init__
 
-    def mutant(self, *args, fence_term, **kwargs):
-        init(self, *args, fence_term=1, **kwargs)
+    def mutant(self, *args, **kwargs):
+        init(self, *args, **kwargs | {"fence_term": 1, "new_epoch_term": 1})
 
     return patch.object(Identities, "__init__", mutant)
 
@@ -177,7 +206,7 @@ def acknowledges_writes_before_replication():
 def verifies_writes_before_replication():
     """The coordinator's record of the partitions is still only in its own memory."""
     return patch.object(
-        LeaderJournal, "when_replicated", lambda self, done: self._scheduler.call_soon(done, None)
+        *fault_point("joins.await-record"), lambda self, accepted, lsn: joins._answer(accepted, None)
     )
 
 
@@ -194,24 +223,25 @@ def answers_without_a_barrier():
 
 def reads_without_asking_the_coordinator():
     """A leader answers reads from the outcomes and log starts that happen to have reached it."""
-    return patch.object(*fault_point("read-barrier.wait"), lambda self, read, wait_ms: read.done((), False))
+    return patch.object(
+        *fault_point("read-barrier.wait"), lambda self, read, transactions, wait_ms: read.done((), False)
+    )
 
 
 def takes_inherited_commits_for_undecided():
     """A new coordinator forgets that its predecessor may have acknowledged a PREPARING transaction."""
-    undecided = CommitProtocol.undecided
-
-    def mutant(self, transactions, *, term):
-        return [key for key in transactions if undecided(self, [key], term=keys.term_of(key[2]))]
-
-    return patch.object(CommitProtocol, "undecided", mutant)
+    return patch.object(CommitProtocol, "inherit", lambda self, transactions: None)
 
 
 def shares_a_read_barrier_that_began_earlier():
     """A read accepts the coordinator's response to a request that was sent before the read arrived."""
-    point = fault_point("read-barrier.response")
-    on_response = point.function
-    return patch.object(*point, lambda self, _, response: on_response(self, list(self._reads), response))
+    on_status = fault_point("participant.status").function
+
+    def mutant(self, status):
+        self._decided(status.undecided)
+        on_status(self, status)
+
+    return patch.object(*fault_point("participant.status"), mutant)
 
 
 def lists_the_end_without_acknowledged_writes():
@@ -220,15 +250,13 @@ def lists_the_end_without_acknowledged_writes():
 
 
 def forgets_where_transactions_wrote():
-    """The record of an OPEN transaction omits the terms of the leaders that accepted its writes."""
+    """The record of an OPEN transaction omits its participants."""
     header = Transaction.header
-
-    def mutant(self, state=None):
-        record = header(self, state)
-        record.pop("terms", None)
-        return record
-
-    return patch.object(Transaction, "header", mutant)
+    return patch.object(
+        Transaction,
+        "header",
+        lambda self: header(self) | ({"joined": []} if self.state is State.OPEN else {}),
+    )
 
 
 def does_not_retry_a_refused_store_write():
@@ -252,7 +280,6 @@ MUTANTS = {
     forgets_aborted_ranges_at_startup: (0, 60),
     resolves_without_the_aborted_ranges: (0, 60),
     collects_headers_at_once: (0, 60),
-    resolves_at_the_high_watermark: (0, 60),
 }
 """For each fault: the first seed to try, and the number of seeds within which it must be detected."""
 

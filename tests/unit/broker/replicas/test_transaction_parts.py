@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from broker.peers.transactions import OutcomesResponse, PartitionOutcomes
 from broker.replicas.transactions.resolution import ClusterResolution, Reports
+from txn.coordinator.resolution import PASS_DELAY_MS
+
+from broker.peers.transactions import OutcomesResponse, PartitionOutcomes
 from storage.log.partition_transactions import PartitionTransactions
 from tests.support.sim.loop import SimScheduler
-from txn.coordinator.resolution import PASS_DELAY_MS
 from txn.store import Delete
 from txn.transaction import SegmentWrite, State, Transaction
 

@@ -1,0 +1,158 @@
+"""The messages between coordinator shards and participants. See docs/design.md, "Commit protocol".
+
+All are one-way. They may be lost, repeated and reordered, and may reach a deposed leader. The sender of a request
+repeats it until it has the response.
+
+    participant to coordinator        coordinator to participant
+    Join                              Joined or JoinRefused
+    Vote                              Prepare
+                                      Committed
+    Resolved                          Resolve
+    Query                             Status
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from msgspec import Struct
+
+from txn.keys import TxnKey
+from wire.errors import ErrorCode
+
+RETRY_MS: Final = 100
+"""A request is repeated when it has had no response for one whole period of this length."""
+
+
+class Scope(NamedTuple):
+    """A participant during one term of its leader.
+
+    The topic id and the partitions identify a range's successors after it was split or merged.
+    """
+
+    id: int
+    """The Raft group of a range, or `keys.shard_participant` for the shard of a consumer group."""
+    topic_id: bytes
+    first: int
+    last: int
+    term: int
+
+
+class _Message(Struct, frozen=True, array_like=True, gc=False):
+    """Fields are encoded by position, after the tag."""
+
+
+class Join(_Message, frozen=True, tag=1):
+    """Sent before a transaction's first write to these partitions, or its first offsets for a consumer group."""
+
+    shard: int
+    number: int
+    """Identifies the request within `scope`."""
+    scope: Scope
+    loss_term: int
+    """The participant has every write that it acknowledged in this term or a later one."""
+    transactional_id: str
+    producer_id: int
+    epoch: int
+    implicit: bool
+    """Transactions v2 (KIP-890): the Join itself adds the partitions or the group, and may begin the transaction."""
+    name: str
+    """The topic, or the id of the consumer group."""
+    partitions: list[int]
+    """Empty for a consumer group."""
+
+
+class Joined(_Message, frozen=True, tag=2):
+    """The shard has replicated the Join, or committed it if the transaction is durable."""
+
+    to: int
+    term: int
+    number: int
+    txn_seq: int
+    durable: bool
+
+
+class JoinRefused(_Message, frozen=True, tag=3):
+    """The error is for the Kafka client."""
+
+    to: int
+    term: int
+    number: int
+    code: ErrorCode
+    message: str | None
+
+
+class Prepare(_Message, frozen=True, tag=4):
+    """Close the transaction, and vote for the writes that were accepted under `joined`."""
+
+    to: int
+    """`joined.id`, or a successor of that range."""
+    key: TxnKey
+    joined: Scope
+
+
+class Vote(_Message, frozen=True, tag=5):
+    """The participant has committed a Prepare entry with this loss term."""
+
+    shard: int
+    voter: int
+    key: TxnKey
+    joined_id: int
+    joined_term: int
+    loss_term: int
+
+
+class Committed(_Message, frozen=True, tag=6):
+    """Readers may see the transaction. The participant keeps its vote until `Resolve`. Not repeated."""
+
+    to: int
+    key: TxnKey
+
+
+class Resolve(_Message, frozen=True, tag=7):
+    """Write these outcomes to the participant's log. No later coordinator will ask for their votes."""
+
+    to: int
+    shard: int
+    committed: list[TxnKey]
+    aborted: list[TxnKey]
+
+
+class Resolved(_Message, frozen=True, tag=8):
+    """The participant has committed the outcomes of these transactions in its log."""
+
+    shard: int
+    participant: int
+    keys: list[TxnKey]
+
+
+class Query(_Message, frozen=True, tag=9):
+    """Asks for the outcomes of transactions that hold back a read, or that have been undecided for long."""
+
+    shard: int
+    participant: int
+    term: int
+    number: int
+    keys: list[TxnKey]
+
+
+class Status(_Message, frozen=True, tag=10):
+    """Sent after a barrier. A transaction that is in no list may have committed, and must be asked about again."""
+
+    to: int
+    term: int
+    number: int
+    committed: list[TxnKey]
+    aborted: list[TxnKey]
+    """Includes the transactions of which the shard has no record."""
+    undecided: list[TxnKey]
+    """No client and no participant knew their outcome when the `Query` arrived."""
+
+
+ToCoordinator = Join | Vote | Resolved | Query
+ToParticipant = Joined | JoinRefused | Prepare | Committed | Resolve | Status
+
+SendToCoordinator = Callable[[ToCoordinator], None]
+SendToParticipant = Callable[[ToParticipant], None]
+"""Neither blocks. A receiver on the same node may handle the message, and reply, before the call returns."""

@@ -1,0 +1,383 @@
+"""A participant's side of the commit protocol, during one term of its leader. No I/O.
+
+A participant is a range, or the shard of a consumer group. What must outlive the term (votes and outcomes) is in its
+log. This class holds only what a leader may forget: which transactions have joined, and its requests in flight. See
+docs/design.md, "Commit protocol".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from functools import partial
+from typing import Final, Protocol
+
+from msgspec import Struct
+
+from storage.io.clock import Scheduler, Timer
+from txn.keys import TxnKey, shard_of_seq
+from txn.messages import (
+    RETRY_MS,
+    Committed,
+    Join,
+    Joined,
+    JoinRefused,
+    Prepare,
+    Query,
+    Resolve,
+    Resolved,
+    Scope,
+    SendToCoordinator,
+    Status,
+    ToParticipant,
+    Vote,
+)
+from wire.errors import ErrorCode, KafkaError
+
+ORPHAN_CHECK_MS: Final = 2_000
+"""The participant asks about a transaction that has stayed unresolved for one whole period of this length."""
+
+Producer = tuple[int, int]
+"""(producer id, producer epoch)"""
+Written = Callable[[Exception | None], None]
+"""Called in a later event-loop iteration: with None when the entry is committed, or with an error if this leader
+cannot append it or confirm that."""
+
+
+class ParticipantLog(Protocol):
+    """The participant's replicated state. Its leader has committed an entry in its term."""
+
+    def loss_term(self) -> int: ...
+
+    def vote(self, key: TxnKey, joined: Scope) -> int | None:
+        """Return the loss term of the first committed Prepare entry of `joined.term` or later, if there is one."""
+        ...
+
+    def prepare(self, key: TxnKey, done: Written) -> None:
+        """Append a Prepare entry after all accepted writes, and flush it."""
+        ...
+
+    def is_closed(self, key: TxnKey) -> bool:
+        """Return whether an unresolved transaction has a Prepare or Outcomes entry, committed or not."""
+        ...
+
+    def show_committed(self, key: TxnKey) -> None:
+        """Let readers see the transaction. It stays unresolved."""
+        ...
+
+    def resolve(self, committed: list[TxnKey], aborted: list[TxnKey], done: Written) -> None:
+        """Append an Outcomes entry. Flush it at once only if it has an abort, which counts when it is committed."""
+        ...
+
+    def unresolved(self) -> Collection[TxnKey]:
+        """Return the transactions that have a committed write or Prepare entry, and no committed outcome."""
+        ...
+
+
+class Writer(Struct):
+    """A transaction that has joined in this term and is not closed."""
+
+    key: TxnKey
+    durable: bool
+    """Its writes are acknowledged only when they are committed (`TransactionalId.durable`)."""
+    joined: set[int | str]
+    """The partitions, or the consumer groups, that it may write to."""
+
+
+class Inquiry(Struct, eq=False):
+    """A call of `Participant.settle`."""
+
+    number: int
+    in_doubt: set[TxnKey]
+    done: Callable[[], None]
+    is_overdue: bool = False
+
+
+class _PendingJoin(Struct):
+    request: Join
+    done: Callable[[KafkaError | None], None]
+    is_overdue: bool = False
+
+
+class Participant:
+    """Joins transactions, votes, records outcomes and asks about orphans.
+
+    A deposed leader may go on accepting writes, but it cannot replicate them, so it never acknowledges one.
+
+    Args:
+        send: Sends a message to the leader of the shard that it names.
+    """
+
+    def __init__(
+        self, scope: Scope, log: ParticipantLog, scheduler: Scheduler, send: SendToCoordinator
+    ) -> None:
+        self.scope = scope
+        self.writers: dict[Producer, Writer] = {}
+        """A write is accepted only if its producer is here and has joined its partition or consumer group."""
+        self._log = log
+        self._scheduler = scheduler
+        self._send = send
+        self._requests = 0
+        self._joins: dict[int, _PendingJoin] = {}
+        self._inquiries: dict[int, Inquiry] = {}
+        self._resolves: list[tuple[Resolve, SendToCoordinator]] = []
+        """Commits that wait to share the write and the flush of the next Prepare entry."""
+        self._retry_timer: Timer | None = None
+        self._orphan_timer: Timer | None = None
+        self._orphan_inquiry: Inquiry | None = None
+        self._suspects = set(log.unresolved())
+        """The transactions that were here at the last check for orphans, or that an earlier leader left."""
+        self._is_closed = False
+        if self._suspects:
+            self._orphan_timer = scheduler.call_later(0, self._check_orphans)
+
+    def receive(self, message: ToParticipant, reply: SendToCoordinator) -> None:
+        """Handle a coordinator's message. `reply` sends to the node that it came from."""
+        if type(message) is Joined or type(message) is JoinRefused:
+            self._on_join_response(message)
+        elif type(message) is Prepare:
+            self._on_prepare(message, reply)
+        elif type(message) is Committed:
+            self._show((message.key,))
+        elif type(message) is Resolve:
+            self._on_resolve(message, reply)
+        elif type(message) is Status:
+            self._on_status(message)
+
+    def close(self) -> None:
+        """End the term. Waiting Joins fail with NOT_LEADER_OR_FOLLOWER, and inquiries end in doubt."""
+        self._is_closed = True
+        for timer in (self._retry_timer, self._orphan_timer):
+            if timer is not None:
+                timer.cancel()
+        self.writers.clear()
+        self._resolves.clear()
+        for number in list(self._joins):
+            self._cancel_join(number)
+        for inquiry in self._inquiries.values():
+            self._scheduler.call_soon(inquiry.done)
+        self._inquiries.clear()
+
+    # Join.
+
+    def join(
+        self,
+        shard: int,
+        transactional_id: str,
+        producer: Producer,
+        name: str,
+        partitions: list[int],
+        implicit: bool,
+        done: Callable[[KafkaError | None], None],
+    ) -> None:
+        """Ask the coordinator to let a producer's transaction write here. The arguments are those of `Join`.
+
+        `done` is called in a later event-loop iteration: with None once `writers` has the transaction, with the
+        coordinator's refusal, or with NOT_LEADER_OR_FOLLOWER if the transaction or this term ended meanwhile.
+        """
+        self._requests = number = self._requests + 1
+        loss_term = self._log.loss_term()
+        request = Join(
+            shard, number, self.scope, loss_term, transactional_id, *producer, implicit, name, partitions
+        )
+        self._joins[number] = _PendingJoin(request, done)
+        if self._retry_timer is None:
+            self._arm_retry()
+        self._send(request)
+
+    # fault point: participant.join-response
+    def _on_join_response(self, response: Joined | JoinRefused) -> None:
+        pending = self._joins.pop(response.number, None) if response.term == self.scope.term else None
+        if pending is None:
+            return
+        if isinstance(response, JoinRefused):
+            pending.done(KafkaError(response.code, response.message))
+            return
+        request = pending.request
+        producer = request.producer_id, request.epoch
+        key = request.producer_id, request.epoch, response.txn_seq
+        if self._log.is_closed(key):
+            # An earlier coordinator sent Prepare, and its PREPARING record was lost.
+            message = f"the transaction of {request.transactional_id!r} is ending"
+            pending.done(KafkaError(ErrorCode.invalid_txn_state, message))
+            return
+        writer = self.writers.get(producer)
+        if writer is None or writer.key < key:
+            writer = self.writers[producer] = Writer(key, response.durable, set())
+        if writer.key != key:
+            pending.done(_interrupted())
+            return
+        writer.joined.update(request.partitions or (request.name,))
+        if self._orphan_timer is None:
+            self._arm_orphan_check()
+        pending.done(None)
+
+    # fault point: participant.close-transaction
+    def _close_transaction(self, key: TxnKey) -> None:
+        """Accept no more writes of the transaction."""
+        producer = key[:2]
+        writer = self.writers.get(producer)
+        if writer is not None:
+            if writer.key > key:
+                return  # The message is late, and the waiting writes belong to the producer's next transaction.
+            del self.writers[producer]
+        # Under transactions v1, a waiting write does not say which transaction it belongs to. It fails with a
+        # retriable error, and the client sends it again if it belongs to the next one.
+        if self._joins:
+            for number, pending in list(self._joins.items()):
+                if pending.request.producer_id == key[0] and pending.request.epoch == key[1]:
+                    self._cancel_join(number)
+
+    def _cancel_join(self, number: int) -> None:
+        self._scheduler.call_soon(self._joins.pop(number).done, _interrupted())
+
+    # Prepare.
+
+    # fault point: participant.prepare
+    def _on_prepare(self, request: Prepare, reply: SendToCoordinator) -> None:
+        if request.joined.term > self.scope.term:
+            return  # This leader is deposed.
+        self._close_transaction(request.key)
+        if self._log.vote(request.key, request.joined) is not None:
+            self._vote(request, reply, None)
+            return
+        if self._resolves:
+            self._write_outcomes()
+        self._log.prepare(request.key, partial(self._vote, request, reply))
+
+    def _vote(self, request: Prepare, reply: SendToCoordinator, error: Exception | None) -> None:
+        if self._orphan_timer is None:
+            self._arm_orphan_check()
+        key, joined = request.key, request.joined
+        loss_term = self._log.vote(key, joined) if error is None else None
+        if loss_term is not None:
+            reply(Vote(shard_of_seq(key[2]), self.scope.id, key, joined.id, joined.term, loss_term))
+
+    # Outcomes.
+
+    def _show(self, committed: Collection[TxnKey]) -> None:
+        for key in committed:
+            self._log.show_committed(key)
+        if self._inquiries:
+            self._decided(committed)
+
+    def _on_resolve(self, request: Resolve, reply: SendToCoordinator) -> None:
+        self._resolves.append((request, reply))
+        for key in request.aborted:
+            self._close_transaction(key)
+        if request.aborted:
+            self._write_outcomes()
+        elif self._retry_timer is None:
+            self._arm_retry()
+        self._show(request.committed)
+
+    # fault point: participant.write-outcomes
+    def _write_outcomes(self) -> None:
+        # Appended even for unknown transactions: only a committed entry shows that this leader's log is current.
+        resolves, self._resolves = self._resolves, []
+        committed = [key for request, _ in resolves for key in request.committed]
+        aborted = [key for request, _ in resolves for key in request.aborted]
+        self._log.resolve(committed, aborted, partial(self._on_outcomes_committed, resolves, aborted))
+
+    def _on_outcomes_committed(
+        self,
+        resolves: list[tuple[Resolve, SendToCoordinator]],
+        aborted: list[TxnKey],
+        error: Exception | None,
+    ) -> None:
+        if error is not None:
+            self._arm_orphan_check()
+            return
+        if aborted:
+            self._decided(aborted)
+        for request, reply in resolves:
+            reply(Resolved(request.shard, self.scope.id, request.committed + request.aborted))
+
+    # Reads and orphans.
+
+    def settle(self, transactions: Iterable[TxnKey], done: Callable[[], None]) -> Inquiry:
+        """Find out whether any of these transactions, of which there must be at least one, has finished (E9).
+
+        `done` is called in a later event-loop iteration, when each of them either has its outcome here or was undecided
+        at some moment after this call. If the term ends first, `Inquiry.in_doubt` has the others.
+        """
+        self._requests += 1
+        inquiry = self._inquiries[self._requests] = Inquiry(self._requests, set(transactions), done)
+        self._arm_retry()
+        self._ask(inquiry)
+        return inquiry
+
+    def cancel(self, inquiry: Inquiry) -> None:
+        """Stop asking. `done` is called only if the inquiry had already ended."""
+        self._inquiries.pop(inquiry.number, None)
+
+    def _ask(self, inquiry: Inquiry) -> None:
+        by_shard: dict[int, list[TxnKey]] = {}
+        for key in sorted(inquiry.in_doubt):
+            by_shard.setdefault(shard_of_seq(key[2]), []).append(key)
+        for shard, keys in by_shard.items():
+            self._send(Query(shard, self.scope.id, self.scope.term, inquiry.number, keys))
+
+    # fault point: participant.status
+    def _on_status(self, status: Status) -> None:
+        # An outcome is final, but "undecided" may be too old for any inquiry but the one that asked.
+        inquiry = self._inquiries.get(status.number) if status.term == self.scope.term else None
+        if inquiry is not None:
+            self._narrow(inquiry, status.undecided)
+        self._show(status.committed)
+        if status.aborted:
+            # The shard also has no record of a transaction that committed long ago. Only a deposed leader can be
+            # asking about such a one, and its entry never commits.
+            for key in status.aborted:
+                self._close_transaction(key)
+            self._log.resolve([], status.aborted, partial(self._on_outcomes_committed, [], status.aborted))
+
+    def _decided(self, keys: Collection[TxnKey]) -> None:
+        for inquiry in list(self._inquiries.values()):
+            self._narrow(inquiry, keys)
+
+    def _narrow(self, inquiry: Inquiry, keys: Collection[TxnKey]) -> None:
+        inquiry.in_doubt.difference_update(keys)
+        if not inquiry.in_doubt and self._inquiries.pop(inquiry.number, None) is not None:
+            self._scheduler.call_soon(inquiry.done)
+
+    def _arm_orphan_check(self) -> None:
+        if self._orphan_timer is None and not self._is_closed:
+            self._orphan_timer = self._scheduler.call_later(ORPHAN_CHECK_MS, self._check_orphans)
+
+    # fault point: participant.check-orphans
+    def _check_orphans(self) -> None:
+        """Ask about old transactions. A shard that has lost the record of one never sends its outcome."""
+        self._orphan_timer = None
+        if self._orphan_inquiry is not None:
+            self.cancel(self._orphan_inquiry)
+        present = {*self._log.unresolved(), *(writer.key for writer in self.writers.values())}
+        old, self._suspects = present & self._suspects, present
+        self._orphan_inquiry = self.settle(old, lambda: None) if old else None
+        if present:
+            self._arm_orphan_check()
+
+    # Retries.
+
+    def _arm_retry(self) -> None:
+        if self._retry_timer is None and not self._is_closed:
+            self._retry_timer = self._scheduler.call_later(RETRY_MS, self._retry)
+
+    def _retry(self) -> None:
+        self._retry_timer = None
+        if self._resolves:
+            self._write_outcomes()
+        for pending in list(self._joins.values()):
+            if pending.is_overdue:
+                self._send(pending.request)
+            pending.is_overdue = True
+        for inquiry in list(self._inquiries.values()):
+            if inquiry.is_overdue:
+                self._ask(inquiry)
+            inquiry.is_overdue = True
+        if self._joins or self._inquiries:
+            self._arm_retry()
+
+
+def _interrupted() -> KafkaError:
+    message = "the leader or the transaction changed while the write waited for its coordinator"
+    return KafkaError(ErrorCode.not_leader_or_follower, message)
