@@ -152,6 +152,14 @@ class RangeTransactions:
         transaction = self._unresolved.get(key)
         return transaction.writes.keys() if transaction is not None else ()
 
+    def undecided_within(self, partition: int, first: int, last: int) -> list[TxnKey]:
+        """Return the transactions that hold back a partition's readers and whose offsets overlap `first`..`last`."""
+        return [
+            key
+            for key, begin in self._partitions[partition].open_transactions()
+            if begin <= last and self._unresolved[key].writes[partition][-1] >= first
+        ]
+
     def is_prepared(self, key: TxnKey) -> bool:
         """Return whether the transaction is unresolved and has a Prepare entry, here or in an ancestor."""
         transaction = self._unresolved.get(key)

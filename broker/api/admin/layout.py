@@ -14,6 +14,7 @@ from broker.api.context import AdminContext
 from broker.metadata.layout_policy import Arranged, Decision
 from broker.metadata.topic import TopicView
 from broker.net.call import Call
+from storage.segment.payloads import TxnKey
 from storage.segment.segment_file import Segment
 from wire.admin import layouts as messages
 from wire.errors import ErrorCode, KafkaError
@@ -69,12 +70,28 @@ def _describe(node: AdminContext, topic: ReplicatedTopic) -> messages.Response:
     return messages.Response(
         ranges=layouts.spans(topic),
         segments=tuple(
-            msgspec.structs.replace(_segment(one, 0), parents=parents)
+            msgspec.structs.replace(_segment(one, _undecided_in(topic, one)), parents=parents)
             for _, (one, parents) in sorted(layouts.segments(topic).items())
         ),
         advice=_advice(node.balancer.advice(topic)),
         progress=tuple(layouts.progress(topic)),
     )
+
+
+def _undecided_in(topic: ReplicatedTopic, segment: Segment) -> int:
+    """Count the undecided transactions that have committed entries in the segment."""
+    found: set[TxnKey] = set()
+    for partition in topic.partitions[segment.header.first : segment.header.last + 1]:
+        if partition.transactions.open_count:
+            log = partition.log
+            for index in log.partition(partition.index).indexes:
+                if index.segment.segment_id == segment.segment_id:
+                    found.update(
+                        log.transactions.undecided_within(
+                            partition.index, index.start_offset, index.end_offset - 1
+                        )
+                    )
+    return len(found)
 
 
 def _advice(decisions: Sequence[Decision]) -> tuple[messages.Advice, ...]:

@@ -5,8 +5,6 @@ SEALOG_COMPACTION_SEEDS sets the number of random-fault seeds.
 
 from __future__ import annotations
 
-from unittest import mock
-
 import pytest
 
 from tests.simulation.cluster.harness.sim_compaction import (
@@ -29,12 +27,10 @@ from tests.simulation.cluster.harness.sim_transactors import Transactor
 from tests.simulation.cluster.mutants.compaction_mutants import (
     PLANTED_BESIDE_RESHAPES,
     WITHIN,
-    reads_outcomes_of_the_last_segment_only,
     snapshot_keeps_old_ancestors,
 )
 from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
-from tests.support.fault_points import fault_point
 from wire.errors import ErrorCode
 
 SEEDS = range(3, 3 + campaign_size("SEALOG_COMPACTION_SEEDS", 5, soak=8))
@@ -289,40 +285,6 @@ def transactions_in_a_joined_segment(seed):
         cluster.whole()
 
 
-def holding(cluster, offset):
-    """Return, for each node, how many original segments make up the file that holds `offset` of partition 0."""
-    found = []
-    for node in cluster.names:
-        (replica,) = replicas(cluster, node)
-        log = replica.partition(0)
-        found.append(len(log.indexes[log.chain_position(offset)].segment.header.ids))
-    return found
-
-
-def test_segments_are_joined_only_after_their_outcomes_are_recorded():
-    """Otherwise an outcome could be recorded under the id of a joined segment that other replicas hold as several."""
-    small = {"segment_bytes": 1 << 16, "segment_ms": 1000, "delete_retention_ms": 10}
-    cluster, (writer,) = world(11, partitions=1, **small)
-    transactor = KeyedTransactor(cluster, "x", "t", [0], 2)
-    with mock.patch.object(
-        *fault_point("resolution.partition-report"),
-        lambda reports, partition: [partition.index, 0, False, [], []],
-    ):
-        # One record only: a superseded one that had to stay would keep the later segments dirty.
-        for steps in (transactor.begin(), transactor.write(0, [b"x-1-0"]), transactor.end(True)):
-            list(steps)
-        for _ in range(10):
-            write([writer], 5)
-            cluster.advance(3000)
-        assert holding(cluster, 0) == [1, 1, 1]
-        assert min(holding(cluster, max(writer.acked.values()) - 30)) >= 4, "others are joined"
-    write([writer], 20)
-    cluster.advance(6000)
-    write([writer], 5)
-    cluster.advance(6000)
-    assert min(holding(cluster, 0)) > 4
-
-
 SCENES = [deleted_while_one_was_away, open_beside, transactions_in_a_joined_segment]
 
 
@@ -336,7 +298,6 @@ def test_scenario_passes_without_a_planted_fault(scene, seed):
     ("scene", "mutant"),
     [
         (deleted_while_one_was_away, snapshot_keeps_old_ancestors),
-        (transactions_in_a_joined_segment, reads_outcomes_of_the_last_segment_only),
     ],
     ids=lambda one: one.__name__,
 )

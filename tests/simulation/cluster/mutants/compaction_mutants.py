@@ -19,7 +19,6 @@ from storage.segment.format import HeaderBlock
 from tests.simulation.cluster.harness.sim_compaction import run, run_with_reshapes
 from tests.simulation.detection import Planted, survey
 from tests.support.fault_points import fault_point
-from txn.participant.partition import Partition
 
 
 @contextlib.contextmanager
@@ -105,17 +104,6 @@ def compacts_past_an_uncleanable_segment() -> Iterator[None]:
 
     prefixes = fault_point("compaction.cleanable-prefixes").function
     with mock.patch.object(*fault_point("compaction.cleanable-prefixes"), each_by_itself):
-        yield
-
-
-@contextlib.contextmanager
-def reads_outcomes_of_the_last_segment_only() -> Iterator[None]:
-    """For a file that replaces several segments, only the last segment's outcomes are looked up."""
-
-    def last_ones(self):  # type: ignore[no-untyped-def]
-        return (index.segment.segment_id for index in reversed(self._state.indexes))
-
-    with mock.patch.object(Partition, "segments", last_ones):
         yield
 
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 from unittest.mock import PropertyMock, patch
 
 from broker.metadata import succession
-from broker.peers.transactions import PartitionOutcomes
+from broker.metadata.records import directory
 from storage.log.replicated import ancestry
 from storage.log.replicated.ancestry import Parent
 from storage.log.replicated.numbered_chain import NumberedChain
 from storage.log.replicated.replica import RangeReplica
+from storage.segment.segment_file import Segment
 from tests.support.fault_points import fault_point
+from txn import keys
 
 
 def parent_accepts_writes_after_its_end():
@@ -54,19 +56,24 @@ def forgets_parents_before_all_have_the_children():
 
 
 def forgets_outcomes_of_inherited_segments():
-    """Outcomes are deleted while a child still holds the parent's data (violates T8)."""
-    return patch.object(succession, "alive", set)
+    """A replica does not load the aborted offsets from the footers of its ancestors (violates T8)."""
+    load = fault_point("recovery.load-aborted").function
+
+    def mutant(self):
+        with patch.object(self, "before", ()):
+            load(self)
+
+    return patch.object(*fault_point("recovery.load-aborted"), mutant)
 
 
-def resolves_only_the_last_segment():
-    """Only the last segment is resolved, so a replica that lacks it treats earlier committed writes as aborted."""
-    of = fault_point("resolution.partition-report").function
+def inherits_no_unresolved_transactions():
+    """A child starts without the unresolved transactions of its parents, so their batches are visible."""
+    load = Segment.load_unresolved
+    return patch.object(Segment, "load_unresolved", lambda self: b"" if _is_inherited(self) else load(self))
 
-    def mutant(self, partition):
-        index, limit, is_all, segments, ranges = of(self, partition)
-        return PartitionOutcomes(index, limit, is_all, segments[-1:], ranges)
 
-    return patch.object(*fault_point("resolution.partition-report"), mutant)
+def _is_inherited(segment):
+    return directory(keys.range_of(segment.segment_id)) not in segment.path
 
 
 def begins_in_the_first_term():
@@ -98,7 +105,7 @@ MUTANTS = {
     commit_skips_retired_parents: (0, 40),
     forgets_parents_that_transactions_need: (22, 60),
     forgets_outcomes_of_inherited_segments: (0, 40),
-    resolves_only_the_last_segment: (26, 60),
+    inherits_no_unresolved_transactions: (0, 40),
     begins_in_the_first_term: (0, 30),
     lists_ancestors_out_of_order: (0, 30),
 }
