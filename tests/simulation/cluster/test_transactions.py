@@ -58,7 +58,8 @@ def test_transaction_over_three_leaders_commits_and_aborts(protocol):
 @pytest.mark.parametrize("protocol", [1, 2])
 @pytest.mark.parametrize("flush_ms", [80.0, 160.0])
 def test_commit_over_three_leaders_waits_for_one_flush_and_writes_for_none(flush_ms, protocol):
-    cluster = SimRanges(20)
+    # The writes must fit into the linger time. Otherwise Prepare finds a flush in progress, which C4 leaves out.
+    cluster = SimRanges(20, flush_linger_ms=100)
     cluster.create_topic("t", 3)
     cluster.whole()
     leaders = [cluster.leader("t", partition)[0] for partition in range(3)]
