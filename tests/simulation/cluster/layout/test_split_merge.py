@@ -5,10 +5,11 @@ SEALOG_SPLIT_MERGE_SEEDS sets the number of random-fault seeds.
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
 from broker.metadata.data_directory import HARD_STATES
-from broker.peers.transactions import CloseRequest, VerifyWriteRequest
 from tests.simulation.cluster.harness import sim_moves
 from tests.simulation.cluster.harness.sim_ranges import (
     Operator,
@@ -36,6 +37,9 @@ from tests.simulation.cluster.test_retention import live_with_retention
 from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
 from tests.support.sim.node import batch
+from txn.coordinator.coordinator import Coordinator
+from txn.messages import Join, Prepare
+from txn.participant.participant import Participant
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -98,30 +102,33 @@ def test_ranges_merge_and_split_repeatedly():
     assert layout(cluster, "show", "t").ranges == ((0, 1), (2, 2), (3, 5))
 
 
-def test_write_waiting_for_verification_continues_in_the_merged_range():
-    """The range is retired while its leader waits for the coordinator to verify the write."""
+def test_write_waiting_for_its_join_continues_in_the_merged_range():
+    """The range is retired while its leader waits for the coordinator to record the Join."""
     cluster = SimRanges(35)
     cluster.create_topic("t", 3)
     transactor = Transactor(cluster, "x", "t", [0, 1, 2], 2)
     transactor.run(True)
-    served = cluster.controller().rpc.handlers
-    admit, heard = served[VerifyWriteRequest], []
-    served[VerifyWriteRequest] = lambda peer, request, respond: heard.append(respond(None))
+    receive, heard = Coordinator.receive, []
+
+    def without_joins(self, message, reply):
+        heard.append(message) if isinstance(message, Join) else receive(self, message, reply)
+
     node = cluster.leader("t", 0)[0]
     client = cluster.client(node)
-    number = client.send(
-        ApiKey.PRODUCE,
-        12,
-        transactional_id="x",
-        acks=-1,
-        timeout=1000,
-        topic_data=({"name": "t", "partition_data": ({"index": 0, "records": first_batch(transactor)},)},),
-    )
-    cluster.run_until(lambda: heard)
-    assert layout(cluster, "merge", "t", first=0, last=2).changed
-    settled(cluster, 1)
-    assert number not in client.answers
-    served[VerifyWriteRequest] = admit
+    with patch.object(Coordinator, "receive", without_joins):
+        number = client.send(
+            ApiKey.PRODUCE,
+            12,
+            transactional_id="x",
+            acks=-1,
+            timeout=1000,
+            topic_data=(
+                {"name": "t", "partition_data": ({"index": 0, "records": first_batch(transactor)},)},
+            ),
+        )
+        cluster.run_until(lambda: heard)
+        assert layout(cluster, "merge", "t", first=0, last=2).changed
+        settled(cluster, 1)
     cluster.run_until(lambda: number in client.answers, max_ms=3000)
     code = client.answers[number].responses[0].partition_responses[0].error_code
     leads = cluster.leader("t", 0)[0] == node
@@ -276,31 +283,33 @@ def test_a_parent_is_kept_until_its_children_have_replicas():
     )
 
 
-def test_duplicate_close_request_does_not_fail_a_write_of_the_next_transaction():
+def test_repeated_prepare_does_not_fail_a_write_of_the_next_transaction():
     """Under transactions v1 both transactions have the same epoch, and the earlier request may still be in flight."""
     cluster = SimRanges(36)
     cluster.create_topic("t", 1)
     cluster.whole()
     transactor = Transactor(cluster, "x", "t", [0], 1)
-    node = cluster.leader("t", 0)[0]
-    admissions = cluster.members[node].transactions.admissions
-    closes = []
-    close = admissions._close
-    admissions._rpc.handlers[CloseRequest] = lambda *call: (closes.append(call[:2]), close(*call))
-    transactor.run(True)
-    assert closes
-    served = cluster.controller().rpc.handlers
-    admit = served[VerifyWriteRequest]
+    to_participant, to_coordinator, prepares = Participant.receive, Coordinator.receive, []
 
-    def late(*call):
-        served[VerifyWriteRequest] = admit
-        close(*closes[-1], lambda _: None)
-        admit(*call)
+    def recording(self, message, reply):
+        if isinstance(message, Prepare):
+            prepares.append((self, message))
+        to_participant(self, message, reply)
 
+    def after_a_late_prepare(self, message, reply):
+        if isinstance(message, Join) and prepares:
+            to_participant(*prepares.pop(), lambda _: None)
+        to_coordinator(self, message, reply)
+
+    with patch.object(Participant, "receive", recording):
+        transactor.run(True)
+    del prepares[1:]
+    assert prepares
     list(transactor.add([0]))
     wrote = {0: [b"next"]}
-    served[VerifyWriteRequest] = late
-    list(transactor.write(0, wrote[0]))
+    with patch.object(Coordinator, "receive", after_a_late_prepare):
+        list(transactor.write(0, wrote[0]))
+    assert not prepares
     list(transactor.end(True))
     transactor.committed.append(wrote)
     check_transactions([transactor], all_seen(cluster, partitions=[0]))

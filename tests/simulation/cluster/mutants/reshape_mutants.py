@@ -36,19 +36,15 @@ def succeeds_parents_that_have_not_ended():
     return patch.object(succession, "has_ended", lambda record, led: led is not None)
 
 
-def commit_skips_retired_parents():
-    """A commit checks its writes only in the current ranges, and not in their retired parents."""
-    groups = fault_point("commit.ranges-written").function
+def commit_skips_a_successor():
+    """Of the successors of a range that a transaction joined, only the first is prepared and resolved."""
+    locate = fault_point("exchange.locate").function
 
-    def mutant(self, transaction):
-        found = groups(self, transaction)
-        return {group: terms for group, terms in found.items() if not self._topics.ranges[group].retired}
+    def mutant(self, joined):
+        found = locate(self, joined)
+        return found and found[:1]
 
-    return patch.object(*fault_point("commit.ranges-written"), mutant)
-
-
-def forgets_parents_that_transactions_need():
-    return patch.object(*fault_point("split-merge.parent-is-needed"), lambda self, group: False)
+    return patch.object(*fault_point("exchange.locate"), mutant)
 
 
 def forgets_parents_before_all_have_the_children():
@@ -102,8 +98,7 @@ MUTANTS = {
     parent_accepts_writes_after_its_end: (0, 30),
     begins_from_parents_that_have_not_ended: (1, 30),
     succeeds_parents_that_have_not_ended: (1, 30),
-    commit_skips_retired_parents: (0, 40),
-    forgets_parents_that_transactions_need: (22, 60),
+    commit_skips_a_successor: (0, 40),
     forgets_outcomes_of_inherited_segments: (0, 40),
     inherits_no_unresolved_transactions: (0, 40),
     begins_in_the_first_term: (0, 30),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from pathlib import Path
 from typing import Any
@@ -47,6 +48,7 @@ def exported(tmp_path_factory: pytest.TempPathFactory) -> Path:
     world.client().ask(ApiKey.PRODUCE, 9, **produce_fields("t", {1: build_batch([record], compression=4)}))
     seal(world)
     world.client().ask(ApiKey.PRODUCE, 9, **produce_fields("t", {0: batch(b"active")}))
+    world.member.metadata.snapshot()
     world.scheduler.advance(1_000)
     return export(world, tmp_path_factory.mktemp("dump") / "data")
 
@@ -75,15 +77,15 @@ def of(kind: str, found: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 def segments(data: Path) -> list[Path]:
-    return sorted((data / "topics").glob("t.*/*.seg"))
+    return sorted(Path(one["path"]) for one in of("segment", items(data / "t")))
 
 
 def test_topic_dump_lists_segments_batches_and_records(data: Path) -> None:
     found = items(data / "t", "--records")
     assert [(one["state"], one["settled"], one["topic"]) for one in of("segment", found)] == [
         ("SEALED", True, "t"),
-        ("SEALED", False, None),
-        ("ACTIVE", False, None),
+        ("SEALED", False, "t"),
+        ("ACTIVE", False, "t"),
     ]
     assert [(one["partition"], one["base_offset"], one["outcome"]) for one in of("batch", found)] == [
         (0, 0, "committed"),
@@ -111,7 +113,7 @@ def test_topic_dump_lists_segments_batches_and_records(data: Path) -> None:
         "headers": [["h", "v"], ["n", None]],
     }
     assert not of("problem", found)
-    assert found == items(next((data / "topics").iterdir()), "--records"), "the same by its folder"
+    assert found == items(segments(data)[0].parent, "--records"), "the same by its folder"
 
 
 def test_partition_offset_and_limit_filters(data: Path) -> None:
@@ -150,11 +152,15 @@ def test_text_output_is_readable_and_escapes_control_characters(data: Path) -> N
     assert result.exit_code == 0
     assert "\x1b" not in result.output
     assert '"\\u001b[31mred"' in result.output
-    assert "topic t, segment 1, partitions 0-2, sealed, settled, " in result.output
+    assert (
+        f"topic t, segment {int(segments(data)[0].stem)}, partitions 0-2, sealed, settled, " in result.output
+    )
     assert "partition 0: offsets 0 to 4 (excluded)" in result.output
     assert "aborted 2-3 of 1" in result.output
     assert 'key base64:"/wA=" value null headers "h"="v" "n"=null' in result.output
     assert "offsets 2-3, 2 records" in result.output
+    assert re.search(r"prepare 1/0/\d+; loss term 0 in partitions 0-2", result.output)
+    assert re.search(r"; aborted 1/\d/\d+", result.output)
     assert run(segments(data)[0].with_suffix(".settled")).output.count("aborted") == 2
 
 
@@ -202,21 +208,17 @@ def test_unrecognized_or_missing_path_is_an_error(data: Path, tmp_path: Path) ->
     assert run(stranger).exit_code == 1
 
 
-def test_metadata_store_dump_lists_operations_and_damage(data: Path) -> None:
-    found = items(data / "metadata")
-    puts = {one["key"]: one["value"] for one in of("put", found)}
-    assert puts["/topic/t"]["partitions"] == 3
-    assert puts["/resolved/00000000000000000001"] == {"0": 4, "1": 2}
-    assert any(one["key"].startswith("/txn/") for one in of("delete", found))
-    assert [one["lsn"] for one in of("put", found)] == sorted(one["lsn"] for one in of("put", found))
-    assert '"/topic/t"' in run(data / "metadata").output
-    (log,) = (data / "metadata").glob("log-*")
-    content = log.read_bytes()
-    damaged = bytearray(content)
-    damaged[of("put", found)[3]["position"] + 9] ^= 1
-    log.write_bytes(damaged)
-    (problem,) = of("problem", items(log, exit_code=1))
-    assert problem["position"] == of("put", found)[3]["position"]
+def test_metadata_dump_lists_records_and_the_damage_of_a_snapshot(data: Path) -> None:
+    (snapshot,) = (data / "raft" / "metadata").glob("snapshot-*")
+    for path in (data / "metadata", snapshot):
+        puts = of("put", items(path))
+        assert {one["key"]: one["value"] for one in puts}["/topic/t"]["partitions"] == 3
+        assert '"/topic/t"' in run(path).output
+    damaged = bytearray(snapshot.read_bytes())
+    damaged[puts[0]["position"] + 9] ^= 1
+    snapshot.write_bytes(damaged)
+    (problem,) = of("problem", items(snapshot, exit_code=1))
+    assert problem["position"] == puts[0]["position"]
 
 
 def test_replicated_segment_dump_shows_raft_indexes_and_control_entries(tmp_path: Path) -> None:
