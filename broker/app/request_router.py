@@ -357,7 +357,7 @@ class RequestRouter:
         if not unjoined:
             self._write(call, request)
             return
-        joined = partial(call.release, partial(self._joined, call, request, deadline_ms))
+        joined = partial(call.release, partial(self._joined, call, request, deadline_ms, unjoined))
         implicit = call.version >= IMPLICIT_ADD_VERSION
         if self.participants.join(request.transactional_id, unjoined, refused, joined, implicit=implicit):
             call.hold()
@@ -368,11 +368,15 @@ class RequestRouter:
             again = partial(self._start_write, call, request, deadline_ms)
             self.scheduler.call_later(RECHECK_MS, call.release, again)
 
-    def _joined(self, call: Call, request: Any, deadline_ms: int) -> None:
-        if not self.topics.changing:
+    def _joined(self, call: Call, request: Any, deadline_ms: int, unjoined: Unjoined) -> None:
+        if not self.topics.changing and not call.refused_producers:
             self._write(call, request)
             return
         # A range may have been split or merged while the coordinator was asked.
+        has_successor = any(partitions[0].log is not log for (log, _), partitions in unjoined.items())
+        if has_successor and self.scheduler.monotonic_ms() <= deadline_ms:
+            self._start_write(call, request, deadline_ms)
+            return
         again = partial(self._admit, call, request, deadline_ms)
         self._when_ready(call, request, deadline_ms, again, otherwise=partial(self._write, call, request))
 
