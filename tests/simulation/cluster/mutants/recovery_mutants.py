@@ -68,9 +68,9 @@ def metadata_is_not_updated() -> Iterator[None]:
 
 
 PLANTED = (
-    Planted(transactions_newer_than_the_coordinator_stay, 0),
+    Planted(transactions_newer_than_the_coordinator_stay, 1),
     Planted(partial_transactions_stay_committed, 1),
-    Planted(resolved_transactions_are_not_checked, 0),
+    Planted(resolved_transactions_are_not_checked, 1),
     Planted(old_records_count, 0),
     Planted(metadata_is_not_updated, 0),
 )
