@@ -9,6 +9,7 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Any
 from urllib.parse import quote, unquote
+from uuid import UUID
 
 from txn.store import IndexSpec, Schema
 
@@ -25,7 +26,6 @@ GROUP_CONFIGS = "/group-config/"
 
 TXIDS = "/txid/"
 TXNS = "/txn/"
-TXN_OPS = "/txn-op/"
 TOPICS = "/topic/"
 LAYOUTS = "/layout/"
 RANGES = "/range/"
@@ -36,6 +36,9 @@ LOG_STARTS = "/log-start/"
 TIERED = "/tiered/"
 DURABLE_ENDS = "/durable-end/"
 GROUPS = "/group/"
+PENDING_OFFSETS = "/pending-offset/"
+VOTES = "/vote/"
+LAST_OUTCOMES = "/last-outcomes"
 LAST = "\U0010ffff"
 """Appended to a prefix, this gives an upper bound for the keys under that prefix."""
 TXN_GROUPS = "/txn-group/"
@@ -106,18 +109,8 @@ def txn(key: TxnKey) -> str:
     return f"{TXNS}{key[0]:019d}/{key[1]:05d}/{key[2]:020d}"
 
 
-@lru_cache(maxsize=1_024)
-def txn_op(key: TxnKey, number: int) -> str:
-    return f"{txn_ops(key)}{number:06d}"
-
-
-def txn_ops(key: TxnKey) -> str:
-    """Return the prefix of a transaction's op records."""
-    return f"{TXN_OPS}{txn(key)[len(TXNS) :]}/"
-
-
 def parse_txn(path: str) -> TxnKey:
-    """Return the transaction that a `/txn/` or `/txn-op/` key belongs to."""
+    """Return the transaction that a `/txn/`, `/pending-offset/` or `/vote/` key belongs to."""
     _, _, producer_id, epoch, txn_seq = path.split("/")[:5]
     return int(producer_id), int(epoch), int(txn_seq)
 
@@ -193,8 +186,30 @@ def group_offsets(group_id: str) -> str:
     return f"{GROUPS}{quote(group_id, safe='')}/offset/"
 
 
-def group_offset(group_id: str, topic_name: str, partition: int) -> str:
-    return f"{group_offsets(group_id)}{topic_name}/{partition:010d}"
+def group_offset(group_id: str, topic_id: UUID, partition: int) -> str:
+    return f"{group_offsets(group_id)}{topic_id.hex}/{partition:010d}"
+
+
+def pending_offset(key: TxnKey, group_id: str, topic_id: UUID, partition: int) -> str:
+    """Return the key of an offset that a transaction holds, in the shard of the consumer group."""
+    transaction = txn(key)[len(TXNS) :]
+    return f"{PENDING_OFFSETS}{transaction}/{quote(group_id, safe='')}/{topic_id.hex}/{partition:010d}"
+
+
+def parse_partition(path: str) -> tuple[UUID, int]:
+    """Return the (topic id, partition) of a committed or pending offset."""
+    _, topic_id, partition = path.rsplit("/", 2)
+    return UUID(topic_id), int(partition)
+
+
+def parse_pending_offset(path: str) -> tuple[TxnKey, str, UUID, int]:
+    """Return (transaction, group id, topic id, partition)."""
+    return parse_txn(path), unquote(path.split("/")[5]), *parse_partition(path)
+
+
+def vote(key: TxnKey) -> str:
+    """Return the key of the vote of a consumer group's shard on a transaction."""
+    return VOTES + txn(key)[len(TXNS) :]
 
 
 MEMBER = "member"

@@ -12,7 +12,7 @@ A member of a multi-producer transaction stops at PREPARED, a durable vote, and 
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
@@ -70,15 +70,6 @@ def may_have_lost(joined_term: int, loss_term: int) -> bool:
     return joined_term < loss_term
 
 
-@dataclass(frozen=True, slots=True)
-class PendingOffset:
-    """An offset from TxnOffsetCommit that takes effect when its transaction commits."""
-
-    offset: int
-    leader_epoch: int
-    metadata: str
-
-
 TopicPartition = tuple[str, int]
 
 
@@ -106,8 +97,6 @@ class Transaction:
     groups: set[str] = field(default_factory=set)
     joined: dict[int, Scope] = field(default_factory=dict)
     """The participants by id, each with the latest term in which it joined. Only a waiver changes it after OPEN."""
-    offsets: dict[str, dict[TopicPartition, PendingOffset]] = field(default_factory=dict)
-    op_count: int = 0
     durable: bool = False
     """Copied from `TransactionalId.durable` when the transaction begins."""
     membership: Membership | None = None
@@ -119,11 +108,9 @@ class Transaction:
         self.key = self.producer_id, self.epoch, self.txn_seq
 
     @classmethod
-    def from_record(
-        cls, key: TxnKey, header: Mapping[str, Any], ops: Iterable[Mapping[str, Any]]
-    ) -> Transaction:
-        """Rebuild a transaction from its header and op records."""
-        transaction = cls(
+    def from_record(cls, key: TxnKey, header: Mapping[str, Any]) -> Transaction:
+        """Rebuild a transaction from its header."""
+        return cls(
             header["txid"],
             *key,
             created_ms=header["created_ms"],
@@ -136,12 +123,6 @@ class Transaction:
             joined={one[0]: Scope(*one) for one in header["joined"]},
             durable=header["durable"],
         )
-        for op in ops:
-            transaction.op_count += 1
-            offsets = transaction.offsets.setdefault(op["group"], {})
-            for topic, index, offset, leader_epoch, metadata in op["offsets"]:
-                offsets[(topic, index)] = PendingOffset(offset, leader_epoch, metadata)
-        return transaction
 
     def move(self, state: State) -> None:
         if state not in TRANSITIONS[self.state]:
@@ -166,15 +147,6 @@ class Transaction:
             "joined": list(map(list, self.joined.values())),
             "durable": self.durable,
         }
-
-
-def offsets_op(group_id: str, offsets: dict[TopicPartition, PendingOffset]) -> dict[str, Any]:
-    """Return an `offsets` record for `/txn-op/`."""
-    return {
-        "kind": "offsets",
-        "group": group_id,
-        "offsets": [[t, p, o.offset, o.leader_epoch, o.metadata] for (t, p), o in offsets.items()],
-    }
 
 
 class LastEnd(Struct, frozen=True):

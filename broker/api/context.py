@@ -16,7 +16,10 @@ from uuid import UUID
 
 from broker.config.broker_config import BrokerConfig
 from broker.config.broker_settings import BrokerSettings, Level
+from broker.coordinator.offset_participant import OffsetParticipant
+from broker.coordinator.sink_offsets import SinkOffsets
 from broker.groups import Groups
+from broker.groups.offsets import GroupOffsets
 from broker.metadata.assignment import Assignment
 from broker.metadata.cluster_view import ClusterView
 from broker.metadata.layout_policy import Arranged, Decision
@@ -26,15 +29,15 @@ from broker.metadata.topic import TopicView
 from broker.monitoring.monitor import Monitor
 from broker.net.fetch_session_cache import FetchSessionCache
 from broker.net.read_ahead import Budget
+from broker.replicas.raft.metadata_barrier import MetadataBarrier
 from broker.replicas.transactions.participants import RangeParticipants
 from broker.replicas.transactions.read_barrier import ReadBarrier
 from broker.security.access import AccessControl
 from broker.tiering.service import Tiering
 from storage.io.clock import Scheduler
 from txn.coordinator.coordinator import Coordinator
-from txn.core.offsets import GroupOffsets
 from txn.participant.partition import Partition
-from txn.store import MetaStore, Op
+from txn.store import MetaStore
 from wire.errors import KafkaError
 
 Done = Callable[[KafkaError | None], None]
@@ -135,6 +138,15 @@ class CoordinatorContext(NodeContext, Protocol):
     @property
     def offsets(self) -> GroupOffsets: ...
 
+    @property
+    def participant(self) -> OffsetParticipant: ...
+
+    @property
+    def sink_offsets(self) -> SinkOffsets: ...
+
+    @property
+    def metadata_barrier(self) -> MetadataBarrier: ...
+
     def arm_group_timer(self) -> None:
         """Call after any operation that may have changed a consumer group's next deadline."""
         ...
@@ -164,9 +176,7 @@ class TopicAdmin(TopicLookup, Protocol):
         """Create the topic with default settings, or wait for a creation that is already in progress."""
         ...
 
-    def delete(self, topic: Any, more_ops: Sequence[Op], done: Done) -> None:
-        """Delete the topic; `more_ops` are applied to the metadata store in the same batch."""
-        ...
+    def delete(self, topic: Any, done: Done) -> None: ...
 
 
 class TopicAlterations(Protocol):
@@ -234,9 +244,6 @@ class AdminContext(NodeContext, Protocol):
 
     @property
     def store(self) -> MetaStore: ...
-
-    @property
-    def shard(self) -> CoordinatorContext: ...
 
     @property
     def topics(self) -> TopicAdmin: ...

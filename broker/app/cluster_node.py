@@ -371,9 +371,11 @@ class ClusterNode:
                 self._controller_id,
                 max_per_owner=config.limits.producer_ids_per_principal,
             ),
+            shard_of=self.transactions.shard_of,
+            shard_leader=self.transactions.shard_leader,
             routes=self.transactions.exchange,
         )
-        self._expiry = Expiry(scheduler, self._settings.settings, lambda: self.shards)
+        self._expiry = Expiry(scheduler, self._settings.settings, lambda: self.shards, self.metadata_barrier)
         self.monitor = Monitor(self._probe, scheduler, lambda: self._settings.settings.current)
         self.node: RequestRouter = RequestRouter(
             self._settings.settings,

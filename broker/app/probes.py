@@ -9,9 +9,10 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Protocol
 
 from broker.api.admin.cluster import describe_nodes, describe_range
-from broker.api.context import CoordinatorContext, NodeContext
+from broker.api.context import NodeContext
 from broker.app.request_router import RequestRouter
 from broker.config.listeners import join_address
+from broker.coordinator.shard import CoordinatorShard
 from broker.metadata.cluster_view import METADATA, range_name
 from broker.metadata.node_registry import NodeRegistry
 from broker.monitoring.probe import TieringStats
@@ -43,6 +44,9 @@ class ProbedClusterNode(Protocol):
     cleanup: ReplicaCleanup
     tiering: Tiering
     rebuilds: RebuildDriver
+
+    @property
+    def shards(self) -> Iterable[CoordinatorShard]: ...
 
     @property
     def has_started(self) -> bool: ...
@@ -85,29 +89,24 @@ class ClusterProbe:
         return self._node().cluster.leads(partition)
 
     def open_transactions(self) -> Iterator[Transaction]:
-        context = self._coordinator()
-        if context is None:
-            return
-        found = {*context.coordinator.open_transactions(), *context.coordinator.committing}
-        yield from (one for one in found if one.state not in (State.COMMITTED, State.ABORTED))
+        for shard in list(self._member.shards):
+            found = {*shard.coordinator.open_transactions(), *shard.coordinator.committing}
+            yield from (one for one in found if one.state not in (State.COMMITTED, State.ABORTED))
 
     def uncollected_records(self) -> tuple[int, int]:
-        context = self._coordinator()
-        return (context.store.count(keys.TXNS), context.store.count(keys.TXN_OPS)) if context else (0, 0)
+        stores = [shard.store for shard in self._member.shards]
+        return sum(one.count(keys.TXNS) for one in stores), sum(
+            one.count(keys.PENDING_OFFSETS) for one in stores
+        )
 
     def committed_offsets(self) -> Iterator[tuple[str, str, int, int]]:
-        context = self._coordinator()
-        if context is not None:
-            for group in context.offsets.group_ids():
-                for (topic, index), committed in context.offsets.all_committed(group):
+        for shard in list(self._member.shards):
+            for group in shard.offsets.group_ids():
+                for (topic, index), committed in shard.offsets.all_committed(group):
                     yield group, topic, index, committed.offset
 
     def _node(self) -> NodeContext:
         return self._member.node
-
-    def _coordinator(self) -> CoordinatorContext | None:
-        controller = self._member.node.controller
-        return controller.shard if controller is not None else None
 
     def _metadata(self) -> MetaStore:
         return self._member.metadata.view

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from broker.coordinator.local_shards import LocalShards
+from broker.peers.shards import SinkOffsetsRequest
 from broker.peers.transactions import AbortRequest, Ack, Refused
 from broker.replicas.raft.metadata_barrier import MetadataBarrier
 from broker.replicas.topics import RangeTopics
@@ -15,6 +16,7 @@ from broker.replicas.view import RangesView
 from raftish.net.rpc import Respond, RpcEndpoint
 from storage.io.clock import Scheduler
 from txn.coordinator.coordinator import Coordinator
+from txn.participant.participant import Participant
 from txn.participant.partition import Partition
 
 
@@ -39,6 +41,8 @@ class TransactionServices:
         shard_leader: Callable[[int], int | None],
     ) -> None:
         self._shards = shards
+        self.shard_of = shard_of
+        self.shard_leader = shard_leader
         self.exchange = Exchange(
             scheduler,
             rpc,
@@ -50,12 +54,27 @@ class TransactionServices:
         )
         self.participants = RangeParticipants(scheduler, topics, view, self.exchange, shard_of)
         self.read_barrier = ReadBarrier(scheduler, self.participants, metadata_barrier)
+        self.exchange.shard_participant = self._shard_participant
+        rpc.serve(SinkOffsetsRequest, self._on_sink_offsets)
         rpc.serve(AbortRequest, self._on_abort_request)
         topics.on_dropped = self._on_dropped
 
     def _coordinator(self, number: int) -> Coordinator | None:
         shard = self._shards.get(number)
         return shard.coordinator if shard is not None else None
+
+    def _shard_participant(self, number: int) -> Participant | None:
+        shard = self._shards.get(number)
+        return shard.participant.protocol if shard is not None else None
+
+    def _on_sink_offsets(
+        self, peer: int, request: SinkOffsetsRequest, respond: Respond[Ack | Refused]
+    ) -> None:
+        shard = self._shards.get(request.shard)
+        if shard is None:
+            respond(None)
+        else:
+            shard.participant.hold_for_sink(request, respond)
 
     def _on_abort_request(self, peer: int, request: AbortRequest, respond: Respond[Ack | Refused]) -> None:
         shard = self._shards.get(request.shard)

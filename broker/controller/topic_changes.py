@@ -336,15 +336,14 @@ class ControllerTopics:
         changed = {**record.value, "config": config}
         self._apply(topic, lambda: [Put(keys.topic(topic.name), changed, record.version)], done)
 
-    def delete(self, topic: ReplicatedTopic, more_ops: Sequence[Op], done: Done) -> None:
-        """Delete the topic's records, in one write with `more_ops`. Each node then deletes its replicas."""
+    def delete(self, topic: ReplicatedTopic, done: Done) -> None:
+        """Delete the topic's records. Each node then deletes its replicas."""
         ops: list[Op] = [
             Delete(keys.topic(topic.name)),
             Delete(keys.log_starts(topic.name)),
             Delete(keys.merge(topic.name)),
             Delete(keys.reassignment(topic.name)),
             *(Delete(keys.replicated_range(group)) for group in self._stored_ranges(topic)),
-            *more_ops,
         ]
         self._apply(topic, lambda: ops, done)
 

@@ -13,10 +13,10 @@ from broker.groups.consumer.topics import TopicAccess
 from broker.groups.usage import GroupUsage
 from broker.replicas.raft.metadata_barrier import MetadataBarrier
 from broker.replicas.topics import RangeTopics
+from broker.replicas.transactions.exchange import Exchange
 from broker.replicas.view import RangesView
 from raftish.net.rpc import RpcEndpoint
 from txn.core.node import NodeTotals
-from txn.core.routes import Routes
 from txn.core.stats import TransactionStats
 
 
@@ -41,6 +41,9 @@ class NodeServices:
     stats: TransactionStats
     totals: Totals
     producer_ids: ProducerIds
-    routes: Routes
+    routes: Exchange
+    shard_of: Callable[[str], int]
+    """Returns the shard of a transactional id, a sink or a consumer group."""
+    shard_leader: Callable[[int], int | None]
     loaded: set[int] = field(default_factory=set)
     """The shards that this process has loaded so far."""

@@ -10,10 +10,14 @@ from functools import partial
 
 from broker.config.broker_config import BrokerConfig
 from broker.coordinator import configs
+from broker.coordinator.offset_participant import OffsetParticipant
 from broker.coordinator.services import NodeServices
-from broker.groups import Groups, group_views
+from broker.coordinator.sink_offsets import SinkOffsets
+from broker.groups import Groups
 from broker.groups.group_store import GroupStore
 from broker.groups.offset_expiry import OffsetExpiry
+from broker.groups.offsets import GroupOffsets
+from broker.groups.pending_offsets import PendingOffsets
 from broker.peers.transactions import AbortRequest, Ack, Refused
 from broker.replicas.raft.term_tasks import TermTasks
 from raftish.net.rpc import Respond
@@ -52,6 +56,7 @@ class CoordinatorShard:
         self.settings = services.settings
         self.topics = services.topics
         self.cluster = services.cluster
+        self.metadata_barrier = services.metadata_barrier
         self._services = services
         self.coordinator = load_coordinator(
             store,
@@ -67,7 +72,20 @@ class CoordinatorShard:
             joins_may_survive=self.cluster.has_peers or number in services.loaded,
         )
         services.loaded.add(number)
-        self.offsets = self.coordinator.offsets
+        self.sink_offsets = SinkOffsets(
+            self.coordinator, scheduler, services.rpc, services.shard_of, services.shard_leader
+        )
+        self.offsets = GroupOffsets(store, self.topics, PendingOffsets(store, scheduler, term, loss_term))
+        self.participant = OffsetParticipant(
+            store,
+            scheduler,
+            self.offsets.pending,
+            number=number,
+            term=term,
+            shard_of=services.shard_of,
+            send=services.routes.send_to_coordinator,
+            stats=services.stats,
+        )
         self.loaded_lsn = store.lsn
         """Durable before the shard serves a request, so that the next leader knows the last serving term."""
         self._group_timer: Timer | None = None
@@ -97,6 +115,7 @@ class CoordinatorShard:
     def close(self) -> None:
         """Cancel the shard's calls to other nodes. The caller ends the scheduler."""
         self._services.rpc.cancel_calls(self.scheduler)
+        self.participant.protocol.close()
 
     # Transactions.
 
@@ -114,6 +133,7 @@ class CoordinatorShard:
     def forget_partition(self, partition: Partition) -> None:
         """Remove a partition of a deleted topic from all transactions."""
         self.coordinator.forget_partition(partition)
+        self.offsets.pending.wake_all()
 
     # Consumer groups.
 
@@ -132,10 +152,10 @@ class CoordinatorShard:
         groups.load(stored.load(), self.scheduler.monotonic_ms())
         self.arm_group_timer()
         self.offset_expiry = OffsetExpiry(
-            self.store,
+            self.topics,
             self.offsets,
             groups.describe,
-            lambda: [group.group_id for group in group_views.all_groups(self)],
+            lambda: [group.group_id for group in groups.list_groups()],
             lambda group_id: groups.delete(group_id, lambda _: None),
             stored.empty_since_ms,
         )

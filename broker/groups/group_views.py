@@ -9,7 +9,7 @@ from typing import Protocol
 
 from broker.groups import GroupDescription, GroupOverview, Groups, GroupState
 from broker.groups.consumer.embedded import MalformedProtocol, read_subscription
-from txn.core.offsets import GroupOffsets
+from broker.groups.offsets import GroupOffsets
 
 CONSUMER_PROTOCOL = "consumer"
 """The protocol type used by consumers, whose member metadata lists the subscribed topics."""
@@ -39,7 +39,7 @@ def describe(node: GroupSource, group_id: str) -> GroupDescription | None:
     described = node.groups.describe(group_id)
     if described is not None:
         return described
-    if next(node.offsets.all_committed(group_id), None) is None:
+    if not node.offsets.has_any(group_id):
         return None
     return GroupDescription(group_id, GroupState.EMPTY, 0, "", "", None, ())
 

@@ -8,6 +8,9 @@ An offset expires when the retention time has passed:
 
 Offsets with a pending transactional commit are kept. An empty group without offsets is deleted. Source: Kafka's
 OffsetMetadataManager; KIP-211, KIP-496.
+
+A sweep also deletes the offsets of topics that this node does not know, so the node must have caught up with the
+metadata since it loaded the shard.
 """
 
 from __future__ import annotations
@@ -15,9 +18,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from broker.groups import ConsumerGroupState, GroupDescription, GroupState
+from broker.groups.consumer.topics import TopicSource
 from broker.groups.group_views import subscribed_topics
-from txn.core.offsets import GroupOffsets
-from txn.store import MetaStore
+from broker.groups.offsets import GroupOffsets
+from broker.groups.pending_offsets import PartitionId
 
 OFFSETS_PER_STEP = 2_000
 """A sweep yields to the event loop after inspecting this many offsets."""
@@ -31,7 +35,7 @@ class OffsetExpiry:
 
     def __init__(
         self,
-        store: MetaStore,
+        topics: TopicSource,
         offsets: GroupOffsets,
         describe: Callable[[str], GroupDescription | None],
         group_ids: Callable[[], list[str]],
@@ -42,10 +46,10 @@ class OffsetExpiry:
 
         Args:
             describe: Describes a group, or returns None if it never had members.
-            group_ids: Lists all groups.
+            group_ids: Lists the groups that have or had members.
             empty_since_ms: Returns when a group's last member left, or 0 if that is unknown.
         """
-        self._store = store
+        self._topics = topics
         self._offsets = offsets
         self._describe = describe
         self._group_ids = group_ids
@@ -56,7 +60,9 @@ class OffsetExpiry:
 
     def part(self, before_ms: int) -> bool:
         """Expire some offsets unused since `before_ms`, and return whether more groups remain. Raises StoreFailed."""
-        remaining = self._remaining = self._remaining or self._group_ids()[::-1]
+        remaining = self._remaining = self._remaining or sorted(
+            {*self._group_ids(), *self._offsets.stored_group_ids()}
+        )
         seen = 0
         while remaining and seen < OFFSETS_PER_STEP:
             seen += 1 + self._expire(remaining[-1], before_ms)
@@ -65,30 +71,29 @@ class OffsetExpiry:
 
     def _expire(self, group_id: str, before_ms: int) -> int:
         """Expire one group's offsets and return how many were inspected."""
+        committed = list(self._offsets.commit_times_ms(group_id))
+        pending = set(self._offsets.pending.partitions(group_id))
         group = self._describe(group_id)
         empty = group is None or group.state in (GroupState.EMPTY, ConsumerGroupState.EMPTY)
-        read: frozenset[str] = frozenset()
+        in_use: frozenset[str] | None = frozenset()  # None stands for all topics
         empty_since_ms = 0
-        if group is not None and empty:
-            if not group.generation_id:
-                return 0  # its first member is about to join
-            empty_since_ms = self._empty_since_ms(group_id)
+        if group is not None and not empty:
+            in_use = subscribed_topics(group)
+        elif group is not None and not group.generation_id:
+            empty, in_use = False, None  # its first member is about to join
         elif group is not None:
-            subscribed = subscribed_topics(group)
-            if subscribed is None:
-                return 0
-            read = subscribed
-        committed = list(self._offsets.commit_times_ms(group_id))
-        expired = [
-            at
-            for at, commit_ms in committed
-            if max(commit_ms, empty_since_ms) <= before_ms
-            and at[0] not in read
-            and not self._offsets.is_pending(group_id, *at)
-        ]
+            empty_since_ms = self._empty_since_ms(group_id)
+
+        def is_expired(at: PartitionId, commit_ms: int) -> bool:
+            topic = self._topics.get_by_id(at[0])
+            if topic is None:
+                return True
+            is_used = in_use is None or topic.name in in_use or at in pending
+            return not is_used and max(commit_ms, empty_since_ms) <= before_ms
+
+        expired = [at for at, commit_ms in committed if is_expired(at, commit_ms)]
         if expired:
-            self._store.apply(self._offsets.delete_ops(group_id, expired))
-        gone = empty and len(expired) == len(committed)
-        if group is not None and gone and not self._offsets.pending_partitions(group_id):
+            self._offsets.delete(group_id, expired)
+        if group is not None and empty and len(expired) == len(committed) and not pending:
             self._delete_group(group_id)
         return len(committed)

@@ -164,7 +164,7 @@ SECTIONS: Final[dict[str, tuple[Metric, ...]]] = {
             "transaction_operation_records_total",
             "counter",
             (),
-            "Operation records written (PIP-473), counted when their transaction ends.",
+            "Operation records written (PIP-473): one for each offset that is committed in a transaction.",
         ),
         Metric(
             "transaction_header_writes_total",

@@ -30,6 +30,7 @@ CODEC: Final = MessageCodec(
         ranges.ResendLoads,
         ranges.SealRequest,
         shards.ProducerIdsRequest,
+        shards.SinkOffsetsRequest,
         transfer.OpenSnapshotRequest,
         transfer.SnapshotChunkRequest,
         transfer.ListSegmentsRequest,

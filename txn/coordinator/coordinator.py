@@ -28,7 +28,6 @@ from txn.coordinator.verification import Verification
 from txn.core.commit_protocol import CommitProtocol
 from txn.core.identities import Identities, IdentityReply, InitRequest
 from txn.core.node import NodeTotals, ProducerIdSource
-from txn.core.offsets import GroupOffsets
 from txn.messages import Join, Query, Resolved, SendToParticipant, ToCoordinator, Vote
 from txn.multi_producer.sink_expiry import SinkExpiry
 from txn.multi_producer.state import GroupLimits, MultiProducerTransaction
@@ -61,7 +60,6 @@ class Coordinator:
         self,
         store: MetaStore,
         scheduler: Scheduler,
-        offsets: GroupOffsets,
         ending: CommitProtocol,
         config: TxnConfig,
         *,
@@ -85,7 +83,6 @@ class Coordinator:
             producer_ids=producer_ids,
             two_phase_enabled=config.two_phase_commit,
         )
-        self.offsets = offsets
         self.ending = ending
         self.committing = ending.committing
         self._ids.fence = ending.fence
@@ -111,7 +108,7 @@ class Coordinator:
         )
         self.open.forget_member = self.multi_producer.forget_member
         self.admission = Verification(
-            store, self._ids, self.open, offsets, max_partitions=config.max_partitions_per_transaction
+            store, self._ids, self.open, max_partitions=config.max_partitions_per_transaction
         )
         self._joins = Joins(store, scheduler, self.open, self.admission)
         self.ends = EndTxnHandler(self._ids, self.open, ending, self.multi_producer)

@@ -12,14 +12,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
 
 from storage.io.clock import Scheduler
 from txn import keys
 from txn.coordinator.coordinator import Coordinator, TxnConfig
 from txn.core.commit_protocol import CommitProtocol
 from txn.core.node import NodeTotals, ProducerIdSource
-from txn.core.offsets import GroupOffsets
 from txn.core.routes import Routes
 from txn.core.stats import TransactionStats
 from txn.multi_producer.state import GroupState, MultiProducerTransaction
@@ -77,12 +75,10 @@ def load_coordinator(
             terms["new_epoch_term"] = term
     found = take_over(store, scheduler.now_ms(), nothing_lost=nothing_lost)
     lsn = store.apply([*found.ops, Put(keys.SHARD, terms)]).lsn
-    offsets = GroupOffsets(store)
     coordinator = Coordinator(
         store,
         scheduler,
-        offsets,
-        CommitProtocol(store, scheduler, offsets, routes, shard, stats),
+        CommitProtocol(store, scheduler, routes, shard, stats),
         config,
         shard=shard,
         term=term,
@@ -92,10 +88,6 @@ def load_coordinator(
         producer_ids=producer_ids,
     )
     coordinator.restore(found.ids.values(), found.groups.values())
-    for transaction in found.transactions:
-        if transaction.state in (State.OPEN, State.PREPARING):
-            for group_id, pending in list(transaction.offsets.items()):
-                offsets.hold(transaction, group_id, pending)
     for name, transaction in found.latest.items():
         found.ids[name].busy = transaction.state in (State.PREPARING, State.ABORTED)
     for group in found.groups.values():
@@ -131,16 +123,13 @@ def take_over(store: MetaStore, now_ms: int, *, nothing_lost: bool) -> LoadResul
     for key, record in store.scan(keys.TXIDS):
         name = key[len(keys.TXIDS) :]
         found.ids[name] = TransactionalId.from_record(name, record.value)
-    ops: dict[keys.TxnKey, list[dict[str, Any]]] = {}
-    for key, record in store.scan(keys.TXN_OPS):
-        ops.setdefault(keys.parse_txn(key), []).append(record.value)
     for key, record in store.scan(keys.TXNS):
         txn_key = keys.parse_txn(key)
-        transaction = Transaction.from_record(txn_key, record.value, ops.get(txn_key, ()))
+        transaction = Transaction.from_record(txn_key, record.value)
         held = found.ids.get(transaction.transactional_id)
         stored_state = transaction.state
         if stored_state is State.PREPARING and transaction.membership is not None:
-            _load_member(found, transaction, held, decided.get(transaction.membership[:2]), now_ms)
+            _load_member(found, transaction, held, decided.get(transaction.membership[:2]))
         elif stored_state is State.OPEN and not _may_continue(
             found, transaction, held, nothing_lost=nothing_lost
         ):
@@ -163,13 +152,10 @@ def _load_member(
     transaction: Transaction,
     held: TransactionalId | None,
     decided: MultiProducerTransaction | None,
-    now_ms: int,
 ) -> None:
     """Give a PREPARING member the outcome of its multi-producer transaction, if there is one."""
     if decided is not None and decided.state is GroupState.COMMITTED and decided.is_winner(transaction):
         transaction.move(State.COMMITTED)
-        for group_id, offsets in transaction.offsets.items():
-            found.ops += GroupOffsets.put_ops(group_id, offsets, now_ms)
     elif not _is_in_current_attempt(found, transaction):
         transaction.move(State.ABORTED)
         transaction.abort_cause = AbortCause.RECOVERY

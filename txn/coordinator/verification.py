@@ -10,13 +10,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from itertools import repeat
 
-from txn import keys
 from txn.coordinator.open_transactions import OpenTransactions
 from txn.core.identities import Identities, Reply, refusals, unavailable
-from txn.core.offsets import GroupOffsets
 from txn.messages import Join
-from txn.store import MetaStore, Put
-from txn.transaction import PendingOffset, TopicPartition, Transaction, TransactionalId, offsets_op
+from txn.store import MetaStore
+from txn.transaction import TopicPartition, Transaction, TransactionalId
 from wire.errors import ErrorCode, KafkaError
 
 
@@ -28,7 +26,6 @@ class Verification:
         store: MetaStore,
         identities: Identities,
         open_transactions: OpenTransactions,
-        offsets: GroupOffsets,
         *,
         max_partitions: int,
     ) -> None:
@@ -36,7 +33,6 @@ class Verification:
         self._store = store
         self._ids = identities
         self._open = open_transactions
-        self._offsets = offsets
         self._max_partitions = max_partitions
 
     def add_partitions(
@@ -131,82 +127,6 @@ class Verification:
         else:
             transaction.groups.add(join.name)
         return transaction
-
-    def commit_offsets(
-        self,
-        name: str,
-        producer_id: int,
-        epoch: int,
-        group_id: str,
-        offsets: dict[TopicPartition, PendingOffset],
-        reply: Reply,
-        *,
-        implicit: bool,
-        again: Callable[[], None],
-    ) -> None:
-        """Handle TxnOffsetCommit. The offsets take effect when the transaction commits.
-
-        Args:
-            implicit: Whether the request may begin the transaction and add the group (v5, KIP-890). If another open
-                transaction holds one of the offsets, an implicit request gets TRANSACTION_ABORTABLE. Older versions
-                lack that error and wait for the other transaction to end.
-            again: Called instead of `reply` after a wait, to validate the request from the start, because the
-                consumer group may have rebalanced meanwhile (KIP-447).
-        """
-        if self._open.queue_if_busy(name, again):
-            return
-        with refusals(reply):
-            held = self._ids.holder(name, producer_id, epoch)
-            transaction = self._writable(held)
-            if transaction is None:
-                if not implicit:
-                    raise KafkaError(ErrorCode.invalid_txn_state, f"{name!r} has no transaction open")
-                transaction = self._open.begin(held)
-            if not implicit and group_id not in transaction.groups:
-                raise KafkaError(
-                    ErrorCode.invalid_txn_state,
-                    f"group {group_id!r} was not added to a transaction of {name!r}",
-                )
-            conflict = self._offsets.holder(group_id, offsets, transaction)
-            if conflict is not None:
-                if implicit:
-                    raise KafkaError(
-                        ErrorCode.transaction_abortable,
-                        f"another open transaction holds the offset of {conflict}",
-                    )
-                mine = transaction
-                self._offsets.when_released(
-                    conflict, mine, lambda: self._resume(name, producer_id, epoch, mine, reply, again)
-                )
-                return
-            transaction.groups.add(group_id)
-            self._open.store_header(transaction)
-            op = Put(keys.txn_op(transaction.key, transaction.op_count), offsets_op(group_id, offsets))
-            self._store.apply([op], lazily=True)
-            transaction.op_count += 1
-            self._offsets.hold(transaction, group_id, offsets)
-            self._reply_when_safe(transaction, reply)
-
-    def _resume(
-        self,
-        name: str,
-        producer_id: int,
-        epoch: int,
-        transaction: Transaction,
-        reply: Reply,
-        again: Callable[[], None],
-    ) -> None:
-        """Retry a waiting offset commit unless its transaction has ended. It must not join the next transaction."""
-        refused: list[KafkaError] = []
-        with refusals(refused.append):
-            if self._ids.holder(name, producer_id, epoch).open is not transaction:
-                raise KafkaError(
-                    ErrorCode.invalid_txn_state, f"the transaction of {name!r} ended while its offsets waited"
-                )
-        if refused:
-            reply(refused[0])
-        else:
-            again()
 
     def _reply_when_safe(self, transaction: Transaction, reply: Reply) -> None:
         """Reply once all store writes so far are replicated, or committed if the transaction is durable (D2)."""

@@ -1,1 +1,1 @@
-"""What single-producer and multi-producer transactions share: producer identity, offsets and the commit protocol."""
+"""What single-producer and multi-producer transactions share: producer identity and the commit protocol."""

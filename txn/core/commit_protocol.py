@@ -14,7 +14,6 @@ from storage.io.clock import Scheduler
 from storage.io.histogram import stopwatch
 from txn import keys
 from txn.core.identities import unavailable
-from txn.core.offsets import GroupOffsets
 from txn.core.resolution import Resolution
 from txn.core.routes import Routes
 from txn.core.stats import TransactionStats
@@ -38,7 +37,6 @@ class CommitProtocol:
         self,
         store: MetaStore,
         scheduler: Scheduler,
-        offsets: GroupOffsets,
         routes: Routes,
         shard: int,
         stats: TransactionStats | None = None,
@@ -50,7 +48,6 @@ class CommitProtocol:
         self.resolution = Resolution(store, scheduler, routes, shard)
         self._store = store
         self._scheduler = scheduler
-        self._offsets = offsets
         self._in_doubt: set[keys.TxnKey] = set()
         """Transactions that a client may know as committed, although `resolution` does not have them yet."""
 
@@ -106,25 +103,18 @@ class CommitProtocol:
             done(error)
 
     def finish_commit(self, transaction: Transaction) -> None:
-        """Finish a durably decided commit: commit its offsets and make its records visible.
+        """Finish a durably decided commit: make its records and offsets visible.
 
         Nothing waits for the COMMITTED record. If it is lost, the next coordinator reaches the same outcome (T1).
         """
         transaction.move(State.COMMITTED)
-        now_ms = transaction.finalized_ms = self._scheduler.now_ms()
-        if transaction.membership is None and not transaction.offsets:
+        transaction.finalized_ms = self._scheduler.now_ms()
+        if transaction.membership is None:
             self._show(transaction, None)
             return
-
-        def batch() -> list[Op]:
-            # Built for each attempt, because deleting a topic removes its offsets from the transaction.
-            ops: list[Op] = [Put(keys.txn(transaction.key), transaction.header())]
-            for group_id, offsets in transaction.offsets.items():
-                ops += self._offsets.put_ops(group_id, offsets, now_ms)
-            return ops
-
         # A member's record must precede the deletion of the record that decided it.
         self._in_doubt.add(transaction.key)
+        batch = [Put(keys.txn(transaction.key), transaction.header())]
         self._apply(batch, partial(self._show, transaction), lambda _: None, lazily=True)
 
     def _show(self, transaction: Transaction, lsn: int | None) -> None:
@@ -132,7 +122,6 @@ class CommitProtocol:
         self._finished(transaction)
 
     def _finished(self, transaction: Transaction) -> None:
-        self._offsets.release(transaction)
         self.committing.discard(transaction)
         self._in_doubt.discard(transaction.key)
         self.stats.finished(transaction)

@@ -156,7 +156,7 @@ class Resolution:
     def _finish(self, resolving: _Resolving) -> None:
         key = resolving.transaction.key
         del self._resolving[key], self.outcomes[key]
-        self._deletions += deletions(key, resolving.transaction.op_count)
+        self._deletions.append(Delete(keys.txn(key)))
         if resolving.done is not None:
             resolving.done()
 
@@ -198,11 +198,3 @@ class Resolution:
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-
-
-def deletions(key: keys.TxnKey, op_count: int) -> list[Op]:
-    """Return the operations that delete a transaction's header and op records."""
-    ops: list[Op] = [Delete(keys.txn(key))]
-    if op_count:
-        ops += [Delete(keys.txn_op(key, number)) for number in range(op_count)]
-    return ops

@@ -27,6 +27,7 @@ class TransactionStats:
         self.commits = 0
         self.aborts = dict.fromkeys(AbortCause, 0)
         self.operation_records = 0
+        """Offsets that transactions have recorded in the shards of consumer groups."""
         self.header_writes = 0
         """Attempts, including `failed_header_writes`."""
         self.failed_header_writes = 0
@@ -37,7 +38,6 @@ class TransactionStats:
 
     def finished(self, transaction: Transaction) -> None:
         """Count a transaction whose outcome has become visible to readers."""
-        self.operation_records += transaction.op_count
         if transaction.state is State.COMMITTED:
             self.commits += 1
             recent, cause = self.recent_commits, None

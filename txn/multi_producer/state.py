@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 
 from txn import keys
 from txn.store import ABSENT
@@ -24,6 +24,9 @@ TRANSITIONS: dict[GroupState, frozenset[GroupState]] = {
     GroupState.COMMITTED: frozenset(),
     GroupState.ABORTED: frozenset(),
 }
+
+OFFSETS_MEMBER: Final = "#sealog-offsets"
+"""Appended to a sink's name: the transactional id of the member with which its coordinator commits offsets."""
 
 Winner = tuple[str, int, int]
 """The (transactional id, producer id, epoch) under which a member wrote."""

@@ -24,9 +24,9 @@ from txn import keys
 from txn.core.commit_protocol import CommitProtocol
 from txn.core.identities import Identities, Reply, refusals, unavailable
 from txn.core.node import NodeTotals
-from txn.core.offsets import GroupOffsets
 from txn.multi_producer.excluded_members import ExcludedMembers
 from txn.multi_producer.state import (
+    OFFSETS_MEMBER,
     GroupLimits,
     GroupOutcome,
     GroupState,
@@ -38,9 +38,7 @@ from txn.retry import AGAIN_MS
 from txn.store import Delete, MetaStore, Op, Put, StoreFailed
 from txn.transaction import (
     Membership,
-    PendingOffset,
     State,
-    TopicPartition,
     Transaction,
     TransactionalId,
 )
@@ -271,11 +269,10 @@ class MultiProducerTransactions:
         batch: int,
         attempt: str,
         winners: Sequence[Winner],
-        offsets: dict[str, dict[TopicPartition, PendingOffset]],
         reply: OutcomeReply,
         fingerprint: str = "",
     ) -> None:
-        """Commit exactly the `winners`, together with consumer group `offsets`, in one conditional write.
+        """Commit exactly the `winners`, in one conditional write.
 
         `fingerprint` is stored in the same write, and returned to every later request for this batch or an older
         one.
@@ -287,9 +284,7 @@ class MultiProducerTransactions:
             return
         group = self._groups.get((sink, batch))
         if group is not None and group.busy:
-            group.waiting.append(
-                partial(self.commit, sink, batch, attempt, winners, offsets, reply, fingerprint)
-            )
+            group.waiting.append(partial(self.commit, sink, batch, attempt, winners, reply, fingerprint))
             return
         with refusals(reply):
             if group is None and not winners:
@@ -303,14 +298,39 @@ class MultiProducerTransactions:
             self._store.check()
             group.winners = list(winners)
             group.move(GroupState.COMMITTED)
-            lsn = self._apply_commit(group, len(chosen), offsets, fingerprint)
-            self._finish_commit(group, chosen, lsn, reply)
+            members = sum(name != sink + OFFSETS_MEMBER for name, _, _ in winners)
+            lsn = self._apply_commit(group, members, fingerprint)
+            self._finish_commit(group, chosen, lsn, GroupOutcome(batch, attempt, members, False), reply)
+
+    def check_commit(
+        self,
+        sink: str,
+        batch: int,
+        attempt: str,
+        winners: Sequence[Winner],
+        reply: Callable[[int | KafkaError | None], None],
+    ) -> None:
+        """Reply with the error of `commit`, None if the batch is done, or else the generation for one more member."""
+        last, group = self.last_done(sink), self._groups.get((sink, batch))
+        if last is not None and batch <= last.batch:
+            reply(None)
+        elif group is not None and group.busy:
+            group.waiting.append(partial(self.check_commit, sink, batch, attempt, winners, reply))
+        else:
+            with refusals(reply):
+                if winners or (group is not None and (group.attempt or attempt in group.superseded)):
+                    self._current(group, sink, batch, attempt).voted(winners)
+                reply(group.generation if group is not None else 0)
 
     def _finish_commit(
-        self, group: MultiProducerTransaction, chosen: Sequence[Transaction], lsn: int, reply: OutcomeReply
+        self,
+        group: MultiProducerTransaction,
+        chosen: Sequence[Transaction],
+        lsn: int,
+        outcome: GroupOutcome,
+        reply: OutcomeReply,
     ) -> None:
         """Once the deciding write is durable, expose the winners, reply, and abort the other members."""
-        outcome = GroupOutcome(group.batch, group.attempt, len(chosen), False)
 
         def durable(error: Exception | None) -> None:
             if error is not None:
@@ -344,7 +364,6 @@ class MultiProducerTransactions:
         self,
         group: MultiProducerTransaction,
         members: int,
-        offsets: dict[str, dict[TopicPartition, PendingOffset]],
         fingerprint: str,
     ) -> int:
         now_ms = self._scheduler.now_ms()
@@ -355,10 +374,7 @@ class MultiProducerTransactions:
             "fingerprint": fingerprint,
             "done_ms": now_ms,
         }
-        batch: list[Op] = [Put(keys.sink(group.sink), done)]
-        for group_id, of_group in offsets.items():
-            batch += GroupOffsets.put_ops(group_id, of_group, now_ms)
-        return self._put(group, batch)
+        return self._put(group, [Put(keys.sink(group.sink), done)])
 
     def abort(self, sink: str, batch: int, attempt: str, reply: OutcomeReply) -> None:
         """Abort an attempt's members. Another attempt may follow. A committed batch only returns its outcome."""

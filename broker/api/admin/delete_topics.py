@@ -8,9 +8,7 @@ from typing import Any
 from uuid import UUID
 
 from broker.api.context import AdminContext
-from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, stepwise
-from broker.net.pacing import BUDGET_US
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import DeleteTopicsRequest
 
@@ -64,8 +62,8 @@ def handle(node: AdminContext, call: Call, request: DeleteTopicsRequest) -> Step
             code = ErrorCode.unknown_topic_or_partition if name is not None else ErrorCode.unknown_topic_id
             report(name, topic_id, KafkaError(code))
         else:
-            _delete(node, topic, partial(report, topic.name, topic.id))
-            yield BUDGET_US  # finding the topic's committed offsets can take long
+            node.topics.delete(topic, partial(report, topic.name, topic.id))
+            yield 100 + 10 * topic.range_count
     arrived()
 
 
@@ -73,17 +71,3 @@ def _known_as(node: AdminContext, name: str | None, topic_id: UUID | None) -> st
     """Return a key that is the same whether the topic is given by name or by id."""
     topic = node.topics.get_by_id(topic_id) if name is None else None
     return topic.name if topic is not None else name or topic_id
-
-
-def _delete(node: AdminContext, topic: TopicView, done: Any) -> None:
-    is_refused = False
-
-    def deleted(error: KafkaError | None) -> None:
-        nonlocal is_refused
-        is_refused = error is not None
-        done(error)
-
-    node.topics.delete(topic, node.shard.offsets.delete_topic_ops(topic.name), deleted)
-    # Not in `deleted`: a transaction may commit before the deletion is durable.
-    if not is_refused:
-        node.shard.offsets.forget_pending(topic.name)

@@ -52,7 +52,7 @@ def delete_group(node: CoordinatorContext, group_id: str, reply: Any) -> None:
         reply(ErrorCode.non_empty_group)
         return
     try:
-        lsn = node.store.apply(node.offsets.delete_group_ops(group_id)).lsn
+        lsn = node.offsets.delete_group(group_id)
     except StoreFailed:
         reply(ErrorCode.coordinator_not_available)
         return

@@ -7,10 +7,11 @@ from typing import Any
 from uuid import UUID
 
 from broker.api.context import CoordinatorContext
+from broker.api.waits import catch_up_on_topics
+from broker.groups.pending_offsets import Offset, PartitionId
 from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, stepwise
 from txn.store import StoreFailed
-from txn.transaction import PendingOffset, TopicPartition
 from wire.errors import ErrorCode
 from wire.request_types import OffsetCommitRequest
 
@@ -39,7 +40,7 @@ def handle(node: CoordinatorContext, call: Call, request: OffsetCommitRequest) -
         _answer(call, request, codes)
         return
     try:
-        lsn = node.store.apply(node.offsets.put_ops(request.group_id, offsets, node.scheduler.now_ms())).lsn
+        lsn = node.offsets.commit(request.group_id, offsets, node.scheduler.now_ms())
     except StoreFailed:
         _fail(call, request, codes)
         return
@@ -68,11 +69,7 @@ def empty_group_error(node: CoordinatorContext, group_id: str, refused: ErrorCod
         return refused
     if node.groups.describe(group_id) is not None:
         return refused
-    holds_offsets = (
-        next(node.offsets.all_committed(group_id), None) is not None
-        or node.offsets.pending_partitions(group_id) != []
-    )
-    return ErrorCode.unknown_member_id if holds_offsets else refused
+    return ErrorCode.unknown_member_id if node.offsets.has_any(group_id) else refused
 
 
 class CheckedOffsets:
@@ -87,7 +84,7 @@ class CheckedOffsets:
     def __init__(self) -> None:
         self.codes: Codes = {}
         self.topics: dict[str | UUID | None, TopicView] = {}
-        self.offsets: dict[TopicPartition, PendingOffset] = {}
+        self.offsets: dict[PartitionId, Offset] = {}
 
     def partitions(self) -> Iterator[tuple[UUID, int]]:
         """The partitions of existing topics that the request names."""
@@ -95,12 +92,12 @@ class CheckedOffsets:
 
     def accepted(
         self, node: CoordinatorContext, refused: ErrorCode
-    ) -> tuple[Codes, dict[TopicPartition, PendingOffset]]:
+    ) -> tuple[Codes, dict[PartitionId, Offset]]:
         """Return the codes and the offsets to commit now. `refused` is the group's verdict on the request."""
         if refused is not ErrorCode.none:
             return dict.fromkeys(self.codes, refused), {}
-        # The checks may have paused. An offset must not outlive a topic that was deleted meanwhile.
-        deleted = {key: one.name for key, one in self.topics.items() if node.topics.get_by_id(one.id) is None}
+        # The checks may have paused. The offset of a topic that was deleted meanwhile must not be acknowledged.
+        deleted = {key: one.id for key, one in self.topics.items() if node.topics.get_by_id(one.id) is None}
         if deleted:
             for key, index in self.codes:
                 if key in deleted:
@@ -111,6 +108,9 @@ class CheckedOffsets:
 
 def check_offsets(node: CoordinatorContext, topics: Any) -> Steps[CheckedOffsets]:
     """Check that each partition exists and that its metadata is within the limit."""
+    yield from catch_up_on_topics(
+        node, ((topic_key(topic), one.partition_index) for topic in topics for one in topic.partitions)
+    )
     checked = CheckedOffsets()
     codes = checked.codes
     limit = node.config.limits.offset_metadata_bytes
@@ -132,7 +132,7 @@ def check_offsets(node: CoordinatorContext, topics: Any) -> Steps[CheckedOffsets
                 codes[at] = ErrorCode.offset_metadata_too_large
             else:
                 codes[at] = ErrorCode.none
-                checked.offsets[known.name, one.partition_index] = PendingOffset(
+                checked.offsets[known.id, one.partition_index] = Offset(
                     int(one.committed_offset), int(getattr(one, "committed_leader_epoch", -1)), metadata
                 )
             yield 5

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from broker.api.context import CoordinatorContext
+from broker.api.waits import catch_up_on_topics
 from broker.groups import group_views
 from broker.net.call import Call, Steps, stepwise
 from txn.store import StoreFailed
@@ -16,6 +17,9 @@ def handle(node: CoordinatorContext, call: Call, request: OffsetDeleteRequest) -
     if not request.group_id:
         call.answer(error_code=ErrorCode.invalid_group_id, topics=())
         return
+    yield from catch_up_on_topics(
+        node, ((topic.name, one.partition_index) for topic in request.topics for one in topic.partitions)
+    )
     codes: dict[TopicPartition, ErrorCode] = {}
     for topic in request.topics:
         known = node.topics.get(topic.name)
@@ -39,9 +43,13 @@ def handle(node: CoordinatorContext, call: Call, request: OffsetDeleteRequest) -
         # If the subscriptions are unknown, assume that every topic is in use.
         if code is ErrorCode.none and (subscribed is None or at[0] in subscribed):
             codes[at] = ErrorCode.group_subscribed_to_topic
-    unread = [at for at, code in codes.items() if code is ErrorCode.none]
+    unread = [
+        (known.id, index)
+        for (name, index), code in codes.items()
+        if code is ErrorCode.none and (known := node.topics.get(name))
+    ]
     try:
-        lsn = node.store.apply(node.offsets.delete_ops(request.group_id, unread)).lsn
+        lsn = node.offsets.delete(request.group_id, unread)
     except StoreFailed:
         call.answer(error_code=ErrorCode.coordinator_not_available, topics=())
         return

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
+from functools import partial
 from typing import Any
 from uuid import UUID
 
 from broker.api.context import CoordinatorContext
-from broker.net.call import Call, once_each
+from broker.api.waits import result_of
+from broker.net.call import Call, Steps, once_each, stepwise
+from txn.keys import TxnKey
 from txn.transaction import TopicPartition
 from wire.errors import ErrorCode
 from wire.request_types import OffsetFetchRequest, OffsetFetchRequestGroup
@@ -22,44 +25,88 @@ _Seen = set[tuple[str, str | UUID | None, int]]
 """The (group, topic, partition) entries with long metadata that the response already has."""
 
 
-def handle(node: CoordinatorContext, call: Call, request: OffsetFetchRequest) -> None:
+@stepwise
+def handle(node: CoordinatorContext, call: Call, request: OffsetFetchRequest) -> Steps[None]:
     stable = getattr(request, "require_stable", False)
+    is_batched = call.version >= BATCHED_VERSION
+    group_ids = (
+        dict.fromkeys(group.group_id for group in request.groups) if is_batched else [request.group_id]
+    )
+    codes = yield from _catch_up(node, group_ids, stable)
     seen: _Seen = set()
-    if call.version >= BATCHED_VERSION:
+    if is_batched:
         # A group is listed in full only once, whatever else its entries say.
         groups = once_each(
             request.groups,
-            lambda group: _group(node, call, group, stable, seen),
+            lambda group: _group(node, call, group, codes[group.group_id], stable, seen),
             key=lambda group: group.group_id if group.topics is None else id(group),
         )
         call.answer(groups=groups)
-    else:
-        unavailable = _unavailable(node)
-        # Version 1 has no top-level error, so each partition carries it.
-        refused = unavailable is not ErrorCode.none and call.version >= TOP_ERROR_VERSION
-        topics = (
-            ()
-            if refused
-            else _topics(
-                node, call, request.group_id, request.topics, stable, seen, "OffsetFetchResponseTopic"
-            )
+    elif codes[request.group_id] is ErrorCode.none:
+        topics = _topics(
+            node, call, request.group_id, request.topics, stable, seen, "OffsetFetchResponseTopic"
         )
-        call.answer(topics=topics, error_code=unavailable)
+        call.answer(topics=topics, error_code=ErrorCode.none)
+    else:
+        refuse(call, request, codes[request.group_id])
 
 
-def _unavailable(node: CoordinatorContext) -> ErrorCode:
-    """Refuse reads after a store failure: acknowledged offsets may be missing from memory until a restart."""
-    return ErrorCode.coordinator_not_available if node.store.failure is not None else ErrorCode.none
+def refuse(call: Call, request: OffsetFetchRequest, code: ErrorCode) -> None:
+    """Answer a request for one group with an error. Version 1 has no top-level error, so each partition carries it."""
+    topics = (
+        call.build(
+            "OffsetFetchResponseTopic",
+            name=topic.name,
+            partitions=(
+                call.build("OffsetFetchResponsePartition", partition_index=index, **_nothing(code))
+                for index in topic.partition_indexes
+            ),
+        )
+        for topic in request.topics or ()
+        if call.version < TOP_ERROR_VERSION
+    )
+    call.answer(topics=topics, error_code=code)
+
+
+# fault point: offset-fetch.catch-up
+def _catch_up(
+    node: CoordinatorContext, group_ids: Iterable[str], stable: bool
+) -> Steps[dict[str, ErrorCode]]:
+    """Learn of the topics and the outcomes that the client may know. Returns whether that succeeded for each group.
+
+    A consumer that got no offset, or an older one, would skip or repeat records.
+    """
+    if not (yield from result_of(node.metadata_barrier.wait)):
+        return dict.fromkeys(group_ids, ErrorCode.coordinator_load_in_progress)
+    pending = node.offsets.pending
+    holders = {}
+    for group_id in group_ids:
+        # A transaction cannot have committed before it is closed here. An aborted one only makes offsets unstable.
+        holders[group_id] = {key for key in pending.holders(group_id) if stable or pending.is_closed(key)}
+        yield 2 + len(pending.partitions(group_id)) // 8
+    in_doubt: Collection[TxnKey] = set().union(*holders.values())
+    if in_doubt:
+        in_doubt = yield from result_of(partial(node.participant.settle, in_doubt))
+    return {
+        group_id: ErrorCode.none
+        if stable or keys.isdisjoint(in_doubt)
+        else ErrorCode.coordinator_load_in_progress
+        for group_id, keys in holders.items()
+    }
 
 
 def _group(
-    node: CoordinatorContext, call: Call, group: OffsetFetchRequestGroup, stable: bool, seen: _Seen
+    node: CoordinatorContext,
+    call: Call,
+    group: OffsetFetchRequestGroup,
+    refused: ErrorCode,
+    stable: bool,
+    seen: _Seen,
 ) -> Any:
-    refused = node.groups.validate_offset_fetch(
-        group.group_id, getattr(group, "member_id", None), getattr(group, "member_epoch", -1)
-    )
     if refused is ErrorCode.none:
-        refused = _unavailable(node)
+        refused = node.groups.validate_offset_fetch(
+            group.group_id, getattr(group, "member_id", None), getattr(group, "member_epoch", -1)
+        )
     topics: Iterable[Any] = ()
     if refused is ErrorCode.none:
         topics = _topics(node, call, group.group_id, group.topics, stable, seen, "OffsetFetchResponseTopics")
@@ -91,8 +138,11 @@ def _topics(
 
     if wanted is None:
         committed: dict[str, set[int]] = {}
-        for topic_name, index in _all_partitions(node, call, group_id, stable):
-            committed.setdefault(topic_name, set()).add(index)
+        for topic_name, index in node.offsets.partitions(group_id):
+            # A partition that has only a pending offset is listed only to be reported as unstable.
+            if stable or node.offsets.committed(group_id, topic_name, index) is not None:
+                committed.setdefault(topic_name, set()).add(index)
+            call.meter.spent_us += 4
             yield None
         for topic_name in sorted(committed):
             known = node.topics.get(topic_name)
@@ -108,19 +158,8 @@ def _topics(
             yield topic(one.name, one.name, one.partition_indexes)
 
 
-def _all_partitions(
-    node: CoordinatorContext, call: Call, group_id: str, stable: bool
-) -> Iterator[TopicPartition]:
-    """The partitions with a committed offset, and with `stable` also those with one in an open transaction."""
-    # Pending offsets come first: one that is committed while this pauses is then in at least one of the two.
-    if stable:
-        call.meter.spent_us += node.offsets.pending_count // 16
-        yield from node.offsets.pending_partitions(group_id)
-    yield from node.offsets.committed_partitions(group_id)
-
-
 def _offset(node: CoordinatorContext, group_id: str, at: TopicPartition, stable: bool) -> dict[str, Any]:
-    if _unavailable(node) is not ErrorCode.none:
+    if node.store.failure is not None:
         return _nothing(ErrorCode.coordinator_not_available)
     if stable and node.offsets.is_pending(group_id, *at):
         return _nothing(ErrorCode.unstable_offset_commit)

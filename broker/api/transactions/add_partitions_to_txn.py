@@ -8,6 +8,7 @@ from typing import Any
 
 from broker.api.context import CoordinatorContext
 from broker.api.transactions.txn_errors import code_for
+from broker.api.waits import catch_up_on_topics
 from broker.net.call import Call, Steps, stepwise
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import (
@@ -106,6 +107,9 @@ def _add(
 ) -> Steps[None]:
     exists: dict[tuple[str, int], bool] = {}
     yield 30
+    yield from catch_up_on_topics(
+        node, ((topic.name, index) for topic in topics for index in topic.partitions)
+    )
     for topic in topics:
         for index in topic.partitions:
             exists[topic.name, index] = _exists(node, (topic.name, index))

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from broker.api.context import CoordinatorContext
-from broker.net.call import Call
+from broker.api.waits import catch_up_on_topics
+from broker.groups.pending_offsets import Offset, PartitionId
+from broker.net.call import Call, Steps, stepwise
 from txn.multi_producer.state import GroupOutcome
-from txn.transaction import PendingOffset, State, TopicPartition
+from txn.transaction import State
 from wire.admin import multi_producer as messages
 from wire.errors import ErrorCode, KafkaError
 
 
-def handle(node: CoordinatorContext, call: Call, request: messages.Request) -> None:
+@stepwise
+def handle(node: CoordinatorContext, call: Call, request: messages.Request) -> Steps[None]:
     def reply(result: GroupOutcome | KafkaError) -> None:
         if isinstance(result, KafkaError):
             _answer(call, messages.Response(error=int(result.code), message=result.message))
@@ -39,15 +42,22 @@ def handle(node: CoordinatorContext, call: Call, request: messages.Request) -> N
             )
         case messages.Enlist():
             groups.enlist(*at, request.generation, request.timeout_ms, _winner(request.member), reply)
-        case messages.Commit():
+        case messages.Commit() if request.offsets:
             try:
-                offsets = _offsets(node, request)
+                offsets = yield from _offsets(node, request)
             except KafkaError as refused:
                 reply(refused)
                 return
-            groups.commit(
-                *at, [_winner(member) for member in request.members], offsets, reply, request.fingerprint
+            node.sink_offsets.commit(
+                *at,
+                list(map(_winner, request.members)),
+                offsets,
+                reply,
+                request.fingerprint,
+                max_timeout_ms=node.config.transaction_max_timeout_ms,
             )
+        case messages.Commit():
+            groups.commit(*at, list(map(_winner, request.members)), reply, request.fingerprint)
         case messages.Abort():
             groups.abort(*at, reply)
         case messages.Extend():
@@ -67,14 +77,16 @@ def _winner(member: messages.Member) -> tuple[str, int, int]:
 
 def _offsets(
     node: CoordinatorContext, request: messages.Commit
-) -> dict[str, dict[TopicPartition, PendingOffset]]:
-    by_group: dict[str, dict[TopicPartition, PendingOffset]] = {}
+) -> Steps[dict[str, dict[PartitionId, Offset]]]:
+    yield from catch_up_on_topics(node, ((one.topic, one.partition) for one in request.offsets))
+    by_group: dict[str, dict[PartitionId, Offset]] = {}
     for one in request.offsets:
-        node.topics.partition(node.topics.get(one.topic), one.partition)
+        partition = node.topics.partition(node.topics.get(one.topic), one.partition)
         if len(one.metadata.encode()) > node.config.limits.offset_metadata_bytes:
             raise KafkaError(ErrorCode.offset_metadata_too_large)
-        offset = PendingOffset(one.offset, one.leader_epoch, one.metadata)
-        by_group.setdefault(one.group, {})[one.topic, one.partition] = offset
+        offset = Offset(one.offset, one.leader_epoch, one.metadata)
+        by_group.setdefault(one.group, {})[partition.topic_id, one.partition] = offset
+        yield 5
     return by_group
 
 

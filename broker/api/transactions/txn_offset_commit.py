@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from broker.api.context import CoordinatorContext
-from broker.api.groups.offset_commit import Codes, check_offsets, empty_group_error
+from broker.api.groups.offset_commit import CheckedOffsets, Codes, check_offsets, empty_group_error
 from broker.api.transactions.txn_errors import code_for
+from broker.api.waits import result_of
 from broker.net.call import Call, Steps, stepwise
+from broker.net.pacing import Step
+from txn.keys import TxnKey
+from txn.retry import AGAIN_MS
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import TxnOffsetCommitRequest
 
@@ -16,49 +22,112 @@ MEMBER_VERSION = 3
 @stepwise
 def handle(node: CoordinatorContext, call: Call, request: TxnOffsetCommitRequest) -> Steps[None]:
     checked = yield from check_offsets(node, request.topics)
-    refused = ErrorCode.none if request.group_id else ErrorCode.invalid_group_id
-    if refused is ErrorCode.none and call.version >= MEMBER_VERSION:
-        refused = node.groups.validate_offset_commit(
-            request.group_id,
-            request.generation_id,
-            request.member_id,
-            request.group_instance_id,
-            now_ms=node.scheduler.monotonic_ms(),
-            transactional=True,
-            partitions=checked.partitions(),
+    yield from _commit(node, call, request, checked, None)
+
+
+# fault point: txn-offset-commit.commit
+def _commit(
+    node: CoordinatorContext,
+    call: Call,
+    request: TxnOffsetCommitRequest,
+    checked: CheckedOffsets,
+    joined: TxnKey | None,
+) -> Steps[None]:
+    """Join the transaction and record the offsets.
+
+    Every check is repeated after each wait, because the consumer group may have rebalanced meanwhile (KIP-447).
+
+    Args:
+        joined: The transaction that the request has waited in. The offsets must not join the producer's next one.
+    """
+    name, group_id = request.transactional_id, request.group_id
+    producer = request.producer_id, request.producer_epoch
+    implicit = call.version >= IMPLICIT_ADD_VERSION
+    participant, pending = node.participant, node.offsets.pending
+    asked: set[TxnKey] = set()
+    while True:
+        codes, offsets = checked.accepted(node, _validate(node, call, request, checked))
+        reply = partial(_reply, call, request, codes)
+        if not offsets:
+            reply(None)
+            return
+        writer = participant.writer(producer, group_id)
+        if writer is None:
+            error = yield from result_of(
+                partial(participant.join, name, producer, group_id, implicit=implicit)
+            )
+            if error is not None:
+                reply(error)
+                return
+            continue
+        if joined not in (None, writer.key):
+            reply(
+                KafkaError(
+                    ErrorCode.invalid_txn_state, f"the transaction of {name!r} ended while its offsets waited"
+                )
+            )
+            return
+        joined = writer.key
+        holders = pending.holders(group_id, offsets) - {joined}
+        if not holders <= asked:
+            asked |= holders
+            yield from result_of(partial(participant.settle, holders))
+        elif not node.store.takes():
+            yield partial(_pause, node)
+        else:
+            break
+    if not holders:
+        participant.hold(writer, group_id, offsets, reply)
+    elif implicit:
+        reply(
+            KafkaError(ErrorCode.transaction_abortable, "another open transaction holds one of the offsets")
         )
-        node.arm_group_timer()
-        refused = empty_group_error(node, request.group_id, refused)
-    codes, offsets = checked.accepted(node, refused)
-    if not offsets:
-        _answer(call, request, codes)
-        return
+    else:
+        # Older versions lack that error. The connection is not held, so the producer can abort meanwhile.
+        pending.when_ended(
+            [joined, *holders], lambda: call.run(_commit(node, call, request, checked, joined))
+        )
 
-    def reply(error: KafkaError | None) -> None:
-        if error is not None:
-            code = code_for(call, error.code)
-            if (
-                code is ErrorCode.transaction_abortable
-                and call.version >= IMPLICIT_ADD_VERSION
-                and request.member_id
-            ):
-                # Plain clients abort and continue on either error, but Kafka Streams 4.3 only on this one.
-                code = ErrorCode.illegal_generation
-            for at, known in codes.items():
-                if known is ErrorCode.none:
-                    codes[at] = code
-        _answer(call, request, codes)
 
-    node.coordinator.admission.commit_offsets(
-        request.transactional_id,
-        request.producer_id,
-        request.producer_epoch,
+def _pause(node: CoordinatorContext, resume: Step) -> None:
+    node.scheduler.call_later(AGAIN_MS, resume)
+
+
+def _validate(
+    node: CoordinatorContext, call: Call, request: TxnOffsetCommitRequest, checked: CheckedOffsets
+) -> ErrorCode:
+    """Return the consumer group's verdict on the member that the request names."""
+    if not request.group_id:
+        return ErrorCode.invalid_group_id
+    if call.version < MEMBER_VERSION:
+        return ErrorCode.none
+    refused = node.groups.validate_offset_commit(
         request.group_id,
-        offsets,
-        reply,
-        implicit=call.version >= IMPLICIT_ADD_VERSION,
-        again=lambda: handle(node, call, request),
+        request.generation_id,
+        request.member_id,
+        request.group_instance_id,
+        now_ms=node.scheduler.monotonic_ms(),
+        transactional=True,
+        partitions=checked.partitions(),
     )
+    node.arm_group_timer()
+    return empty_group_error(node, request.group_id, refused)
+
+
+def _reply(call: Call, request: TxnOffsetCommitRequest, codes: Codes, error: KafkaError | None) -> None:
+    if error is not None:
+        code = code_for(call, error.code)
+        if (
+            code is ErrorCode.transaction_abortable
+            and call.version >= IMPLICIT_ADD_VERSION
+            and request.member_id
+        ):
+            # Plain clients abort and continue on either error, but Kafka Streams 4.3 only on this one.
+            code = ErrorCode.illegal_generation
+        for at, known in codes.items():
+            if known is ErrorCode.none:
+                codes[at] = code
+    _answer(call, request, codes)
 
 
 def refuse_all(call: Call, request: TxnOffsetCommitRequest, code: ErrorCode) -> None:

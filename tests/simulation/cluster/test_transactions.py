@@ -10,6 +10,7 @@ from unittest.mock import patch
 
 import pytest
 
+from broker.groups.pending_offsets import PendingOffsets
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges
 from tests.simulation.cluster.harness.sim_transactors import (
@@ -30,7 +31,7 @@ from tests.simulation.cluster.mutants.txn_mutants import (
 from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
 from tests.support.peer_messages import carried
-from txn.core.commit_protocol import CommitProtocol
+from txn import keys
 from txn.messages import Vote
 from txn.store import TryAgain
 from wire.admin import multi_producer as messages
@@ -139,7 +140,7 @@ def test_commit_waits_until_it_can_be_recorded():
         while_the_metadata_are_handed_over()
 
 
-def test_topic_deleted_while_a_committed_record_is_retried_regains_no_offsets():
+def test_topic_deleted_while_an_outcome_is_retried_regains_no_offsets():
     cluster = SimRanges(25)
     for topic in ("kept", "deleted"):
         cluster.create_topic(topic, 1)
@@ -155,19 +156,16 @@ def test_topic_deleted_while_a_committed_record_is_retried_regains_no_offsets():
     topics = tuple({"name": name, "partitions": partitions} for name in ("kept", "deleted"))
     group = {"group_id": "g", "generation_id": -1, "member_id": ""}
     cluster.ask(member.node_id, ApiKey.TXN_OFFSET_COMMIT, 5, **identity, **group, topics=topics)
-    controller, finish_commit = member.node.controller, CommitProtocol.finish_commit
-
-    def finish_while_the_store_is_full(protocol, transaction):
-        with patch.object(controller.store, "apply", side_effect=TryAgain("full")):
-            finish_commit(protocol, transaction)
-
-    with patch.object(CommitProtocol, "finish_commit", finish_while_the_store_is_full):
+    (shard,) = (one for node in cluster.members.values() for one in node.shards if one.offsets.has_any("g"))
+    with patch.object(PendingOffsets, "_commit", side_effect=TryAgain("full")):
         ended = cluster.ask(member.node_id, ApiKey.END_TXN, 5, **identity, committed=True)
-    assert ended.error_code is ErrorCode.none
-    assert controller.shard.offsets.is_pending("g", "deleted", 0), "the COMMITTED record awaits its retry"
-    cluster.ask(member.node_id, ApiKey.DELETE_TOPICS, 4, topic_names=("deleted",), timeout=1000)
-    cluster.run_until(lambda: not controller.shard.offsets.pending_count)
-    assert list(controller.shard.offsets.committed_partitions("g")) == [("kept", 0)]
+        assert ended.error_code is ErrorCode.none
+        cluster.advance(1_000)
+        assert shard.store.count(keys.PENDING_OFFSETS) == 2, "the outcome awaits its retry"
+        cluster.ask(member.node_id, ApiKey.DELETE_TOPICS, 4, topic_names=("deleted",), timeout=1000)
+        cluster.create_topic("deleted", 1)
+    cluster.run_until(lambda: not shard.offsets.pending.unresolved())
+    assert list(shard.offsets.partitions("g")) == [("kept", 0)]
 
 
 def test_leader_repeats_its_vote_when_it_is_lost():

@@ -232,18 +232,14 @@ def _partitions_shown_one_by_one() -> list[Change]:
 
 def _offsets_of_aborted() -> list[Change]:
     """An aborted transaction commits its consumer offsets."""
-    from txn.core.commit_protocol import CommitProtocol
-    from txn.transaction import State
+    from broker.groups.pending_offsets import PendingOffsets
 
-    expose = CommitProtocol.expose
+    resolve = PendingOffsets.resolve
 
-    def anyway(self: Any, transaction: Any) -> None:
-        if transaction.state is State.ABORTED:
-            for group_id, offsets in transaction.offsets.items():
-                self._store.apply(self._offsets.put_ops(group_id, offsets, self._scheduler.now_ms()))
-        expose(self, transaction)
+    def anyway(self: Any, committed: list[Any], aborted: list[Any], done: Any) -> None:
+        resolve(self, [*committed, *aborted], [], done)
 
-    return [(CommitProtocol, "expose", anyway)]
+    return [(PendingOffsets, "resolve", anyway)]
 
 
 MUTANTS: dict[str, Mutant] = {

@@ -14,6 +14,7 @@ from broker.app.request_router import RequestRouter
 from broker.config.broker_config import BrokerConfig
 from broker.controller.controller import Controller
 from broker.groups import Groups
+from broker.groups.offsets import GroupOffsets
 from broker.metadata.data_directory import METADATA_DIRECTORY, claim
 from broker.net.session import Session
 from broker.replicas.topics import RangeTopics
@@ -29,7 +30,6 @@ from tests.support.sim.bucket import SimBucket, SimWorkers
 from tests.support.sim.disk import SimDisk
 from tests.support.sim.loop import SimScheduler
 from txn.coordinator.coordinator import Coordinator
-from txn.core.offsets import GroupOffsets
 from txn.store import MetaStore
 from wire import codec
 from wire.admin import private_api

@@ -31,7 +31,7 @@ def test_finished_transactions_behind_an_open_one_cause_no_work(nodes: int) -> N
     assert cost_of_waiting() < 1.3 * with_one
     commit()
     world.scheduler.advance(4 * PASS_DELAY_MS)
-    assert store.count(keys.TXNS) == store.count(keys.TXN_OPS) == 0
+    assert store.count(keys.TXNS) == store.count(keys.PENDING_OFFSETS) == 0
 
 
 def test_resolution_passes_stay_short_under_load() -> None:

@@ -7,11 +7,10 @@ from typing import Any
 
 import pytest
 
-from tests.support.sim.internals import stored_count
+from tests.support.sim.groups import committed
 from tests.support.sim.layout import directory_of
 from tests.support.sim.producer import Producer, list_offset, read_all
 from tests.unit.broker.api.transactions.test_multi_producer import World, member
-from txn import keys
 from wire.errors import ErrorCode
 
 OK = ErrorCode.none
@@ -56,7 +55,7 @@ def test_records_and_offsets_survive_a_power_cut_after_every_step(v2: bool, comm
     assert producer.end(commit) is OK
     assert read_all(world.client(), "t", 0)[0] == ([*VALUES, b"more"] if commit else [])
     assert read_all(world.client(), "t", 1)[0] == ([b"other"] if commit else [])
-    assert stored_count(world, keys.group_offsets("g")) == commit
+    assert committed(world.client(), "g") == ({("t", 0): 7} if commit else {})
 
 
 @both_protocols

@@ -306,8 +306,7 @@ def test_offset_commit_waits_no_longer_than_its_own_transaction(ended_by: str) -
     expected = ErrorCode.invalid_txn_state if ended_by == "abort" else ErrorCode.invalid_producer_epoch
     assert code is expected
     assert other.end() is OK
-    assert not world.offsets_of("g")._waits
-    assert not world.offsets_of("g")._waiting
+    assert not any(once for waits in world.offsets_of("g").pending._waiting.values() for once in waits)
 
 
 @pytest.mark.parametrize("stop", ["kill", "cut_power"])

@@ -1,0 +1,42 @@
+"""Steps with which the handlers of a coordinator shard wait. The connection's later requests wait with them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, TypeVar
+from uuid import UUID
+
+from broker.api.context import CoordinatorContext
+from broker.net.call import Steps
+from broker.net.pacing import Step
+
+T = TypeVar("T")
+
+
+def result_of(start: Callable[[Callable[[T], None]], None]) -> Steps[T]:
+    """Return what `start` passes to its callback, which it may call at once."""
+    results: list[T] = []
+    waiting: list[Step] = []
+
+    def done(result: T) -> None:
+        results.append(result)
+        if waiting:
+            waiting.pop()()
+
+    start(done)
+    if not results:
+        yield waiting.append
+    return results.pop()
+
+
+def catch_up_on_topics(node: CoordinatorContext, topics: Iterable[tuple[Any, int]]) -> Steps[None]:
+    """Catch up with the metadata if any (topic name or id, partition) is unknown here, because it may be new.
+
+    If the controller does not answer, the request goes on and reports the partition as unknown, which clients retry.
+    """
+    for key, index in topics:
+        topic = node.topics.get_by_id(key) if isinstance(key, UUID) else node.topics.get(key or "")
+        if topic is None or index >= len(topic.partitions):
+            yield from result_of(node.metadata_barrier.wait)
+            return
+        yield 1

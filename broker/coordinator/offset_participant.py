@@ -1,0 +1,141 @@
+"""A shard as the participant of the transactions that commit offsets for its consumer groups.
+
+The protocol is that of a range (`txn.participant.participant`), over `PendingOffsets` instead of a range's log. See
+docs/design.md, "Offsets in transactions".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Final
+from uuid import UUID
+
+from broker.groups.pending_offsets import Offset, Offsets, PendingOffsets
+from broker.peers.shards import SinkOffsetsRequest
+from broker.peers.transactions import Ack, Refused
+from raftish.net.rpc import Respond
+from storage.io.clock import Scheduler
+from txn import keys
+from txn.core.identities import Reply, unavailable
+from txn.core.stats import TransactionStats
+from txn.keys import TxnKey
+from txn.messages import Scope, SendToCoordinator
+from txn.participant.participant import Participant, Producer, Writer
+from txn.store import InvalidOperation, MetaStore, StoreFailed
+from wire.errors import ErrorCode, KafkaError
+
+SETTLE_MS: Final = 2_000
+"""How long a request waits for another shard to tell the outcome of a transaction."""
+
+
+class OffsetParticipant:
+    """Joins transactions, records their offsets and asks for their outcomes, during one term of the shard's leader.
+
+    Args:
+        shard_of: Returns the coordinator shard of a transactional id.
+    """
+
+    def __init__(
+        self,
+        store: MetaStore,
+        scheduler: Scheduler,
+        pending: PendingOffsets,
+        *,
+        number: int,
+        term: int,
+        shard_of: Callable[[str], int],
+        send: SendToCoordinator,
+        stats: TransactionStats,
+    ) -> None:
+        self._store = store
+        self._scheduler = scheduler
+        self._pending = pending
+        self._stats = stats
+        self._shard_of = shard_of
+        self.protocol = Participant(
+            Scope(keys.shard_participant(number), b"", 0, 0, term), pending, scheduler, send
+        )
+
+    def writer(self, producer: Producer, group_id: str) -> Writer | None:
+        """Return the producer's transaction if it has joined for this group and is not closed."""
+        writer = self.protocol.writers.get(producer)
+        return writer if writer is not None and group_id in writer.joined else None
+
+    def join(
+        self, transactional_id: str, producer: Producer, group_id: str, done: Reply, *, implicit: bool
+    ) -> None:
+        """Join the producer's transaction. `done` gets the coordinator's refusal, or a retriable error."""
+
+        def joined(error: KafkaError | None) -> None:
+            if error is not None and error.code is ErrorCode.not_leader_or_follower:
+                error = KafkaError(ErrorCode.coordinator_load_in_progress, error.message)
+            done(error)
+
+        shard = self._shard_of(transactional_id)
+        self.protocol.join(shard, transactional_id, producer, group_id, [], implicit, joined)
+
+    # fault point: offset-participant.hold
+    def hold(self, writer: Writer, group_id: str, offsets: Offsets, done: Reply) -> None:
+        """Record offsets, and call `done` when they are replicated, or committed if the transaction is durable (D2)."""
+
+        def recorded(error: Exception | None) -> None:
+            done(unavailable(error) if error is not None else None)
+
+        try:
+            self._pending.hold(writer.key, group_id, offsets)
+        except InvalidOperation as refused:
+            done(KafkaError(ErrorCode.invalid_commit_offset_size, str(refused)))
+        except StoreFailed as failure:
+            recorded(failure)
+        else:
+            self._stats.operation_records += len(offsets)
+            if writer.durable:
+                self._store.when_durable(self._store.lsn, recorded)
+            else:
+                self._store.when_replicated(recorded)
+
+    def hold_for_sink(self, request: SinkOffsetsRequest, respond: Respond[Ack | Refused]) -> None:
+        """Serve `SinkOffsetsRequest`. Like a commit outside a transaction, it conflicts with no other."""
+        producer, group_id = (request.producer_id, request.epoch), request.group_id
+
+        def done(error: KafkaError | None) -> None:
+            if error is None:
+                respond(Ack())
+            else:
+                respond(None if error.retriable else Refused(error.code, error.message))
+
+        def joined(error: KafkaError | None) -> None:
+            if error is None:
+                self.hold_for_sink(request, respond)
+            else:
+                done(error)
+
+        writer = self.writer(producer, group_id)
+        if writer is None:
+            self.join(request.transactional_id, producer, group_id, joined, implicit=True)
+            return
+        offsets = {
+            (UUID(bytes=one.topic_id), one.partition): Offset(one.offset, one.leader_epoch, one.metadata)
+            for one in request.offsets
+        }
+        self.hold(writer, group_id, offsets, done)
+
+    # fault point: offset-participant.settle
+    def settle(self, transactions: Collection[TxnKey], done: Callable[[Collection[TxnKey]], None]) -> None:
+        """Ask whether any of these transactions, of which there must be at least one, has finished.
+
+        `done` gets those about which no coordinator has answered in `SETTLE_MS`. Each of the others has its outcome
+        here, or was undecided after this call.
+        """
+        is_done = False
+
+        def finish() -> None:
+            nonlocal is_done
+            if not is_done:
+                is_done = True
+                timer.cancel()
+                self.protocol.cancel(inquiry)
+                done(inquiry.in_doubt)
+
+        timer = self._scheduler.call_later(SETTLE_MS, finish)
+        inquiry = self.protocol.settle(transactions, finish)

@@ -1,0 +1,285 @@
+"""The offsets that transactions hold in a consumer group's shard, and the shard's votes on those transactions.
+
+This is the shard's `ParticipantLog`: a vote is its Prepare entry, and the batch that moves or deletes a transaction's
+offsets is its Outcomes entry. See docs/design.md, "Offsets in transactions".
+
+Offset commits take effect in the order of the shard's log, as in Kafka. Committing an offset therefore drops the
+earlier pending offsets of that partition, whatever the outcome of their transactions. Deleting an offset drops those
+of transactions that may have committed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from itertools import islice
+from typing import Final
+from uuid import UUID
+
+from msgspec import Struct
+
+from storage.io.clock import Scheduler
+from txn import keys
+from txn.keys import TxnKey
+from txn.messages import Scope
+from txn.participant.participant import Written
+from txn.store import Delete, MetaStore, Op, Put, StoreFailed
+
+OFFSETS_PER_BATCH: Final = 500
+"""Keeps the batches that resolve a large transaction below the store's size limit."""
+
+PartitionId = tuple[UUID, int]
+"""(topic id, partition)"""
+
+
+class Offset(Struct, frozen=True, array_like=True):
+    """What a consumer commits for one partition."""
+
+    offset: int
+    leader_epoch: int
+    metadata: str
+
+
+Offsets = Mapping[PartitionId, Offset]
+
+
+class _Held(Struct, eq=False):
+    """One pending offset."""
+
+    transaction: TxnKey
+    group_id: str
+    partition: PartitionId
+    offset: Offset
+    store_key: str
+
+
+class PendingOffsets:
+    """Implements `txn.participant.participant.ParticipantLog` for one term of a shard's leader."""
+
+    def __init__(self, store: MetaStore, scheduler: Scheduler, term: int, loss_term: int) -> None:
+        self._store = store
+        self._scheduler = scheduler
+        self._term = term
+        self._loss_term = loss_term
+        self._by_group: dict[str, dict[PartitionId, list[_Held]]] = {}
+        """Each list is in log order."""
+        self._by_transaction: dict[TxnKey, dict[_Held, None]] = {}
+        self._votes: dict[TxnKey, tuple[int, int]] = {}
+        """(term, loss term) of each committed vote."""
+        self._closed: set[TxnKey] = set()
+        self._committed: dict[TxnKey, int] = {}
+        """Unresolved transactions whose offsets readers already get, and since which wall-clock time."""
+        self._waiting: dict[TxnKey, list[list[Callable[[], None]]]] = {}
+        """A callback waits for several transactions. The first to end takes it out of its inner list."""
+        self._position = 0
+        """Orders the pending offsets of one partition across a change of leader."""
+        for key, record in sorted(store.scan(keys.PENDING_OFFSETS), key=lambda found: found[1].value[3]):
+            transaction, group_id, topic_id, index = keys.parse_pending_offset(key)
+            *offset, self._position = record.value
+            self._add(_Held(transaction, group_id, (topic_id, index), Offset(*offset), key))
+        # The shard serves only when its load is committed, and so is then every vote that it found.
+        for key, record in store.scan(keys.VOTES):
+            self._votes[keys.parse_txn(key)] = tuple(record.value)
+        self._closed.update(self._votes)
+
+    # Reads.
+
+    def group_ids(self) -> Collection[str]:
+        return self._by_group.keys()
+
+    def partitions(self, group_id: str) -> list[PartitionId]:
+        """Return the partitions for which an unresolved transaction has an offset."""
+        return list(self._by_group.get(group_id, ()))
+
+    def committed(self, group_id: str, partition: PartitionId) -> Offset | None:
+        """Return the last offset of a transaction that is known to have committed. It overrides the stored one."""
+        for held in reversed(self._of(group_id, partition)):
+            if held.transaction in self._committed:
+                return held.offset
+        return None
+
+    def holders(self, group_id: str, partitions: Iterable[PartitionId] | None = None) -> set[TxnKey]:
+        """Return the transactions with no outcome here that hold any of these offsets; None means all of them."""
+        of_group = self._by_group.get(group_id)
+        if of_group is None:
+            return set()
+        wanted = of_group if partitions is None else partitions
+        return {held.transaction for at in wanted for held in of_group.get(at, ())} - self._committed.keys()
+
+    def when_ended(self, transactions: Iterable[TxnKey], callback: Callable[[], None]) -> None:
+        """Call back once, when any of these transactions is closed, has an outcome, or has lost an offset."""
+        once = [callback]
+        for key in transactions:
+            self._waiting.setdefault(key, []).append(once)
+
+    def wake_all(self) -> None:
+        """Resume all who wait in `when_ended`."""
+        for key in list(self._waiting):
+            self._wake(key)
+
+    # Writes. They raise StoreFailed or InvalidOperation, and then change nothing.
+
+    # fault point: pending-offsets.hold
+    def hold(self, transaction: TxnKey, group_id: str, offsets: Offsets) -> None:
+        """Record the offsets of a transaction that has joined, without a flush."""
+        added = [
+            _Held(transaction, group_id, at, offset, keys.pending_offset(transaction, group_id, *at))
+            for at, offset in offsets.items()
+        ]
+        self._position += 1
+        self._store.apply([_put(held.store_key, held.offset, self._position) for held in added], lazily=True)
+        for held in added:
+            for earlier in self._of(group_id, held.partition):
+                if earlier.transaction == transaction:
+                    self._remove(earlier)
+                    break
+            self._add(held)
+
+    # fault point: pending-offsets.supersede
+    def supersede(
+        self, group_id: str, partitions: Iterable[PartitionId], ops: list[Op], *, keep_open: bool
+    ) -> int:
+        """Apply `ops`, which commit or delete these offsets, and drop the pending ones. Returns the lsn."""
+        of_group = self._by_group.get(group_id)
+        dropped = [held for at in partitions for held in of_group.get(at, ())] if of_group else []
+        if keep_open:
+            dropped = [held for held in dropped if held.transaction in self._closed]
+        lsn = self._store.apply([*ops, *(Delete(held.store_key) for held in dropped)]).lsn
+        for held in dropped:
+            self._remove(held)
+            self._wake(held.transaction)
+        return lsn
+
+    # ParticipantLog.
+
+    # fault point: pending-offsets.loss-term
+    def loss_term(self) -> int:
+        return self._loss_term
+
+    def vote(self, key: TxnKey, joined: Scope) -> int | None:
+        term, loss_term = self._votes.get(key, (-1, 0))
+        return loss_term if term >= joined.term else None
+
+    # fault point: pending-offsets.prepare
+    def prepare(self, key: TxnKey, done: Written) -> None:
+        # A vote of an earlier term is replaced only if the transaction has joined again since, which voids it.
+        vote = self._term, self.loss_term()
+        try:
+            lsn = self._store.apply([Put(keys.vote(key), list(vote))]).lsn
+        except StoreFailed as failure:
+            self._scheduler.call_soon(done, failure)
+            return
+        self._closed.add(key)
+        self._wake(key)
+
+        def durable(error: Exception | None) -> None:
+            if error is None and self._store.get(keys.vote(key)) is not None:
+                self._votes[key] = vote
+                self._closed.add(key)  # again, in case an earlier outcome was committed meanwhile
+            done(error)
+
+        self._store.when_durable(lsn, durable)
+
+    def is_closed(self, key: TxnKey) -> bool:
+        return key in self._closed
+
+    def show_committed(self, key: TxnKey) -> None:
+        if key in self._by_transaction or key in self._closed:
+            self._committed.setdefault(key, self._scheduler.now_ms())
+            self._wake(key)
+
+    def resolve(self, committed: list[TxnKey], aborted: list[TxnKey], done: Written) -> None:
+        resolved = [*committed, *aborted]
+        try:
+            for key in committed:
+                self._commit(key)
+            self._closed.update(aborted)
+            for key in aborted:
+                for some in _batches(self._by_transaction.get(key, ())):
+                    self._store.apply([Delete(held.store_key) for held in some], lazily=True)
+            # The counter makes this a write even for unknown transactions, so a deposed leader confirms nothing.
+            self._position += 1
+            ops: list[Op] = [
+                Put(keys.LAST_OUTCOMES, [self._term, self._position]),
+                *map(Delete, map(keys.vote, resolved)),
+            ]
+            lsn = self._store.apply(ops).lsn
+        except StoreFailed as failure:
+            self._scheduler.call_soon(done, failure)
+            return
+
+        def durable(error: Exception | None) -> None:
+            if error is None:
+                for key in resolved:
+                    self._forget(key)
+            done(error)
+
+        self._store.when_durable(lsn, durable)
+
+    def unresolved(self) -> Collection[TxnKey]:
+        return self._closed.union(self._by_transaction)
+
+    # Internals.
+
+    # fault point: pending-offsets.commit
+    def _commit(self, key: TxnKey) -> None:
+        """Turn a committed transaction's pending offsets into committed ones. Every prefix of the batches is safe."""
+        now_ms = self._committed.get(key, self._scheduler.now_ms())
+        for some in _batches(self._by_transaction.get(key, ())):
+            ops: list[Op] = []
+            dropped: list[_Held] = []
+            for held in some:
+                ops.append(committed_op(held.group_id, held.partition, held.offset, now_ms))
+                in_order = self._of(held.group_id, held.partition)
+                dropped += in_order[: in_order.index(held) + 1]
+            self._store.apply([*ops, *(Delete(held.store_key) for held in dropped)], lazily=True)
+            for held in dropped:
+                self._remove(held)
+
+    def _forget(self, key: TxnKey) -> None:
+        """Drop a transaction whose outcome is committed. Until then an abort might be a deposed leader's mistake."""
+        for held in list(self._by_transaction.get(key, ())):
+            self._remove(held)
+        self._votes.pop(key, None)
+        self._closed.discard(key)
+        self._committed.pop(key, None)
+        self._wake(key)
+
+    def _of(self, group_id: str, partition: PartitionId) -> list[_Held]:
+        of_group = self._by_group.get(group_id)
+        return of_group.get(partition, []) if of_group is not None else []
+
+    def _add(self, held: _Held) -> None:
+        self._by_group.setdefault(held.group_id, {}).setdefault(held.partition, []).append(held)
+        self._by_transaction.setdefault(held.transaction, {})[held] = None
+
+    def _remove(self, held: _Held) -> None:
+        of_group, of_transaction = self._by_group[held.group_id], self._by_transaction[held.transaction]
+        in_order = of_group[held.partition]
+        in_order.remove(held)
+        del of_transaction[held]
+        if not in_order:
+            del of_group[held.partition]
+        if not of_group:
+            del self._by_group[held.group_id]
+        if not of_transaction:
+            del self._by_transaction[held.transaction]
+
+    def _wake(self, key: TxnKey) -> None:
+        for once in self._waiting.pop(key, ()):
+            if once:
+                self._scheduler.call_soon(once.pop())
+
+
+def committed_op(group_id: str, partition: PartitionId, offset: Offset, now_ms: int) -> Op:
+    """Return the operation that stores a committed offset with the wall-clock time of its commit."""
+    return _put(keys.group_offset(group_id, *partition), offset, now_ms)
+
+
+def _put(key: str, offset: Offset, last_field: int) -> Op:
+    return Put(key, [offset.offset, offset.leader_epoch, offset.metadata, last_field])
+
+
+def _batches(held: Iterable[_Held]) -> Iterator[list[_Held]]:
+    remaining = iter(list(held))
+    while some := list(islice(remaining, OFFSETS_PER_BATCH)):
+        yield some
