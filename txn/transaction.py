@@ -131,7 +131,6 @@ class Transaction:
             )
         self.state = state
 
-    # fault point: transaction.header
     def header(self) -> dict[str, Any]:
         """Return the record for `/txn/`."""
         is_open = self.state is State.OPEN

@@ -73,7 +73,6 @@ class Joins:
         self._queued.discard((join.scope, join.number))
         self.on_join(join, reply)
 
-    # fault point: joins.admit
     def _admit(self, join: Join) -> Transaction:
         """Add the participant to the transaction in memory.
 

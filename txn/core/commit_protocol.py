@@ -132,7 +132,6 @@ class CommitProtocol:
         """Keep the transaction open, but reject its writes from the time `done` is called (KIP-939)."""
         self.votes.collect(transaction, self._store.lsn, done)
 
-    # fault point: commit.abort
     def abort(self, transaction: Transaction, with_ops: Sequence[Op], done: Done) -> None:
         """Abort a transaction. Calls `done` once ABORTED is committed in the shard and in all participants.
 
@@ -182,7 +181,6 @@ class CommitProtocol:
 
     # Transactions of an earlier coordinator.
 
-    # fault point: commit.inherit
     def inherit(self, transactions: Iterable[Transaction]) -> None:
         """Note the loaded transactions that are not open. Each must then be passed to one of the next methods."""
         for transaction in transactions:
@@ -191,7 +189,6 @@ class CommitProtocol:
             if transaction.state is not State.PREPARING or transaction.membership is None:
                 self._in_doubt.add(transaction.key)
 
-    # fault point: commit.recover
     def recover(self, transaction: Transaction, done: Done, *, refused_ops: RefusedOps) -> None:
         """Decide a PREPARING transaction by sending Prepare again (T3). The arguments are those of `commit`."""
         decide = partial(self._decide, transaction, done, refused_ops, None)
@@ -211,7 +208,6 @@ class CommitProtocol:
 
     # Queries.
 
-    # fault point: commit.query
     def on_query(self, query: Query, reply: SendToParticipant) -> None:
         """Answer after a barrier: a later coordinator may have decided, or begun, any of these transactions."""
 

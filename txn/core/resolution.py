@@ -109,7 +109,6 @@ class Resolution:
             if self._timer is None:
                 self._arm()
 
-    # fault point: resolution.resolved
     def on_resolved(self, message: Resolved) -> None:
         for key in message.keys:
             resolving = self._resolving.get(key)
@@ -124,6 +123,7 @@ class Resolution:
         unanswered, is_complete = self._unanswered(resolving)
         return is_complete and not unanswered
 
+    # fault point: resolution.unanswered
     def _unanswered(self, resolving: _Resolving) -> tuple[list[int], bool]:
         """Return the participants that have yet to commit the outcome, and whether all of them could be located."""
         found: list[int] = []
@@ -165,7 +165,6 @@ class Resolution:
             self._was_carried = False
             self._timer = self._scheduler.call_later(RETRY_MS, self._pass)
 
-    # fault point: resolution.pass
     def _pass(self) -> None:
         self._timer = None
         if not self._was_carried or max(len(self._unrecorded), len(self._deletions)) > CARRIED_RECORDS:

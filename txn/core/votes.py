@@ -60,7 +60,6 @@ class Votes:
         for joined in list(ballot.missing.values()):
             self._ask(ballot, joined)
 
-    # fault point: votes.ask
     def _ask(self, ballot: _Ballot, joined: Scope) -> None:
         voters = self._routes.locate(joined)
         if voters is None:
@@ -100,7 +99,6 @@ class Votes:
             if voters and LOST not in voters and not self._unheard(ballot, joined, voters):
                 self._complete(ballot, joined.id)
 
-    # fault point: votes.waive
     def _waive(self, ballot: _Ballot, joined: Scope) -> None:
         """Decide without a range whose topic was deleted.
 

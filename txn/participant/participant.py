@@ -184,7 +184,6 @@ class Participant:
             self._arm_retry()
         self._send(request)
 
-    # fault point: participant.join-response
     def _on_join_response(self, response: Joined | JoinRefused) -> None:
         pending = self._joins.pop(response.number, None) if response.term == self.scope.term else None
         if pending is None:

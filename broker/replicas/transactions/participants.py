@@ -39,13 +39,11 @@ class RangeLog:
     def loss_term(self) -> int:
         return self._loss_term
 
-    # fault point: range-log.vote
     def vote(self, key: TxnKey, joined: Scope) -> int | None:
         replica = self.replica
         first, last = max(joined.first, replica.first), min(joined.last, replica.last)
         return replica.transactions.vote(key, first, last, joined.term)
 
-    # fault point: range-log.prepare
     def prepare(self, key: TxnKey, done: Written) -> None:
         try:
             self.replica.when_committed(self.replica.prepare((key,), self._loss_terms), done)
@@ -58,7 +56,6 @@ class RangeLog:
     def show_committed(self, key: TxnKey) -> None:
         self.replica.show_committed(key)
 
-    # fault point: range-log.resolve
     def resolve(self, committed: list[TxnKey], aborted: list[TxnKey], done: Written) -> None:
         try:
             self.replica.when_committed(self.replica.resolve(committed, aborted), done)
@@ -120,7 +117,6 @@ class RangeParticipants:
         group = self._topics.serving_group(partition)
         return self.get(group) if group is not None else None
 
-    # fault point: participants.leader-changed
     def leader_changed(self, group: int) -> None:
         """The range's leader or term has changed, or its replica has left this node."""
         replica = self._topics.replica_of(group)

@@ -7,10 +7,8 @@ from unittest.mock import patch
 
 import pytest
 
-from broker.peers.transactions import CloseRequest, OutcomesRequest
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from raftish.core.messages import AppendRequest, AppendResponse, TimeoutNow, VoteRequest
-from raftish.net.envelope import Request
 from tests.simulation.cluster.harness.sim_link import nothing_is_lost
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.simulation.cluster.harness.sim_transactors import (
@@ -20,9 +18,13 @@ from tests.simulation.cluster.harness.sim_transactors import (
     judge,
     led_elsewhere,
 )
-from tests.simulation.cluster.mutants.txn_mutants import answers_without_a_barrier
-from tests.support.peer_messages import peer_message
+from tests.simulation.cluster.mutants.txn_mutants import (
+    answers_queries_without_a_barrier,
+    answers_without_a_barrier,
+)
+from tests.support.peer_messages import carried
 from txn import keys
+from txn.messages import Join, Prepare, Query, Resolve, Scope
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -147,7 +149,7 @@ class Scene:
 
 
 def is_question(message):
-    return isinstance(peer_message(message), Request)
+    return bool(carried(message, Join))
 
 
 @pytest.mark.parametrize("protocol", [1, 2])
@@ -177,8 +179,9 @@ def test_write_verified_during_a_coordinator_transfer_is_part_of_the_commit(prot
         received(group, message)
     cluster.run_until(lambda: number in client.answers)
     scene.end({scene.beside: b"second", scene.place: b"second"}, commit=True)
-    ops = cluster.controller().metadata.view.scan(keys.TXN_OPS)
-    assert {index for _, op in ops for index, _, _ in op.value["writes"]} == {scene.beside, scene.place}
+    ((_, record),) = cluster.controller().metadata.view.scan(keys.TXNS)
+    topic = cluster.controller().topics.get("t")
+    assert {one[0] for one in record.value["joined"]} == {topic.group_of(scene.beside), scene.group}
     # A leader that missed the commit would attribute the next transaction's batches to this one.
     cluster.run_until(lambda: not headers(cluster))
     scene.commit({scene.place: b"third"})
@@ -272,32 +275,39 @@ def test_deposed_leader_answers_nothing_from_memory(scenario):
         scenario()
 
 
-def test_deposed_coordinator_reports_an_abort_that_it_could_not_replicate():
-    """The abort is recorded only in the old coordinator's own store, and that node still leads the range."""
-    scene = Scene()
-    cluster = scene.cluster
-    scene.abort({scene.beside: b"aborted"})
-    scene.lose_appends(scene.controller, METADATA_GROUP)
-    cluster.run_until(lambda: not headers(cluster))
-    with scene.unaware(scene.controller, METADATA_GROUP) as successor:
-        old = cluster.members[scene.controller]
-        group = old.topics.get("t").group_of(scene.beside)
-        response = cluster.members[successor].rpc.call(old.node_id, OutcomesRequest(group, [scene.beside]))
-        cluster.run_until(lambda: response.is_done)
-    ((*_, aborted),) = response.result().partitions
-    assert [(first, last) for _, first, last, _ in aborted] == [(1, 1)]
-    scene.judge()
+def test_deposed_coordinator_does_not_abort_a_transaction_of_its_successor():
+    def scenario():
+        scene = Scene(2)
+        cluster = scene.cluster
+        old = cluster.members[scene.controller].node.controller.shard.coordinator
+        with scene.unaware(scene.controller, METADATA_GROUP):
+            scene.write({scene.place: b"open"})
+            participant = cluster.members[scene.leader].transactions.participants.get(scene.group)
+            (writer,) = participant.writers.values()
+            query = Query(0, scene.group, participant.scope.term, 0, [writer.key])
+            old.receive(query, lambda status: participant.receive(status, None))
+            cluster.advance(50)
+        scene.end({scene.place: b"open"}, commit=True)
+        scene.judge()
+
+    scenario()
+    with (
+        answers_queries_without_a_barrier(),
+        pytest.raises(AssertionError, match="committed records are missing"),
+    ):
+        scenario()
 
 
-def test_deposed_leader_does_not_answer_a_close_request_for_the_current_leader():
-    """A new coordinator sends this request, because it does not know which leader accepted the writes."""
+@pytest.mark.parametrize("kind", [Prepare, Resolve])
+def test_deposed_leader_does_not_answer_for_the_current_leader(kind):
     scene = Scene()
-    cluster, answers = scene.cluster, []
-    request = CloseRequest((7, 0, 1), scene.group, {scene.place: -1}, False, True)
-    rpc = cluster.members[scene.controller].rpc
+    cluster, answers, key = scene.cluster, [], (7, 0, 1)
+    joined = Scope(scene.group, b"", scene.place, scene.place, 0)
+    request = Prepare(scene.group, key, joined) if kind is Prepare else Resolve(scene.group, 0, [], [key])
     with scene.unaware(scene.leader, scene.group) as successor:
         for node in (scene.leader, successor):
-            rpc.call(node, request).add_done_callback(lambda _, n=node: answers.append(n))
+            participant = cluster.members[node].transactions.participants.get(scene.group)
+            participant.receive(request, lambda _, n=node: answers.append(n))
         cluster.advance(50)
     assert answers == [successor]
 

@@ -70,13 +70,16 @@ class Scene:
         for disk in self.cluster.disks.values():
             disk.flush_delay_ms = lambda path: NEVER_MS if path.startswith(directory) else 1.0
 
-    def write_to_two_page_caches(self):
-        """Write to all partitions. The controller's replica of `place` gets nothing, and no replica flushes it."""
+    def stall_coordinator_flushes(self):
+        self.stall_flushes("raft/metadata")
+
+    def write_to_two_page_caches(self, places=PARTITIONS):
+        """Write to these partitions. The controller's replica of `place` gets nothing, and no replica flushes it."""
         self.cluster.lost = lambda node, number, message: (
             number == self.group and isinstance(message, AppendRequest) and message.target == self.controller
         )
         self.stall_flushes(self.cluster.members[self.leader].topics.replica_of(self.group).directory)
-        self.write()
+        self.write(places)
 
     def reboot(self, *nodes):
         """Cut the power of these nodes, lose all that they have not flushed, and start them again."""
@@ -283,7 +286,7 @@ def test_end_txn_v1_that_may_be_a_retry_or_end_a_lost_transaction_is_fenced():
 def test_transaction_aborts_when_a_range_loses_replicated_writes(protocol, writes_again):
     def scenario():
         scene = Scene(protocol)
-        scene.write_to_two_page_caches()
+        scene.write_to_two_page_caches([scene.place] if writes_again else PARTITIONS)
         scene.reboot(scene.leader, scene.third)
         scene.cluster.whole()
         if writes_again:
@@ -292,10 +295,10 @@ def test_transaction_aborts_when_a_range_loses_replicated_writes(protocol, write
         return scene.commit(*([scene.place] if writes_again else []))
 
     assert scenario() in (*ABORT_AFTER, ErrorCode.invalid_producer_epoch)
-    with (
-        txn_mutants.ignores_the_loss_term_of_ranges(),
-        pytest.raises(AssertionError, match="committed records are missing"),
-    ):
+    mutant = (
+        txn_mutants.joins_again_after_a_loss if writes_again else txn_mutants.ignores_the_loss_term_of_ranges
+    )
+    with mutant(), pytest.raises(AssertionError, match="committed records are missing"):
         scenario()
 
 
@@ -305,7 +308,7 @@ def test_transaction_aborts_when_a_range_loses_replicated_writes(protocol, write
 def test_transaction_aborts_when_the_metadata_group_loses_its_record(protocol, error):
     def scenario():
         scene = Scene(protocol)
-        scene.stall_flushes("raft/metadata")
+        scene.stall_coordinator_flushes()
         scene.write(PARTITIONS[:1])
         scene.cluster.advance(20)
         scene.reboot(*scene.cluster.names)
@@ -349,7 +352,7 @@ def test_write_that_is_lost_after_the_preparing_record_is_never_committed(coordi
     mutant = (
         txn_mutants.failover_commits_preparing_transactions
         if coordinator_too
-        else txn_mutants.confirms_writes_before_they_are_committed
+        else txn_mutants.votes_before_prepare_is_committed
     )
     with (
         mutant(),

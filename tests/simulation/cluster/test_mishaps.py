@@ -7,7 +7,6 @@ import errno
 import pytest
 
 from broker.metadata.cluster_view import NO_NODE
-from broker.peers.transactions import CloseRequest
 from raftish.core.messages import AppendResponse
 from tests.simulation.actors.actor import fetch_fields
 from tests.simulation.cluster.harness.sim_link import nothing_is_lost
@@ -19,6 +18,7 @@ from tests.simulation.cluster.harness.sim_ranges import (
     write_more,
 )
 from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, Transactor, all_seen, led_elsewhere
+from txn.messages import Resolve
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -54,20 +54,15 @@ def scene():
     return Scene()
 
 
-@pytest.mark.parametrize("question", ["forget", "close"])
-def test_late_message_about_a_lost_transaction_causes_no_duplicate_in_the_next(scene, question):
+def test_late_message_about_a_lost_transaction_causes_no_duplicate_in_the_next(scene):
     cluster = scene.cluster
     one = Transactor(cluster, "x", "t", PARTITIONS, 1)
     list(one.begin())
     list(one.add([scene.place]))
     assert one.produce(scene.place, [b"once"], sequence=0) is ErrorCode.none
     cluster.advance(50)
-    member = cluster.members[scene.controller]
-    if question == "forget":
-        member.node.controller.shard.coordinator.ends.forget_producer(one.producer_id)
-    else:
-        request = CloseRequest((one.producer_id, one.epoch, 1), scene.group, {scene.place: 0}, False, True)
-        member.transactions.leader_client(cluster.scheduler).call(scene.group, request)
+    late = Resolve(scene.group, 0, [], [(one.producer_id, one.epoch, 1)])
+    cluster.members[scene.controller].transactions.exchange.send(late)
     cluster.advance(50)
     assert one.produce(scene.place, [b"once"], sequence=0) is ErrorCode.none
     list(one.end(True))

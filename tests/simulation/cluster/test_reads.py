@@ -1,4 +1,4 @@
-"""A read at the current leader reflects all that finished before it. See docs/design.md, "Reads on a cluster"."""
+"""A read at the current leader reflects all that finished before it. See docs/design.md, "Reads"."""
 
 from __future__ import annotations
 
@@ -6,12 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
-from broker.peers.transactions import (
-    CheckWritesRequest,
-    ReadBarrierRequest,
-    ReadBarrierResponse,
-    TransactionDecided,
-)
+from broker.peers.membership import CommitIndexRequest
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from broker.replicas.transactions.read_barrier import FETCH_WAIT_MS, LIST_OFFSETS_WAIT_MS
 from raftish.core.messages import AppendRequest
@@ -20,8 +15,9 @@ from tests.simulation.cluster.harness.sim_link import nothing_is_lost
 from tests.simulation.cluster.harness.sim_ranges import SimRanges, values_in
 from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, Transactor, headers, led_elsewhere
 from tests.simulation.cluster.mutants import txn_mutants
-from tests.support.peer_messages import peer_message
+from tests.support.peer_messages import carried, peer_message
 from txn.core.commit_protocol import CommitProtocol
+from txn.messages import Committed, Prepare, Query, Resolve, Status, Vote
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -55,14 +51,26 @@ class Scene:
             list(self.producer.end(commit))
 
     def withhold_outcomes(self, node, also=()):
-        """Until `deliver`, `node` gets no metadata entries, nobody gets `TransactionDecided` or a message in `also`."""
+        """Until `deliver`, `node` gets no metadata entries, and no node is sent an outcome or a message in `also`."""
 
         def lost(sender, group, message):
             if group == METADATA_GROUP and isinstance(message, AppendRequest):
                 return message.target == node
-            return isinstance(peer_message(message), (TransactionDecided, *also))
+            return bool(carried(message, Committed, Resolve, *also)) or isinstance(
+                peer_message(message), tuple(also)
+            )
 
         self.cluster.lost = lost
+
+    def prepare(self):
+        """Start a commit whose votes are lost. Return a function that waits for its response."""
+        producer = self.producer
+        self.withhold_outcomes(None, also=[Vote])
+        client = self.cluster.client(self.controller)
+        identity = {"producer_id": producer.producer_id, "producer_epoch": producer.epoch}
+        number = client.send(ApiKey.END_TXN, 5, transactional_id="x", committed=True, **identity)
+        self.cluster.advance(30)
+        return lambda: self.cluster.run_until(lambda: number in client.answers)
 
     def deliver(self):
         self.cluster.lost = nothing_is_lost
@@ -119,13 +127,13 @@ class Scene:
 
 
 @pytest.mark.parametrize("api", ["Fetch", "ListOffsets"])
-@pytest.mark.parametrize(("protocol", "commit"), [(1, True), (2, True), (2, False)])
-def test_read_waits_for_the_outcome_of_a_finished_transaction(api, protocol, commit):
+@pytest.mark.parametrize("protocol", [1, 2])
+def test_read_asks_for_the_outcome_of_a_committed_transaction(api, protocol):
     def scenario():
         scene = Scene(protocol)
         scene.write(b"second")
         scene.withhold_outcomes(scene.leader)
-        scene.end(commit)
+        scene.end()
         scene.cluster.scheduler.call_later(LAG_MS, scene.deliver)
         return scene.stable_offset(api)
 
@@ -135,11 +143,27 @@ def test_read_waits_for_the_outcome_of_a_finished_transaction(api, protocol, com
 
 
 @pytest.mark.parametrize("api", ["Fetch", "ListOffsets"])
+def test_read_is_not_held_back_by_an_acknowledged_abort(api):
+    def scenario():
+        scene = Scene()
+        scene.write(b"second")
+        scene.cluster.advance(50)
+        scene.withhold_outcomes(None)
+        scene.cluster.scheduler.call_later(LAG_MS, scene.deliver)
+        scene.end(commit=False)
+        return scene.stable_offset(api)
+
+    assert scenario() == 2
+    with txn_mutants.answers_an_abort_before_the_participants_have_it():
+        assert scenario() == 1
+
+
+@pytest.mark.parametrize("api", ["Fetch", "ListOffsets"])
 def test_last_stable_offset_does_not_move_back_at_a_new_leader(api):
     def scenario():
         scene = Scene()
         scene.write(b"second")
-        scene.withhold_outcomes(scene.third)
+        scene.cluster.lost = lambda sender, group, message: bool(carried(message, Resolve))
         scene.end()
         scene.cluster.advance(2 * LAG_MS)
         assert scene.stable_offset(api) == 2
@@ -176,7 +200,7 @@ def test_read_waits_until_a_new_coordinator_has_decided_an_acknowledged_commit(a
         # The coordinator acknowledges the commit, and loses its leadership before it writes COMMITTED.
         with patch.object(CommitProtocol, "finish_commit"):
             scene.end()
-        scene.withhold_outcomes(None, also=[CheckWritesRequest])
+        scene.withhold_outcomes(None, also=[Prepare])
         scene.transfer(METADATA_GROUP, scene.controller, scene.third)
         scene.cluster.scheduler.call_later(LAG_MS, scene.deliver)
         return scene.stable_offset(api)
@@ -201,9 +225,9 @@ def test_deposed_coordinator_does_not_call_a_committed_transaction_undecided():
             ((key, _),) = partition.transactions.open_transactions()
             scene.controller = next(one.node_id for one in others if one.node.controller)
             scene.end()
-            old.node.controller.read_barrier(ReadBarrierRequest([key]), responses.append)
+            old.node.controller.shard.coordinator.receive(Query(0, 0, 0, 0, [key]), responses.append)
             cluster.advance(LAG_MS)
-        return [response for response in responses if response is not None and response.undecided]
+        return [response for response in responses if response.undecided]
 
     assert not scenario()
     with txn_mutants.answers_without_a_barrier():
@@ -215,20 +239,19 @@ def test_read_does_not_use_a_response_to_an_earlier_request():
         scene = Scene()
         cluster, held = scene.cluster, []
         scene.write(b"second")
-        scene.transfer_range()  # The new leader has not verified the transaction, so it has to ask.
-        scene.withhold_outcomes(scene.leader)
-        withheld = cluster.lost
+        await_commit = scene.prepare()
+        withheld = [Status, Committed, Resolve, Vote]
 
         def lost(sender, group, message):
-            if isinstance(peer_message(message), ReadBarrierResponse):
+            if carried(message, Status):
                 held.append((group, message))
-                return True
-            return withheld(sender, group, message)
+            return bool(carried(message, *withheld))
 
         cluster.lost = lost
         early = scene.start_fetch()
         cluster.run_until(lambda: held)
-        scene.end()
+        withheld.remove(Vote)
+        await_commit()
         late = scene.start_fetch()
         cluster.advance(5)
         cluster.members[scene.leader].received(*held[0])
@@ -245,7 +268,7 @@ def test_fetch_behind_an_open_transaction_does_not_involve_the_coordinator():
     scene = Scene()
     scene.write(b"open")
     scene.cluster.advance(50)
-    scene.withhold_outcomes(None, also=[ReadBarrierRequest])
+    scene.withhold_outcomes(None, also=[Query])
     assert scene.timed(scene.fetch) == (([b"first"], 1), 0)
 
 
@@ -253,7 +276,7 @@ def test_fetch_behind_an_open_transaction_does_not_involve_the_coordinator():
 def test_read_does_not_wait_for_a_transaction_that_the_coordinator_calls_undecided(api):
     scene = Scene()
     scene.write(b"open")
-    scene.transfer_range()
+    scene.prepare()
     offset, took_ms = scene.timed(lambda: scene.stable_offset(api))
     assert offset == 1
     assert took_ms < 30
@@ -262,8 +285,8 @@ def test_read_does_not_wait_for_a_transaction_that_the_coordinator_calls_undecid
 def test_reads_while_the_coordinator_cannot_be_reached():
     scene = Scene()
     scene.write(b"open")
-    scene.transfer_range()
-    scene.withhold_outcomes(None, also=[ReadBarrierRequest])
+    scene.prepare()
+    scene.withhold_outcomes(None, also=[Vote, Query, CommitIndexRequest])
     assert scene.timed(scene.fetch) == (([b"first"], -1), pytest.approx(FETCH_WAIT_MS, abs=5))
     assert scene.timed(scene.fetch) == (([b"first"], -1), 0), "only the first fetch waits"
     assert scene.fetch(committed=False)[0] == [b"first", b"open"]
@@ -273,7 +296,7 @@ def test_reads_while_the_coordinator_cannot_be_reached():
         pytest.approx(LIST_OFFSETS_WAIT_MS, abs=20),
     )
     assert scene.list_offset(EARLIEST) is ErrorCode.offset_not_available
-    scene.deliver()
+    scene.withhold_outcomes(None, also=[Vote])
     scene.cluster.advance(500)
     assert scene.fetch() == ([b"first"], 1)
     assert (scene.list_offset(), scene.list_offset(EARLIEST)) == (1, 0)

@@ -11,7 +11,6 @@ from unittest.mock import patch
 import pytest
 
 from broker.groups.pending_offsets import PendingOffsets
-from broker.replicas.raft.metadata_group import METADATA_GROUP
 from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges
 from tests.simulation.cluster.harness.sim_transactors import (
     PARTITIONS,
@@ -32,8 +31,9 @@ from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
 from tests.support.peer_messages import carried
 from txn import keys
+from txn.core.commit_protocol import CommitProtocol
 from txn.messages import Vote
-from txn.store import TryAgain
+from txn.store import MetaStore, TryAgain
 from wire.admin import multi_producer as messages
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -100,28 +100,24 @@ def test_one_node_cluster_runs_transactions_and_can_grow():
     judge(cluster, [transactor])
 
 
-def while_the_metadata_are_handed_over():
-    """Start a leadership transfer to a dead node after the coordinator gets a commit and before it records it."""
+def while_the_store_is_full():
+    """The store refuses the PREPARING record once, as it does during a leadership transfer."""
     cluster = SimRanges(25)
     cluster.create_topic("t", 6)
     transactor = Transactor(cluster, "x", "t", PARTITIONS, 1)
     transactor.run(True)
-    controller = cluster.controller()
-    away = next(node for node in cluster.names if node != controller.node_id)
-    cluster.cut_power(away)
-    cluster.run_until(lambda: all(cluster.leader("t", p)[0] in cluster.members for p in PARTITIONS))
     wrote = {p: [f"late-{p}".encode()] for p in PARTITIONS}
     list(transactor.add(PARTITIONS))
     for partition, values in wrote.items():
         list(transactor.write(partition, values))
+    commit = CommitProtocol.commit
 
-    def at_the_end():
-        """Time the transfer so that the coordinator has the request and is waiting for the range leaders."""
-        cluster.scheduler.call_later(1.1, controller.leaderships.transfer_leadership, METADATA_GROUP, away)
-        transactor.at_the_end = lambda: None
+    def commit_while_the_store_is_full(protocol, *args, **kwargs):
+        with patch.object(MetaStore, "apply", side_effect=TryAgain("full")):
+            commit(protocol, *args, **kwargs)
 
-    transactor.at_the_end = at_the_end
-    list(transactor.end(True))
+    with patch.object(CommitProtocol, "commit", commit_while_the_store_is_full):
+        list(transactor.end(True))
     transactor.committed.append(wrote)
     cluster.heal()
     transactor.run(True)
@@ -132,12 +128,12 @@ def while_the_metadata_are_handed_over():
 
 
 def test_commit_waits_until_it_can_be_recorded():
-    while_the_metadata_are_handed_over()
+    while_the_store_is_full()
     with (
         does_not_retry_a_refused_store_write(),
         pytest.raises(AssertionError, match="committed records are missing"),
     ):
-        while_the_metadata_are_handed_over()
+        while_the_store_is_full()
 
 
 def test_topic_deleted_while_an_outcome_is_retried_regains_no_offsets():

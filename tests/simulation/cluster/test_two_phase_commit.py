@@ -29,10 +29,10 @@ from tests.simulation.cluster.harness.sim_two_phase import NOTHING, TwoPhaseTran
 from tests.simulation.cluster.mutants.two_phase_mutants import (
     MUTANTS,
     acknowledges_writes_before_their_flush,
-    leader_reports_uncommitted_writes,
-    parent_leader_reports_no_writes,
+    resolves_only_at_the_joined_ranges,
     verifies_writes_before_the_record_is_flushed,
 )
+from tests.simulation.cluster.mutants.txn_mutants import votes_before_prepare_is_committed
 from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
 from wire.apis import ApiKey
@@ -290,7 +290,7 @@ def committed_over_a_write_that_is_under_way():
         committed=True,
     )
     cluster.advance(300)
-    assert number not in client.answers, "the leader reported the position of an uncommitted write"
+    assert number not in client.answers, "the leader voted on an uncommitted write"
     cluster.cut_power(leader)
     cluster.lost = nothing_is_lost
     cluster.run_until(lambda: number in client.answers)
@@ -304,7 +304,7 @@ def committed_over_a_write_that_is_under_way():
 
 def test_commit_covers_only_replicated_writes():
     committed_over_a_write_that_is_under_way()
-    with leader_reports_uncommitted_writes(), pytest.raises(AssertionError, match="commit was refused"):
+    with votes_before_prepare_is_committed(), pytest.raises(AssertionError, match="voted"):
         committed_over_a_write_that_is_under_way()
 
 
@@ -339,30 +339,25 @@ def on_a_range_that_went_elsewhere():
     for node in (0, 1, 2):
         partition = cluster.members[node].topics.get("t").partitions[0]
         assert isinstance(partition.log, AbsentRange)
-    assert first < set(topic_ranges(cluster.controller()))
+    assert not first & set(topic_ranges(cluster.controller())), "a retired range waits for no transaction"
     operator.wants("remove", 0)
-    for _ in range(20):
-        operator.step()
-        cluster.advance(500)
-    assert 0 not in cluster.removed, "it has a part of what was written"
+    operator.finish()
+    assert 0 in cluster.removed
     run(one.end(True))
     one.committed.append(wrote)
-    # The writes must be recorded as resolved before the header is deleted, because the outcome is unknown
-    # afterwards.
+    # The successors must have the outcome before the header is deleted, because it is unknown afterwards.
     cluster.run_until(lambda: not headers(cluster))
     cluster.advance(3000)
     for node in list(cluster.members):
         cluster.cut_power(node)
     cluster.heal()
     check([one], all_seen(cluster, partitions=[0, 1, 2]))
-    operator.finish()
-    assert not first & set(topic_ranges(cluster.controller()))
 
 
 def test_prepared_transaction_survives_splits_merges_and_moves():
     on_a_range_that_went_elsewhere()
     with (
-        parent_leader_reports_no_writes(),
+        resolves_only_at_the_joined_ranges(),
         pytest.raises(AssertionError, match="committed records are missing"),
     ):
         on_a_range_that_went_elsewhere()

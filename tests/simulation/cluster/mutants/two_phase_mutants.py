@@ -65,6 +65,17 @@ def aborts_after_a_range_leader_change():
     return patch.object(*fault_point("votes.count"), mutant)
 
 
+def resolves_only_at_the_joined_ranges():
+    """The successors of a split or merged range are not told the outcome (violates T8)."""
+    unanswered = fault_point("resolution.unanswered").function
+
+    def mutant(self, resolving):
+        found, is_complete = unanswered(self, resolving)
+        return [one for one in found if one in resolving.transaction.joined], is_complete
+
+    return patch.object(*fault_point("resolution.unanswered"), mutant)
+
+
 def times_out_two_phase_transactions():
     """A two-phase transaction is aborted at the ordinary transaction timeout (violates T9)."""
     begin = OpenTransactions.begin

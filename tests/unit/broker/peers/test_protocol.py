@@ -48,7 +48,7 @@ def test_the_documented_table_matches_the_code():
     assert {int(tag): [name, *re.findall(r"\w+", responses)] for tag, name, responses in documented} == {
         message.__struct_config__.tag: [one.__name__ for one in (message, *CODEC.responses.get(message, ()))]
         for message, kind in CODEC.kinds.items()
-        if kind is not Kind.RESPONSE and message.__module__ != "broker.peers.transactions"
+        if kind is not Kind.RESPONSE
     }
 
 
