@@ -163,7 +163,7 @@ def test_last_stable_offset_does_not_move_back_at_a_new_leader(api):
     def scenario():
         scene = Scene()
         scene.write(b"second")
-        scene.cluster.lost = lambda sender, group, message: bool(carried(message, Resolve))
+        scene.cluster.lost = lambda sender, group, message: bool(carried(message, Resolve, Status))
         scene.end()
         scene.cluster.advance(2 * LAG_MS)
         assert scene.stable_offset(api) == 2

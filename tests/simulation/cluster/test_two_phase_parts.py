@@ -40,9 +40,9 @@ def transaction(*, durable=True, **more):
 def test_header_records_whether_the_transaction_is_durable():
     one = transaction(joined={20: JOINED})
     for one.state in State:
-        again = Transaction.from_record(one.key, one.header(), ())
+        again = Transaction.from_record(one.key, one.header())
         assert (again.durable, again.joined) == (True, one.joined)
-    assert not Transaction.from_record(one.key, transaction(durable=False).header(), ()).durable
+    assert not Transaction.from_record(one.key, transaction(durable=False).header()).durable
 
 
 def test_transaction_counts_as_kept_only_under_another_epoch():
