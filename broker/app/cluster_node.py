@@ -42,6 +42,7 @@ from broker.net.fetch_session_cache import FetchSessionCache
 from broker.peers.membership import NodeRemoved
 from broker.peers.ranges import AdvanceLogStarts, CommitManifest, ReplicaDropped
 from broker.peers.shards import ProducerIdBlock, ProducerIdsRequest
+from broker.replicas.integrity.durable_ends import DurableEnds, remove_durable_ends
 from broker.replicas.integrity.rebuild import RebuildDriver
 from broker.replicas.integrity.repair import ReplicaRepair
 from broker.replicas.integrity.scrubber import Scrubber
@@ -50,7 +51,6 @@ from broker.replicas.load_reports import LoadReports
 from broker.replicas.loader import ReplicaEvents
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.boot_id import mark_clean_stop, mark_suspect_after_reboot
-from broker.replicas.raft.durable_ends import DurableEnds, remove_durable_ends
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_barrier import MetadataBarrier
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup

@@ -36,13 +36,7 @@ def find_the_mutant(folder, name):
         found = [str(violation) for violation in run.run()]
     except BrokerDied as died:
         # The broker itself detected, too late, that acknowledged data is missing.
-        found = [
-            line
-            for line in str(died).splitlines()
-            if "LostCommit" in line
-            or "was committed, but flushed data" in line
-            or "was durable up to" in line
-        ]
+        found = [line for line in str(died).splitlines() if "was durable up to" in line]
         if not found:
             raise
     finally:
