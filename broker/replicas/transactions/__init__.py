@@ -1,1 +1,1 @@
-"""Transactions on a cluster, where the coordinator and the range leaders may be different nodes."""
+"""The ranges of this node as participants of transactions, and the routing of the commit protocol's messages."""
